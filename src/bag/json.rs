@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 
+use super::ONES;
+
 /// How deeply values may be nested; Python can read some more.
 const DEPTH_MAX: usize = 100;
 
@@ -40,6 +42,7 @@ impl<'a> JsonReader<'a> {
     }
 
     /// Reads the next value up to where another one may begin.
+    #[inline]
     pub fn token(&mut self) -> Option<JsonToken<'a>> {
         match self.next()? {
             b'"' => self.string().map(JsonToken::Text),
@@ -101,6 +104,7 @@ impl<'a> JsonReader<'a> {
     }
 
     /// Returns the next byte that is no space, and goes past it.
+    #[inline]
     fn next(&mut self) -> Option<u8> {
         let bytes = self.text.as_bytes();
         while matches!(bytes.get(self.at), Some(b' ' | b'\t' | b'\n' | b'\r')) {
@@ -160,9 +164,32 @@ impl<'a> JsonReader<'a> {
     }
 
     /// Reads a string whose first quote is behind.
+    #[inline]
     fn string(&mut self) -> Option<Cow<'a, str>> {
+        let start = self.at;
+        // Eight bytes at a time, up to the first quote, backslash or control character.
+        while let Some(bytes) = self.text.as_bytes().get(self.at..)?.first_chunk() {
+            let bytes = u64::from_le_bytes(*bytes);
+            // A borrow can mark a wrong byte, but only behind a right one.
+            let below = |bytes: u64, limit: u64| bytes.wrapping_sub(limit * ONES) & !bytes & (0x80 * ONES);
+            let marks =
+                below(bytes ^ (0x22 * ONES), 1) | below(bytes ^ (0x5c * ONES), 1) | below(bytes, 0x20);
+            self.at += marks.trailing_zeros() as usize / 8;
+            if marks != 0 {
+                break;
+            }
+        }
+        if self.text.as_bytes().get(self.at) != Some(&b'"') {
+            return self.rest_of_string(start);
+        }
+        self.at += 1;
+        Some(self.text[start..self.at - 1].into())
+    }
+
+    /// Goes on with a string that begins at `start`, byte by byte.
+    #[inline(never)]
+    fn rest_of_string(&mut self, mut start: usize) -> Option<Cow<'a, str>> {
         let mut decoded = String::new();
-        let mut start = self.at;
         loop {
             let byte = *self.text.as_bytes().get(self.at)?;
             match byte {
@@ -260,6 +287,7 @@ mod tests {
             r#" {"a": [1, -0.5e3, null, {}], "b\n\u00fc\ud83d\ude00": [], "a": "\/ \" x"} "#,
             "[[], [true, false], 1E5, 0, -7, 1.25]",
             "\"\"",
+            r#"["1234567", "12345678", "123456789", "ü#]! ü\\ 12345678\"", "äöüäöüä"]"#,
         ] {
             assert_eq!(read(text), Some(serde_json::from_str(text).unwrap()), "{text}");
             let mut reader = JsonReader::new(text);
@@ -287,6 +315,7 @@ mod tests {
             "\"\t\"",
             "\"\\x\"",
             "\"\\u12\"",
+            "\"123456789\t123456789\"",
             "NaN",
             "\"\\ud800\"",
             "123456789012345678901",

@@ -1,9 +1,14 @@
-//! What workers do with text that needs no Python: words are counted, and lines of JSON read.
+//! What workers do with text that needs no Python: words are counted, and lines of JSON read and added up.
 //!
-//! Both give exactly what Python's own functions give, or nothing: then the caller asks Python.
+//! All give exactly what Python's own functions give, or nothing: then the caller asks Python.
 
 mod json;
+mod sums;
 mod words;
 
 pub use json::{JsonReader, JsonToken};
+pub use sums::{JsonSum, JsonSums};
 pub use words::WordCounts;
+
+/// One in each of eight bytes.
+const ONES: u64 = 0x0101_0101_0101_0101;

@@ -3,6 +3,8 @@
 use hashbrown::HashTable;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::ONES;
+
 /// The different words of texts, and how often each comes. Words are what Python's `str.split` makes of a text.
 #[derive(Debug, Default)]
 pub struct WordCounts {
@@ -105,9 +107,6 @@ fn marks(block: &[u8]) -> u64 {
     let is_mark = |byte| matches!(byte, 0x09..=0x0d | 0x1c..=0x20 | 0xc2 | 0xe1..=0xe3);
     block.iter().rev().fold(0, |marks, byte| marks << 1 | u64::from(is_mark(*byte)))
 }
-
-/// One in each of eight bytes.
-const ONES: u64 = 0x0101_0101_0101_0101;
 
 /// Returns the length of the space that begins at a marked byte, if there is one. Spaces are what Python's `str.isspace` says:
 /// those of Unicode, and four control characters.

@@ -1,14 +1,17 @@
-//! What `coterie.bag` leaves to Rust: counting words, reading lines of JSON, and adding up the values of keys.
+//! What `coterie.bag` leaves to Rust: counting words, reading lines of JSON, and adding up or packing the values of keys.
 
 use std::borrow::Cow;
 use std::iter;
 
 use coterie_macros::shielded;
+use pyo3::IntoPyObjectExt;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyInt, PyList, PyString, PyTuple};
+use smallvec::{SmallVec, smallvec};
 
-use crate::bag::{JsonReader, JsonToken, WordCounts};
+use super::pool::nested;
+use crate::bag::{JsonReader, JsonSum, JsonSums, JsonToken, WordCounts};
 
 /// Return the different words of texts, with spaces between them, and how often each comes, as 64-bit numbers.
 ///
@@ -79,6 +82,44 @@ pub(super) fn bag_json<'py>(
     Ok(Some((rows, is_complete)))
 }
 
+/// Return pairs of each `key` in lines of JSON objects and the sum of its `value`s; without `value`, of how often it comes.
+///
+/// None says that only Python can tell, or that there are more than `most` keys.
+#[shielded]
+#[pyfunction]
+#[pyo3(signature = (texts, key, value=None, *, most, skips_blank))]
+pub(super) fn bag_json_sums<'py>(
+    texts: &Bound<'py, PyAny>,
+    key: &str,
+    value: Option<&str>,
+    most: usize,
+    skips_blank: bool,
+) -> PyResult<Option<Bound<'py, PyList>>> {
+    let (py, mut sums) = (texts.py(), JsonSums::new(key, value));
+    for text in texts.try_iter()? {
+        let Ok(text) = text?.cast_into::<PyBytes>() else { return Ok(None) };
+        let Ok(text) = str::from_utf8(text.as_bytes()) else { return Ok(None) };
+        let mut is_added =
+            |line: &str| sums.add(line).is_some() || skips_blank && line.trim_ascii().is_empty();
+        if !text.split_inclusive('\n').all(&mut is_added) || sums.len() > most {
+            return Ok(None);
+        }
+    }
+    let pairs = PyList::empty(py);
+    for (key, sum) in sums.iter() {
+        let key = match key {
+            JsonToken::Text(text) => text.into_bound_py_any(py)?,
+            JsonToken::Integer(number) => number.into_bound_py_any(py)?,
+            _ => py.None().into_bound(py),
+        };
+        match sum {
+            JsonSum::Integer(sum) => pairs.append((key, sum))?,
+            JsonSum::Float(sum) => pairs.append((key, sum))?,
+        }
+    }
+    Ok(Some(pairs))
+}
+
 /// Makes Python objects of JSON values.
 struct JsonValues<'a, 'py> {
     py: Python<'py>,
@@ -121,7 +162,7 @@ impl<'a, 'py> JsonValues<'a, 'py> {
         if reader.token()? != JsonToken::Object {
             return None;
         }
-        let mut found: Vec<Option<Bound<'py, PyAny>>> = vec![None; keys.len()];
+        let mut found: SmallVec<[Option<Bound<'py, PyAny>>; 4]> = smallvec![None; keys.len()];
         reader.members(|reader, name| {
             let mut places = (0..keys.len()).filter(|place| keys[*place] == name);
             let Some(first) = places.next() else { return reader.skip() };
@@ -132,9 +173,11 @@ impl<'a, 'py> JsonValues<'a, 'py> {
             found[first] = Some(value);
             Some(())
         })?;
-        let found: Vec<_> = found.into_iter().collect::<Option<_>>()?;
-        if let [value] = &found[..] {
-            return Some(value.clone());
+        if found.iter().any(Option::is_none) {
+            return None;
+        }
+        if let [value] = &mut found[..] {
+            return value.take();
         }
         PyTuple::new(self.py, found).ok().map(Bound::into_any)
     }
@@ -175,6 +218,70 @@ pub(super) fn bag_sums(
         }
     }
     Ok(())
+}
+
+/// The values of one key.
+enum PackedValues<'py> {
+    /// Encoded as a pool encodes small items.
+    Encoded(Vec<u8>),
+    /// One of them needs pickle.
+    Objects(Bound<'py, PyList>),
+}
+
+/// Group pairs, and return a dict with the values of each key: bytes for `bag_unpacked` if all are plain data, else a list.
+///
+/// A value is encoded and freed while it is in the processor's cache. To collect all and then pickle them takes much longer.
+#[shielded]
+#[pyfunction]
+pub(super) fn bag_packed<'py>(pairs: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyDict>> {
+    let py = pairs.py();
+    let (places, mut groups) = (PyDict::new(py), Vec::new());
+    let (mut encoded, mut decoder) = (Vec::new(), nested::Decoder::default());
+    for pair in pairs.try_iter()? {
+        let (key, value) = unpacked(&pair?)?;
+        let place = if let Some(place) = places.get_item(&key)? {
+            place.extract()?
+        } else {
+            places.set_item(&key, groups.len())?;
+            groups.push((key, PackedValues::Encoded(Vec::new())));
+            groups.len() - 1
+        };
+        let values = &mut groups[place].1;
+        encoded.clear();
+        match values {
+            PackedValues::Objects(objects) => objects.append(value)?,
+            PackedValues::Encoded(bytes) if nested::encode_any(&value, &mut encoded) => {
+                bytes.extend_from_slice(&encoded);
+            }
+            PackedValues::Encoded(bytes) => {
+                let objects = PyList::empty(py);
+                decoder.decode_all(bytes, &objects)?;
+                objects.append(value)?;
+                *values = PackedValues::Objects(objects);
+            }
+        }
+    }
+    for (key, values) in groups {
+        match values {
+            PackedValues::Encoded(bytes) => places.set_item(key, PyBytes::new(py, &bytes))?,
+            PackedValues::Objects(objects) => places.set_item(key, objects)?,
+        }
+    }
+    Ok(places)
+}
+
+/// Return one list of the values that `bag_packed` has returned for a key, each time.
+#[shielded]
+#[pyfunction]
+pub(super) fn bag_unpacked<'py>(parts: &Bound<'py, PyList>) -> PyResult<Bound<'py, PyList>> {
+    let (values, mut decoder) = (PyList::empty(parts.py()), nested::Decoder::default());
+    for part in parts {
+        match part.cast::<PyBytes>() {
+            Ok(bytes) => decoder.decode_all(bytes.as_bytes(), &values)?,
+            Err(_) => part.cast::<PyList>()?.iter().try_for_each(|value| values.append(value))?,
+        }
+    }
+    Ok(values)
 }
 
 /// Unpacks a pair as Python does, whatever its type.

@@ -38,7 +38,9 @@ mod _coterie {
         array_replace, array_steps, array_wait,
     };
     #[pymodule_export]
-    use super::bag::{bag_json, bag_merged_words, bag_sums, bag_words};
+    use super::bag::{
+        bag_json, bag_json_sums, bag_merged_words, bag_packed, bag_sums, bag_unpacked, bag_words,
+    };
     #[cfg(any(target_os = "linux", target_os = "macos"))]
     #[pymodule_export]
     use super::bell::Bell;

@@ -10,7 +10,7 @@ mod held;
 mod job;
 mod listen;
 mod map;
-mod nested;
+pub(super) mod nested;
 mod offer;
 mod stopwatch;
 mod work;

@@ -9,7 +9,7 @@ use std::ptr;
 
 use pyo3::ffi::{self, Py_ssize_t, PyObject};
 use pyo3::prelude::*;
-use pyo3::types::{PyBool, PyBytes, PyDict, PyFloat, PyString};
+use pyo3::types::{PyBool, PyBytes, PyDict, PyFloat, PyList, PyString};
 
 use super::super::errors;
 use super::codec::{self, PlainObject};
@@ -34,6 +34,14 @@ const DICT: u8 = 9;
 /// Appends the object. Returns false if it cannot be encoded here; a part of it may have been appended then.
 pub(super) fn encode(object: &Bound<'_, PyAny>, bytes: &mut Vec<u8>) -> bool {
     append(object, bytes, DEEPEST).is_some()
+}
+
+/// Does the same with a container or a plain value. `bytes` must be empty.
+pub(in super::super) fn encode_any(object: &Bound<'_, PyAny>, bytes: &mut Vec<u8>) -> bool {
+    match codec::plain(object) {
+        Some(plain) => append_plain(&plain, bytes).is_some(),
+        None => encode(object, bytes),
+    }
 }
 
 fn append(object: &Bound<'_, PyAny>, bytes: &mut Vec<u8>, depth: u32) -> Option<()> {
@@ -136,7 +144,7 @@ fn begin(tag: u8, length: usize, bytes: &mut Vec<u8>) -> Option<()> {
 
 /// Decodes what [`encode`] appended. Most dicts have the same few keys, so recent keys are kept as objects.
 #[derive(Default)]
-pub(super) struct Decoder {
+pub(in super::super) struct Decoder {
     keys: Vec<Option<RecentKey>>,
 }
 
@@ -155,6 +163,15 @@ const KEYS: usize = 64;
 impl Decoder {
     pub(super) fn decode<'py>(&mut self, py: Python<'py>, bytes: &[u8]) -> PyResult<Bound<'py, PyAny>> {
         NestedReader { py, bytes, keys: &mut self.keys }.object(DEEPEST + 1)
+    }
+
+    /// Appends the objects whose encodings follow each other to a list.
+    pub(in super::super) fn decode_all(&mut self, bytes: &[u8], list: &Bound<'_, PyList>) -> PyResult<()> {
+        let mut reader = NestedReader { py: list.py(), bytes, keys: &mut self.keys };
+        while !reader.bytes.is_empty() {
+            list.append(reader.object(DEEPEST + 1)?)?;
+        }
+        Ok(())
     }
 }
 
