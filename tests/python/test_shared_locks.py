@@ -96,7 +96,7 @@ def test_a_semaphore_in_use_refuses_another_number_of_permits() -> None:
     with coterie.connect("memory:") as client:
         with (
             client.semaphore("uploads", 3),
-            pytest.raises(RequestError, match="in use with 3 permits"),
+            pytest.raises(RequestError, match="'uploads' with 4 permits was refused: .* in use with 3 permits"),
             client.semaphore("uploads", 4),
         ):
             pass
@@ -127,6 +127,15 @@ def test_readers_hold_together_and_do_not_overtake_a_waiting_writer(cluster: Clu
         writer.release()
         assert reading.result(PATIENCE)
         assert late.token > writer.token
+
+
+def test_a_read_write_lock_alone_names_its_two_locks() -> None:
+    with (
+        coterie.connect("memory:") as client,
+        pytest.raises(TypeError, match=r"RWLock\('map'\) .* add \.reading\(\) or \.writing\(\)"),
+        client.rwlock("map"),
+    ):
+        pass
 
 
 def test_what_has_the_same_name_is_independent() -> None:

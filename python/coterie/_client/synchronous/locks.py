@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from types import TracebackType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
 
 from coterie._client.arguments import checked_name, wait_timeout, whole_number
 from coterie._client.holds import Holds, checked_ttl, lock_timeout, lost_error, shown, timeout_error
 from coterie._client.threads import ClientCore, ClientHold, Scopes, owner
 from coterie._client.values import Key
-from coterie.exceptions import CoterieError
+from coterie.exceptions import CoterieError, RequestError
 
 if TYPE_CHECKING:
     from typing import Self
@@ -243,6 +243,20 @@ class Semaphore(Lock):
         """The greatest number of holders at a time."""
         return self._permits
 
+    def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
+        """Take a permit, and return whether it was taken. The parameters are those of `Lock.acquire`.
+
+        Raises
+        ------
+        RequestError
+            If the semaphore is in use with another number of permits.
+        """
+        try:
+            return super().acquire(blocking, timeout)
+        except RequestError as error:
+            error.args = (f"{shown(self._name)} with {self._permits} permits was refused: {error}",)
+            raise
+
 
 class ReadLock(Lock):
     """The lock of an `RWLock`'s readers."""
@@ -291,6 +305,14 @@ class RWLock:
     def writing(self) -> Lock:
         """Return a lock that readers and other writers exclude."""
         return WriteLock(*self._arguments)
+
+    if not TYPE_CHECKING:  # type checkers find this mistake before the program runs
+
+        def __enter__(self) -> NoReturn:
+            raise TypeError(f"{self!r} is held for reading or for writing: add .reading() or .writing()")
+
+        def __exit__(self, *_: object) -> None:
+            """Do nothing: without this method, Python would not call the one above."""
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({shown(self.name)})"
