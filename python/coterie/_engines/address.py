@@ -8,8 +8,6 @@ from urllib.parse import unquote
 
 from coterie.exceptions import ConfigError
 
-__all__ = ["Address", "wrong_address"]
-
 _PARTS = re.compile(r"(?P<scheme>\w+)://(?P<authority>[^/?#]*)(?P<path>[^?#]*)(?P<more>.*)", re.DOTALL)
 # A name, or an IPv4 address, or an IPv6 address in brackets; and a port.
 _HOST = re.compile(r"(?:\[[\da-fA-F:.%]+\]|[^\[\]:@\s]+)(?::(?P<port>\d+))?")

@@ -2,22 +2,16 @@
 
 from __future__ import annotations
 
+import threading
 from abc import ABC, abstractmethod
+from collections.abc import Sequence
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from coterie._engines.engine import STOP_EVERY, key_bytes, now, should_stop, value_bytes
-from coterie._engines.renewals import Chores, Renewals
+from coterie._engines.renewals import Chores, Renewals, RenewedHold
 from coterie._engines.server import Server
 from coterie.exceptions import CoterieError, UnavailableError
-
-if TYPE_CHECKING:
-    import threading
-    from collections.abc import Sequence
-
-    from coterie._engines.renewals import RenewedHold
-
-__all__ = ["Claim", "Claims"]
 
 # Seconds that a caller whose time is over may spend on giving up its claim.
 _LEAVE_TIMEOUT = 0.5

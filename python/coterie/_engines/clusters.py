@@ -12,19 +12,15 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from concurrent.futures import CancelledError
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
+from coterie._coterie import PoolDesk
 from coterie._engines.address import Address, wrong_address
 from coterie._engines.tasks import Told, opened, packed, run
 from coterie._pool.functions import CALL, Dumper, Main
 from coterie._pool.pool import rebuilt
 from coterie._pool.starters import Threads
 from coterie.exceptions import ConfigError, CoterieError, TaskError, WorkerDiedError
-
-if TYPE_CHECKING:
-    from coterie._coterie import PoolDesk
-
-__all__ = ["Cluster", "Elsewhere", "Task", "open_cluster"]
 
 # The module, the class, and the usual port of each kind of cluster.
 _CLUSTERS = {

@@ -6,22 +6,18 @@ import logging
 import os
 import sys
 import uuid
+from collections.abc import Callable
 from concurrent.futures import CancelledError
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from coterie._engines.clusters import Cluster
 from coterie._pool import cpus
 from coterie.exceptions import ConfigError, UnavailableError, WorkerDiedError
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-__all__ = ["PREFIX", "DaskCluster"]
-
 # The beginning of the names of tasks, by which `dask_plugin` knows them.
 PREFIX = "coterie-call"
 # Seconds that a cluster may take to answer, and to have a worker.
-_PATIENCE = 20.0
+_TIMEOUT = 20.0
 # Seconds that the workers of a new cluster on this machine may take to start.
 _STARTING = 60.0
 
@@ -43,7 +39,7 @@ class DaskCluster(Cluster):
         address = engine.partition("://")[2]
         try:
             self._client = self._reached(address) if address else self._present() or self._local(processes)
-            self._client.wait_for_workers(1, timeout=_PATIENCE)
+            self._client.wait_for_workers(1, timeout=_TIMEOUT)
         except (OSError, TimeoutError) as error:
             self.close()
             raise UnavailableError(f"no cluster with a worker answers at {engine}: {error}") from error
@@ -62,7 +58,7 @@ class DaskCluster(Cluster):
             )
 
     def _reached(self, address: str) -> Any:
-        client = self._distributed.Client(f"tcp://{address}", set_as_default=False, timeout=_PATIENCE)
+        client = self._distributed.Client(f"tcp://{address}", set_as_default=False, timeout=_TIMEOUT)
         self._ours.append(client)
         return client
 

@@ -8,8 +8,6 @@ from distributed import Scheduler, SchedulerPlugin
 
 from coterie._engines.dask import PREFIX
 
-__all__ = ["RunsOnce"]
-
 
 class RunsOnce(SchedulerPlugin):  # type: ignore[misc] # Dask has no types here
     """Ends a pool's task when its worker has died.

@@ -12,20 +12,10 @@ from coterie._client.keys import prefix_end
 from coterie._client.threads import PRESENT
 from coterie.exceptions import RequestError, UnavailableError
 
-__all__ = [
-    "STOP_EVERY",
-    "Engine",
-    "Found",
-    "Hold",
-    "key_bytes",
-    "key_range",
-    "now",
-    "should_stop",
-    "value_bytes",
-]
-
 #: An entry, as `coterie._coterie` returns it: key, value, creating and latest revision, version, and lease.
 Found = tuple[bytes, bytes, int, int, int, int]
+#: What a watch tells: whether a key was set, its entry, and its entry before.
+Event = tuple[bool, Found, Found | None]
 
 #: Seconds after which a caller that waits for a lock checks whether it was told to stop.
 STOP_EVERY = 0.5
@@ -58,6 +48,16 @@ def key_range(start: str | bytes, end: str | bytes | None, *, prefix: bool) -> t
     if prefix:
         return low, prefix_end(low)
     return low, None if end is None else key_bytes(end)
+
+
+def covered(key: str | bytes, *, prefix: bool) -> tuple[bytes, bytes | None]:
+    """Return the range that consists of one key, or of all keys with a prefix."""
+    return key_range(key, key_bytes(key) + b"\0", prefix=prefix)
+
+
+def is_within(key: bytes, low: bytes, high: bytes | None) -> bool:
+    """Return whether a key lies in a range."""
+    return low <= key and (high is None or key < high)
 
 
 def value_bytes(value: bytes | bytearray | memoryview | str) -> bytes:
@@ -152,11 +152,11 @@ class LeaderWatch:
     """A watch that polls for the leader, because services do not report that a holder has expired or died."""
 
     next_revision = None
-    _patience = 5.0
+    _timeout = 5.0
 
     def __init__(self, engine: Engine, name: str | bytes) -> None:
         self._engine, self._name, self._closed = engine, name, False
-        self._seen = engine.holder(name, self._patience)
+        self._seen = engine.holder(name, self._timeout)
 
     def begun(self) -> None:
         """Return at once: the watch begins when it is created."""
@@ -169,7 +169,7 @@ class LeaderWatch:
         until = inf if timeout is None else now() + timeout
         while not self._closed and not self._engine.is_closed():
             try:
-                found = self._engine.holder(self._name, self._patience)
+                found = self._engine.holder(self._name, self._timeout)
             except UnavailableError:  # the engine reports an outage in the log
                 found = self._seen
             if found != self._seen:

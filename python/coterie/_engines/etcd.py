@@ -10,20 +10,15 @@ from __future__ import annotations
 import functools
 import threading
 from math import ceil
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from coterie._engines.engine import now
+from coterie._engines.engine import Found, now
 from coterie._engines.etcd_keys import EtcdKeys, key_question
 from coterie._engines.etcd_server import text_of
 from coterie._engines.etcd_watch import found
 from coterie._engines.queues import Queues, Ticket
 from coterie._engines.renewals import CLOSE_TIMEOUT, DRIFT, RenewedHold
 from coterie.exceptions import CompactedError, CoterieError, RequestError, StoppedError, UnavailableError
-
-if TYPE_CHECKING:
-    from coterie._engines.engine import Found
-
-__all__ = ["EtcdCore"]
 
 # Seconds after which a waiting client checks the queue itself, in case the server has lost the history.
 _LOOK_EVERY = 10.0
@@ -92,8 +87,6 @@ class _EtcdTicket(Ticket):
 
 class EtcdCore(EtcdKeys, Queues):
     """The core of a client for etcd, with the methods of `coterie._coterie.ClientCore` that etcd supports."""
-
-    serves = "keys, watches, locks and elections"
 
     def __init__(self, url: str, timeout: float, tls: Any) -> None:
         super().__init__(url, timeout, tls)

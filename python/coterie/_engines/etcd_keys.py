@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import Any
 
 from coterie._client.threads import PRESENT
-from coterie._engines.engine import key_bytes, key_range, now, value_bytes
+from coterie._engines.engine import Found, covered, key_bytes, key_range, now, value_bytes
 from coterie._engines.etcd_server import EtcdServer, text_of
 from coterie._engines.etcd_watch import EtcdWatch, found
 from coterie._engines.keys import Keys
-from coterie.exceptions import AuthError, CompactedError, ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from coterie._engines.engine import Found
-
-__all__ = ["EtcdKeys", "key_question"]
+from coterie._engines.records import Compare, Step, condition
+from coterie.exceptions import AuthError, CompactedError
 
 # The greatest number of entries in one answer.
 _PAGE = 10_000
@@ -67,14 +62,10 @@ class EtcdKeys(EtcdServer, Keys):
         return entries, told.get("more", False), int(told.get("count", 0)), int(told["header"]["revision"])
 
     def _commit(
-        self,
-        compares: Sequence[tuple[str, str, str | bytes, bool, Any]],
-        success: Sequence[tuple[str, Any, Any]],
-        failure: Sequence[tuple[str, Any, Any]],
-        timeout: float,
+        self, compares: Sequence[Compare], success: Sequence[Step], failure: Sequence[Step], timeout: float
     ) -> tuple[bool, list[Any], int]:
         question = {
-            "compare": [_condition(*compare) for compare in compares],
+            "compare": [_condition(*condition(*compare)) for compare in compares],
             "success": [_step(*step) for step in success],
             "failure": [_step(*step) for step in failure],
         }
@@ -99,8 +90,7 @@ class EtcdKeys(EtcdServer, Keys):
 
     def watch(self, key: str | bytes, prefix: bool, start: int | None, previous: bool) -> EtcdWatch:
         """Return a watch of keys, from a revision or from now on."""
-        low, high = key_range(key, None, prefix=prefix)
-        question = key_question(low, high if prefix else low + b"\0")
+        question = key_question(*covered(key, prefix=prefix))
         return EtcdWatch(self, {**question, "prev_kv": previous}, start)
 
     def _begins(self, question: dict[str, Any]) -> int:
@@ -114,14 +104,12 @@ class EtcdKeys(EtcdServer, Keys):
         return 0
 
 
-def _condition(what: str, comparison: str, key: str | bytes, _prefix: bool, expected: Any) -> dict[str, str]:
-    if comparison not in _COMPARISONS:
-        raise ConfigError(f"comparison is {comparison!r}; it must be '==', '!=', '<' or '>'")
+def _condition(what: str, comparison: str, key: bytes, expected: Any) -> dict[str, str]:
     return {
-        "key": text_of(key_bytes(key)),
+        "key": text_of(key),
         "result": _COMPARISONS[comparison],
         "target": _TARGETS[what],
-        what: text_of(value_bytes(expected)) if what == "value" else str(int(expected)),
+        what: text_of(expected) if what == "value" else str(expected),
     }
 
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import threading
 from base64 import b64encode
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 from coterie._engines.address import Address, wrong_address
 from coterie._engines.engine import now
@@ -21,11 +22,6 @@ from coterie.exceptions import (
     QuotaError,
     RequestError,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-__all__ = ["EtcdServer", "OldLoginError", "text_of"]
 
 # The gRPC status codes, which the gateway passes on.
 _CANCELLED, _PERMISSION_DENIED, _EXHAUSTED, _OUT_OF_RANGE, _UNAVAILABLE, _UNAUTHENTICATED = (

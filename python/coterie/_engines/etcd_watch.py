@@ -10,22 +10,14 @@ import time
 from base64 import b64decode
 from collections import deque
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import urlsplit
 
-from coterie._engines.engine import now
-from coterie._engines.etcd_server import OldLoginError
+from coterie._engines.engine import Event, Found, now
+from coterie._engines.etcd_server import EtcdServer, OldLoginError
 from coterie._engines.server import PAUSE, NoAnswer
 from coterie._engines.tls import tls_context
 from coterie.exceptions import CompactedError
-
-if TYPE_CHECKING:
-    from coterie._engines.engine import Found
-    from coterie._engines.etcd_server import EtcdServer
-
-    Event = tuple[bool, Found, Found | None]
-
-__all__ = ["EtcdWatch", "Stream", "found"]
 
 # Seconds without data after which a watch asks for a sign of life, and seconds that one may take.
 _QUIET, _SILENT = 0.5, 3.0

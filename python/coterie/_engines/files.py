@@ -16,17 +16,12 @@ import weakref
 from hashlib import sha256
 from math import inf
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import quote, unquote, urlsplit
 
 from coterie._coterie import Bell
-from coterie._engines.engine import Engine, Hold, key_bytes, now, should_stop, value_bytes
+from coterie._engines.engine import Engine, Found, Hold, key_bytes, now, should_stop, value_bytes
 from coterie.exceptions import ConfigError, StoppedError, StorageError
-
-if TYPE_CHECKING:
-    from coterie._engines.engine import Found
-
-__all__ = ["FilesCore"]
 
 # A waiting process is woken when the lock is released. It also checks at this interval (in seconds),
 # in case the holder has died.

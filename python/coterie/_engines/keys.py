@@ -3,19 +3,12 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import Any
 
 from coterie._engines.engine import Engine, Found, key_bytes, key_range, value_bytes
-from coterie._engines.records import STEPS_MAX, Step
+from coterie._engines.records import STEPS_MAX, Compare, Step
 from coterie.exceptions import RequestError
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    #: A condition: the property, the operator, the key, whether the key is a prefix, and the expected value.
-    Compare = tuple[str, str, str | bytes, bool, Any]
-
-__all__ = ["Keys", "TooLargeError"]
 
 
 class TooLargeError(RequestError):
@@ -25,6 +18,7 @@ class TooLargeError(RequestError):
 class Keys(Engine):
     """An engine with a key-value store."""
 
+    serves = "keys, watches, locks and elections"
     #: How many keys, and how many bytes of keys and values, `put_many` sets in one transaction.
     puts_at_once, bytes_at_once = STEPS_MAX, 500_000
 

@@ -13,8 +13,6 @@ from coterie._client import threads
 if TYPE_CHECKING:
     from coterie._client.values import Key, Value
 
-__all__ = ["LoopCore"]
-
 
 def _in_thread(call: Callable[..., Any], *arguments: Any, **named: Any) -> asyncio.Future[Any]:
     """Run `call` in a daemon thread, and return a future of its result."""

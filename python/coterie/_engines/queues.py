@@ -6,13 +6,10 @@ from abc import abstractmethod
 from typing import TYPE_CHECKING, Any
 
 from coterie._engines.claims import Claim, Claims
-from coterie._engines.engine import key_bytes
+from coterie._engines.engine import Found, key_bytes
 
 if TYPE_CHECKING:
-    from coterie._engines.engine import Found
     from coterie._engines.renewals import RenewedHold
-
-__all__ = ["Queues", "Ticket"]
 
 
 class Ticket(Claim):

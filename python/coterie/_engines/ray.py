@@ -5,17 +5,13 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
+from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from coterie._engines.clusters import Cluster
 from coterie._pool import cpus
 from coterie.exceptions import ConfigError, UnavailableError, WorkerDiedError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-__all__ = ["RayCluster"]
 
 # A process has only one connection to Ray, which all its pools share. The last pool to close also closes the
 # connection, if a pool has opened it.

@@ -6,35 +6,19 @@ The service stores a record for each key, and a record of the changes of each re
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterable, Sequence
 from math import inf
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
-from coterie._engines.engine import key_bytes, key_range, now, value_bytes
+from coterie._engines.engine import Event, Found, covered, is_within, key_bytes, now, value_bytes
 from coterie.exceptions import CompactedError, ConfigError, RequestError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from coterie._engines.engine import Found
-
-    Event = tuple[bool, Found, Found | None]
-
-__all__ = [
-    "STEPS_MAX",
-    "Change",
-    "Changes",
-    "Condition",
-    "RecordWatch",
-    "Step",
-    "check_steps",
-    "condition",
-    "found",
-    "packed",
-]
 
 #: A key with its record after the change and before the change. A missing record is empty.
 Change = tuple[bytes, bytes, bytes]
-#: A condition: the property, the operator, the key, and the expected value.
+#: A condition of the client's interface: the property, the operator, the key, whether the key is a prefix, and the
+#: expected value.
+Compare = tuple[str, str, str | bytes, bool, Any]
+#: A checked condition: the property, the operator, the key, and the expected value.
 Condition = tuple[str, str, bytes, Any]
 #: A step: ``put``, ``get`` or ``delete``, the key, and the value or whether the key is a prefix.
 Step = tuple[str, Any, Any]
@@ -76,18 +60,9 @@ def check_steps(steps: Sequence[Step]) -> None:
     written = [key_bytes(key) for kind, key, _ in steps if kind == "put"]
     if b"" in written:
         raise RequestError("a key must not be empty")
-    taken = [(key_bytes(key), more) for kind, key, more in steps if kind == "delete"]
-    if len(set(written)) < len(written) or any(
-        _covers(name, key, prefix=prefix) for name, prefix in taken for key in written
-    ):
+    taken = [covered(key, prefix=more) for kind, key, more in steps if kind == "delete"]
+    if len(set(written)) < len(written) or any(is_within(key, *each) for each in taken for key in written):
         raise RequestError("two steps of a transaction change the same key")
-
-
-def _covers(name: bytes, key: bytes, *, prefix: bool) -> bool:
-    if not prefix:
-        return key == name
-    low, high = key_range(name, None, prefix=True)
-    return low <= key and (high is None or key < high)
 
 
 class Changes(Protocol):
@@ -132,7 +107,7 @@ class RecordWatch:
 
     def _events(self, revision: int, changes: bytes) -> Iterable[Event]:
         for key, after, before in _unpacked(changes):
-            if self._low <= key and (self._high is None or key < self._high):
+            if is_within(key, self._low, self._high):
                 entry = found(key, after) if after else (key, b"", 0, revision, 0, 0)
                 yield bool(after), entry, found(key, before) if before and self._previous else None
 

@@ -8,19 +8,14 @@ repeated request finds the client's own key.
 from __future__ import annotations
 
 import secrets
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from coterie._engines.claims import Claim, Claims
-from coterie._engines.engine import key_bytes, now
+from coterie._engines.engine import Found, key_bytes, now
 from coterie._engines.redis_keys import ELECTION, FREED, LOCK, RedisKeys
 from coterie._engines.redis_server import LOOK_EVERY
 from coterie._engines.renewals import RenewedHold
 from coterie._engines.server import PAUSE
-
-if TYPE_CHECKING:
-    from coterie._engines.engine import Found
-
-__all__ = ["RedisCore"]
 
 _ACQUIRE = """
 local held = redis.call('GET', KEYS[1])
@@ -73,14 +68,8 @@ class _RedisClaim(Claim):
 
     def attempt(self, timeout: float) -> RenewedHold | None:
         arguments = [self._owner, _milliseconds(self._ttl), self._value]
-        self._is_unsure, asked = True, 0.0
-
-        def ask(limit: float) -> Any:
-            nonlocal asked
-            asked = now()
-            return self._core.run(_ACQUIRE, limit, [self._key, _TOKENS], arguments)
-
-        token, left = self._core.ask(ask, timeout)
+        self._is_unsure = True
+        asked, (token, left) = self._core.run_timed(_ACQUIRE, timeout, [self._key, _TOKENS], arguments)
         self._is_unsure = False
         if not token:
             self._left = left / 1000
@@ -101,10 +90,14 @@ class _RedisClaim(Claim):
 class RedisCore(RedisKeys, Claims):
     """The core of a client for Redis, with the methods of `coterie._coterie.ClientCore` that it supports."""
 
-    serves = "keys, watches, locks and elections"
-
     def _claim(self, name: bytes, value: bytes, ttl: float, *, elects: bool) -> Claim:
         return _RedisClaim(self, (ELECTION if elects else LOCK) + name, value, ttl)
+
+    def run_timed(
+        self, script: str, timeout: float, keys: list[bytes], arguments: list[Any]
+    ) -> tuple[float, Any]:
+        """Run a script. Return when the attempt began that was answered, from which a time to live counts, and the result."""
+        return self.ask(lambda limit: (now(), self.run(script, limit, keys, arguments)), timeout)
 
     def await_release(self, key: bytes, seconds: float) -> None:
         """Wait until a lock is released, for at most `seconds`."""
@@ -112,14 +105,7 @@ class RedisCore(RedisKeys, Claims):
         self._wait_for(seconds, "BLPOP", FREED + key, seconds)
 
     def _renew(self, hold: Any, timeout: float) -> None:
-        asked = 0.0
-
-        def ask(limit: float) -> Any:
-            nonlocal asked
-            asked = now()
-            return self.run(_RENEW, limit, [hold.key], [hold.owner, _milliseconds(hold.ttl)])
-
-        held = self.ask(ask, timeout)
+        asked, held = self.run_timed(_RENEW, timeout, [hold.key], [hold.owner, _milliseconds(hold.ttl)])
         hold.renewed(asked, held=bool(held))
 
     def free(self, key: bytes, owner: str, timeout: float) -> bool:

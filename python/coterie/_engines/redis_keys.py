@@ -8,22 +8,15 @@ is sent again, the script finds the id and does not repeat the change.
 from __future__ import annotations
 
 import secrets
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import Any
 
-from coterie._engines.engine import key_bytes, key_range, now, value_bytes
+from coterie._engines.engine import Found, covered, key_bytes, key_range, now, value_bytes
 from coterie._engines.keys import Keys
-from coterie._engines.records import RecordWatch, check_steps, condition, found
+from coterie._engines.records import Compare, RecordWatch, Step, check_steps, condition, found
 from coterie._engines.redis_server import LOOK_EVERY, RedisServer
 from coterie._engines.server import LARGE, NoAnswer
 from coterie.exceptions import RequestError, UnknownOutcomeError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from coterie._engines.engine import Found
-    from coterie._engines.records import Step
-
-__all__ = ["ELECTION", "FREED", "LOCK", "RedisKeys"]
 
 #: The number of past revisions that a watch can still read, and the greatest size of their changes in bytes.
 HISTORY, HISTORY_BYTES = 10_000, 100_000_000
@@ -263,11 +256,7 @@ class RedisKeys(RedisServer, Keys):
         return entries, bool(limit) and count > limit, count, present
 
     def _commit(
-        self,
-        compares: Iterable[tuple[str, str, str | bytes, bool, Any]],
-        success: Sequence[tuple[str, Any, Any]],
-        failure: Sequence[tuple[str, Any, Any]],
-        timeout: float,
+        self, compares: Sequence[Compare], success: Sequence[Step], failure: Sequence[Step], timeout: float
     ) -> tuple[bool, list[Any], int]:
         """Run a transaction exactly once, even if it must be sent several times."""
         conditions = [condition(*compare) for compare in compares]
@@ -318,10 +307,8 @@ class RedisKeys(RedisServer, Keys):
 
     def watch(self, key: str | bytes, prefix: bool, start: int | None, previous: bool) -> RecordWatch:
         """Return a watch of keys, from a revision or from now on."""
-        low, high = key_range(key, None, prefix=prefix)
-        if not prefix:
-            high = low + b"\0"
-        return RecordWatch(self, low, high, self._revision + 1 if start is None else start, previous=previous)
+        start = self._revision + 1 if start is None else start
+        return RecordWatch(self, *covered(key, prefix=prefix), start, previous=previous)
 
     def changes_after(self, revision: int, seconds: float) -> list[tuple[int, bytes]]:
         """Return the revisions after `revision` with their changes; an empty list if `seconds` pass first."""

@@ -6,8 +6,9 @@ import functools
 import os
 import re
 import time
+from collections.abc import Callable, Sequence
 from hashlib import sha1
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import parse_qsl
 
 from coterie._engines.address import Address, wrong_address
@@ -15,11 +16,6 @@ from coterie._engines.engine import now
 from coterie._engines.server import PAUSE, SILENT, NoAnswer, Server
 from coterie._engines.tls import refused_certificate, tls_files
 from coterie.exceptions import AuthError, ConfigError, QuotaError, RequestError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-__all__ = ["LOOK_EVERY", "RedisServer"]
 
 #: The longest time for which a command blocks on the server, in seconds.
 LOOK_EVERY = 1.0

@@ -6,6 +6,7 @@ import os
 import threading
 import warnings
 import weakref
+from collections.abc import Callable
 from math import inf
 from typing import TYPE_CHECKING, Any
 
@@ -13,11 +14,8 @@ from coterie._engines.engine import Hold, now
 from coterie.exceptions import CoterieError, OverloadedError, UnavailableError, UnknownOutcomeError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from coterie._engines.claims import Claims
 
-__all__ = ["CLOSE_TIMEOUT", "DRIFT", "Background", "Chores", "Renewals", "RenewedHold"]
 
 #: The part of a lock's time to live that is not relied on, because clocks run at different speeds.
 DRIFT = 0.01

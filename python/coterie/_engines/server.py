@@ -5,17 +5,13 @@ from __future__ import annotations
 import os
 import threading
 import time
+from collections.abc import Callable, Sequence
 from math import inf
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from coterie._engines.engine import Engine, now
 from coterie._engines.tls import hidden_refusal
 from coterie.exceptions import AuthError, StoppedError, UnavailableError, UnknownOutcomeError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-__all__ = ["LARGE", "PAUSE", "SILENT", "NoAnswer", "Server"]
 
 #: Why a request got no answer, if nothing worse is known.
 SILENT = "the connection is open, but silent"
@@ -77,16 +73,13 @@ class Server(Engine):
         request `changes` something and may have been received, the outcome of a time-out is unknown. A request that
         is not `repeatable` is only repeated if it was not sent.
         """
-        until, patience, sent = now() + timeout, timeout, False
+        until, limit, sent = now() + timeout, timeout, False
         if repeatable and size <= LARGE:
-            patience /= 3
+            limit /= 3
         while True:
-            if self.is_closed():
-                raise StoppedError(
-                    "stopped: the client is closed, or was created before this process was forked"
-                )
+            self._check_open()
             try:
-                answer = call(max(_LEAST, min(patience, until - now())))
+                answer = call(max(_LEAST, min(limit, until - now())))
             except NoAnswer as error:
                 self._failed(error)
                 self._check_certificate(min(1.0, until - now()))
@@ -96,12 +89,16 @@ class Server(Engine):
                         raise UnknownOutcomeError(f"no answer came in time: {error}") from error
                     raise UnavailableError(f"no server answers at {self._shown}: {error}") from error
                 time.sleep(PAUSE)
-                patience = inf
+                limit = inf
             else:
                 self._is_doubtful = False
                 if self._trouble is not None:
                     self._answered()
                 return answer
+
+    def _check_open(self) -> None:
+        if self.is_closed():
+            raise StoppedError("stopped: the client is closed, or was created before this process was forked")
 
     def _check_certificate(self, limit: float) -> None:
         """Raise `AuthError` if a server refuses this client's certificate."""

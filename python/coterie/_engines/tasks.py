@@ -11,8 +11,6 @@ from typing import Any
 from coterie._pool.functions import ONE, STAR, Dumper
 from coterie._pool.worker import Codec
 
-__all__ = ["Parcel", "Told", "opened", "packed", "run"]
-
 #: A pickled object, with its large buffers beside the pickle.
 Parcel = tuple[bytes, list[bytearray]]
 #: The result of an item: whether it failed, and its pickled value, or its exception as `Codec.failure`

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
@@ -12,9 +13,6 @@ from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
     import ssl
-    from collections.abc import Sequence
-
-__all__ = ["hidden_refusal", "is_refusal", "refused_certificate", "tls_context", "tls_files"]
 
 
 def tls_files(tls: Any) -> tuple[str, ...]:

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import secrets
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from coterie._engines.engine import key_bytes, now
+from coterie._engines.engine import Found, key_bytes, now
 from coterie._engines.queues import Queues, Ticket
 from coterie._engines.renewals import CLOSE_TIMEOUT, RenewedHold
 from coterie._engines.server import NoAnswer
@@ -19,12 +20,8 @@ from coterie._engines.zookeeper_server import SESSION_TTL, node_of
 from coterie.exceptions import CoterieError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from coterie._engines.engine import Found
     from coterie._engines.zookeeper_session import Session
 
-__all__ = ["ZookeeperCore"]
 
 # Separates the id of an acquisition from its sequence number, as in kazoo.
 _MARK = "__lock__"
@@ -118,8 +115,6 @@ class _Ticket(Ticket):
 
 class ZookeeperCore(ZookeeperKeys, Queues):
     """The core of a client for ZooKeeper, with the supported methods of `coterie._coterie.ClientCore`."""
-
-    serves = "keys, watches, locks and elections"
 
     def __init__(self, url: str, timeout: float, tls: Any) -> None:
         super().__init__(url, timeout, tls)

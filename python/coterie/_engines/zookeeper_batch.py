@@ -6,21 +6,16 @@ request. Nothing here talks to a server: a batch is computed from the records th
 
 from __future__ import annotations
 
+import operator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from coterie._engines.engine import key_bytes, key_range, now, value_bytes
+from coterie._engines.engine import is_within, key_bytes, key_range, now, value_bytes
 from coterie._engines.keys import TooLargeError
-from coterie._engines.records import found, packed
+from coterie._engines.records import Change, Condition, Step, found, packed
 from coterie._engines.renewals import Background
 from coterie.exceptions import RequestError, UnknownOutcomeError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Sequence
-
-    from coterie._engines.records import Change, Condition, Step
-
-__all__ = ["BYTES_PER_KEY", "Batch", "Commits", "Transaction", "check_size"]
 
 #: What each key in a request needs besides its name and value, in bytes.
 BYTES_PER_KEY = 100
@@ -28,6 +23,7 @@ BYTES_PER_KEY = 100
 _BYTES_MAX = 1_000_000
 # Seconds for which a caller waits beyond its time for the reason why a commit has failed.
 _LAST_WORD = 0.2
+_COMPARISONS = {"==": operator.eq, "!=": operator.ne, ">": operator.gt, "<": operator.lt}
 
 
 def check_size(size: int) -> None:
@@ -177,13 +173,7 @@ class _Draft:
             "create_revision": created,
             "mod_revision": modified,
         }[what]
-        holds: dict[str, bool] = {
-            "==": present == expected,
-            "!=": present != expected,
-            ">": present > expected,
-            "<": present < expected,
-        }
-        return holds[comparison]
+        return bool(_COMPARISONS[comparison](present, expected))
 
     def do(self, kind: str, key: str | bytes, more: Any) -> Any:
         """Apply a step, and return its result."""
@@ -200,11 +190,7 @@ class _Draft:
         names = [name]
         if more:  # the keys of locks are not among those with a prefix
             low, high = key_range(name, None, prefix=True)
-            names = [
-                key
-                for key in self._before
-                if low <= key and (high is None or key < high) and key not in self._locks
-            ]
+            names = [key for key in self._before if is_within(key, low, high) and key not in self._locks]
         gone = [key for key in names if self._record(key)]
         self.after |= dict.fromkeys(gone, b"")
         return len(gone)

@@ -14,28 +14,24 @@ import secrets
 import threading
 import time
 from abc import abstractmethod
+from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from coterie._engines.engine import key_bytes, key_range, now
+from coterie._engines.engine import Found, covered, is_within, key_bytes, key_range, now
 from coterie._engines.keys import Keys, TooLargeError
-from coterie._engines.records import RecordWatch, check_steps, condition, found
+from coterie._engines.records import Compare, RecordWatch, Step, check_steps, condition, found
 from coterie._engines.server import NoAnswer
 from coterie._engines.zookeeper_batch import BYTES_PER_KEY, Batch, Commits, Transaction, check_size
 from coterie._engines.zookeeper_server import ZookeeperServer, name_of, node_of
 from coterie.exceptions import RequestError, UnavailableError, UnknownOutcomeError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-    from contextlib import AbstractContextManager
-
-    from coterie._engines.engine import Found
-    from coterie._engines.records import Step
     from coterie._engines.renewals import RenewedHold
 
     #: The content of a node, and its properties.
     _Node = tuple[bytes, Any]
 
-__all__ = ["ZookeeperKeys"]
 
 #: The number of past revisions that a watch can still read.
 HISTORY = 1_000
@@ -146,11 +142,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
         return super().delete(key, prefix, timeout)
 
     def _commit(
-        self,
-        compares: Iterable[tuple[str, str, str | bytes, bool, Any]],
-        success: Sequence[Step],
-        failure: Sequence[Step],
-        timeout: float,
+        self, compares: Sequence[Compare], success: Sequence[Step], failure: Sequence[Step], timeout: float
     ) -> tuple[bool, list[Any], int]:
         """Run a transaction, together with those of other threads, and after those of other clients."""
         check_steps(success)
@@ -295,7 +287,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
     def _names(self, low: bytes, high: bytes | None, timeout: float) -> list[bytes]:
         nodes = self.read(lambda client: client.get_children_async(self._keys), timeout)
         names = map(name_of, nodes)
-        return [name for name in names if low <= name and (high is None or name < high)]
+        return [name for name in names if is_within(name, low, high)]
 
     def _records(self, names: Sequence[bytes], timeout: float) -> dict[bytes, bytes]:
         """Return the present records of keys. The record of a missing key is empty."""
@@ -344,9 +336,8 @@ class ZookeeperKeys(ZookeeperServer, Keys):
 
     def watch(self, key: str | bytes, prefix: bool, start: int | None, previous: bool) -> RecordWatch:
         """Return a watch of keys, from a revision or from now on."""
-        low, high = key_range(key, None, prefix=prefix)
         start = self._present(self.timeout).revision + 1 if start is None else start
-        return RecordWatch(self, low, high if prefix else low + b"\0", start, previous=previous)
+        return RecordWatch(self, *covered(key, prefix=prefix), start, previous=previous)
 
     def changes_after(self, revision: int, seconds: float) -> list[tuple[int, bytes]]:
         """Return the revisions after `revision` with their changes; an empty list if `seconds` pass first."""

@@ -6,6 +6,7 @@ import contextlib
 import os
 import threading
 import weakref
+from collections.abc import Callable
 from math import ceil, log
 from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import quote, unquote_to_bytes
@@ -14,14 +15,11 @@ from coterie._engines.address import Address, wrong_address
 from coterie._engines.engine import now
 from coterie._engines.server import SILENT, NoAnswer, Server
 from coterie._engines.tls import tls_files
-from coterie.exceptions import AuthError, ConfigError, RequestError, StoppedError
+from coterie.exceptions import AuthError, ConfigError, RequestError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from coterie._engines.zookeeper_session import Session
 
-__all__ = ["SESSION_TTL", "ZookeeperServer", "name_of", "node_of"]
 
 _FORM = "zookeeper://user:password@a:2181,b:2181/folder"
 #: The time to live of the session that is used for everything but locks, in seconds.
@@ -89,10 +87,7 @@ class ZookeeperServer(Server):
         """Return a session that ends `ttl` seconds after its process, or a little later."""
         ttl = SESSION_TTL * _STEP ** ceil(log(ttl / SESSION_TTL, _STEP) - 0.001)
         with self._opening:
-            if self.is_closed():
-                raise StoppedError(
-                    "stopped: the client is closed, or was created before this process was forked"
-                )
+            self._check_open()
             session = self._sessions.get(ttl)
             if session is None or session.is_over():
                 session = self._sessions[ttl] = self._new(ttl)

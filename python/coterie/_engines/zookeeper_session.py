@@ -6,19 +6,15 @@ import contextlib
 import logging
 import socket
 import threading
+from collections.abc import Callable
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kazoo.client import KazooClient
 from kazoo.handlers.threading import SequentialThreadingHandler
 
 from coterie._engines.engine import now
 from coterie._engines.tls import is_refusal
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-__all__ = ["Session"]
 
 # Seconds that ending a session may take.
 _END_TIMEOUT = 2.0
