@@ -12,8 +12,6 @@ from typing import Any
 from coterie._coterie import TextbookCommit
 from coterie.exceptions import ConfigError, UnavailableError
 
-__all__ = ["three_phase_commit", "two_phase_commit"]
-
 # The answers that count as agreement.
 AGREED = frozenset({"ready", "yes"})
 

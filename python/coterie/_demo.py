@@ -26,8 +26,6 @@ import coterie
 from coterie import balance, raft, sim
 from coterie.raft import requests
 
-__all__ = ["CHAPTERS", "run"]
-
 Table: TypeAlias = Sequence[Sequence[object]]
 Output: TypeAlias = Iterator[str | Table]
 

@@ -9,7 +9,7 @@ import ssl
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Self, SupportsFloat
+from typing import Any, Self, SupportsFloat
 
 from coterie import _coterie
 
@@ -17,11 +17,6 @@ from coterie import _coterie
 from coterie._pool import starters as _starters  # noqa: F401 - see above
 from coterie.balance import BackendStats, Balancer, LeastConnections
 from coterie.exceptions import ConfigError
-
-if TYPE_CHECKING:
-    from types import TracebackType
-
-__all__ = ["Proxy", "ProxyStats"]
 
 _ADDRESS = re.compile(r"(https?://)?(\[[0-9a-fA-F:.%]+\]|[^\s:/@\[\]]+):(\d{1,5})/?")
 
@@ -241,9 +236,7 @@ class Proxy(_coterie.Proxy):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def __repr__(self) -> str:

@@ -7,8 +7,6 @@ from typing import SupportsFloat, SupportsIndex, TypeAlias, TypeVar
 
 from coterie.exceptions import ConfigError
 
-__all__ = ["Key", "Weights", "checked_weight", "weighed"]
-
 # Wider than any practical weight, and narrow enough that sums and ratios of weights stay accurate floats.
 WEIGHT_MIN, WEIGHT_MAX = 1e-9, 1e9
 
@@ -18,6 +16,12 @@ Item = TypeVar("Item", bound=Hashable)
 Key: TypeAlias = str | bytes | SupportsIndex
 #: Weights as a mapping from items, or as a sequence in the order of the items.
 Weights: TypeAlias = Mapping[Item, SupportsFloat] | Sequence[SupportsFloat]
+
+
+def check_int(name: str, value: object, least: int, most: int) -> None:
+    """Raise a `ConfigError` unless a setting is an int within these bounds."""
+    if isinstance(value, bool) or not isinstance(value, int) or not least <= value <= most:
+        raise ConfigError(f"{name} is {value!r}; it must be an int from {least:,} to {most:,}")
 
 
 def checked_weight(item: object, weight: SupportsFloat) -> float:

@@ -393,15 +393,15 @@ class _Test:
 
     def explain(self, seed: int, world: World, raised: BaseException, whole: str) -> None:
         """Shrink a failure, save it, and raise it with a note that explains it."""
-        patience = self.shrink if _options.current.shrink is None else _options.current.shrink
+        timeout = self.shrink if _options.current.shrink is None else _options.current.shrink
         plan, length, kind = world._planned, world.now, kind_of(raised)
         found = None
-        if patience > 0:
+        if timeout > 0:
 
             def attempt(faults: Faults, seconds: float) -> tuple[World, BaseException | None]:
                 return self.attempt(seed, faults, seconds)
 
-            found = smallest(attempt, plan, length, kind, patience)
+            found = smallest(attempt, plan, length, kind, timeout)
             if found is None:
                 raised.add_note(
                     f"seed {seed}: this failure did not occur again in the same world, because {OUTSIDE};"
@@ -539,12 +539,12 @@ def _story_of(world: World) -> str | None:
     """Return the report of a world from the fixture `coterie_world`; None if the world has not failed."""
     if world._failure() is None:
         return None
-    patience = SHRINK if _options.current.shrink is None else _options.current.shrink
-    if patience == 0:
+    timeout = SHRINK if _options.current.shrink is None else _options.current.shrink
+    if timeout == 0:
         line = world._line(world.faults, world.now)
         story, told = _Story(world.seed, world, world._failure() or ConfigError()), []
     else:
-        shrunk = world.shrink(timeout=patience)
+        shrunk = world.shrink(timeout=timeout)
         line, told = shrunk.line, [repr(shrunk)]
         story = _Story(world.seed, shrunk.world, shrunk.failure)
     told += [str(story.failure), *story.events()]

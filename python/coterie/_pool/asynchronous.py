@@ -11,7 +11,6 @@ import time
 import weakref
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sized
-from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, ParamSpec, TypeVar, overload
 
 from coterie._pool import pool as synchronous, progress as bars, stats as statistics
@@ -25,7 +24,6 @@ if TYPE_CHECKING:
     from coterie._coterie import PoolFunction
     from coterie._pool.chunks import Chunks
 
-__all__ = ["Pool"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -200,12 +198,7 @@ class Pool:
         self._pool._check_running()
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self.terminate()
 
     async def apply(
@@ -214,7 +207,7 @@ class Pool:
         """Return `func(*args, **kwds)`, called in a worker. It raises the same exceptions as `coterie.Pool.apply`."""
         pool = self._pool
         pool._check_running()
-        queue = self._loop_queue()
+        queue = self._queue_of_loop()
         with self._lock:
             if queue.calls is None:
                 queue.calls = Calls(pool)
@@ -310,7 +303,7 @@ class Pool:
         self._pool.join()
         self._pool._listeners.clear()
 
-    def _loop_queue(self) -> _LoopQueue:
+    def _queue_of_loop(self) -> _LoopQueue:
         loop = asyncio.get_running_loop()
         with self._lock:
             return self._queues.get(loop) or self._queues.setdefault(loop, _LoopQueue(loop))
@@ -320,7 +313,7 @@ class Pool:
     ) -> list[R]:
         pool = self._pool
         pool._check_running()
-        awaited = _Awaited(self._loop_queue())
+        awaited = _Awaited(self._queue_of_loop())
         receive = awaited._receive
         result: MapResult[R] = MapResult(
             pool, lambda values: receive(False, values), lambda error: receive(True, error)
@@ -365,7 +358,7 @@ class Pool:
     def _imap(
         self, func: Callable[..., Any], iterable: Iterable[Any], chunksize: int, **settings: bool
     ) -> AsyncResults[Any]:
-        queue = self._loop_queue()
+        queue = self._queue_of_loop()
         results = self._pool._imap(func, iterable, chunksize, is_observed=True, **settings)
         return AsyncResults(results, queue)
 
@@ -374,7 +367,7 @@ class Pool:
 
         The thread has ended when this returns.
         """
-        awaited = _Awaited(self._loop_queue())
+        awaited = _Awaited(self._queue_of_loop())
 
         def run() -> None:
             try:

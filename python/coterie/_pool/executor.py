@@ -32,8 +32,6 @@ from coterie._pool.progress import Watcher
 from coterie._pool.results import Calls, IMapIterator
 from coterie.exceptions import ConfigError, StoppedError, WorkerDiedError
 
-__all__ = ["Executor", "Future"]
-
 P = ParamSpec("P")
 R = TypeVar("R")
 

@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterable, Mapping, Sized
 from multiprocessing import util
 from multiprocessing.context import BaseContext
 from multiprocessing.reduction import ForkingPickler
-from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeVar, cast, overload
 
 from coterie._coterie import PoolCore, PoolFunction, PoolJob, PoolMap
@@ -53,7 +52,6 @@ if TYPE_CHECKING:
     from coterie._pool.outcome import Outcome
     from coterie._pool.seeds import Seeds
 
-__all__ = ["Pool"]
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -195,7 +193,9 @@ class Pool:
         _check(dict(locals()))
         self._cluster: Elsewhere | None = None
         if engine is not None:
-            self._cluster = _cluster(engine, processes, retries, initializer, tuple(initargs), name)
+            from coterie._engines.clusters import Elsewhere  # noqa: PLC0415 - few need one
+
+            self._cluster = Elsewhere(engine, processes, retries, initializer, tuple(initargs), name)
             processes = self._cluster.size
         processes = processes or cpus.available()
         self._seeds: Seeds | None = None
@@ -299,12 +299,7 @@ class Pool:
         self._check_running()
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.terminate()
 
     def __del__(self, _warn: Any = warnings.warn, _run: str = RUN) -> None:
@@ -967,12 +962,6 @@ def _check(given: Mapping[str, Any]) -> None:
             "server with threads, like gunicorn -k gthread"
         )
     cpus.check_depth()
-
-
-def _cluster(*settings: Any) -> Elsewhere:
-    from coterie._engines.clusters import Elsewhere  # noqa: PLC0415 - few need one
-
-    return Elsewhere(*settings)
 
 
 def _starter(

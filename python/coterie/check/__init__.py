@@ -13,46 +13,17 @@ values. After a violation, the verdict shows the few operations that conflict, a
 :class:`Recorder` records the operations of your own system.
 """
 
+# ruff: noqa: F403 - each module says in its `__all__` what is public
 from __future__ import annotations
 
+from coterie.check import _models
 from coterie.check._history import History, Operation
-from coterie.check._models import (
-    REFUSED,
-    UNHEARD,
-    CasRegister,
-    Counter,
-    KeyValue,
-    Lock,
-    Model,
-    MultiRegister,
-    Queue,
-    Register,
-    Set,
-    SharedList,
-)
+from coterie.check._models import *
 from coterie.check._recorder import Recorder, Recording
 from coterie.check._verdict import Verdict, linearizable
 
-__all__ = [
-    "REFUSED",
-    "UNHEARD",
-    "CasRegister",
-    "Counter",
-    "History",
-    "KeyValue",
-    "Lock",
-    "Model",
-    "MultiRegister",
-    "Operation",
-    "Queue",
-    "Recorder",
-    "Recording",
-    "Register",
-    "Set",
-    "SharedList",
-    "Verdict",
-    "linearizable",
-]
+__all__ = ["History", "Operation", "Recorder", "Recording", "Verdict", "linearizable"]
+__all__ += _models.__all__
 
 
 def __dir__() -> list[str]:

@@ -6,9 +6,10 @@ import contextlib
 import json
 import os
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from decimal import Decimal, InvalidOperation
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -55,32 +56,31 @@ def lines_of(text: str) -> Iterator[tuple[int, str]]:
 _BREAK = re.compile(r"\r\n|\r|\n")
 
 
-def columns_of_rows(rows: Iterable[Any], fields: Callable[[Any], Sequence[Any] | None]) -> Columns:
-    """Return the columns of a list of operations, tuples (in the order of the columns) or mappings.
-
-    ``fields`` returns the fields of an `Operation`, and None for any other object.
-    """
+def columns_of_rows(rows: Iterable[Any], operation: type) -> Columns:
+    """Return the columns of a list of objects of the class `operation`, tuples (in the order of the columns) or mappings."""
+    fields: Callable[[Any], Sequence[Any]] = attrgetter(*COLUMNS)
     columns: Columns = {name: [] for name in COLUMNS}
     appends = [columns[name].append for name in COLUMNS]
     for number, row in enumerate(rows):
-        values = fields(row)
-        if values is None:
+        if type(row) is operation:
+            values = fields(row)
+        else:
             values = _of_mapping(number, row) if isinstance(row, Mapping) else _of_tuple(number, row)
         for append, value in zip(appends, values, strict=True):
             append(value)
     return columns
 
 
+def _wrong_names(names: Collection[str], kind: str, whole: str) -> str | None:
+    """Return what is wrong with these names of fields or columns, if anything is."""
+    faults = [f"{name!r} is not a {kind} of {whole}" for name in names if name not in COLUMNS]
+    faults += [f"the {kind} {name!r} is missing" for name in REQUIRED if name not in names]
+    return f"{faults[0]}; the {kind}s are {', '.join(COLUMNS)}" if faults else None
+
+
 def _of_mapping(number: int, row: Mapping[str, Any]) -> list[Any]:
-    strange = [name for name in row if name not in COLUMNS]
-    missing = [name for name in REQUIRED if name not in row]
-    if strange or missing:
-        what = (
-            f"{strange[0]!r} is not a field of an operation"
-            if strange
-            else f"the field {missing[0]!r} is missing"
-        )
-        raise ConfigError(f"record {number}: {what}; the fields are {', '.join(COLUMNS)}")
+    if fault := _wrong_names(row, "field", "an operation"):
+        raise ConfigError(f"record {number}: {fault}")
     return [row[name] if name in row else DEFAULTS[name] for name in COLUMNS]
 
 
@@ -99,15 +99,8 @@ def _of_tuple(number: int, row: Any) -> list[Any]:
 def columns_of_table(table: Any) -> Columns:
     """Return the columns of a mapping of lists or of a data frame."""
     names = [str(name) for name in (table if isinstance(table, Mapping) else table.columns)]
-    strange = [name for name in names if name not in COLUMNS]
-    missing = [name for name in REQUIRED if name not in names]
-    if strange or missing:
-        what = (
-            f"{strange[0]!r} is not a column of a history"
-            if strange
-            else f"the column {missing[0]!r} is missing"
-        )
-        raise ConfigError(f"{what}; the columns are {', '.join(COLUMNS)}")
+    if fault := _wrong_names(names, "column", "a history"):
+        raise ConfigError(fault)
     columns = {name: _column(table[name]) for name in names}
     length = len(columns["process"])
     for name in COLUMNS:

@@ -64,21 +64,6 @@ class Operation:
     key: Any = None
 
 
-def _fields(row: Any) -> Sequence[Any] | None:
-    if type(row) is Operation:
-        return (
-            row.process,
-            row.operation,
-            row.value,
-            row.result,
-            row.start,
-            row.end,
-            row.outcome,
-            row.key,
-        )
-    return None
-
-
 @contextmanager
 def located(places: Sequence[str]) -> Iterator[None]:
     """In errors about a record, name its place in the text that it came from instead of its number."""
@@ -147,7 +132,7 @@ class History(Sequence[Operation]):
         if is_table:
             self._columns = _formats.columns_of_table(operations)
         else:
-            self._columns = _formats.columns_of_rows(operations, _fields)
+            self._columns = _formats.columns_of_rows(operations, Operation)
         columns = self._columns = _formats.without_empty_cells(self._columns)
         times = [*columns["start"], *columns["end"]]
         ranks, count = _formats.ranked(times), len(columns["start"])
@@ -159,16 +144,7 @@ class History(Sequence[Operation]):
                     raise ConfigError(
                         f"record {number}: it ends at {times[count + number]}, before it starts at {times[number]}"
                     )
-        self._table = _coterie.CheckHistory(
-            columns["process"],
-            columns["operation"],
-            columns["value"],
-            columns["result"],
-            starts,
-            ends,
-            columns["outcome"],
-            columns["key"],
-        )
+        self._table = _coterie.CheckHistory(*(columns | {"start": starts, "end": ends}).values())
 
     @classmethod
     def from_json(cls, source: str | os.PathLike[str]) -> Self:

@@ -15,6 +15,21 @@ from typing import (
 
 from coterie.exceptions import ConfigError
 
+__all__ = [
+    "REFUSED",
+    "UNHEARD",
+    "CasRegister",
+    "Counter",
+    "KeyValue",
+    "Lock",
+    "Model",
+    "MultiRegister",
+    "Queue",
+    "Register",
+    "Set",
+    "SharedList",
+]
+
 
 class _Word:
     """A constant that equals only itself, also after pickling."""

@@ -5,35 +5,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from html import escape
-from typing import Any, Protocol
+from itertools import accumulate
+from typing import Any
 
-
-class Shown(Protocol):
-    """The attributes of an operation that are drawn."""
-
-    @property
-    def process(self) -> Any: ...
-    @property
-    def operation(self) -> str: ...
-    @property
-    def value(self) -> Any: ...
-    @property
-    def result(self) -> Any: ...
-    @property
-    def start(self) -> Any: ...
-    @property
-    def end(self) -> Any: ...
-    @property
-    def outcome(self) -> str: ...
-    @property
-    def key(self) -> Any: ...
+from coterie.check._history import Operation
 
 
 @dataclass(frozen=True)
 class Bar:
     """An operation as a bar in a lane. Columns are the ranks of all starts and ends in time."""
 
-    operation: Shown
+    operation: Operation
     role: str
     lane: int
     first: int
@@ -45,7 +27,7 @@ READS = {"read", "get", "dequeue", "contains", "pop"}
 WORDS_MAX = 28
 
 
-def describe(operation: Shown) -> str:
+def describe(operation: Operation) -> str:
     """Return a short text with the operation, its argument and its result."""
     words = [operation.operation]
     if operation.value is not None:
@@ -64,20 +46,15 @@ def _short(value: Any) -> str:
     return text if len(text) <= WORDS_MAX else f"{text[: WORDS_MAX - 1]}…"
 
 
-def bars(operations: Sequence[Shown], roles: Sequence[str], times: Sequence[tuple[Any, Any]]) -> list[Bar]:
+def bars(
+    operations: Sequence[Operation], roles: Sequence[str], times: Sequence[tuple[Any, Any]]
+) -> list[Bar]:
     """Assign lanes and columns to operations, which are sorted by their starts. ``times`` are numbers."""
-    marks = sorted(
-        {(start, 0) for start, _ in times} | {(end, 1) for _, end in times if end is not None},
-    )
+    marks = sorted({(start, 0) for start, _ in times} | {(end, 1) for _, end in times if end is not None})
     column = {mark: place for place, mark in enumerate(marks)}
-    lanes: list[tuple[Any, int]] = []
-    """By lane: whose it is, and the column up to which it is taken."""
     made = []
-    processes: list[Any] = []
-    for operation in operations:
-        if operation.process not in processes:
-            processes.append(operation.process)
-    taken: dict[Any, list[int]] = {process: [] for process in processes}
+    # By process: the column up to which each of its lanes is taken.
+    taken: dict[Any, list[int]] = {operation.process: [] for operation in operations}
     for operation, role, (start, end) in zip(operations, roles, times, strict=True):
         first = column[start, 0]
         last = None if end is None or role == "perhaps" else column[end, 1]
@@ -88,11 +65,7 @@ def bars(operations: Sequence[Shown], roles: Sequence[str], times: Sequence[tupl
             own.append(until)
         own[row] = until
         made.append((operation, role, row, first, last))
-    base, lane_of = 0, {}
-    for process in processes:
-        lane_of[process] = base
-        base += len(taken[process])
-        lanes.extend((process, 0) for _ in taken[process])
+    lane_of = dict(zip(taken, accumulate(map(len, taken.values()), initial=0), strict=False))
     return [
         Bar(operation, role, lane_of[operation.process] + row, first, last)
         for operation, role, row, first, last in made
@@ -180,7 +153,7 @@ def _step(made: Sequence[Bar], columns: int) -> float:
     return min(step, COLUMN_MAX)
 
 
-def hover(operation: Shown, role: str) -> str:
+def hover(operation: Operation, role: str) -> str:
     """Return the full description of an operation, for its tooltip."""
     until = "?" if operation.end is None else operation.end
     meaning = {

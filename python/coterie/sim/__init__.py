@@ -21,74 +21,19 @@ Examples
 True
 """
 
+# ruff: noqa: F403 - each module says in its `__all__` what is public
 from __future__ import annotations
 
+from coterie.sim import _faults
 from coterie.sim._diagram import Diagram
-from coterie.sim._faults import (
-    Bridge,
-    Corrupt,
-    Crash,
-    Drift,
-    Drop,
-    Duplicate,
-    FailSync,
-    FalseEvidence,
-    Fault,
-    Faults,
-    FullDisk,
-    Heal,
-    Jump,
-    Links,
-    OneWay,
-    Partition,
-    Pause,
-    Reorder,
-    Rot,
-    SlowDisk,
-    SlowLink,
-    StalledDisk,
-    Swarm,
-)
+from coterie.sim._faults import *
 from coterie.sim._processes import Outbox, Process, Random
 from coterie.sim._shrink import Shrunk
 from coterie.sim._trace import Row, Trace
 from coterie.sim._world import Clients, World, replay
 
-__all__ = [
-    "Bridge",
-    "Clients",
-    "Corrupt",
-    "Crash",
-    "Diagram",
-    "Drift",
-    "Drop",
-    "Duplicate",
-    "FailSync",
-    "FalseEvidence",
-    "Fault",
-    "Faults",
-    "FullDisk",
-    "Heal",
-    "Jump",
-    "Links",
-    "OneWay",
-    "Outbox",
-    "Partition",
-    "Pause",
-    "Process",
-    "Random",
-    "Reorder",
-    "Rot",
-    "Row",
-    "Shrunk",
-    "SlowDisk",
-    "SlowLink",
-    "StalledDisk",
-    "Swarm",
-    "Trace",
-    "World",
-    "replay",
-]
+__all__ = ["Clients", "Diagram", "Outbox", "Process", "Random", "Row", "Shrunk", "Trace", "World", "replay"]
+__all__ += _faults.__all__
 
 
 def __dir__() -> list[str]:

@@ -8,10 +8,37 @@ from math import inf, isfinite
 from typing import TYPE_CHECKING, Any, cast
 
 from coterie import _coterie
+from coterie._typing import check_int
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
     from coterie.sim._trace import Trace
+
+__all__ = [
+    "Bridge",
+    "Corrupt",
+    "Crash",
+    "Drift",
+    "Drop",
+    "Duplicate",
+    "FailSync",
+    "FalseEvidence",
+    "Fault",
+    "Faults",
+    "FullDisk",
+    "Heal",
+    "Jump",
+    "Links",
+    "OneWay",
+    "Partition",
+    "Pause",
+    "Reorder",
+    "Rot",
+    "SlowDisk",
+    "SlowLink",
+    "StalledDisk",
+    "Swarm",
+]
 
 
 @dataclass(frozen=True, slots=True)
@@ -543,8 +570,7 @@ class Swarm:
             yield Crash(node=node, start=start + soon, length=length, key=random.word() | 1)
 
     def _check_draw(self, members: int, seconds: float) -> None:
-        if isinstance(members, bool) or not isinstance(members, int) or not 1 <= members <= 1024:
-            raise ConfigError(f"members is {members!r}; it must be an int from 1 to 1024")
+        check_int("members", members, 1, 1024)
         horizon = self._horizon(seconds)
         if not (isfinite(horizon) and horizon >= 0 and isfinite(self.interval) and self.interval > 0):
             raise ConfigError("a swarm needs a finite horizon, and an interval above 0")

@@ -13,6 +13,7 @@ from math import inf, isfinite
 from typing import TYPE_CHECKING, Any, Literal, Self
 
 from coterie import _coterie
+from coterie._typing import check_int
 from coterie.exceptions import ConfigError, InvariantViolated, StoppedError, UnknownNodeError
 from coterie.protocol import Answer
 from coterie.raft import Membership, Node, Run
@@ -79,9 +80,7 @@ class Clients:
         if not _OPERATIONS & set(self.operations):
             raise ConfigError("operations: there must be at least one that clients send, such as put or get")
         for name, most in (("count", 10_000), ("keys", 1 << 32)):
-            value = getattr(self, name)
-            if isinstance(value, bool) or not isinstance(value, int) or not 1 <= value <= most:
-                raise ConfigError(f"{name} is {value!r}; it must be an int from 1 to {most}")
+            check_int(name, getattr(self, name), 1, most)
         for name in ("rate", "timeout"):
             number = getattr(self, name)
             if not (isinstance(number, float | int) and 0 < number <= 1e6):
@@ -203,10 +202,8 @@ class World(_coterie.SimWorld):
             del settings[name]
         if not callable(factory):
             raise ConfigError(f"factory is {factory!r}; it must be a function of an id")
-        if isinstance(members, bool) or not isinstance(members, int) or not 1 <= members <= 1024:
-            raise ConfigError(f"members is {members!r}; it must be an int from 1 to 1024")
-        if isinstance(trace_rows, bool) or not isinstance(trace_rows, int) or not 0 <= trace_rows <= 10**7:
-            raise ConfigError(f"trace_rows is {trace_rows!r}; it must be an int from 0 to 10,000,000")
+        check_int("members", members, 1, 1024)
+        check_int("trace_rows", trace_rows, 0, 10**7)
         if fidelity not in ("values", "bytes"):
             raise ConfigError(f'fidelity is {fidelity!r}; it must be "values" or "bytes"')
         if clients is not None and not isinstance(clients, Clients):

@@ -27,39 +27,24 @@ Examples
 'blue'
 """
 
+# ruff: noqa: F403 - each module says in its `__all__` what is public
 from __future__ import annotations
 
-from coterie.textbook._commit import Coordinator, Participant
-from coterie.textbook._ledger import Ledger, LedgerBlock, LedgerProof, picture, verify_ledger
-from coterie.textbook._nodes import DistributedSystem, Node
-from coterie.textbook._paxos import Acceptor, Paxos, PaxosAcceptor, PaxosProposer, Proposer, paxos
-from coterie.textbook._raft import Follower, Leader, Observer, Raft, raft
-from coterie.textbook._raft_roles import RaftFollower, RaftLeader
+from coterie.textbook import _commit, _ledger, _nodes, _paxos, _raft, _raft_roles
+from coterie.textbook._commit import *
+from coterie.textbook._ledger import *
+from coterie.textbook._nodes import *
+from coterie.textbook._paxos import *
+from coterie.textbook._raft import *
+from coterie.textbook._raft_roles import *
 
-__all__ = [
-    "Acceptor",
-    "Coordinator",
-    "DistributedSystem",
-    "Follower",
-    "Leader",
-    "Ledger",
-    "LedgerBlock",
-    "LedgerProof",
-    "Node",
-    "Observer",
-    "Participant",
-    "Paxos",
-    "PaxosAcceptor",
-    "PaxosProposer",
-    "Proposer",
-    "Raft",
-    "RaftFollower",
-    "RaftLeader",
-    "paxos",
-    "picture",
-    "raft",
-    "verify_ledger",
-]
+__all__: list[str] = []
+__all__ += _commit.__all__
+__all__ += _ledger.__all__
+__all__ += _nodes.__all__
+__all__ += _paxos.__all__
+__all__ += _raft.__all__
+__all__ += _raft_roles.__all__
 
 
 def __dir__() -> list[str]:

@@ -15,14 +15,13 @@ from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
+from coterie._typing import check_int
 from coterie.exceptions import ConfigError, UnknownNodeError
 from coterie.sim._diagram import drawing, story, terminal
 from coterie.sim._diagram.choice import Choice, choose
 
 if TYPE_CHECKING:
     from coterie.sim import Trace
-
-__all__ = ["Diagram"]
 
 
 class Diagram:
@@ -96,12 +95,9 @@ class Diagram:
         scale: Literal["events", "time"] = "events",
         step: int | None = None,
     ) -> None:
-        if isinstance(events, bool) or not isinstance(events, int) or not 0 <= events <= 100_000:
-            raise ConfigError(f"events is {events!r}; it must be an int from 0 to 100,000")
-        if width is not None and (
-            isinstance(width, bool) or not isinstance(width, int) or not 200 <= width <= 100_000
-        ):
-            raise ConfigError(f"width is {width!r}; it must be an int from 200 to 100,000")
+        check_int("events", events, 0, 100_000)
+        if width is not None:
+            check_int("width", width, 200, 100_000)
         if scale not in ("events", "time"):
             raise ConfigError(f'scale is {scale!r}; it must be "events" or "time"')
         told = story.read(trace)
@@ -153,8 +149,7 @@ class Diagram:
         str
             The lines, without a line break at the end.
         """
-        if isinstance(width, bool) or not isinstance(width, int) or not 40 <= width <= 10_000:
-            raise ConfigError(f"width is {width!r}; it must be an int from 40 to 10,000")
+        check_int("width", width, 40, 10_000)
         return terminal.write(self._choice, width, in_ascii=ascii)
 
     def save(self, path: str | PathLike[str]) -> Path:
