@@ -886,5 +886,23 @@ def test_our_own_histories_are_judged_as_their_names_say(path: Path) -> None:
         assert len(verdict.conflict) <= 12
 
 
+@pytest.mark.parametrize("path", sorted(HISTORIES.glob("register_*.jsonl")), ids=lambda path: path.stem)
+def test_our_own_histories_are_judged_alike_as_logs_of_jepsen(path: Path) -> None:
+    """What the public histories show, in every clone."""
+    events = []
+    # Each operation is a process of its own, because a call comes before an answer at the same time.
+    for process, it in enumerate(History.from_json(path)):
+        events.append((it.start, 0, process, "invoke", it.operation, it.value))
+        if it.outcome == "ok":
+            events.append(
+                (it.end, 1, process, "ok", it.operation, it.result if it.value is None else it.value)
+            )
+    log = "".join(
+        f"INFO  jepsen.util - {process}\t:{kind}\t:{operation}\t{'nil' if value is None else value}\n"
+        for _, _, process, kind, operation, value in sorted(events)
+    )
+    assert linearizable(History.from_jepsen(log), "cas-register").outcome == path.stem.rpartition("_")[2]
+
+
 def test_the_guard_sees_our_own_histories() -> None:
     assert len(list(recorded())) >= 8

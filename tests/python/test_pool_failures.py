@@ -598,7 +598,11 @@ def test_a_stopped_pool_says_so() -> None:
     assert issubclass(StoppedError, coterie.RequestError)
 
 
-def test_garbage_of_an_earlier_pool_harms_no_worker_of_the_next() -> None:
+def test_garbage_of_an_earlier_pool_harms_no_worker_of_the_next(request: pytest.FixtureRequest) -> None:
+    # Otherwise each collection would go through all that pytest has loaded.
+    gc.freeze()
+    request.addfinalizer(gc.unfreeze)
+
     def collect(_: int) -> int:
         return gc.collect()
 

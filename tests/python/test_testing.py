@@ -63,6 +63,8 @@ class Project:
     def python(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         # Options of the pytest session that runs this test must not reach the project's session.
         environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST")}
+        # The plugins of these packages take longer to load than a project's tests take to run.
+        environment["PYTEST_ADDOPTS"] = "-p no:hypothesispytest -p no:zarr"
         return subprocess.run(
             [sys.executable, *arguments],
             cwd=self.folder,
