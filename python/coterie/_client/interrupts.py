@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-import signal
+# The functions of `signal` try to turn each handler into an enum, which takes five times as long as their work.
+import _signal as signal  # type: ignore[import-not-found]
 import threading
 from typing import Any
 

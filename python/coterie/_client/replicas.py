@@ -300,8 +300,10 @@ class Replica:
             applying.name = ""
 
     def _outside(self, outcome: Outcome) -> Outcome:
+        if type(outcome.value) in _IMMUTABLE:
+            return outcome
         try:
-            return outcome._replace(value=self.outside(outcome.value))
+            return Outcome(self.outside(outcome.value), outcome.error)
         except BaseException as error:  # noqa: BLE001 - it concerns only the caller
             return Outcome(None, error)
 
