@@ -68,14 +68,14 @@ if TYPE_CHECKING:
         testing as testing,
         textbook as textbook,
     )
-    from coterie._client.databases import (
+    from coterie._client.databases import RecoveredPart as RecoveredPart
+    from coterie._client.fence import Fence as Fence
+    from coterie._client.synchronous import (
         DatabaseTransaction as DatabaseTransaction,
-        RecoveredPart as RecoveredPart,
+        connect as connect,
         recover as recover,
         transaction as transaction,
     )
-    from coterie._client.fence import Fence as Fence
-    from coterie._client.synchronous import connect as connect
     from coterie._commit import (
         three_phase_commit as three_phase_commit,
         two_phase_commit as two_phase_commit,
@@ -136,7 +136,7 @@ __all__ = [
 _LATER = {
     "Cluster": "coterie._member.cluster",
     "ConsistentHash": "coterie.ring",
-    "DatabaseTransaction": "coterie._client.databases",
+    "DatabaseTransaction": "coterie._client.synchronous",
     "Executor": "coterie._pool.executor",
     "Fence": "coterie._client.fence",
     "Future": "coterie._pool.executor",
@@ -147,9 +147,9 @@ _LATER = {
     "TaskTimeoutError": "coterie._pool.timeouts",
     "connect": "coterie._client.synchronous",
     "mapreduce": "coterie.bag._mapreduce",
-    "recover": "coterie._client.databases",
+    "recover": "coterie._client.synchronous",
     "three_phase_commit": "coterie._commit",
-    "transaction": "coterie._client.databases",
+    "transaction": "coterie._client.synchronous",
     "two_phase_commit": "coterie._commit",
 }
 if sys.platform not in ("linux", "darwin"):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import shutil
@@ -11,13 +12,14 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any, Self
 
 import pytest
 
 import coterie
+import coterie.aio
 from coterie._member.ports import free_ports
 
 psycopg = pytest.importorskip("psycopg", reason="`make engines` installs it")
@@ -190,10 +192,134 @@ def test_what_is_no_connection_for_two_phases_is_refused(client: coterie.client.
             coterie.transaction(client, *wrong)
 
 
+def test_a_connection_that_waits_in_the_other_way_is_refused(
+    cluster: coterie.Cluster, client: coterie.client.Client, databases: tuple[Postgres, Postgres]
+) -> None:
+    async def main() -> None:
+        async with opened(cluster, databases) as (awaited, one, _):
+            with pytest.raises(coterie.ConfigError, match=r"are awaited need coterie\.aio\.transaction"):
+                coterie.transaction(client, one)
+            with databases[0].connect() as plain, pytest.raises(coterie.ConfigError, match="does not fit"):
+                coterie.aio.transaction(awaited, plain)
+
+    asyncio.run(main())
+
+
+def test_a_transaction_is_one_write_of_the_cluster(
+    client: coterie.client.Client, databases: tuple[Postgres, Postgres], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    goes_on = threading.Event()
+    monkeypatch.setattr("coterie._client.synchronous.databases.sleep", lambda _: goes_on.wait(60))
+    with databases[0].connect() as one, databases[1].connect() as other:
+        move(client, one, other)
+        before = client.kv.range("coterie/transaction/")
+        for _ in range(20):
+            move(client, one, other)
+        after = client.kv.range("coterie/transaction/")
+    goes_on.set()
+    assert after.revision - before.revision <= 21  # perhaps with the deletion of the first decision
+    assert len(after) <= len(before) + 1
+
+
+@contextlib.asynccontextmanager
+async def opened(cluster: coterie.Cluster, databases: tuple[Postgres, Postgres]) -> AsyncIterator[Any]:
+    async with (
+        coterie.aio.connect(cluster.url, secret=cluster.secret, timeout=20) as client,
+        await psycopg.AsyncConnection.connect(databases[0].address) as one,
+        await psycopg.AsyncConnection.connect(databases[1].address) as other,
+    ):
+        yield client, one, other
+
+
+async def move_in_a_task(client: Any, one: Any, other: Any, amount: int = 1) -> None:
+    async with coterie.aio.transaction(client, one, other):
+        await other.execute("UPDATE accounts SET amount = amount + %s", (amount,))
+        await one.execute("UPDATE accounts SET amount = amount - %s", (amount,))
+
+
+def test_tasks_change_both_databases_or_none(
+    cluster: coterie.Cluster, databases: tuple[Postgres, Postgres]
+) -> None:
+    async def main() -> None:
+        async with opened(cluster, databases) as (client, one, other):
+            await move_in_a_task(client, one, other, 30)
+            with pytest.raises(psycopg.errors.CheckViolation):
+                await move_in_a_task(client, one, other, 71)
+            await move_in_a_task(client, one, other)
+            assert await coterie.aio.recover(client, one, other) == []
+
+    asyncio.run(main())
+    assert [database.amount() for database in databases] == [69, 131]
+
+
+def test_a_cancellation_at_any_step_leaves_nothing_to_recover(
+    cluster: coterie.Cluster, databases: tuple[Postgres, Postgres], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    steps_left, tasks = [0], list[asyncio.Task[None]]()
+
+    async def step() -> None:
+        steps_left[0] -= 1
+        if steps_left[0] == -1:
+            tasks[-1].cancel()
+            await asyncio.sleep(0)
+
+    def cancelling(function: Any) -> Any:
+        async def call(*args: Any) -> Any:
+            await step()
+            result = await function(*args)
+            await step()
+            return result
+
+        return call
+
+    for name in "tpc_begin", "tpc_prepare", "tpc_commit":
+        monkeypatch.setattr(psycopg.AsyncConnection, name, cancelling(getattr(psycopg.AsyncConnection, name)))
+    kind = coterie.aio.DatabaseTransaction
+    monkeypatch.setattr(kind, "_decide", cancelling(kind._decide))
+
+    async def main() -> None:
+        moved = 0
+        for number in range(14):
+            async with opened(cluster, databases) as (client, one, other):
+                steps_left[0] = number
+                tasks.append(asyncio.create_task(move_in_a_task(client, one, other)))
+                with pytest.raises(asyncio.CancelledError) as caught:
+                    await tasks[-1]
+                moved += "Everything was committed." in getattr(caught.value, "__notes__", [])
+                assert [database.prepared() for database in databases] == [0, 0], number
+                assert [database.amount() for database in databases] == [100 - moved, 100 + moved], number
+        assert moved == 5, "after the decision, and before and after each commit"
+
+    asyncio.run(main())
+
+
+def test_a_cancelled_task_leaves_a_database_that_hangs_to_recovery(
+    cluster: coterie.Cluster, databases: tuple[Postgres, Postgres], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coterie._client.databases._GRACE", 0.01)
+
+    async def main() -> None:
+        async with opened(cluster, databases) as (client, one, other):
+
+            async def hang() -> None:
+                task.cancel()
+                await asyncio.sleep(60)
+
+            one.tpc_commit = other.tpc_commit = hang
+            task = asyncio.create_task(move_in_a_task(client, one, other))
+            with pytest.raises(asyncio.CancelledError, match="everything is committed, but 2 of 2"):
+                await task
+            async with opened(cluster, databases) as again:
+                assert [part.outcome for part in await coterie.aio.recover(*again)] == ["committed"] * 2
+
+    asyncio.run(main())
+    assert [database.amount() for database in databases] == [99, 101]
+
+
 KILLED = """
 import os, signal, sys
 import coterie, psycopg
-from coterie._client.databases import DatabaseTransaction
+from coterie import DatabaseTransaction
 
 step, addresses = int(sys.argv[1]), sys.argv[2:4]
 steps = 0

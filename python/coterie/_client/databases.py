@@ -1,59 +1,22 @@
-"""All-or-nothing changes in several databases: two-phase commit, with the decision in the cluster.
+"""What transactions over databases have in common for threads and event loops, and how each makes calls at the same time.
 
-```text
-begin each part ── the program's statements ── prepare each part ── store the decision ── commit each part
-      roll back <── if the process dies before the decision          from here on: commit
-```
-
-A part that was prepared survives the death of this process and of its database, and holds its locks until somebody
-ends it. Whoever does that asks the cluster: a decision that is not there means that the part is rolled back. Before
-that, `recover` takes the lock that the dead process has held. The decision is only stored together with a check of
-that lock, so a process that was merely paused cannot decide any more.
+`scripts/unasync.py` replaces `Tasks` by `Threads`.
 """
 
 from __future__ import annotations
 
 import contextlib
-import itertools
 import threading
-import time
-import uuid
 import weakref
 from collections import deque
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
-from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Self
+from collections.abc import Awaitable, Callable, Sequence
+from queue import SimpleQueue
+from typing import Any, Literal, NamedTuple
 
-from coterie._client.arguments import refused, seconds
-from coterie._client.synchronous import KeyValue
-from coterie.exceptions import (
-    ConfigError,
-    CoterieError,
-    LockLostError,
-    RequestError,
-    UnavailableError,
-    UnknownOutcomeError,
-)
+__all__ = ["Ended", "RecoveredPart", "Tasks", "Threads", "other_kind"]
 
-if TYPE_CHECKING:
-    from coterie._client.synchronous import Client, Lock
-
-__all__ = ["DatabaseTransaction", "RecoveredPart", "recover", "transaction"]
-
-# The decisions. The last one also says that its process has given up, although it lives.
-_COMMIT, _ROLL_BACK, _LEFT = b"commit", b"roll back", b"commit, left to others"
-
-# Marks our transactions among those of other programs.
-_FORMAT = 0x636F74
-_HOME = "coterie/transaction/"
-# What libpq calls a transaction in which a statement has failed.
-_FAILED = 3
-_THREADS = 100
-# A transaction of the cluster may have so many steps.
-_STEPS = 128
-# Seconds between two attempts to learn whether a decision was stored.
-_RETRY_INTERVAL = 0.2
+# Seconds for which a cancelled task still waits for its databases.
+_GRACE = 5.0
 
 
 class RecoveredPart(NamedTuple):
@@ -83,334 +46,85 @@ class RecoveredPart(NamedTuple):
     outcome: Literal["committed", "rolled back", "in progress", "ended by hand", "of another cluster"]
 
 
-class _Coordinator:
-    """The identity under which a client decides about transactions, as long as it holds a lock."""
-
-    def __init__(self, client: Client) -> None:
-        self.id, self._numbers = uuid.uuid4().hex[:12], itertools.count()
-        self._cluster = _cluster_of(client)
-        self._ended = deque[str]()
-        self._deleting = threading.Lock()
-        # Databases that work at the same time: each transaction uses one thread fewer than it has databases.
-        self.threads = ThreadPoolExecutor(_THREADS, thread_name_prefix="coterie-databases")
-        self.lock = _lock_of(client, self.id)
-        # Nobody else knows this lock, so only an outage can delay it.
-        if not self.lock.acquire(timeout=client._timeout):
-            raise UnavailableError(
-                f"no lock could be acquired: {client._core.trouble() or 'the cluster is slow'}"
-            )
-
-    def next_name(self) -> str:
-        """Return a name for a new transaction."""
-        return f"{self._cluster}.{self.id}.{next(self._numbers)}"
-
-    def forget(self, kv: KeyValue, name: str) -> None:
-        """Delete the decision about a transaction that has ended everywhere.
-
-        Nobody waits for this. If it fails, the decision stays, which does no harm.
-        """
-        self._ended.append(name)
-        self.threads.submit(self._forget, kv)
-
-    def _forget(self, kv: KeyValue) -> None:
-        # Whoever comes next deletes with one write what has ended meanwhile, and the others find nothing.
-        with self._deleting:
-            deletion, count = kv.transaction(), min(len(self._ended), _STEPS)
-            for _ in range(count):
-                deletion.delete(_HOME + self._ended.popleft())
-            if count:
-                deletion.commit()
+def other_kind(connection: Any) -> str:
+    """Say that a connection waits in another way than the function that has got it."""
+    return f"{connection!r} does not fit: connections whose methods are awaited need coterie.aio.transaction and coterie.aio.recover, all others coterie.transaction and coterie.recover"
 
 
-_coordinators: weakref.WeakKeyDictionary[Client, _Coordinator] = weakref.WeakKeyDictionary()
-_choosing = threading.Lock()
+class Ended(NamedTuple):
+    """How calls have ended that were made at the same time."""
+
+    #: What each has raised.
+    failures: list[BaseException | None]
+    #: A cancellation that has come meanwhile. The caller raises it when the databases are in order.
+    cancellation: BaseException | None = None
 
 
-def _coordinator_of(client: Client) -> _Coordinator:
-    with _choosing:
-        coordinator = _coordinators.get(client)
-        if coordinator is None or coordinator.lock.lost.is_set():
-            _coordinators[client] = coordinator = _Coordinator(client)
-        return coordinator
+class Tasks:
+    """Makes calls at the same time, in tasks."""
 
+    async def together(self, calls: Sequence[Callable[[], Awaitable[object]]]) -> Ended:
+        """Make the calls. A cancellation lets them finish, if they do so soon: a prepared part keeps its locks until it ends."""
+        import asyncio  # noqa: PLC0415 - it loads slowly, and threads do not need it
 
-def _lock_of(client: Client, coordinator: str) -> Lock:
-    return client.lock(f"coterie/coordinator/{coordinator}")
-
-
-def _cluster_of(client: Client) -> str:
-    """Return a name for the data of the cluster. Another cluster does not know what was decided in this one."""
-    key = f"{_HOME}cluster"
-    while (name := client.kv.get(key)) is None:
-        client.kv.compare_and_swap(key, None, uuid.uuid4().hex[:12])
-    return name.decode()
-
-
-def transaction(client: Client, *connections: Any, timeout: float = 30.0) -> DatabaseTransaction:
-    """Change several databases: all of them, or none.
-
-    The connections are used in the ``with`` block as always, but without `commit`. At its end the changes of all
-    databases are committed. If the block or a database fails before that, all are rolled back.
-
-    Parameters
-    ----------
-    client
-        A client of the cluster that keeps the decision.
-    connections
-        Connections with the two-phase methods of PEP 249, such as those of psycopg. None may be in a transaction.
-        PostgreSQL needs ``max_prepared_transactions`` greater than 0.
-    timeout
-        Seconds to find out whether the decision was stored, if the cluster does not answer.
-
-    Raises
-    ------
-    UnknownOutcomeError
-        At the end of the block: some database has not confirmed the commit, or the cluster did not say what was
-        decided. Do not repeat the changes: `recover` completes them.
-
-    Notes
-    -----
-    If this process dies, the databases keep the prepared changes and their locks until some process calls
-    `recover`. Let a job do that regularly. A connection whose part of the transaction could not be ended is closed.
-
-    Examples
-    --------
-    The statements are those of the driver:
-
-    >>> import coterie
-    >>> def move(client, stock, sales):  # two connections of psycopg
-    ...     with coterie.transaction(client, stock, sales):
-    ...         stock.execute("UPDATE bolts SET number = number - 1")
-    ...         sales.execute("INSERT INTO sold VALUES ('bolt')")
-    """
-    return DatabaseTransaction(client, connections, timeout)
-
-
-def recover(client: Client, *connections: Any, timeout: float = 60.0) -> list[RecoveredPart]:
-    """End what dead processes have left of their transactions, as it was decided.
-
-    Any process may call this, at any time, and several may do so at once.
-
-    Parameters
-    ----------
-    client
-        A client of the cluster that keeps the decisions.
-    connections
-        Connections to the databases, which are not in a transaction.
-    timeout
-        Seconds to wait for another process that recovers, before `LockTimeoutError` is raised.
-
-    Returns
-    -------
-    list of RecoveredPart
-        What was found in the databases; an empty list if nothing was left.
-
-    Examples
-    --------
-    >>> import coterie
-    >>> def job(client, stock, sales):
-    ...     for part in coterie.recover(client, stock, sales):
-    ...         print(part.transaction, part.outcome)
-    """
-    _check(client, connections)
-    # One process at a time: then a part that has vanished was ended by somebody else.
-    with client.lock("coterie/recovery", timeout=timeout):
-        return [
-            RecoveredPart(xid[1], number, _end(client, connection, xid))
-            for number, connection in enumerate(connections)
-            for xid in _prepared_in(connection)
+        tasks, cancellation = [asyncio.ensure_future(call()) for call in calls], None
+        try:
+            await asyncio.wait(tasks)
+        except asyncio.CancelledError as error:
+            cancellation = error
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.wait(tasks, timeout=_GRACE)
+        # `cancel` returns whether a task has not ended yet.
+        failures = [
+            (cancellation or asyncio.CancelledError())
+            if task.cancel() or task.cancelled()
+            else task.exception()
+            for task in tasks
         ]
+        return Ended(failures, cancellation)
 
 
-def _check(client: Client, connections: tuple[Any, ...]) -> None:
-    if not isinstance(getattr(client, "kv", None), KeyValue):
-        raise refused("client", client, "a client that coterie.connect has returned")
-    if not connections or len({*map(id, connections)}) < len(connections):
-        raise refused("connections", connections, "one connection for each database")
-    for connection in connections:
-        if not callable(getattr(connection, "tpc_begin", None)):
-            raise ConfigError(f"{connection!r} has no two-phase methods (PEP 249: tpc_begin and others)")
+class Threads:
+    """Makes calls at the same time, in threads that wait for more. A `ThreadPoolExecutor` takes longer than a near database."""
 
+    def __init__(self) -> None:
+        self._idle, self._all = deque[SimpleQueue[Any]](), list[SimpleQueue[Any]]()
+        weakref.finalize(self, _dismiss, self._all).atexit = False
 
-def _prepared_in(connection: Any) -> list[Any]:
-    """Return the ids of our prepared parts. PostgreSQL lists those of all databases of a server."""
-    here = getattr(getattr(connection, "info", None), "dbname", None)
-    return [
-        xid
-        for xid in connection.tpc_recover()
-        if xid[0] == _FORMAT and (here is None or getattr(xid, "database", here) == here)
-    ]
+    def together(self, calls: Sequence[Callable[[], object]]) -> Ended:
+        """Make the calls, the first one in this thread."""
+        results = [self._start(call) for call in calls[1:]]
+        return Ended([_raised(calls[0]), *(result() for result in results)])
 
-
-def _end(client: Client, connection: Any, xid: Any) -> Any:
-    """End a prepared part as it was decided, and return the outcome."""
-    cluster, coordinator, _ = xid[1].split(".")
-    if cluster != _cluster_of(client):
-        return "of another cluster"
-    key = _HOME + xid[1]
-    decision = client.kv.get(key)
-    if decision not in (_LEFT, _ROLL_BACK):
-        lock = _lock_of(client, coordinator)
-        if not lock.acquire(blocking=False):
-            return "in progress"
-        # From here on, its former holder cannot decide any more.
-        lock.release()
-        decision = client.kv.get(key)
-    is_committed = decision in (_COMMIT, _LEFT)
-    try:
-        (connection.tpc_commit if is_committed else connection.tpc_rollback)(xid)
-    except Exception:
-        if any(tuple(each) == tuple(xid) for each in _prepared_in(connection)):
-            raise
-        return "ended by hand"
-    return "committed" if is_committed else "rolled back"
-
-
-class DatabaseTransaction:
-    """A change of several databases, as a context manager. Made by `transaction`.
-
-    Attributes
-    ----------
-    name : str
-        The name of the transaction in the databases; empty before the block begins.
-
-    Examples
-    --------
-    >>> import coterie
-    >>> with coterie.connect("memory:") as client:
-    ...     coterie.transaction(client, "no connection")
-    Traceback (most recent call last):
-        ...
-    coterie.exceptions.ConfigError: 'no connection' has no two-phase methods (PEP 249: tpc_begin and others)
-    """
-
-    def __init__(self, client: Client, connections: tuple[Any, ...], timeout: float) -> None:
-        _check(client, connections)
-        self._client, self._connections, self._timeout = client, connections, seconds("timeout", timeout)
-        self.name = ""
-
-    def __enter__(self) -> Self:
-        if self.name:
-            raise RequestError("this transaction has ended or is in progress; begin another one")
-        self._coordinator = _coordinator_of(self._client)
-        self.name = self._coordinator.next_name()
-        for number, connection in enumerate(self._connections):
-            try:
-                connection.tpc_begin(connection.xid(_FORMAT, self.name, str(number)))
-            except BaseException:
-                self._roll_back(self._connections[:number])
-                raise
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        if error is not None:
-            self._roll_back(self._connections)
-            return
+    def _start(self, call: Callable[[], object]) -> Callable[[], BaseException | None]:
+        """Begin a call, and return the function that waits for its end."""
         try:
-            self._prepare()
-        except BaseException:
-            self._roll_back(self._connections)
-            raise
-        interruption = None
-        try:
-            is_decided = self._decide()
-        except (RequestError, UnavailableError):  # nothing was stored
-            self._roll_back(self._connections)
-            raise
-        except BaseException as unknown:  # noqa: BLE001 - raised when all have done what was decided
-            is_decided = self._settle()
-            interruption = None if isinstance(unknown, UnknownOutcomeError) else unknown
-        if is_decided:
-            self._commit()
-        else:
-            self._roll_back(self._connections)
-        if interruption is not None:
-            raise interruption
-        if not is_decided:
-            raise LockLostError(
-                "everything was rolled back: this process was cut off from the cluster for too long to decide",
-                token=self._coordinator.lock.token,
+            inbox = self._idle.pop()
+        except IndexError:
+            self._all.append(inbox := SimpleQueue())
+            helper = threading.Thread(
+                target=_help, args=(inbox, self._idle), name="coterie-databases", daemon=True
             )
-
-    def _prepare(self) -> None:
-        for number, connection in enumerate(self._connections):
-            # PostgreSQL does not report an error when it is to prepare such a transaction: it rolls back.
-            if getattr(getattr(connection, "info", None), "transaction_status", None) == _FAILED:
-                raise RequestError(
-                    f"everything was rolled back, because a statement has failed in database {number}"
-                )
-        for failure in self._together("tpc_prepare"):
-            if failure is not None:
-                raise failure
-
-    def _decide(self) -> bool:
-        """Store the decision to commit, unless this process has lost its lock; return whether it is stored."""
-        key, lock = _HOME + self.name, self._coordinator.lock
-        decision = self._client.kv.transaction().put(key, _COMMIT).require(key, exists=False)
-        return decision.require(lock.key, create_revision=lock.token).commit().succeeded
-
-    def _settle(self) -> bool:
-        """Find out whether a decision was stored that may still be on its way. It fails if another one is there."""
-        key, end = _HOME + self.name, time.monotonic() + self._timeout
-        try:
-            while time.monotonic() < end:
-                with contextlib.suppress(UnavailableError, UnknownOutcomeError):
-                    self._client.kv.compare_and_swap(key, None, _ROLL_BACK)
-                    return self._client.kv.get(key) == _COMMIT
-                time.sleep(_RETRY_INTERVAL)
-        except BaseException:
-            self._leave()
-            raise
-        self._leave()
-        raise UnknownOutcomeError(
-            "the cluster does not answer, so it is unknown whether the databases will commit or roll back: coterie.recover does what was decided"
-        )
-
-    def _commit(self) -> None:
-        failures = self._together("tpc_commit")
-        left = [failure for failure in failures if failure is not None]
-        if not left:
-            self._coordinator.forget(self._client.kv, self.name)
-            return
-        with contextlib.suppress(CoterieError):
-            self._client.kv.put(_HOME + self.name, _LEFT)
-        for connection, failure in zip(self._connections, failures, strict=True):
-            if failure is not None:
-                _close(connection)
-        message = f"everything is committed, but {len(left)} of {len(failures)} databases did not confirm it ({left[0]}); do not repeat the changes: coterie.recover completes them"
-        if not isinstance(left[0], Exception):  # Ctrl-C
-            left[0].add_note(message)
-            raise left[0]
-        raise UnknownOutcomeError(message) from left[0]
-
-    def _together(self, method: str) -> list[BaseException | None]:
-        """Call a method of all connections at the same time, and return what each has raised."""
-        first, *others = (getattr(connection, method) for connection in self._connections)
-        started = [self._coordinator.threads.submit(_raised, call) for call in others]
-        return [_raised(first), *(each.result() for each in started)]
-
-    def _leave(self) -> None:
-        """Leave the prepared parts to `recover`, which takes them when this process holds its lock no more."""
-        with _choosing:
-            _coordinators.pop(self._client, None)
-        with contextlib.suppress(CoterieError, RuntimeError):
-            self._coordinator.lock.release()
-        for connection in self._connections:
-            _close(connection)
-
-    def _roll_back(self, connections: tuple[Any, ...]) -> None:
-        for connection in connections:
             try:
-                connection.tpc_rollback()
-            except Exception:  # noqa: BLE001 - the part was not prepared, or `recover` rolls it back
-                # psycopg cannot use a connection again after its database has refused to prepare.
-                may_be_prepared = getattr(connection, "closed", True)
-                _close(connection)
-                if may_be_prepared:
-                    with contextlib.suppress(CoterieError):
-                        self._client.kv.put(_HOME + self.name, _ROLL_BACK)
+                helper.start()
+            except RuntimeError:  # the program ends, or has too many threads
+                return lambda: _raised(call)
+        reply = SimpleQueue[BaseException | None]()
+        inbox.put((call, reply))
+        return reply.get
+
+
+def _help(inbox: SimpleQueue[Any], idle: deque[SimpleQueue[Any]]) -> None:
+    for call, reply in iter(inbox.get, None):
+        failure = _raised(call)
+        idle.append(inbox)
+        reply.put(failure)
+        del call, failure  # they refer to a connection
+
+
+def _dismiss(inboxes: list[SimpleQueue[Any]]) -> None:
+    for inbox in inboxes:
+        inbox.put(None)
 
 
 def _raised(call: Callable[[], object]) -> BaseException | None:
@@ -419,8 +133,3 @@ def _raised(call: Callable[[], object]) -> BaseException | None:
     except BaseException as error:  # noqa: BLE001 - the caller raises it
         return error
     return None
-
-
-def _close(connection: Any) -> None:
-    with contextlib.suppress(Exception):
-        connection.close()

@@ -2,6 +2,7 @@
 
 - `Pool`: a pool of worker processes.
 - `connect`: a client of a cluster, for keys and values, watches, locks and elections.
+- `transaction`: changes several databases, or none; `recover` ends what dead processes have left of that.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ if TYPE_CHECKING:
     from coterie._client.asynchronous import (
         Client as Client,
         ClusterBarrier as ClusterBarrier,
+        DatabaseTransaction as DatabaseTransaction,
         Election as Election,
         KeyLease as KeyLease,
         KeyValue as KeyValue,
@@ -30,12 +32,15 @@ if TYPE_CHECKING:
         WorkItem as WorkItem,
         WorkQueue as WorkQueue,
         connect as connect,
+        recover as recover,
+        transaction as transaction,
     )
     from coterie._pool.asynchronous import Pool as Pool
 
 __all__ = [
     "Client",
     "ClusterBarrier",
+    "DatabaseTransaction",
     "Election",
     "KeyLease",
     "KeyValue",
@@ -54,6 +59,8 @@ __all__ = [
     "WorkItem",
     "WorkQueue",
     "connect",
+    "recover",
+    "transaction",
 ]
 
 

@@ -2,6 +2,7 @@
 
 from coterie._client.asynchronous.barriers import ClusterBarrier
 from coterie._client.asynchronous.client import Client, connect
+from coterie._client.asynchronous.databases import DatabaseTransaction, recover, transaction
 from coterie._client.asynchronous.elections import Election
 from coterie._client.asynchronous.keyvalue import KeyValue
 from coterie._client.asynchronous.leases import KeyLease
@@ -17,6 +18,7 @@ from coterie._client.asynchronous.watches import Watch
 __all__ = [
     "Client",
     "ClusterBarrier",
+    "DatabaseTransaction",
     "Election",
     "KeyLease",
     "KeyValue",
@@ -34,4 +36,6 @@ __all__ = [
     "WorkItem",
     "WorkQueue",
     "connect",
+    "recover",
+    "transaction",
 ]

@@ -3,6 +3,7 @@
 from coterie._client.mapping import KeyValue
 from coterie._client.synchronous.barriers import ClusterBarrier
 from coterie._client.synchronous.client import Client, connect
+from coterie._client.synchronous.databases import DatabaseTransaction, recover, transaction
 from coterie._client.synchronous.elections import Election
 from coterie._client.synchronous.leases import KeyLease
 from coterie._client.synchronous.locks import Lock, Lost, RLock, RWLock, Semaphore
@@ -17,6 +18,7 @@ from coterie._client.synchronous.watches import Watch
 __all__ = [
     "Client",
     "ClusterBarrier",
+    "DatabaseTransaction",
     "Election",
     "KeyLease",
     "KeyValue",
@@ -34,4 +36,6 @@ __all__ = [
     "WorkItem",
     "WorkQueue",
     "connect",
+    "recover",
+    "transaction",
 ]

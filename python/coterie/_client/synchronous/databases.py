@@ -1,0 +1,418 @@
+"""All-or-nothing changes in several databases: two-phase commit, with the decision in the cluster.
+
+```text
+begin each part ── the program's statements ── prepare each part ── store the decision ── commit each part
+      roll back <── if the process dies before the decision          from here on: commit
+```
+
+A part that was prepared survives the death of this process and of its database, and holds its locks until somebody
+ends it. Whoever does that asks the cluster: a decision that is not there means that the part is rolled back. Before
+that, `recover` takes the lock that the dead process has held. The decision is only stored together with a check of
+that lock, so a process that was merely paused cannot decide any more.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import itertools
+import threading
+import time
+import uuid
+import weakref
+from collections import deque
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Self
+
+from coterie._client.arguments import refused, seconds
+from coterie._client.databases import Ended, RecoveredPart, Threads, other_kind
+from coterie._client.mapping import KeyValue
+from coterie._client.threads import OPERATORS_WAIT, Mutex, run_beside, sleep
+from coterie.exceptions import (
+    ConfigError,
+    CoterieError,
+    LockLostError,
+    RequestError,
+    UnavailableError,
+    UnknownOutcomeError,
+)
+
+if TYPE_CHECKING:
+    from coterie._client.synchronous import Client, Lock, Transaction
+
+__all__ = ["DatabaseTransaction", "recover", "transaction"]
+
+# The decisions. The last one also says that its process has given up, although it lives.
+_COMMIT, _ROLL_BACK, _LEFT = b"commit", b"roll back", b"commit, left to others"
+
+# Marks our transactions among those of other programs.
+_FORMAT = 0x636F74
+_HOME = "coterie/transaction/"
+# What libpq calls a transaction in which a statement has failed.
+_FAILED = 3
+# How many old decisions a write deletes. A transaction of the cluster may have 128 steps.
+_DELETIONS = 100
+# Seconds after which old decisions get a write of their own, if no new decision has deleted them.
+_DELETION_INTERVAL = 0.05
+# Seconds between two attempts to learn whether a decision was stored.
+_RETRY_INTERVAL = 0.2
+
+
+class _Coordinator:
+    """The identity under which a client decides about transactions, as long as it holds a lock."""
+
+    def __init__(self, client: Client, cluster: str) -> None:
+        self.id, self._numbers, self._cluster = uuid.uuid4().hex[:12], itertools.count(), cluster
+        self.lock, self.helpers = _lock_of(client, self.id), Threads()
+        # The transactions whose decisions nobody needs any more.
+        self._ended = deque[str]()
+        self._deleting = threading.Lock()
+
+    def next_name(self) -> str:
+        """Return a name for a new transaction."""
+        return f"{self._cluster}.{self.id}.{next(self._numbers)}"
+
+    def forget(self, kv: KeyValue, name: str) -> None:
+        """Delete the decision about a transaction that has ended everywhere.
+
+        Nobody waits for this: the next decision does it, or else a thread. If it fails, the decision stays, which does no harm.
+        """
+        self._ended.append(name)
+        if self._deleting.acquire(blocking=False):
+            with contextlib.suppress(RuntimeError):  # the program ends
+                run_beside(self._delete, kv)
+
+    def with_deletions(self, write: Transaction) -> Transaction:
+        """Let a write also delete old decisions."""
+        with contextlib.suppress(IndexError):
+            for _ in range(_DELETIONS):
+                write.delete(_HOME + self._ended.popleft())
+        return write
+
+    def _delete(self, kv: KeyValue) -> None:
+        while True:
+            try:
+                if self._ended:
+                    self.with_deletions(kv.transaction()).commit()
+                sleep(_DELETION_INTERVAL)
+            finally:
+                self._deleting.release()
+            # In this order, so that either this thread or a new one sees a name that is added now.
+            if not (self._ended and self._deleting.acquire(blocking=False)):
+                return
+
+
+_coordinators: weakref.WeakKeyDictionary[Client, _Coordinator] = weakref.WeakKeyDictionary()
+_choosing: weakref.WeakKeyDictionary[Client, Mutex] = weakref.WeakKeyDictionary()
+
+
+def _coordinator_of(client: Client) -> _Coordinator:
+    with _choosing.get(client) or _choosing.setdefault(client, Mutex()):
+        coordinator = _coordinators.get(client)
+        if coordinator is None or not coordinator.lock.locked():
+            coordinator = _Coordinator(client, _cluster_of(client))
+            # Nobody else knows this lock, so only an outage can delay it.
+            if not coordinator.lock.acquire(timeout=client._timeout):
+                raise UnavailableError(
+                    f"no lock could be acquired: {client._core.trouble() or 'the cluster is slow'}"
+                )
+            _coordinators[client] = coordinator
+        return coordinator
+
+
+def _lock_of(client: Client, coordinator: str) -> Lock:
+    return client.lock(f"coterie/coordinator/{coordinator}")
+
+
+def _cluster_of(client: Client) -> str:
+    """Return a name for the data of the cluster. Another cluster does not know what was decided in this one."""
+    key = f"{_HOME}cluster"
+    while (name := client.kv.get(key)) is None:
+        client.kv.compare_and_swap(key, None, uuid.uuid4().hex[:12])
+    return name.decode()
+
+
+def transaction(client: Client, *connections: Any, timeout: float = 30.0) -> DatabaseTransaction:
+    """Change several databases: all of them, or none.
+
+    The connections are used in the ``with`` block as always, but without `commit`. At its end the changes of all
+    databases are committed. If the block or a database fails before that, all are rolled back.
+
+    Parameters
+    ----------
+    client
+        A client of the cluster that keeps the decision.
+    connections
+        Connections with the two-phase methods of PEP 249, such as those of psycopg. None may be in a transaction.
+        PostgreSQL needs ``max_prepared_transactions`` greater than 0.
+    timeout
+        Seconds to find out whether the decision was stored, if the cluster does not answer.
+
+    Raises
+    ------
+    UnknownOutcomeError
+        At the end of the block: some database has not confirmed the commit, or the cluster did not say what was
+        decided. Do not repeat the changes: `recover` completes them.
+
+    Notes
+    -----
+    If this process dies, the databases keep the prepared changes and their locks until some process calls
+    `recover`. Let a job do that regularly. A connection whose part of the transaction could not be ended is closed.
+
+    Examples
+    --------
+    The statements are those of the driver:
+
+    >>> import coterie
+    >>> def move(client, stock, sales):  # two connections of psycopg
+    ...     with coterie.transaction(client, stock, sales):
+    ...         stock.execute("UPDATE bolts SET number = number - 1")
+    ...         sales.execute("INSERT INTO sold VALUES ('bolt')")
+    """
+    return DatabaseTransaction(client, connections, timeout)
+
+
+def recover(client: Client, *connections: Any, timeout: float = 60.0) -> list[RecoveredPart]:
+    """End what dead processes have left of their transactions, as it was decided.
+
+    Any process may call this, at any time, and several may do so at once.
+
+    Parameters
+    ----------
+    client
+        A client of the cluster that keeps the decisions.
+    connections
+        Connections to the databases, which are not in a transaction.
+    timeout
+        Seconds to wait for another process that recovers, before `LockTimeoutError` is raised.
+
+    Returns
+    -------
+    list of RecoveredPart
+        What was found in the databases; an empty list if nothing was left.
+
+    Examples
+    --------
+    >>> import coterie
+    >>> def job(client, stock, sales):
+    ...     for part in coterie.recover(client, stock, sales):
+    ...         print(part.transaction, part.outcome)
+    """
+    _check(client, connections)
+    # One process at a time: then a part that has vanished was ended by somebody else.
+    with client.lock("coterie/recovery", timeout=timeout):
+        return [
+            RecoveredPart(xid[1], number, _end(client, connection, xid))
+            for number, connection in enumerate(connections)
+            for xid in _prepared_in(connection)
+        ]
+
+
+def _check(client: Client, connections: tuple[Any, ...]) -> None:
+    if not isinstance(getattr(client, "kv", None), KeyValue):
+        raise refused("client", client, "a client that coterie.connect has returned")
+    if not connections or len({*map(id, connections)}) < len(connections):
+        raise refused("connections", connections, "one connection for each database")
+    for connection in connections:
+        if not callable(getattr(connection, "tpc_begin", None)):
+            raise ConfigError(f"{connection!r} has no two-phase methods (PEP 249: tpc_begin and others)")
+        if inspect.iscoroutinefunction(connection.tpc_begin) is OPERATORS_WAIT:
+            raise ConfigError(other_kind(connection))
+
+
+def _prepared_in(connection: Any) -> list[Any]:
+    """Return the ids of our prepared parts. PostgreSQL lists those of all databases of a server."""
+    here = getattr(getattr(connection, "info", None), "dbname", None)
+    return [
+        xid
+        for xid in connection.tpc_recover()
+        if xid[0] == _FORMAT and (here is None or getattr(xid, "database", here) == here)
+    ]
+
+
+def _end(client: Client, connection: Any, xid: Any) -> Any:
+    """End a prepared part as it was decided, and return the outcome."""
+    cluster, coordinator, _ = xid[1].split(".")
+    if cluster != _cluster_of(client):
+        return "of another cluster"
+    key = _HOME + xid[1]
+    decision = client.kv.get(key)
+    if decision not in (_LEFT, _ROLL_BACK):
+        lock = _lock_of(client, coordinator)
+        if not lock.acquire(blocking=False):
+            return "in progress"
+        # From here on, its former holder cannot decide any more.
+        lock.release()
+        decision = client.kv.get(key)
+    is_committed = decision in (_COMMIT, _LEFT)
+    try:
+        (connection.tpc_commit if is_committed else connection.tpc_rollback)(xid)
+    except Exception:
+        if tuple(xid) in map(tuple, _prepared_in(connection)):
+            raise
+        return "ended by hand"
+    return "committed" if is_committed else "rolled back"
+
+
+class DatabaseTransaction:
+    """A change of several databases, as a context manager. Made by `transaction`.
+
+    Attributes
+    ----------
+    name : str
+        The name of the transaction in the databases; empty before the block begins.
+
+    Examples
+    --------
+    >>> import coterie
+    >>> with coterie.connect("memory:") as client:
+    ...     coterie.transaction(client, "no connection")
+    Traceback (most recent call last):
+        ...
+    coterie.exceptions.ConfigError: 'no connection' has no two-phase methods (PEP 249: tpc_begin and others)
+    """
+
+    def __init__(self, client: Client, connections: tuple[Any, ...], timeout: float) -> None:
+        _check(client, connections)
+        self._client, self._connections, self._timeout = client, connections, seconds("timeout", timeout)
+        self.name = ""
+
+    def __enter__(self) -> Self:
+        if self.name:
+            raise RequestError("this transaction has ended or is in progress; begin another one")
+        self._coordinator = _coordinator_of(self._client)
+        self.name = self._coordinator.next_name()
+        for number, connection in enumerate(self._connections):
+            try:
+                connection.tpc_begin(connection.xid(_FORMAT, self.name, str(number)))
+            except BaseException as error:
+                # A connection that has refused may be in a transaction of the program's; one that was interrupted is in ours.
+                self._roll_back(self._connections[: number if isinstance(error, Exception) else number + 1])
+                raise
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if error is not None:
+            self._roll_back(self._connections)
+            return
+        try:
+            self._prepare()
+        except BaseException:
+            self._roll_back(self._connections)
+            raise
+        interruption = None
+        try:
+            is_decided = self._decide()
+        except (RequestError, UnavailableError):  # nothing was stored
+            self._roll_back(self._connections)
+            raise
+        except BaseException as unknown:  # noqa: BLE001 - raised when all have done what was decided
+            is_decided = self._settle()
+            interruption = None if isinstance(unknown, UnknownOutcomeError) else unknown
+        if is_decided:
+            interruption = self._commit() or interruption
+        else:
+            self._roll_back(self._connections)
+        if interruption is not None:
+            interruption.add_note(f"Everything was {'committed' if is_decided else 'rolled back'}.")
+            raise interruption
+        if not is_decided:
+            raise LockLostError(
+                "everything was rolled back: this process was cut off from the cluster for too long to decide",
+                token=self._coordinator.lock.token,
+            )
+
+    def _prepare(self) -> None:
+        for number, connection in enumerate(self._connections):
+            # PostgreSQL does not report an error when it is to prepare such a transaction: it rolls back.
+            if getattr(getattr(connection, "info", None), "transaction_status", None) == _FAILED:
+                raise RequestError(
+                    f"everything was rolled back, because a statement has failed in database {number}"
+                )
+        failures, cancellation = self._together("tpc_prepare", self._connections)
+        for failure in (cancellation, *failures):
+            if failure is not None:
+                raise failure
+
+    def _decide(self) -> bool:
+        """Store the decision to commit, unless this process has lost its lock; return whether it is stored."""
+        key, lock = _HOME + self.name, self._coordinator.lock
+        decision = self._client.kv.transaction().put(key, _COMMIT).require(key, exists=False)
+        decision.require(lock.key, create_revision=lock.token)
+        result = self._coordinator.with_deletions(decision).commit()
+        return result.succeeded
+
+    def _settle(self) -> bool:
+        """Find out whether a decision was stored that may still be on its way. It fails if another one is there."""
+        key, end = _HOME + self.name, time.monotonic() + self._timeout
+        try:
+            while time.monotonic() < end:
+                with contextlib.suppress(UnavailableError, UnknownOutcomeError):
+                    self._client.kv.compare_and_swap(key, None, _ROLL_BACK)
+                    return self._client.kv.get(key) == _COMMIT
+                sleep(_RETRY_INTERVAL)
+        except BaseException:
+            self._leave()
+            raise
+        self._leave()
+        raise UnknownOutcomeError(
+            "the cluster does not answer, so it is unknown whether the databases will commit or roll back: coterie.recover does what was decided"
+        )
+
+    def _commit(self) -> BaseException | None:
+        """Commit all parts, and return a cancellation that has come meanwhile."""
+        failures, cancellation = self._together("tpc_commit", self._connections)
+        left = [failure for failure in failures if failure is not None]
+        if not left:
+            self._coordinator.forget(self._client.kv, self.name)
+            return cancellation
+        with contextlib.suppress(CoterieError):
+            self._client.kv.put(_HOME + self.name, _LEFT)
+        for connection, failure in zip(self._connections, failures, strict=True):
+            if failure is not None:
+                _close(connection)
+        message = f"everything is committed, but {len(left)} of {len(failures)} databases did not confirm it ({left[0]}); do not repeat the changes: coterie.recover completes them"
+        if interruption := _interruption(cancellation, *left):
+            interruption.add_note(message)
+            raise interruption
+        raise UnknownOutcomeError(message) from left[0]
+
+    def _together(self, method: str, connections: tuple[Any, ...]) -> Ended:
+        """Call a method of connections at the same time."""
+        calls = [getattr(connection, method) for connection in connections]
+        return self._coordinator.helpers.together(calls) if calls else Ended([])
+
+    def _leave(self) -> None:
+        """Leave the prepared parts to `recover`, which takes them when this process holds its lock no more."""
+        for connection in self._connections:
+            _close(connection)
+        with contextlib.suppress(CoterieError, RuntimeError):
+            self._coordinator.lock.release()
+
+    def _roll_back(self, connections: tuple[Any, ...]) -> None:
+        failures, cancellation = self._together("tpc_rollback", connections)
+        may_be_prepared = False
+        for connection, failure in zip(connections, failures, strict=True):
+            if failure is not None:  # the part was not prepared, or `recover` rolls it back
+                may_be_prepared |= bool(getattr(connection, "closed", True)) or not isinstance(
+                    failure, Exception
+                )
+                # psycopg cannot use a connection again after its database has refused to prepare.
+                _close(connection)
+        if may_be_prepared:
+            with contextlib.suppress(CoterieError):
+                self._client.kv.put(_HOME + self.name, _ROLL_BACK)
+        if interruption := _interruption(cancellation, *failures):
+            raise interruption
+
+
+def _interruption(*failures: BaseException | None) -> BaseException | None:
+    """Return the first one that is no error, but Ctrl-C or a cancellation."""
+    return next((each for each in failures if each is not None and not isinstance(each, Exception)), None)
+
+
+def _close(connection: Any) -> None:
+    with contextlib.suppress(Exception):
+        connection.close()
