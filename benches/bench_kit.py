@@ -4,19 +4,27 @@
 
 - object: one change of a shared dict after the other, and 256 in flight, beside `kv.put` and beside a dict of
   PySyncObj on three processes (which does not sync its disk). All clusters have three processes on loopback.
+  The limit is a put whose key this process watches, because a shared object has to hear of all changes.
 - mirror: looking up a key in a mirror, in a dict, and with a client of a Redis server.
 - transaction: a change of two PostgreSQL databases, all or nothing, beside two plain commits, with one client and
-  with 16. Needs psycopg and PostgreSQL.
+  with 16 threads. The limit is the driver's two-phase methods without a cluster, which nobody could recover: called
+  in turn, and for both databases at once. Needs psycopg and PostgreSQL.
 
 The contestants take turns, and the figures are medians of the rounds. Targets: a change takes at most 1.2 times as long as a
 put; with 256 in flight, at least 3 times PySyncObj's rate; a transaction at most 1.4 times two commits, and with 16
-clients at least 0.95 times their rate.
+clients at least 0.95 times their rate. Processor time for each change is that of this process and, on Linux, that of the
+whole machine, which therefore should do nothing else.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
+import functools
+import itertools
+import math
+import os
 import shutil
 import subprocess
 import sys
@@ -32,12 +40,14 @@ from members.syncobj import SyncObjs
 
 import coterie
 import coterie.aio
+from coterie._client.databases import Threads
 from coterie._member.ports import free_ports
 
 Contest = dict[str, Callable[[], float]]
-Work = Callable[[Any, int, list[Any]], None]
+Work = Callable[[int, list[Any]], None]
 
 CHANGE = "UPDATE sums SET amount = amount + 1 WHERE worker = %s"
+NAMES = map(str, itertools.count())
 
 
 def main() -> None:
@@ -52,14 +62,32 @@ def main() -> None:
         )
 
 
-def contest(title: str, contest: Contest, rounds: int) -> None:
-    """Print the rate of each contestant, and its ratio to the first one."""
-    found = [{name: run() for name, run in contest.items()} for _ in range(rounds)]
+def contest(title: str, contest: Contest, rounds: int, *, with_costs: bool = False) -> None:
+    """Print the rate of each contestant and its ratio to the first one; on request, its processor time."""
+    found = [{name: measured(run) for name, run in contest.items()} for _ in range(rounds)]
     print(f"\n{title}")
     first = next(iter(contest))
     for name in contest:
-        ratio = median(each[name] / each[first] for each in found)
-        print(f"  {name:28} {median(each[name] for each in found):12,.0f}/s   {ratio:8.2f} x {first}")
+        ratio = median(each[name][0] / each[first][0] for each in found)
+        speed, mine, whole = map(median, zip(*(each[name] for each in found), strict=True))
+        costs = f"   {mine * 1e6:5.0f} µs here, {whole * 1e6:5.0f} µs in all" if with_costs else ""
+        print(f"  {name:28} {speed:12,.0f}/s   {ratio:8.2f} x {first}{costs}")
+
+
+def measured(run: Callable[[], float]) -> tuple[float, float, float]:
+    """Return a rate, and the processor time that each change took in this process and on the machine."""
+    begun, mine, whole = time.perf_counter(), time.process_time(), busy()
+    speed = run()
+    count = speed * (time.perf_counter() - begun)
+    return speed, (time.process_time() - mine) / count, (busy() - whole) / count
+
+
+def busy() -> float:
+    """Return the seconds for which the processors of this machine have worked."""
+    if sys.platform != "linux":
+        return math.nan
+    user, nice, system, _, _, interrupts, soft = map(int, Path("/proc/stat").read_text().split()[1:8])
+    return (user + nice + system + interrupts + soft) / os.sysconf("SC_CLK_TCK")
 
 
 def rate(call: Callable[[], object], seconds: float) -> float:
@@ -73,19 +101,28 @@ def rate(call: Callable[[], object], seconds: float) -> float:
 
 def objects(seconds: float, rounds: int) -> None:
     value = "x" * 256
-    with tempfile.TemporaryDirectory() as folder, coterie.Cluster(3) as cluster, cluster.connect() as client:
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        coterie.Cluster(3, processes=True) as cluster,
+        cluster.connect() as client,
+    ):
         other = SyncObjs("tuned", free_ports(3), Path(folder) / "syncobj")
         try:
-            prices = client.object("prices", dict)
+            prices, mirror = client.object("prices", dict), client.mirror("watched/")
             contest(
                 "changes, one after the other",
                 {
                     "kv.put": lambda: rate(lambda: client.kv.put("key", value), seconds),
+                    "limit: put of a watched key": lambda: rate(
+                        lambda: client.kv.put("watched/key", value), seconds
+                    ),
                     "shared dict": lambda: rate(lambda: prices.update(key=value), seconds),
                     "PySyncObj tuned": lambda: other.put(seconds)["rate"],
                 },
                 rounds,
+                with_costs=True,
             )
+            del mirror
             many = {f"key-{number}": value for number in range(100)}
             contest(
                 "changes, 256 in flight",
@@ -168,30 +205,44 @@ def transactions(seconds: float, rounds: int) -> None:
     sys.path.insert(0, str(Path(__file__).parents[1] / "tests/engines"))
     from test_databases import Postgres  # noqa: PLC0415 - needs psycopg and PostgreSQL
 
-    with Postgres() as one, Postgres() as other, coterie.Cluster(3) as cluster:
-        for server in (one, other):
+    with contextlib.ExitStack() as stack:
+        servers = [stack.enter_context(Postgres()) for _ in range(2)]
+        client = stack.enter_context(stack.enter_context(coterie.Cluster(3, processes=True)).connect())
+        for server in servers:
             with server.connect() as connection:
                 connection.execute("CREATE TABLE sums (worker int PRIMARY KEY, amount int)")
                 connection.execute("INSERT INTO sums SELECT n, 0 FROM generate_series(0, 15) n")
+        connections = [[stack.enter_context(server.connect()) for server in servers] for _ in range(16)]
+        works: dict[str, Work] = {
+            "two plain commits": plain,
+            "limit: two phases in turn": functools.partial(bare, lambda calls: [call() for call in calls]),
+            "limit: two phases at once": functools.partial(bare, Threads().together),
+            "transaction": functools.partial(whole, client),
+        }
         for workers in (1, 16):
-
-            def run(work: Work, workers: int = workers) -> float:
-                with cluster.connect() as client:
-                    return at_once(lambda worker: serve(work, client, (one, other), worker, seconds), workers)
-
-            contest(
-                f"changes of two databases, {workers} at a time",
-                {"two plain commits": lambda run=run: run(plain), "transaction": lambda run=run: run(whole)},  # type: ignore[misc]
-                rounds,
-            )
+            runs: Contest = {
+                name: functools.partial(at_once, work, connections[:workers], seconds)
+                for name, work in works.items()
+            }
+            contest(f"changes of two databases, {workers} at a time", runs, rounds, with_costs=True)
 
 
-def plain(_client: Any, worker: int, connections: list[Any]) -> None:
+def plain(worker: int, connections: list[Any]) -> None:
     """Change two databases, which may leave one of them unchanged."""
     for connection in connections:
         connection.execute(CHANGE, (worker,))
     for connection in connections:
         connection.commit()
+
+
+def bare(call_all: Callable[[list[Any]], object], worker: int, connections: list[Any]) -> None:
+    """Change two databases in two phases, and store no decision."""
+    for connection in connections:
+        connection.tpc_begin(next(NAMES))
+    for connection in connections:
+        connection.execute(CHANGE, (worker,))
+    call_all([connection.tpc_prepare for connection in connections])
+    call_all([connection.tpc_commit for connection in connections])
 
 
 def whole(client: Any, worker: int, connections: list[Any]) -> None:
@@ -201,16 +252,14 @@ def whole(client: Any, worker: int, connections: list[Any]) -> None:
             connection.execute(CHANGE, (worker,))
 
 
-def serve(work: Work, client: Any, databases: tuple[Any, ...], worker: int, seconds: float) -> float:
-    """Return the rate of one worker."""
-    with databases[0].connect() as one, databases[1].connect() as other:
-        return rate(lambda: work(client, worker, [one, other]), seconds)
+def at_once(work: Work, connections: list[list[Any]], seconds: float) -> float:
+    """Return the rate of all workers together, each with its own connections."""
 
+    def serve(worker: int) -> float:
+        return rate(lambda: work(worker, connections[worker]), seconds)
 
-def at_once(run: Callable[[int], float], workers: int) -> float:
-    """Return the sum of what the workers return."""
-    with ThreadPoolExecutor(workers) as threads:
-        return sum(threads.map(run, range(workers)))
+    with ThreadPoolExecutor(len(connections)) as threads:
+        return sum(threads.map(serve, range(len(connections))))
 
 
 if __name__ == "__main__":
