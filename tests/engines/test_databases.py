@@ -99,19 +99,19 @@ class Postgres:
 
 
 @pytest.fixture(scope="module")
-def servers() -> Iterator[tuple[Postgres, Postgres]]:
+def postgres() -> Iterator[tuple[Postgres, Postgres]]:
     with Postgres() as one, Postgres() as other:
         yield one, other
 
 
 @pytest.fixture
-def databases(servers: tuple[Postgres, Postgres]) -> tuple[Postgres, Postgres]:
+def databases(postgres: tuple[Postgres, Postgres]) -> tuple[Postgres, Postgres]:
     """Two databases with an account of 100 each."""
-    for server in servers:
+    for server in postgres:
         with server.connect() as connection:
             connection.execute("TRUNCATE accounts, checked")
             connection.execute("INSERT INTO accounts VALUES ('all', 100)")
-    return servers
+    return postgres
 
 
 @pytest.fixture(scope="module")
@@ -402,6 +402,32 @@ def test_a_database_that_dies_before_its_commit_completes_it_later(
         [part] = coterie.recover(client, connection)
     assert (part.database, part.outcome) == (0, "committed")
     assert [database.amount() for database in databases] == [99, 101]
+
+
+def test_other_engines_keep_decisions_too(
+    server: Any, databases: tuple[Postgres, Postgres], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    decide = coterie.DatabaseTransaction._decide
+
+    def decide_without_the_lock(transaction: Any) -> bool:
+        client.kv.delete(transaction._coordinator.lock.key)
+        return decide(transaction)
+
+    with coterie.connect(server.url, timeout=30) as client:
+        with databases[0].connect() as one, databases[1].connect() as other:
+            move(client, one, other)
+            with monkeypatch.context() as patch:
+                patch.setattr(psycopg.Connection, "tpc_commit", psycopg.Connection.close)
+                patch.setattr("coterie._client.synchronous.databases._Coordinator.forget", lambda *_: None)
+                move(client, one, other)  # as if its process had died after the decision
+        with databases[0].connect() as one, databases[1].connect() as other:
+            assert [part.outcome for part in coterie.recover(client, one, other)] == ["in progress"] * 2
+            monkeypatch.setattr(coterie.DatabaseTransaction, "_decide", decide_without_the_lock)
+            with pytest.raises(coterie.LockLostError), coterie.transaction(client, one):
+                one.execute("INSERT INTO checked VALUES (1)")
+            assert [part.outcome for part in coterie.recover(client, one, other)] == ["committed"] * 2
+            assert one.execute("SELECT count(*) FROM checked").fetchone() == (0,)
+    assert [database.amount() for database in databases] == [98, 102]
 
 
 def test_what_somebody_ends_by_hand_is_reported(
