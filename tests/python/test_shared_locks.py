@@ -96,7 +96,9 @@ def test_a_semaphore_in_use_refuses_another_number_of_permits() -> None:
     with coterie.connect("memory:") as client:
         with (
             client.semaphore("uploads", 3),
-            pytest.raises(RequestError, match="'uploads' with 4 permits was refused: .* in use with 3 permits"),
+            pytest.raises(
+                RequestError, match=r"'uploads' with 4 permits was refused: .* in use with 3 permits"
+            ),
             client.semaphore("uploads", 4),
         ):
             pass
