@@ -403,8 +403,12 @@ def test_a_snapshot_replaces_the_calls_that_it_contains(connect: Connect) -> Non
     numbers = client.object("numbers", list)
     for number in range(2 * replicas.COMMANDS_MIN + 10):
         numbers.append(number)
-    assert client.kv.count("coterie/object/numbers/log/") == 10 + 2, "the snapshot's header and the kind"
-    assert client.kv.count("coterie/object/numbers/state/") == 1
+        if number == replicas.COMMANDS_MIN + 9:  # for the first deletion, the caller waits
+            assert client.kv.count("coterie/object/numbers/log/") == 10 + 2, (
+                "the snapshot's header and the kind"
+            )
+    until(lambda: client.kv.count("coterie/object/numbers/log/") == 10 + 2)
+    until(lambda: client.kv.count("coterie/object/numbers/state/") == 1)
     late = connect().object("numbers", list)
     assert late == list(range(2 * replicas.COMMANDS_MIN + 10))
     late.append("late")

@@ -61,8 +61,8 @@ class ObjectFollower(Follower):
         self._unsent: deque[tuple[bytes, Reply]] = deque()
         self._is_sending = False
         self._replies: dict[bytes, list[Reply]] = {}
-        # Whether this process deletes calls that a snapshot contains.
-        self._is_deleting = False
+        # Whether this process deletes calls that a snapshot contains, and whether it has done so before.
+        self._is_deleting = self._has_deleted = False
 
     async def change(self, shared: SharedObject, method: str, args: Any, named: dict[str, Any]) -> Any:
         """Have all processes call a method, and return what it has returned here."""
@@ -174,6 +174,11 @@ class ObjectFollower(Follower):
             if entry.mod_revision > self._revision:
                 self._take_entry(entry)
 
+    def _take_events(self, events: list[Event]) -> None:
+        # A call of this process comes twice, as an answer and as an event. Then a caller may be waiting for the interpreter.
+        if events[-1].revision > self._revision:
+            super()._take_events(events)
+
     def _apply(self, events: list[Event]) -> None:
         for event in events:
             if event.kind == "put":
@@ -238,14 +243,21 @@ class ObjectFollower(Follower):
             ):
                 await self._kv.delete(prefix=self._home + folder)
                 return
-            if not self._is_deleting:
-                self._is_deleting = True
-                try:
-                    await self._delete_until(snapshot.revision, folder)
-                finally:
-                    self._is_deleting = False
-        except CoterieError:
+            # The first time the caller waits: if all processes end after a few calls, nothing would ever be deleted.
+            if self._has_deleted:
+                run_beside(self._delete_alone, snapshot.revision, folder)
+            else:
+                await self._delete_alone(snapshot.revision, folder)
+        except (CoterieError, RuntimeError):  # or the program ends
             return  # the next process that saves a state also deletes what is left
+
+    async def _delete_alone(self, revision: int, folder: str) -> None:
+        if not self._is_deleting:
+            self._is_deleting = self._has_deleted = True
+            try:
+                await self._delete_until(revision, folder)
+            finally:
+                self._is_deleting = False
 
     async def _delete_until(self, revision: int, folder: str) -> None:
         """Delete the calls up to a revision, and the states before the one in `folder`."""
