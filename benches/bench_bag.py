@@ -6,7 +6,7 @@
 Each measurement runs in a process of its own, without the time of imports, and the contestants take turns. The figures are
 medians of wall time; behind them stands the processor time of all processes. The input is made once: `--files` text files of
 12 MB with 50,000 different words, and as many files with 140,000 JSON records of 10,000 users. All contestants must give the
-same result. `--slow` adds dask.bag's groupby, which takes minutes.
+same result. `--slow` adds dask.bag's groupby, which takes half a minute or more.
 
 `--shuffle` groups so many GB of records by key within a memory limit, and needs a little more room than that in $TMPDIR.
 
@@ -107,6 +107,10 @@ def grouped_by_loop(files: list[str]) -> Counts:
     return {user: longest(records) for user, records in groups.items()}
 
 
+def grouped(lines: Any) -> Any:
+    return lines.map(json.loads).groupby(lambda r: r["user"]).map(lambda pair: (pair[0], longest(pair[1])))
+
+
 def dask(files: list[str]) -> Any:
     import dask.bag  # noqa: PLC0415
 
@@ -196,15 +200,13 @@ WORK: dict[str, tuple[str, dict[str, Callable[[list[str]], Any]]]] = {
             ),
         },
     ),
-    "groupby": (
+    "groupby, lambdas": (
         "jsonl",
         {
             "loop": grouped_by_loop,
-            "dask.bag, slow": lambda files: computed(
-                dask(files).map(json.loads).groupby(USER).map(lambda pair: (pair[0], longest(pair[1])))
-            ),
+            "dask.bag, slow": lambda files: computed(grouped(dask(files))),
             "polars": lambda files: polars_users(files, "max"),
-            "coterie": lambda files: computed(ours(files).map(json.loads).groupby(USER).map_values(longest)),
+            "coterie": lambda files: computed(grouped(ours(files))),
         },
     ),
 }
@@ -302,7 +304,7 @@ def main() -> None:
         return
     args.folder.mkdir(exist_ok=True)
     make(args.folder, args.files)
-    print(f"{'seconds (processor time)':30}", *(f"{name:>17}" for name in CONTESTANTS))
+    print(f"{'seconds (processor time)':30}", *(f"{name:>17}" for name in CONTESTANTS), "  times dask.bag")
     for work, (_, programs) in WORK.items():
         if args.only not in work:
             continue
@@ -320,20 +322,29 @@ def main() -> None:
                 sys.exit(done.stderr)
         if len({one["result"] for each in found.values() for one in each}) > 1:
             sys.exit(f"{work}: the contestants give different results")
-        row = []
-        for name in CONTESTANTS:
-            seconds, cpu = (
-                statistics.median(one[key] for one in found[name]) if found[name] else None
-                for key in ("seconds", "cpu")
-            )
-            row.append(f"{'-':>17}" if seconds is None else f"{seconds:9.2f} ({cpu:5.2f})")
-        print(f"{work:30}", *row, flush=True)
-        peaks = (
-            f"{name} {max(one['peaks'][0] for one in each)}/{max(one['peaks'][1] for one in each)}"
-            for name, each in found.items()
-            if each
+        show(work, found)
+
+
+def show(work: str, found: dict[str, list[dict[str, Any]]]) -> None:
+    """Print the medians of each contestant's measurements, and its memory."""
+    row, medians = [], {}
+    for name in CONTESTANTS:
+        seconds, cpu = (
+            statistics.median(one[key] for one in found[name]) if found[name] else None
+            for key in ("seconds", "cpu")
         )
-        print(f"{'  MiB, program/worker':30}", ", ".join(peaks), flush=True)
+        row.append(f"{'-':>17}" if seconds is None else f"{seconds:9.2f} ({cpu:5.2f})")
+        medians[name] = seconds, cpu
+    if found["dask.bag"]:
+        ratios = map(operator.truediv, medians["dask.bag"], medians["coterie"])
+        row.append("{:9.1f} ({:4.1f})".format(*ratios))
+    print(f"{work:30}", *row, flush=True)
+    peaks = (
+        f"{name} {max(one['peaks'][0] for one in each)}/{max(one['peaks'][1] for one in each)}"
+        for name, each in found.items()
+        if each
+    )
+    print(f"{'  MiB, program/worker':30}", ", ".join(peaks), flush=True)
 
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import operator
 import os
@@ -580,6 +581,83 @@ def test_compiled_code_reads_json_as_python_does(
     path.write_text("".join(json.dumps({"a": value, "b": n}) + end for n, value in enumerate(values)))
     pairs = records.map(operator.itemgetter("b", "a")).compute(scheduler="sync")
     assert repr(pairs) == repr(list(enumerate(wanted)))
+
+
+def outcome(found: Bag) -> str:
+    try:
+        return repr(found.compute(scheduler="sync"))
+    except (KeyError, TypeError, ValueError) as error:
+        return f"{error!r} {getattr(error, '__notes__', '')}"
+
+
+KEYS = st.sampled_from(["a", "ü\n", "", "a long key that is not kept in place", 1, -1, None])
+NUMBERS = st.integers(-9, 9) | st.integers(-(2**63), 2**63) | st.floats(allow_nan=False)
+USUAL = st.fixed_dictionaries({"x": st.sampled_from([0, "k", [{"k": 1}]]), "v": NUMBERS, "k": KEYS})
+UNUSUAL = VALUES | st.fixed_dictionaries(
+    {}, optional={"k": st.sampled_from([1.0, True, [], "a"]), "v": VALUES}
+)
+SUMS: dict[str, Callable[[Bag], Bag]] = {
+    "sums": lambda records: records.map(operator.itemgetter("k", "v")).reduce_by_key(operator.add),
+    "sums of plucked pairs": lambda records: records.pluck(["k", "v"]).reduce_by_key(operator.add),
+    "sums of the keys": lambda records: records.pluck(["v", "v"]).reduce_by_key(operator.add),
+    "counts": lambda records: records.pluck("k").frequencies(),
+    "counts of pairs": lambda records: records.pluck(["k", "v"]).frequencies(),
+}
+
+
+@settings(max_examples=100, deadline=None)
+@given(
+    records=st.lists(USUAL, max_size=12) | st.lists(USUAL | UNUSUAL, max_size=6),
+    end=st.sampled_from(["\n", "\r\n", "\r", "\n \n", "\n\x0c\u2003\n"]),
+    size=st.sampled_from([None, 100]),
+)
+@pytest.mark.parametrize("name", SUMS)
+def test_compiled_code_adds_up_json_as_python_does(
+    name: str, records: Any, end: str, size: int | None, tmp_path_factory: Any
+) -> None:
+    path = tmp_path_factory.getbasetemp() / "sums.jsonl"
+    path.write_bytes("".join(json.dumps(record) + end for record in records).encode())
+    lines = bag.read_text(path, blocksize=size)
+    for some in (lines, lines.filter(str.strip)):
+        plain = SUMS[name](some.map(lambda line: json.loads(line)))  # noqa: PLW0108 - so that it is not known
+        assert outcome(SUMS[name](some.map(json.loads))) == outcome(plain)
+
+
+def test_json_is_added_up_over_files_of_different_encodings_and_long_lines(tmp_path: Path) -> None:
+    for name, encoding in (("a", "utf-8"), ("b", "utf-16")):
+        line = json.dumps({"x": "ü" * 300_000, "k": "ü", "v": 2}, ensure_ascii=False)
+        (tmp_path / name).write_text(f"{line}\n{line}", encoding=encoding)
+    for count in (1, 2):
+        records = bag.read_json(f"{tmp_path}/*", files_per_partition=count)
+        assert SUMS["sums"](records).compute(scheduler="sync") == [("ü", 8)]
+
+
+# Values that are packed as bytes, and others that need pickle.
+PACKED = VALUES | st.binary(max_size=3) | st.tuples(VALUES, st.booleans())
+PICKLED = st.sampled_from(
+    [Name("a"), Level.ONE, MOMENT, "\ud800", "a" * 5000, {1}, bytearray(1), [Colour.RED]]
+)
+
+
+@settings(max_examples=100, deadline=None)
+@given(pairs=st.lists(st.tuples(st.integers(0, 3), PACKED | PICKLED), max_size=12), count=st.integers(1, 3))
+def test_a_shuffle_changes_no_value(pairs: list[tuple[int, Any]], count: int) -> None:
+    def typed(values: list[Any]) -> str:
+        return repr([(type(value), value) for value in values])
+
+    # Copies, because what other objects refer to is always pickled.
+    copies = bag.from_sequence(pairs, npartitions=count).map(copy.deepcopy)
+    found = coterie.mapreduce(lambda pair: [pair], typed, copies, scheduler="sync")
+    groups = groups_of(operator.itemgetter(0), pairs)
+    assert found == {key: typed([value for _, value in group]) for key, group in groups.items()}
+
+
+def test_a_shuffle_keeps_what_the_parts_of_an_element_share() -> None:
+    def twins(number: int) -> list[Any]:
+        return [[number]] * 2
+
+    ((_, (element,)),) = bag.range(1, npartitions=1).map(twins).groupby(len).compute(scheduler="sync")
+    assert element[0] is element[1]
 
 
 @pytest.mark.parametrize(

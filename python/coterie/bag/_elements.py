@@ -139,6 +139,8 @@ SKIPPING = (mapped, mapped_together, starmapped, filtered, flattened)
 
 def getter(key: Any, *default: Any) -> Function:
     """Return the function that takes an item from an element, or a tuple of items if `key` is a list."""
+    if not default and isinstance(key, list) and len(key) > 1 and list not in map(type, key):
+        return itemgetter(*key)
     if default or isinstance(key, list):
         return functools.partial(_item, key, default)
     return itemgetter(key)

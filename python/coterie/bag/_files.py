@@ -205,15 +205,15 @@ def blocks(text: Text, size: int) -> Iterator[bytes | None]:
             yield None
             return
         file.seek(0)
-        rest = b""
+        rest: list[bytes] = []
         while data := file.read(size):
             end = data.rfind(b"\n") + 1
             if end:
-                yield rest + data[:end]
-                rest = b""
-            rest += data[end:]
-        if rest:
-            yield rest
+                yield b"".join([*rest, memoryview(data)[:end]])
+                rest.clear()
+            rest.append(data[end:])
+        if any(rest):
+            yield b"".join(rest)
 
 
 def _part(text: Text, file: Any) -> bytes:

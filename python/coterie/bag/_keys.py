@@ -18,7 +18,7 @@ from enum import Enum
 from numbers import Number
 from typing import Any
 
-from coterie._coterie import bag_sums
+from coterie._coterie import bag_packed, bag_sums, bag_unpacked
 from coterie.bag._elements import Function
 from coterie.bag._known import Lines, merged_words
 from coterie.bag._tasks import Batched, Spill, Stored, batches, dump, here, keep
@@ -50,8 +50,12 @@ def check(key: Any) -> None:
 
 def combined(add: Add, elements: Iterable[Any]) -> Iterable[Pair]:
     """Combine the elements of a partition, and return each key with its value."""
-    known = elements.counts() if add is count and isinstance(elements, Lines) else None
-    return _combined(add, elements) if known is None else Batched(known)
+    if isinstance(elements, Lines) and add in (count, add_up):
+        if add is count and (words := elements.counts()) is not None:
+            return Batched(words)
+        if (sums := elements.sums(_KEYS, counts=add is count)) is not None:
+            return sums
+    return _combined(add, elements)
 
 
 def _combined(add: Add, elements: Iterable[Any]) -> Iterator[Pair]:
@@ -69,7 +73,7 @@ def merged(merge: Merge, *parts: Stored) -> Iterable[Pair]:
     """Merge the values that partitions have for the same keys, in the order in which the keys come."""
     pairs = itertools.chain.from_iterable(parts)
     if merge not in (sum, total):
-        return _merged(merge, _grouped(pairs, is_grouped=False))
+        return _merged(merge, _grouped(pairs))
     words = merged_words(itertools.chain.from_iterable(part.batches() for part in parts))
     if words is not None:
         return Batched([words])
@@ -85,15 +89,11 @@ def _merged(merge: Merge, groups: dict[Any, list[Any]]) -> Iterator[Pair]:
         yield key, merge(groups.pop(key))
 
 
-def _grouped(pairs: Iterable[Pair], *, is_grouped: bool) -> dict[Any, list[Any]]:
+def _grouped(pairs: Iterable[Pair]) -> dict[Any, list[Any]]:
     """Return the list of values of each key."""
     groups = defaultdict[Any, list[Any]](list)
-    if is_grouped:
-        for key, values in pairs:
-            groups[key] += values
-    else:
-        for key, value in pairs:
-            groups[key].append(value)
+    for key, value in pairs:
+        groups[key].append(value)
     return groups
 
 
@@ -101,7 +101,7 @@ def _grouped(pairs: Iterable[Pair], *, is_grouped: bool) -> dict[Any, list[Any]]
 
 
 def scatter(pairs: Iterable[Pair], count: int) -> list[Stored]:
-    """Divide pairs among `count` streams by their keys. Each stored pair has a list of values."""
+    """Divide pairs among `count` streams by their keys. Each stored pair has several values: see `bag_packed`."""
     return _divided(pairs, count, 0, here.path)
 
 
@@ -109,9 +109,9 @@ def _divided(pairs: Iterable[Pair], count: int, level: int, file: Spill | str | 
     extents: list[list[Any]] = [[] for _ in range(count)]
     path = None if file is None else str(file)
     for batch, learn in batches(pairs, here.budget // 32):
-        parts: dict[int, list[Pair]] = {}
-        for key, values in _grouped(batch, is_grouped=level > 0).items():
-            parts.setdefault(hash((place(key), level)) % count, []).append((key, values))
+        parts = defaultdict[int, list[Pair]](list)
+        for pair in batch if level else bag_packed(batch).items():
+            parts[hash((place(pair[0]), level)) % count].append(pair)
         blobs = list(map(dump, parts.values()))
         learn(sum(map(len, blobs)))
         for part, extent in zip(parts, keep(path, blobs), strict=True):
@@ -124,7 +124,7 @@ def gather(merge: Merge, *parts: Stored, level: int = 0) -> Iterator[Pair]:
     size = sum(part.size for part in parts) * _GROWTH
     pairs = itertools.chain.from_iterable(parts)
     if size <= here.budget or level == _LEVELS:
-        return _merged(merge, _grouped(pairs, is_grouped=True))
+        return _merged(lambda packed: merge(bag_unpacked(packed)), _grouped(pairs))
     count = min(size // here.budget + 2, _PARTS)
     # In a file of their own, whose room is free again as soon as they are merged.
     smaller = _divided(pairs, count, level + 1, Spill())
@@ -223,7 +223,7 @@ def add_values(function: Function, groups: dict[Any, Any], pairs: Iterable[Pair]
 def reduced(function: Function, pairs: Iterable[Pair]) -> Iterator[Pair]:
     """Reduce the values of each key with a function of a list."""
     iterator = iter(pairs)
-    while groups := _grouped(itertools.islice(iterator, _VALUES), is_grouped=False):
+    while groups := _grouped(itertools.islice(iterator, _VALUES)):
         for key, values in groups.items():
             yield key, function(values)
 
@@ -245,7 +245,7 @@ def looked_up(
     table: Iterable[Any], others: Function, key: Function, part: Iterable[Any], *, keeps: bool
 ) -> Iterator[Pair]:
     """Yield each element with those of a table that have the same key; if there are none and `keeps`, with None."""
-    groups = _grouped(keyed(others, table), is_grouped=False)
+    groups = _grouped(keyed(others, table))
     for name in groups:
         check(name)
     nothing = [None] if keeps else []

@@ -1,4 +1,4 @@
-"""What people do most with text, done by compiled code: counting words, and reading lines of JSON.
+"""What people do most with text, done by compiled code: counting words, and reading and adding up lines of JSON.
 
 `Lines` are the lines of files, and what functions make of them. As long as the compiled module can do what these functions do,
 it does; else the functions run as they were written. The results are the same, except that nobody sees each call.
@@ -6,6 +6,7 @@ it does; else the functions run as they were written. The results are the same, 
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 import json
@@ -16,7 +17,7 @@ from dataclasses import dataclass
 from operator import itemgetter, methodcaller
 from typing import Any
 
-from coterie._coterie import bag_json, bag_merged_words, bag_words
+from coterie._coterie import bag_json, bag_json_sums, bag_merged_words, bag_words
 from coterie.bag import _files
 from coterie.bag._tasks import here
 
@@ -40,6 +41,8 @@ _WORDS, _VALUES = "c*sfc*", "b?ji?"
 _BEGUN = re.compile("c*(s(fc*)?)?|b?(ji?)?")
 # How many bytes are read at a time.
 _BLOCK = 1 << 20
+# The same where they become objects, which should still be in the processor's cache when they are used.
+_VALUES_BLOCK = 1 << 15
 # How many different words are counted in memory before they are passed on; where only Python can read them, how many words.
 _WORDS_MAX, _PLAIN_WORDS_MAX = 1 << 18, 1 << 20
 
@@ -131,15 +134,28 @@ class Lines:
                 found = bag_merged_words([(words, found[1])])
             yield CountedWords(*found)
 
+    def sums(self, most: int, *, counts: bool) -> list[tuple[Any, Any]] | None:
+        """Return the sums by key of pairs of JSON items, or how often each single item comes.
+
+        None says that only Python can tell, or that there are more than `most` keys.
+        """
+        names = self._names()
+        if names is None or len(names) != (1 if counts else 2):
+            return None
+        blocks = (_unified(data) for text in self._texts for data in _files.blocks(text, 4 * _VALUES_BLOCK))
+        with contextlib.closing(blocks):
+            return bag_json_sums(blocks, *names, most=most, skips_blank=self._letters.startswith("b"))
+
+    def _names(self) -> list[Any] | None:
+        """Return the names of the items that are taken from JSON objects; None if the elements are something else."""
+        return list(self._steps[-1].__reduce__()[1]) if self._letters.endswith("i") else None
+
     def _values(self, text: _files.Text) -> Iterator[Any]:
-        getter: Step | None = self._steps[-1] if self._letters.endswith("i") else None
-        keys: list[Any] | None = None if getter is None else list(getter.__reduce__()[1])
-        numbers = itertools.count(1)
-        for data in _files.blocks(text, _BLOCK):
-            if data is None:
+        keys, numbers = self._names(), itertools.count(1)
+        for lines in map(_unified, _files.blocks(text, _VALUES_BLOCK)):
+            if lines is None:
                 yield from self._plain(text)
                 return
-            lines = data.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
             rows, is_complete = _read(bag_json(lines, keys), text)
             here.place = _files.counted(text, numbers)
             if is_complete:
@@ -152,7 +168,12 @@ class Lines:
                 line = row.decode()
                 if not self._letters.startswith("b") or not_blank(line):
                     value = json.loads(line)
-                    yield value if getter is None else getter(value)
+                    yield value if keys is None else self._steps[-1](value)
+
+
+def _unified(data: bytes | None) -> bytes | None:
+    """Return lines with the same end. A search for one byte is much faster than `replace`."""
+    return data.replace(b"\r\n", b"\n").replace(b"\r", b"\n") if data and b"\r" in data else data
 
 
 def _read(found: Any, text: _files.Text) -> Any:

@@ -200,21 +200,19 @@ def _append(path: str, data: bytes) -> int:
         os.close(file)
 
 
-def batches(
-    elements: Iterable[Any], size: int, first: int = 64
-) -> Iterator[tuple[list[Any], Callable[[int], None]]]:
-    """Divide elements into lists whose pickles have about `size` bytes.
+def batches(elements: Iterable[Any], size: int) -> Iterator[tuple[Iterator[Any], Callable[[int], None]]]:
+    """Divide elements into batches whose pickles have about `size` bytes.
 
-    Each comes with a function that has to be called with the size that the pickle had.
+    Each has to be read to its end, and comes with a function that has to be called with the size that the pickle had.
     """
-    iterator, count = iter(elements), first
+    iterator, count = iter(elements), 64
 
     def learn(length: int) -> None:
         nonlocal count
         count = max(1, min(8 * count, count * size // max(1, length)))
 
-    while batch := list(itertools.islice(iterator, count)):
-        yield batch, learn
+    for first in iterator:
+        yield itertools.chain((first,), itertools.islice(iterator, count - 1)), learn
 
 
 def store(streams: Iterable[Iterable[Any]]) -> list[list[_Extent]]:
