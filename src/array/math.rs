@@ -39,6 +39,7 @@ pub(super) fn sin_cos(x: f64) -> (f64, f64) {
     let middle = z.mul_add(2.755_731_370_707_006_8e-6, -1.984_126_982_985_795e-4);
     let low = z.mul_add(8.333_333_333_322_49e-3, -0.166_666_666_666_666_32);
     let sine = r + (z * r).mul_add(w.mul_add(w.mul_add(high, middle), low), rest);
+    let sine = if x == 0.0 { x } else { sine }; // the sum has lost the sign of -0
 
     let top = w.mul_add(
         -1.135_964_755_778_819_5e-11,

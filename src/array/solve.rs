@@ -316,9 +316,14 @@ impl<'a> Solver<'a> {
     fn whole(&mut self, node: &Expression) -> Result<(), ComputeError> {
         let Op::Call(call) = &node.op else { return Ok(()) };
         let bytes = node.size() * node.dtype.size();
-        let reserved = self.crew.budget.reserve(bytes, call.function.name())?;
-        self.reserved.insert(Arc::as_ptr(node), reserved);
-        self.results.remove(&Arc::as_ptr(node));
+        let is_result = self.results.remove(&Arc::as_ptr(node)).is_some();
+        // A function may return the copy of its last input, overwritten. If that lies in a file, it takes no memory.
+        let may_overwrite = !is_result
+            && !call.borrows
+            && call.inputs.last().is_some_and(|input| input.expression.shape == node.shape);
+        if !may_overwrite {
+            self.reserved.insert(Arc::as_ptr(node), self.crew.budget.reserve(bytes, call.function.name())?);
+        }
         if let Some(notes) = &mut self.notes {
             self.passes += 1;
             let name = call.function.name();
@@ -348,6 +353,8 @@ impl<'a> Solver<'a> {
             }
             inputs.push(Block { memory, shape: input.shape.clone(), dtype: input.dtype });
         }
+        let in_file = copies.last().is_some_and(Option::is_none);
+        let copy = inputs.last().filter(|_| in_file).map(|input| input.memory.place().0);
         let region: Vec<Range<usize>> = node.shape.iter().map(|length| 0..*length).collect();
         let place = vec![0; region.len()];
         let block = if self.crew.threads == 0 {
@@ -373,6 +380,10 @@ impl<'a> Solver<'a> {
         let block = block.map_err(ComputeError::Failed)?;
         if block.shape != node.shape || block.dtype.size() != node.dtype.size() {
             return Err(ComputeError::Internal("a function's result has another shape"));
+        }
+        drop(copies);
+        if may_overwrite && copy != Some(block.memory.place().0) {
+            self.reserved.insert(Arc::as_ptr(node), self.crew.budget.reserve(bytes, call.function.name())?);
         }
         self.done.insert(Arc::as_ptr(node), block.memory);
         Ok(())

@@ -15,6 +15,10 @@ use super::run::{ByteCount, ComputeError, ComputeObserver};
 /// How often the observer is asked.
 pub(super) const LOOK: Duration = Duration::from_millis(20);
 
+/// The stack of a thread that runs functions. Libraries count on the 8 MiB of a main thread: OpenBLAS overflows
+/// Rust's default of 2 MiB when it inverts a matrix. Only pages that are used take memory.
+const STACK: usize = 16 << 20;
+
 /// The number of threads that run functions, in the whole process.
 static RUNNING: Mutex<usize> = Mutex::new(0);
 static ENDED: Condvar = Condvar::new();
@@ -48,12 +52,13 @@ pub(super) fn watched(
     let (ended, all_ended) = mpsc::channel::<()>();
     for number in 0..threads {
         let (work, ended, running) = (Arc::clone(&work), ended.clone(), Running::new());
-        let started = thread::Builder::new().name("coterie-array".into()).spawn(move || {
-            let _running = running;
-            // The sender is dropped after the work, or by a panic in it.
-            let _ended = ended;
-            work();
-        });
+        let started =
+            thread::Builder::new().name("coterie-array".into()).stack_size(STACK).spawn(move || {
+                let _running = running;
+                // The sender is dropped after the work, or by a panic in it.
+                let _ended = ended;
+                work();
+            });
         if started.is_err() && number == 0 {
             return Err(ComputeError::NoMemory(ByteCount(0), "a thread".into()));
         }
@@ -99,7 +104,7 @@ pub(super) fn with_deep_stack<T: Send>(
     let relay = RelayedObserver::default();
     let caller = thread::current();
     thread::scope(|scope| {
-        let thread = thread::Builder::new().stack_size((1 << 20) + depth * FRAME);
+        let thread = thread::Builder::new().stack_size(STACK + depth * FRAME);
         let started = thread.spawn_scoped(scope, || {
             let result = body(&relay);
             caller.unpark();
