@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 from typing import Any
 
 import numpy as np
 import pytest
 
 import coterie.array as da
+from coterie.array import _calls
 
 RANDOM = np.random.default_rng(0)
 MANY = RANDOM.normal(size=(2, 3, 4, 4)) + 5 * np.eye(4)
@@ -41,3 +45,67 @@ def test_a_matrix_of_the_rows_that_a_mask_selects_is_factorized(count: int) -> N
     np.testing.assert_allclose(q @ r, values[values[:, 0] > 0], atol=1e-10)
     known = np.linalg.svd(values[values[:, 0] > 0], compute_uv=False)
     np.testing.assert_allclose(da.linalg.svd(chosen)[1], known)
+
+
+@pytest.mark.parametrize(
+    "call",
+    """
+    solve(a, a[0, :, :, :2]) ; solve(a[0, 0], a) ; solve(a, a[0, 0, 0]) ; inv(a[:0]) ; det(a[..., :0, :0])
+    matrix_rank(a[..., [0, 1, 1], :]) ; pinv(a[..., [0, 1, 1], :]) ; pinv(a, rtol=0.7) ; eigvalsh(a)
+    matrix_rank(a, rtol=np.full((2, 3), 0.7)) ; qr(a[..., :2], mode="complete").Q ; slogdet(a).logabsdet
+    norm(a, 2, (3, 1)) ; norm(a, "nuc", (0, 2), True) ; matrix_norm(a, ord=-2) ; norm(a[:0], np.inf, 0)
+    vector_norm(a[:0], axis=(1, 2)) ; norm(a.astype("f4"), np.float64(3), 0).astype("f4")
+    """.strip()
+    .replace("\n    ", " ; ")
+    .split(" ; "),
+)
+def test_arguments_for_many_matrices_mean_what_they_mean_in_numpy(call: str) -> None:
+    found = eval(f"da.linalg.{call}", {"da": da, "np": np, "a": da.from_array(MANY, 2)})
+    da.assert_eq(found, eval(f"np.linalg.{call}", {"np": np, "a": MANY}))
+
+
+@pytest.mark.parametrize("shape", [(5, 3), (3, 5)])
+def test_square_singular_vectors_have_the_signs_that_were_asked_for(shape: tuple[int, int]) -> None:
+    x = RANDOM.normal(size=(8, *shape))
+    u, s, v = da.compute(*da.linalg.svd(x, full_matrices=True))
+    assert (v.sum(axis=-1) >= 0).all()
+    np.testing.assert_allclose((u[..., :3] * s[..., None, :]) @ v[..., :3, :], x)
+
+
+@pytest.mark.parametrize("dtype", ["f4", "f8", "c16", "i8"])
+def test_large_matrices_are_factorized_in_a_copy(dtype: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_calls, "PIECE", 10)
+    a = (RANDOM.normal(size=(7, 7, 2)) @ [9, 9j if dtype == "c16" else 0]).astype(dtype)
+    positive = np.asfortranarray(a @ a.conj().T + 50 * np.eye(7, dtype=dtype))
+    given = a.copy(), positive.copy()
+    x, y = da.from_array(a, 3), da.from_array(positive, 3)
+    p, lower, upper = da.linalg.lu(x)
+    factor = da.linalg.cholesky(y, lower=True)
+    for found, wanted in [
+        (p @ da.tril(lower) @ da.triu(upper), a),
+        (factor @ factor.conj().T, positive),
+        (x @ da.linalg.inv(x), np.eye(7)),
+        (x @ da.linalg.solve(x, y[:, :2]), positive[:, :2]),
+        (y @ da.linalg.solve(y, x[0], assume_a="pos"), a[0]),
+        (da.triu(y) @ da.linalg.solve_triangular(y, x), a),
+        (da.tril(y) @ da.linalg.solve_triangular(y, x[0], lower=True), a[0]),
+    ]:
+        np.testing.assert_allclose(found, wanted, atol=1e-2 if dtype == "f4" else 1e-9)
+    np.testing.assert_array_equal((a, positive), given)
+    for function in (da.linalg.inv, da.linalg.cholesky):
+        with pytest.raises(np.linalg.LinAlgError):
+            function(x * 0).compute()
+
+
+def test_a_long_wide_matrix_is_factorized_piece_by_piece(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_calls, "PIECE", 10)
+    a = RANDOM.normal(size=(3, 40))
+    for found, wanted in zip(da.linalg.qr(a), np.linalg.qr(a), strict=True):
+        da.assert_eq(found, wanted)
+
+
+def test_the_stack_of_a_thread_suffices_for_the_parallel_routines_of_openblas() -> None:
+    program = "import coterie.array as da; da.linalg.inv(da.eye(500)).compute()"
+    subprocess.run(
+        [sys.executable, "-c", program], check=True, env={**os.environ, "OPENBLAS_NUM_THREADS": "2"}
+    )

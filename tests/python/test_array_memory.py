@@ -28,6 +28,16 @@ da.unique(i, return_index=True, return_inverse=True)[2]
 da.linalg.qr(x)[1]
 da.linalg.svd(x)[0]
 da.linalg.lstsq(x, x[:, 0])[0]
+da.lib.stride_tricks.sliding_window_view(x, 5, 0).mean(axis=-1)
+da.linalg.svd_compressed(x, 2)[0]
+da.linalg.norm(x, 2)
+da.linalg.qr(x.T)[1]
+da.sort(x.ravel())
+da.linalg.cholesky(square)
+da.linalg.lu(square)[1]
+da.linalg.solve(square, square[0])
+stats.normaltest(x).pvalue
+stats.ttest_ind(x, i, axis=None).pvalue
 da.bincount(i.ravel())
 da.isin(i, [1, 2])
 da.searchsorted(np.arange(9.0), x)
@@ -38,6 +48,7 @@ PROGRAM = """
 import json, re, sys, threading, time
 import numpy as np
 import coterie.array as da
+from coterie.array import stats
 
 def held():
     with open("/proc/self/status") as status:
@@ -51,6 +62,7 @@ def watch():
 
 x = da.random.default_rng(1).normal(size=(1_000_000, 20), chunks=(50_000, 20))
 i = da.random.default_rng(2).integers(0, 1000, size=(1_000_000, 20), chunks=(50_000, 20))
+square = da.random.default_rng(3).random((3200, 3200)) + 3200 * da.eye(3200)
 peak = 0
 threading.Thread(target=watch, daemon=True).start()
 for work in json.loads(sys.argv[1]):

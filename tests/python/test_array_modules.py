@@ -15,7 +15,7 @@ import scipy.stats
 import zarr
 
 import coterie.array as da
-from coterie.array import _calls, image, stats
+from coterie.array import _calls, image, standard, stats
 
 RNG = np.random.default_rng(5)
 A = RNG.normal(size=(12, 9))
@@ -102,13 +102,20 @@ def test_square_factorizations_and_least_squares_agree_with_scipy() -> None:
     """
     ttest_ind(a, b) ; ttest_ind(a, b, axis=1, equal_var=False) ; ttest_rel(a, b) ; ttest_1samp(a, 0.3) ; skewtest(a)
     kurtosistest(v) ; normaltest(a, axis=None) ; f_oneway(a, b, c) ; chisquare(abs(a)) ; skew(a, bias=False)
-    power_divergence(abs(v), lambda_=0) ; kurtosis(a, axis=1) ; moment(a, 3)
+    power_divergence(abs(v), lambda_=0) ; kurtosis(a, axis=1) ; moment(a, 3) ; moment(a, order=[1, 2, 4], axis=1)
+    moment(a, 2, center=1, keepdims=True) ; kurtosis(a, fisher=False, bias=False) ; skew(a * 0 + 0.1) ; skew(n)
+    ttest_ind(a[:, :1], b[:9], alternative="less") ; ttest_1samp(a, b[:1], alternative="greater") ; skewtest(a[:7])
+    ttest_ind(n, a, nan_policy="omit") ; ttest_rel(n, a, nan_policy="omit") ; normaltest(n, nan_policy="omit")
+    f_oneway(a, b[:, :9], axis=1) ; chisquare(abs(a), abs(b), ddof=2) ; skew(v[v > 0]) ; ttest_ind(v[v > 0], v[v < 1])
+    power_divergence(abs(a), abs(b), lambda_="neyman") ; power_divergence(abs(a), lambda_=-1) ; skewtest(v[v < 1])
+    ttest_rel((a * 9).astype("i1"), (b * 9).astype("i1")) ; kurtosistest(a, axis=None, alternative="less")
     """.replace("\n", ";").split(";"),
 )
 @pytest.mark.filterwarnings("ignore")
 def test_statistics_are_those_of_scipy(call: str) -> None:
     call = call.strip() or "skew(v)"
     arrays = {name: RNG.normal(size=(20, 21)) for name in "abc"} | {"v": V}
+    arrays["n"] = np.where(arrays["b"] > 1, np.nan, arrays["c"])
     if "chisquare" in call or "power" in call:
         arrays = {name: one / abs(one).sum(axis=0) for name, one in arrays.items()}
     wanted = eval(f"stats.{call}", {"stats": scipy.stats, **arrays})
@@ -118,7 +125,13 @@ def test_statistics_are_those_of_scipy(call: str) -> None:
     if isinstance(found, tuple):
         np.testing.assert_allclose(found.pvalue, wanted.pvalue)
         found, wanted = found.statistic, wanted.statistic
+    assert np.shape(found) == np.shape(wanted)
     np.testing.assert_allclose(found, wanted)
+
+
+def test_statistics_refuse_nan_if_asked_to() -> None:
+    with pytest.raises(ValueError, match="contains nan"):
+        stats.skew(da.asarray([1, np.nan]), nan_policy="raise").compute()
 
 
 def test_chunks_can_be_extended_and_trimmed_like_those_of_dask() -> None:
@@ -243,7 +256,7 @@ def test_equal_elements_keep_their_order_in_both_directions() -> None:
 def test_the_array_api_standard_finds_its_namespace() -> None:
     x = da.from_array(A, chunks=5)
     xp = x.__array_namespace__(api_version="2024.12")
-    assert xp is da
+    assert xp is standard
     assert xp.__array_namespace_info__().default_device() == x.device == "cpu"
     np.testing.assert_array_equal(np.from_dlpack(x), A)
     np.testing.assert_array_equal(x.mT.compute(), A.T)

@@ -78,6 +78,8 @@ from coterie.array import (
     ma as ma,
     overlap as overlap,
     random as random,
+    reductions as reductions,
+    standard as standard,
     utils as utils,
 )
 from coterie.array._array import *

@@ -33,6 +33,7 @@ from coterie.array import (
     _storing as storing,
 )
 from coterie.array._chunks import Chunks
+from coterie.array._dask import from_graph as _from_graph
 from coterie.array._deferred import Later, is_masked
 
 __all__ = ["Array"]
@@ -44,7 +45,8 @@ class Array:
 
     Operations return a new array at once and compute nothing. :meth:`compute` evaluates the whole expression
     on all processors, and keeps intermediate results out of memory where it can. The functions of
-    :mod:`coterie.array`, and many of NumPy's, return lazy arrays, too.
+    :mod:`coterie.array`, and many of NumPy's, return lazy arrays, too. Calling the class is only for graphs of tasks
+    that were written for ``dask.array.Array``; Dask runs these.
 
     Attributes
     ----------
@@ -69,13 +71,18 @@ class Array:
     chunks: Chunks
     dtype: np.dtype[Any]
 
+    _node: ArrayNode | None
+    _deferred: Later | None
+    _token: str | None  # the name that Dask's functions know it by
+    # If these are the windows of another array: that, and for each window its axis and length.
+    _windows: tuple[Array, list[tuple[int, int]]] | None
+
     def __init__(
-        self, node: ArrayNode | None, chunks: Chunks, dtype: np.dtype[Any], later: Later | None = None
+        self, dask: Any, name: str, chunks: Any, dtype: Any = None, meta: Any = None, shape: Any = None
     ) -> None:
-        self._node, self.chunks, self.dtype, self._deferred = node, chunks, dtype, later
-        self._token: str | None = None  # the name that Dask's functions know it by
-        # If these are the windows of another array: that, and for each window its axis and length.
-        self._windows: tuple[Array, list[tuple[int, int]]] | None = None
+        found = _from_graph(dask, name, chunks, dtype, meta, shape)
+        self.chunks, self.dtype = found.chunks, found.dtype
+        self._change(found)
 
     # ── Shape and representation ─────────────────────────────────────────────────────────────────────────────────────
 
@@ -141,7 +148,7 @@ class Array:
         """
         return picture.svg(self, size)
 
-    def visualize(self, filename: str | None = "mydask", format: str | None = None) -> Any:  # noqa: A002 - dask's own name
+    def visualize(self, filename: str | None = "mydask", format: str | None = None, **layout: Any) -> Any:  # noqa: A002 - dask's own name
         """Draw how the array would be computed: an SVG image of the passes that :meth:`explain` describes.
 
         Parameters
@@ -150,12 +157,16 @@ class Array:
             The file to write; with None none is written.
         format : str, optional
             The format of the file, which must be ``"svg"``.
+        **layout
+            Dask's options for its picture of tasks, such as `rankdir` and `engine`. There is no such picture here.
 
         Returns
         -------
         IPython.display.SVG or str
             The image, in notebooks as an object that they show.
         """
+        if unknown := layout.keys() - picture.DASK_OPTIONS:
+            raise TypeError(f"visualize() got an unexpected keyword argument {min(unknown)!r}")
         return picture.drawn(self.explain(), filename, format)
 
     def _known(self) -> tuple[int, ...]:
@@ -268,6 +279,14 @@ class Array:
         """Where the elements are computed: always ``"cpu"``."""
         return "cpu"
 
+    def to_backend(self, backend: str | None = None) -> Array:
+        """Return the array itself: its chunks are arrays of NumPy, the only backend here."""
+        if backend not in (None, "numpy"):
+            raise ValueError(
+                f"chunks can only be NumPy arrays, not {backend!r}; use x.to_dask_array().to_backend()"
+            )
+        return self
+
     def to_device(self, device: str, /, *, stream: Any = None) -> Array:
         """Return the array itself, as there is only one device."""
         if device != "cpu" or stream is not None:
@@ -291,11 +310,12 @@ class Array:
     # ── Elements ─────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def __getitem__(self, key: Any) -> Array:
+        key = masked.plain(key)
         return masked.get(self, key) if is_masked(self) else indexing.get(self, key)
 
     def __setitem__(self, key: Any, value: Any) -> None:
         has_mask = is_masked(self) or is_masked(value) or isinstance(value, np.ma.MaskedArray)
-        self._change((masked if has_mask else indexing).put(self, key, value))
+        self._change((masked if has_mask else indexing).put(self, masked.plain(key), value))
 
     def _change(self, other: Array) -> None:
         """Take over the elements of an array of the same shape and dtype: all changes in place end here."""
@@ -469,7 +489,7 @@ class Array:
 
     def copy(self) -> Array:
         """Return a copy: assignments to one of the two arrays do not change the other."""
-        return Array(self._node, self.chunks, self.dtype, self._deferred)
+        return _base.new_array(self._node, self.chunks, self.dtype, self._deferred)
 
     def __deepcopy__(self, _: Any) -> Array:
         return self.copy()
@@ -542,6 +562,11 @@ class Array:
         return shapes.transpose(self)
 
     @property
+    def A(self) -> Array:  # noqa: N802 - its name
+        """The array itself, for programs that also take a :class:`numpy.matrix`."""
+        return self
+
+    @property
     def mT(self) -> Array:  # noqa: N802 - its name
         """The array with its last two axes exchanged."""
         return shapes.swapaxes(self, -1, -2)
@@ -582,7 +607,7 @@ class Array:
         Parameters
         ----------
         chunks : int, str, tuple or dict, default "auto"
-            The new chunks, in any notation of dask.array.
+            The new chunks, in any notation of dask.array. None keeps those of an axis.
         block_size_limit : int, optional
             The size in bytes of chunks that are "auto"; 128 MiB by default.
         balance : bool, default False
@@ -592,14 +617,15 @@ class Array:
             chunks = _limited(chunks, block_size_limit)
         if isinstance(chunks, dict):
             given = {reductions.axes_of(axis, self.ndim)[0]: wish for axis, wish in chunks.items()}
-            chunks = tuple(given.get(axis, parts) for axis, parts in enumerate(self.chunks))
+            chunks = tuple(map(given.get, range(self.ndim)))
+        if isinstance(chunks, (tuple, list)) and len(chunks) == self.ndim:
             chunks = tuple(
                 parts if wish is None else wish for wish, parts in zip(chunks, self.chunks, strict=True)
             )
         found = _chunks.normalize(chunks, self.shape, self.dtype, self.chunks)
         if balance:
-            found = tuple(_chunks.uniform(sum(parts), -(-sum(parts) // len(parts))) for parts in found)
-        return Array(self._node, found, self.dtype, self._deferred)
+            found = tuple(map(_chunks.balanced, found))
+        return _base.new_array(self._node, found, self.dtype, self._deferred)
 
     def map_blocks(self, func: Callable[..., Any], *args: Any, **settings: Any) -> Array:
         """Call a function on each chunk; see :func:`coterie.array.map_blocks`."""
@@ -639,11 +665,11 @@ class Array:
 
 
 def _namespace(api_version: str | None = None) -> ModuleType:
-    import coterie.array as package  # noqa: PLC0415 - which imports this module
+    from coterie.array import standard  # noqa: PLC0415 - which imports this module
 
-    if api_version not in (None, "2021.12", "2022.12", "2023.12", package.__array_api_version__):
+    if api_version not in (None, "2021.12", "2022.12", "2023.12", standard.__array_api_version__):
         raise ValueError(f"version {api_version!r} of the array API standard is not supported")
-    return package
+    return standard
 
 
 def _limited(chunks: Any, size: int) -> Any:

@@ -13,10 +13,11 @@ import numpy as np
 
 from coterie._coterie import ArrayNode
 
-__all__ = ["Array", "from_node", "with_methods"]
+__all__ = ["Array", "from_node", "new_array", "with_methods"]
 
 if TYPE_CHECKING:
     from coterie.array._array import Array
+    from coterie.array._deferred import Later
 else:
 
     class Array:
@@ -34,6 +35,19 @@ def with_methods(methods: _C) -> _C:
     return Array  # type: ignore[return-value]
 
 
+def new_array(
+    node: ArrayNode | None,
+    chunks: tuple[tuple[Any, ...], ...],
+    dtype: np.dtype[Any],
+    later: Later | None = None,
+) -> Array:
+    """Create an array from an expression of the engine, or from what is computed later without one."""
+    found = object.__new__(Array)  # the class's own arguments are those of dask's
+    found._node, found.chunks, found.dtype, found._deferred = node, chunks, dtype, later
+    found._token = found._windows = None
+    return found
+
+
 def from_node(node: ArrayNode, chunks: Sequence[tuple[Any, ...]], dtype: Any) -> Array:
     """Create an array from an expression of the engine."""
-    return Array(node, tuple(chunks), np.dtype(dtype))
+    return new_array(node, tuple(chunks), np.dtype(dtype))

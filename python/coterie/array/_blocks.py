@@ -20,7 +20,7 @@ from coterie.array import (
     _shapes as shapes,
     _tracing,
 )
-from coterie.array._base import Array, from_node
+from coterie.array._base import Array, from_node, new_array
 from coterie.array._deferred import (
     MASKED,
     Deferred,
@@ -254,7 +254,7 @@ def call_blocks(
         compute = functools.partial(
             _after_inputs, function, name, pairs, out_ind, chunks, dtype, as_lists, settings
         )
-        return Array(None, tuple(chunks), dtype, Deferred(compute, (), {}))
+        return new_array(None, tuple(chunks), dtype, Deferred(compute, (), {}))
     inputs: list[tuple[ArrayNode, list[Any]]] = []
     dtypes: list[np.dtype[Any]] = []
     for array, letters in pairs:
@@ -414,7 +414,7 @@ def _collected(
         from_node(made, [(1,) * count for count in blocks], bool).compute()
         return cast("np.ndarray[Any, Any]", np.block(found.tolist())).astype(dtype, copy=False)
 
-    return Array(None, tuple(chunks), dtype, Deferred(compute, (), {}))
+    return new_array(None, tuple(chunks), dtype, Deferred(compute, (), {}))
 
 
 def map_blocks(
@@ -509,7 +509,7 @@ class Plan:
         made = [] if new_axis is None else [int(axis) for axis in np.atleast_1d(new_axis)]
         if new_axis is None and chunks is not None and len(self.letters) < len(chunks):
             made = list(range(len(chunks) - len(self.letters)))
-        made = [axis % (len(self.letters) + len(made)) for axis in made]
+        made = [shapes._axis(axis, len(self.letters) + len(made)) for axis in made]
         added = self._added(args, kwargs, made, len(self.letters)) if made and chunks is None else {}
         for axis in sorted(made):
             letter = len(self.letters) + len(self._dropped)
@@ -646,7 +646,7 @@ def apply_along_axis(
     """
     arr = elementwise.asarray(arr)
     arr._known()
-    axis = axis % arr.ndim
+    axis = shapes._axis(axis, arr.ndim)
     if dtype is None or shape is None:
         probe = np.asarray(func1d(np.ones(arr.shape[axis], arr.dtype), *args, **kwargs))
         dtype = probe.dtype if dtype is None else dtype
@@ -676,7 +676,7 @@ def apply_over_axes(func: Callable[..., Any], a: Any, axes: Any) -> Array:
     """
     found = elementwise.asarray(a)
     for axis in np.atleast_1d(axes):
-        place = int(axis) % max(found.ndim, 1)
+        place = shapes._axis(axis, found.ndim)
         result = func(found, place)
         if result.ndim == found.ndim - 1:
             result = shapes.expand_dims(result, place)

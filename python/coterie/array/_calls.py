@@ -86,6 +86,10 @@ def elementwise(
             found = np.asarray(function(*given))
         return np.broadcast_to(found, given[0].shape).astype(dtype, copy=False)
 
+    if any(array.ndim > len(shape) for array in arrays):
+        raise ValueError(
+            f"{name}: cannot broadcast {[array.shape for array in arrays]} to shape {tuple(shape)}"
+        )
     axes = list(range(len(shape)))
     inputs = [(node(array).broadcast(list(shape)), axes) for array in arrays]
     cuts = [[0, length] for length in shape]

@@ -165,6 +165,13 @@ def common(candidates: Iterable[tuple[Any, ...]]) -> tuple[Any, ...]:
     return tuple(end - start for start, end in pairwise(every))
 
 
+def balanced(chunks: tuple[int, ...]) -> tuple[int, ...]:
+    """Return chunks of about equal lengths. As in dask, there is one less if one was half as long as another."""
+    count = max(len(chunks) - (2 * min(chunks) <= max(chunks)), 1)
+    found = uniform(sum(chunks), -(-sum(chunks) // count))
+    return found if len(found) == count and found[0] <= 1.5 * np.median(chunks) else chunks
+
+
 def joined(chunks: Chunks, size: int) -> Chunks:
     """Join neighbouring chunks until they have about `size` elements, along the last axis first."""
     found = list(chunks)
@@ -204,14 +211,17 @@ def taken(chunks: tuple[Any, ...], count: int) -> tuple[int, ...]:
     return tuple(found)
 
 
-def reshaped(chunks: Chunks, shape: Sequence[int]) -> Chunks:
+def reshaped(chunks: Chunks, shape: Sequence[int], merges: bool = True) -> Chunks:
     """Return the chunks after a change of shape.
 
     Leading and trailing axes that keep their length keep their chunks; the others are divided into about as
-    many as before.
+    many as before. Without `merges`, each line of first axes that become one keeps its chunks.
     """
     old = [sum(parts) for parts in chunks]
     new = list(shape)
+    lost = len(old) - len(new)
+    if not merges and all(old) and 0 < lost < len(old) and old[lost + 1 :] == new[1:]:
+        return (chunks[lost] * math.prod(old[:lost]), *chunks[lost + 1 :])
     ahead: list[tuple[Any, ...]] = []
     behind: list[tuple[Any, ...]] = []
     first = 0

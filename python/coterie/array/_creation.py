@@ -12,7 +12,7 @@ import numpy as np
 
 from coterie._coterie import ArrayNode
 from coterie.array import _calls, _chunks, _elementwise as elementwise, _running as running, _shapes as shapes
-from coterie.array._base import Array, from_node
+from coterie.array._base import Array, from_node, new_array
 from coterie.array._deferred import Deferred, from_objects, like
 from coterie.array._sources import Reader, dtype_of
 
@@ -465,7 +465,7 @@ def from_array(
     read = Reader(x, dtype, lock, getitem, asarray)
     if dtype.hasobject:
         everything = tuple((0, length) for length in shape)
-        return Array(None, found, dtype, Deferred(lambda: read(everything), (), {}))
+        return new_array(None, found, dtype, Deferred(lambda: read(everything), (), {}))
     return from_node(_reading(read, shape, found), found, dtype)
 
 

@@ -42,6 +42,13 @@ def array_expr_enabled() -> bool:
     return False
 
 
+def from_graph(*args: Any) -> Array:
+    """Return an array for the arguments of ``dask.array.Array``: a graph of tasks, its name, and the chunks."""
+    import dask.array  # noqa: PLC0415 - only a few functions need it
+
+    return from_dask(dask.array.Array(*args))  # type: ignore[no-untyped-call]
+
+
 def from_dask(x: Any) -> Array:
     """Return an array that reads its chunks from an array of Dask, when they are needed.
 
@@ -55,6 +62,12 @@ def from_dask(x: Any) -> Array:
     def read(source: Any, part: Any) -> Any:
         return source[part].compute(scheduler=_ALONE)
 
+    if isinstance(x._meta, np.ma.MaskedArray):
+        from dask.array import ma  # noqa: PLC0415 - it is loaded already
+
+        from coterie.array._masked import make  # noqa: PLC0415 - which needs this module
+
+        return make(from_dask(ma.getdata(x)), from_dask(ma.getmaskarray(x)))
     return creation.from_array(x, x.chunks, getitem=read)
 
 
@@ -70,7 +83,7 @@ def from_delayed(value: Any, shape: Any, dtype: Any = None, meta: Any = None, na
     kind = np.dtype(meta.dtype if dtype is None else dtype)
 
     def call(_block: Any, _blocks: Any, /) -> Any:
-        return value.compute(scheduler=_ALONE)
+        return value.compute(scheduler=_ALONE) if hasattr(value, "compute") else value.result()  # or a future
 
     return call_blocks(call, "from_delayed", [], range(len(shape)), [(length,) for length in shape], kind)
 

@@ -18,7 +18,7 @@ import numpy as np
 
 from coterie._coterie import ArrayNode
 from coterie.array import _chunks
-from coterie.array._base import Array, from_node
+from coterie.array._base import Array, from_node, new_array
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 
@@ -167,7 +167,7 @@ class Objects(Later):
 
     def step(self, run: Run) -> Array:
         # A copy, as results belong to the caller.
-        return run.keep(Array(None, self._chunks, self._elements.dtype, self), self._elements.copy())
+        return run.keep(new_array(None, self._chunks, self._elements.dtype, self), self._elements.copy())
 
 
 class Postponed(Later):
@@ -249,7 +249,7 @@ class Masked(Later):
 
     def step(self, run: Run) -> Array:
         data, mask = run.known(self.inputs)
-        return Array(
+        return new_array(
             None, data.chunks, data.dtype, Masked(data, mask, self.fill_value) if self.needs else self
         )
 
@@ -312,6 +312,8 @@ def _each(change: Callable[[Array], Any], thing: Any) -> Any:
         return change(thing)
     if type(thing) in (list, tuple):
         return type(thing)(_each(change, one) for one in thing)
+    if isinstance(thing, tuple) and hasattr(thing, "_make"):  # a named tuple
+        return thing._make(_each(change, one) for one in thing)
     if type(thing) is dict:
         return {name: _each(change, one) for name, one in thing.items()}
     return thing
@@ -415,7 +417,7 @@ def _promised(examples: list[Any], later: Later, typed: Any) -> Any:
     first = examples[0]
     if isinstance(first, (tuple, list)):
         several = isinstance(typed, (tuple, list))
-        return type(first)(
+        return (list if isinstance(first, list) else tuple)(
             _promised(
                 [one[place] for one in examples], Part(later, place), typed[place] if several else typed
             )
@@ -439,7 +441,7 @@ def _promised(examples: list[Any], later: Later, typed: Any) -> Any:
 
 def promise(later: Later, chunks: Sequence[tuple[Any, ...]], dtype: Any) -> Array:
     """Return a deferred array; unknown lengths are nan."""
-    return Array(None, tuple(chunks), np.dtype(dtype), later)
+    return new_array(None, tuple(chunks), np.dtype(dtype), later)
 
 
 def before_mask(function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> Any:

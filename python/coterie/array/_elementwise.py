@@ -14,7 +14,7 @@ import numpy as np
 
 from coterie._coterie import ArrayNode
 from coterie.array import _calls, _chunks
-from coterie.array._base import Array, from_node
+from coterie.array._base import Array, from_node, new_array
 from coterie.array._deferred import (
     LIKE,
     Deferred,
@@ -183,7 +183,7 @@ def _scalar(value: Any, dtype: np.dtype[Any]) -> Array:
 
 def apply_mask(values: Array, mask: Array, chunks: _chunks.Chunks) -> Array:
     """Return the elements that a mask selects along the first axis."""
-    return Array(None, chunks, values.dtype, Filtered(values, mask))
+    return new_array(None, chunks, values.dtype, Filtered(values, mask))
 
 
 def cast(array: Array, dtype: np.dtype[Any]) -> ArrayNode | None:
@@ -200,6 +200,8 @@ def broadcast(array: Array, shape: Sequence[int]) -> Array:
     """Broadcast an array to a shape, with a single chunk."""
     if array._deferred is not None:
         return typing.cast("Array", defer(np.broadcast_to, array, shape))
+    if array.ndim > len(shape):
+        raise ValueError(f"cannot broadcast shape {array.shape} to shape {tuple(shape)}")
     return from_node(node(array).broadcast(list(shape)), [(length,) for length in shape], array.dtype)
 
 
@@ -469,7 +471,8 @@ def isclose(a: Any, b: Any, rtol: float = 1e-5, atol: float = 1e-8, equal_nan: b
     >>> da.isclose(da.asarray([1.0, 2.0]), [1.0, 2.1]).compute()
     array([ True, False])
     """
-    a, b = asarray(a), asarray(b)
+    # Python's numbers take the precision of the other operand.
+    a, b = _of_one_type([a, b])[0] if float in (type(a), type(b)) else (asarray(a), asarray(b))
     shape = shape_of([a, b])
     compare = functools.partial(np.isclose, rtol=rtol, atol=atol, equal_nan=equal_nan)
     found = _calls.elementwise(compare, "isclose", [a, b], shape, np.dtype(bool))

@@ -19,7 +19,7 @@ from coterie.array import (
     _elementwise as elementwise,
     _reductions as reductions,
 )
-from coterie.array._base import Array, from_node
+from coterie.array._base import Array, from_node, new_array
 from coterie.array._deferred import (
     Deferred,
     Filtered,
@@ -397,7 +397,7 @@ class Blocks:
         found = x
         for axis, one in enumerate(keys):
             found = found[(slice(None),) * axis + (one,)]
-        return Array(found._node, tuple(chunks), x.dtype, found._deferred)
+        return new_array(found._node, tuple(chunks), x.dtype, found._deferred)
 
 
 def put(x: Array, key: Any, value: Any) -> Array:
@@ -711,7 +711,7 @@ def unravel_index(indices: Any, shape: Any, order: Any = "C") -> tuple[Array, ..
     [array([0, 1]), array([1, 2])]
     """
     x = elementwise.asarray(indices)
-    axes = len(np.unravel_index(np.zeros(0, int), shape, order))
+    axes = len(np.unravel_index(np.zeros(0 if np.size(shape) else (), x.dtype), shape, order))
 
     def find(axis: int) -> Any:
         return lambda block: np.unravel_index(block, shape, order)[axis]
@@ -727,6 +727,9 @@ def ravel_multi_index(multi_index: Any, dims: Any, mode: Any = "raise", order: A
     array([1, 5])
     """
     arrays = [elementwise.asarray(one) for one in multi_index]
+    np.ravel_multi_index(
+        [np.zeros(1, one.dtype) for one in arrays], np.maximum(dims, 1), mode, order
+    )  # for NumPy's errors
     shape = elementwise.shape_of(arrays)
     found = _calls.elementwise(
         lambda *blocks: np.ravel_multi_index(blocks, dims, mode, order),

@@ -21,7 +21,7 @@ from coterie.array import (
     _indexing as indexing,
     _reductions as reductions,
 )
-from coterie.array._base import Array
+from coterie.array._base import Array, new_array
 from coterie.array._blocks import Blocks
 from coterie.array._deferred import (
     MASKED,
@@ -38,13 +38,13 @@ def make(data: Array, mask: Array, fill_value: Any = None) -> Array:
     """Return a masked array; `fill_value` is one for its dtype, or None."""
     if mask.shape != data.shape and not math.isnan(data.size):
         mask = elementwise.broadcast(mask, data.shape)
-    return Array(None, data.chunks, data.dtype, Masked(data, mask, fill_value))
+    return new_array(None, data.chunks, data.dtype, Masked(data, mask, fill_value))
 
 
 def data_of(x: Array) -> Array:
     """Return the elements, also those under the mask."""
     held = x._deferred.data if isinstance(x._deferred, Masked) else x
-    return Array(held._node, x.chunks, x.dtype, held._deferred)
+    return new_array(held._node, x.chunks, x.dtype, held._deferred)
 
 
 def mask_of(x: Array) -> Array:
@@ -52,7 +52,7 @@ def mask_of(x: Array) -> Array:
     if not isinstance(x._deferred, Masked):
         return creation.zeros_like(x, bool)
     held = x._deferred.mask
-    return Array(held._node, x.chunks, held.dtype, held._deferred)
+    return new_array(held._node, x.chunks, held.dtype, held._deferred)
 
 
 def fill_of(x: Array, dtype: np.dtype[Any]) -> Any:
@@ -136,7 +136,9 @@ def _composed(_: Any, own: Any, *args: Any, **kwargs: Any) -> Any:
 
 
 def _like(_: Any, own: Any, x: Array, *args: Any, **kwargs: Any) -> Array:
-    return make(own(data_of(x), *args, **kwargs), mask_of(x))
+    found = own(data_of(x), *args, **kwargs)
+    is_alike = found.shape == x.shape or math.isnan(found.size)
+    return make(found, mask_of(x) if is_alike else creation.zeros_like(found, bool))
 
 
 def _padded(function: Any, own: Any, x: Array, width: Any, mode: Any = "constant", **kwargs: Any) -> Array:
@@ -218,6 +220,13 @@ _RULES = {function: rule for rule, functions in _FUNCTIONS.items() for function 
 
 
 # ── Indexing ─────────────────────────────────────────────────────────────────────────────────────────────────────────
+
+
+def plain(key: Any) -> Any:
+    """Return an index without the masks of its arrays, which NumPy does not look at."""
+    if type(key) is tuple:
+        return tuple(map(plain, key))
+    return data_of(key) if is_masked(key) else key
 
 
 def get(x: Array, key: Any) -> Array:

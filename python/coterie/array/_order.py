@@ -10,7 +10,7 @@ import functools
 import math
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from itertools import pairwise
+from itertools import islice, pairwise
 from typing import Any, cast
 
 import numpy as np
@@ -56,9 +56,16 @@ def _fold(
     """Call a function for the elements of each piece, and join the results in their order."""
     from coterie.array._running import _threads  # noqa: PLC0415 - which needs this module
 
-    with ThreadPoolExecutor(max(_threads(None, None, None), 1)) as threads:
-        found = threads.map(lambda piece: function(piece[1].ravel(), piece[0]), _pieces(array))
-        return functools.reduce(merge, found)
+    count, pieces = max(_threads(None, None, None), 1), _pieces(array)
+    # Like the digits of a binary counter: only results of equally many pieces are joined, so none is copied often.
+    joined: list[tuple[int, Any]] = []
+    with ThreadPoolExecutor(count) as threads:
+        while some := list(islice(pieces, 8 * count)):
+            for found in threads.map(lambda piece: function(piece[1].ravel(), piece[0]), some):
+                joined.append((1, found))
+                while len(joined) > 1 and joined[-2][0] == joined[-1][0]:
+                    joined[-2:] = [(2 * joined[-1][0], merge(joined[-2][1], joined[-1][1]))]
+    return functools.reduce(merge, (found for _, found in joined))
 
 
 # ── Quantiles ────────────────────────────────────────────────────────────────────────────────────────────────────────
@@ -226,7 +233,8 @@ def sort(array: _Elements) -> _Elements:
 
     count = max(_threads(None, None, None), 1)
     cuts = [len(array) * part // count for part in range(count + 1)]
-    array.partition(cuts[1:-1])
+    if count > 1:
+        array.partition(cuts[1:-1])
     with ThreadPoolExecutor(count) as threads:
         list(threads.map(lambda part: array[part[0] : part[1]].sort(), pairwise(cuts)))
     return array

@@ -52,6 +52,22 @@ def svg(array: Array, size: int = 200) -> str:
     )
 
 
+DASK_OPTIONS = frozenset(
+    {
+        "cmap",
+        "collapse_outputs",
+        "color",
+        "engine",
+        "maxval",
+        "node_attr",
+        "optimize_graph",
+        "rankdir",
+        "size",
+        "verbose",
+    }
+)
+
+
 def drawn(passes: str, filename: str | None, kind: str | None) -> Any:
     """Draw the lines that describe a computation as boxes, one below the other; return the image."""
     path = None if filename is None else Path(filename)

@@ -17,6 +17,7 @@ from coterie.array import _calls, _chunks
 from coterie.array._base import Array
 from coterie.array._deferred import like, node
 from coterie.array._elementwise import apply, asarray
+from coterie.array._shapes import _axis
 
 __all__ = ["dot", "einsum", "matmul", "outer", "tensordot", "vdot"]
 
@@ -163,12 +164,12 @@ def tensordot(lhs: Any, rhs: Any, axes: Any = 2) -> Array:
     array([3., 3., 3., 3.])
     """
     lhs, rhs = asarray(lhs), asarray(rhs)
-    if isinstance(axes, int):
+    if isinstance(axes, (int, np.integer)):
         axes = (range(lhs.ndim - axes, lhs.ndim), range(axes))
     left, right = (
         [int(axis) for axis in np.atleast_1d(list(one) if isinstance(one, range) else one)] for one in axes
     )
-    left, right = [axis % max(lhs.ndim, 1) for axis in left], [axis % max(rhs.ndim, 1) for axis in right]
+    left, right = [_axis(axis, lhs.ndim) for axis in left], [_axis(axis, rhs.ndim) for axis in right]
     if [lhs.shape[axis] for axis in left] != [rhs.shape[axis] for axis in right]:
         raise ValueError(f"shape-mismatch for sum: {lhs.shape} along {left}, and {rhs.shape} along {right}")
     chunks = [parts for axis, parts in enumerate(lhs.chunks) if axis not in left]

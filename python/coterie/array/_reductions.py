@@ -16,6 +16,7 @@ import numpy as np
 
 from coterie._coterie import ArrayNode
 from coterie.array import (
+    _blocks as blocks,
     _calls,
     _chunks,
     _creation as creation,
@@ -36,6 +37,7 @@ from coterie.array._deferred import (
     refuse_mask,
 )
 from coterie.array._elementwise import asarray, astype
+from coterie.array._sources import takes
 
 __all__ = [
     "all", "any", "argmax", "argmin", "average", "count_nonzero", "cumprod", "cumsum", "max", "mean", "min",
@@ -117,7 +119,7 @@ def _reduce(
     else:
         if "where" in given:
             mask = astype(asarray(given["where"]), bool)
-            given["where"] = from_node(node(mask).broadcast(list(x.shape)), x.chunks, bool)
+            given["where"] = from_node(node(elementwise.broadcast(mask, x.shape)), x.chunks, bool)
         joined = None if given or keepdims else _over_windows(numpy_function, x, axes, **own)
         found = core(x, axes, keepdims, **own, **given) if joined is None else joined
     return found if out is None else write(out, found, "unsafe")
@@ -138,6 +140,13 @@ def _over_windows(
     function: Any, x: Array, axes: tuple[int, ...], dtype: Any = None, **_: Any
 ) -> Array | None:
     """Reduce windows that slide over an array without building them; return None if `x` has none in these axes."""
+    if function is np.mean and x._windows is not None and x.size and dtype is None:
+        total = _over_windows(np.sum, x, axes, float)
+        return (
+            None
+            if total is None
+            else astype(total / _count(x, axes), x.dtype if x.dtype.kind == "f" else float)
+        )
     if x._windows is None or function not in _JOINING or x.dtype.kind not in "biuf":
         return None
     found, windows = x._windows
@@ -235,7 +244,9 @@ def _fold(
         else None
     )
     if found is None:
-        return reduction(x, numpy_function, numpy_function, axis=axes, keepdims=keepdims, dtype=dtype)
+        name, first = numpy_function.__name__, functools.partial(numpy_function, axis=axes, keepdims=True)
+        last = functools.partial(numpy_function, axis=axes, keepdims=keepdims)
+        return _calls.whole(last, name, [_each_reduced(first, name, [x], axes)], chunks, dtype)
     if keepdims:
         found = found.reshape([builtins.sum(parts) for parts in chunks])
     return astype(from_node(found, chunks, np.dtype(found.kind)), dtype)
@@ -954,7 +965,14 @@ def reduction(
     axis : int or tuple of int, optional
         The axes to reduce; all by default.
     dtype : dtype, optional
-        The type of the result of `aggregate`; by default that of `x`.
+        The type of the result of `aggregate`; by default that of `x`. Functions with such a parameter get it.
+    concatenate : bool, default True
+        Whether `aggregate` gets one array. If not, `chunk` may return anything, and `aggregate` gets nested lists of
+        that, one level for each reduced axis.
+    output_size : int, default 1
+        The length of the reduced axes in the result of `aggregate`, with `keepdims`.
+    weights : array_like, optional
+        It is broadcast to the shape of `x`, and `chunk` gets its part as the second argument.
 
     Examples
     --------
@@ -962,33 +980,83 @@ def reduction(
     >>> da.reduction(da.ones((4, 4), chunks=2), np.sum, np.sum, dtype=float).compute()
     np.float64(16.0)
     """
-    if not concatenate:
-        raise NotImplementedError(
-            "concatenate=False is not supported: `aggregate` gets one array with all results of `chunk`"
-        )
     x = asarray(x)
     axes = axes_of(axis, x.ndim)
+    if dtype is not None:
+        chunk, aggregate = (
+            functools.partial(f, dtype=dtype) if takes(f, "dtype") else f for f in (chunk, aggregate)
+        )
     dtype = np.dtype(dtype if dtype is not None else x.dtype)
-    settings = {} if weights is None else {"weights": weights}
-    first = functools.partial(chunk, axis=axes, keepdims=True, **settings)
-    # Call `chunk` on one element to find out the dtype of its results.
-    probe = np.asarray(first(np.ones((1,) * x.ndim, x.dtype)))
-    cuts = [_chunks.cuts(parts) for parts in x.chunks]
-    shape = [
-        len(parts) * output_size if one in axes else builtins.sum(parts) for one, parts in enumerate(x.chunks)
-    ]
-    ranges = [list(pairwise(cut)) for cut in cuts]
-    spans = [(one, ranges[one]) for one in range(x.ndim)]
-    places = [
-        [place * output_size for place in range(len(parts) + 1)] if one in axes else cuts[one]
-        for one, parts in enumerate(x.chunks)
-    ]
-    label = name or getattr(chunk, "__name__", "reduction")
-    call = _calls.wrap(lambda _block, _region, blocks: first(blocks[0]), label, [x.dtype], probe.dtype)
-    partial = ArrayNode.call(
-        call, label, [(node(x), spans)], shape, probe.dtype.str, places, elastic=False, borrows=False
-    )
-    between = from_node(partial, tuple((length,) for length in shape), probe.dtype)
+    label = name or getattr(getattr(chunk, "func", chunk), "__name__", "reduction")
+    first = functools.partial(chunk, axis=axes, keepdims=True)
     last = functools.partial(aggregate, axis=axes, keepdims=keepdims)
-    found = _calls.whole(last, label, [between], _kept(x, axes, keepdims), dtype)
+    arrays = [x] if weights is None else [x, shapes.broadcast_to(weights, x.shape, x.chunks)]
+    if concatenate and output_size == 1 and not is_deferred(arrays):
+        found = _calls.whole(
+            last, label, [_each_reduced(first, label, arrays, axes)], _kept(x, axes, keepdims), dtype
+        )
+    else:
+        found = _by_objects(
+            first, last, label, arrays, axes, dtype, concatenate, output_size if keepdims else None
+        )
     return found if out is None else write(out, found, "unsafe")
+
+
+def _each_reduced(
+    function: Callable[..., Any], name: str, arrays: list[Array], axes: tuple[int, ...]
+) -> Array:
+    """Return the results of a function for all chunks, each of which has the length one along `axes`."""
+    x = arrays[0]
+    # Call it on one element to find out the dtype of its results.
+    dtype = np.asarray(function(*(np.ones((1,) * x.ndim, one.dtype) for one in arrays))).dtype
+    cuts = [_chunks.cuts(parts) for parts in x.chunks]
+    spans = [(axis, list(pairwise(cut))) for axis, cut in enumerate(cuts)]
+    places = [list(range(len(cut))) if axis in axes else cut for axis, cut in enumerate(cuts)]
+    shape = [cut[-1] for cut in places]
+    call = _calls.wrap(
+        lambda _block, _region, blocks: function(*blocks), name, [one.dtype for one in arrays], dtype
+    )
+    inputs = [(node(one), spans) for one in arrays]
+    found = ArrayNode.call(call, name, inputs, shape, dtype.str, places, elastic=False, borrows=False)
+    return from_node(found, tuple((length,) for length in shape), dtype)
+
+
+def _by_objects(
+    first: Callable[..., Any],
+    last: Callable[..., Any],
+    name: str,
+    arrays: list[Array],
+    axes: tuple[int, ...],
+    dtype: np.dtype[Any],
+    concatenate: bool,
+    length: int | None,
+) -> Array:
+    """Reduce by functions whose results for chunks may be anything. `length` is that of axes that are kept."""
+    x = arrays[0]
+
+    def boxed(_block: Any, given: list[Any]) -> Any:
+        box = np.empty(1, object)
+        box[0] = first(*given)
+        return box.reshape((1,) * x.ndim)
+
+    def joined(things: Any, left: list[int]) -> Any:
+        if not left:
+            return things
+        parts = [joined(one, left[1:]) for one in things]
+        return (np.ma if is_masked(x) else np).concatenate(parts, left[0]) if concatenate else parts
+
+    def aggregated(_block: Any, given: list[Any]) -> Any:
+        return last(
+            joined(given[0].reshape([x.numblocks[axis] for axis in sorted(axes)]).tolist(), sorted(axes))
+        )
+
+    letters: list[Any] = list(range(x.ndim))
+    ones = [(1,) * count for count in x.numblocks]
+    boxes = blocks.call_blocks(
+        boxed, name, [(one, letters) for one in arrays], letters, ones, np.dtype(object)
+    )
+    kept = [
+        ("new", axis) if axis in axes else axis for axis in letters if axis not in axes or length is not None
+    ]
+    chunks = [(length,) if isinstance(one, tuple) else x.chunks[one] for one in kept]
+    return blocks.call_blocks(aggregated, name, [(boxes, letters)], kept, chunks, blocks.promised(dtype, [x]))

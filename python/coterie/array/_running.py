@@ -141,7 +141,9 @@ def compute(
             "threads": threads,
             "memory_limit": memory_limit,
         }
-        return replaced(lambda arrays: compute(*arrays, progress=progress, engine=engine, **settings), args)
+        found = replaced(lambda arrays: compute(*arrays, progress=progress, engine=engine, **settings), args)
+        # Dask's function of this name also computes its own collections, and objects of xarray.
+        return tuple(one.compute() if hasattr(type(one), "__dask_graph__") else one for one in found)
     if engine is not None:
         if memory_limit is not None:
             raise ConfigError("memory_limit applies only to this machine; it cannot be combined with engine=")

@@ -118,13 +118,15 @@ def rollaxis(a: Any, axis: int, start: int = 0) -> Array:
 def reshape(
     x: Any,
     shape: Any,
-    merge_chunks: bool = True,  # noqa: ARG001 - dask's own
+    merge_chunks: bool = True,
     limit: Any = None,  # noqa: ARG001 - dask's own
     *,
     order: str = "C",
     copy: bool | None = None,
 ) -> Array:
     """Return the same elements in another shape, as :func:`numpy.reshape` does.
+
+    With ``merge_chunks=False``, merging the first axes does not join chunks: each line keeps its own.
 
     >>> da.reshape(da.arange(6), (2, -1)).compute()
     array([[0, 1, 2],
@@ -152,7 +154,7 @@ def reshape(
         raise ValueError(f"cannot reshape array of size {size} into shape {tuple(lengths)}")
     if tuple(lengths) == x.shape:
         return x.copy()
-    return from_node(node(x).reshape(lengths), _chunks.reshaped(x.chunks, lengths), x.dtype)
+    return from_node(node(x).reshape(lengths), _chunks.reshaped(x.chunks, lengths, merge_chunks), x.dtype)
 
 
 def reshape_blockwise(x: Any, shape: Any, chunks: Any = None) -> Array:
@@ -198,7 +200,7 @@ def _merged(x: Array, lengths: Sequence[int]) -> _chunks.Chunks:
     axes = list(x.chunks)
     found: list[tuple[int, ...]] = []
     for length in lengths:
-        parts = [axes.pop(0)] if axes else []
+        parts = [axes.pop(0)] if axes and (length != 1 or sum(axes[0]) == 1) else []
         while axes and math.prod(map(sum, parts)) < length:
             parts.append(axes.pop(0))
         if math.prod(map(sum, parts)) != length:
@@ -270,7 +272,8 @@ def coarsen(reduction: Any, x: Any, axes: dict[int, int], trim_excess: bool = Fa
     array([ 3, 12])
     """
     x = asarray(x)
-    factors = [axes.get(axis, axes.get(axis - x.ndim, 1)) for axis in range(x.ndim)]
+    given = {_axis(axis, x.ndim): factor for axis, factor in axes.items()}
+    factors = [given.get(axis, 1) for axis in range(x.ndim)]
     counts = [length // factor for length, factor in zip(x._known(), factors, strict=True)]
     if not trim_excess and any(
         count * factor != length for count, factor, length in zip(counts, factors, x.shape, strict=True)
@@ -545,7 +548,14 @@ def block(arrays: Any, allow_unknown_chunksizes: bool = False) -> Array:  # noqa
     """
 
     def depth(thing: Any) -> int:
-        return 1 + max(map(depth, thing)) if isinstance(thing, list) and thing else 0
+        if isinstance(thing, tuple):
+            raise TypeError("block() takes nested lists; a tuple would be ambiguous")
+        if not isinstance(thing, list):
+            return 0
+        depths = set(map(depth, thing))
+        if len(depths) > 1:
+            raise ValueError("List depths are mismatched: each array must be in equally many lists")
+        return 1 + max(depths, default=0)
 
     def ndim(thing: Any) -> int:
         return max(map(ndim, thing)) if isinstance(thing, list) else asarray(thing).ndim
@@ -738,7 +748,8 @@ def pad(array: Any, pad_width: Any, mode: Any = "constant", **kwargs: Any) -> Ar
 
     array = asarray(array)
     if isinstance(pad_width, dict):
-        pad_width = [pad_width.get(axis, pad_width.get(axis - array.ndim, 0)) for axis in range(array.ndim)]
+        given = {_axis(axis, array.ndim): width for axis, width in pad_width.items()}
+        pad_width = [given.get(axis, 0) for axis in range(array.ndim)]
         pad_width = [(one, one) if np.ndim(one) == 0 else one for one in pad_width]
     widths = np.broadcast_to(pad_width, (array.ndim, 2)).astype(int).tolist()
     if any(width < 0 for pair in widths for width in pair):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -21,7 +22,7 @@ from coterie.array import (
     _ufuncs as ufuncs,
 )
 from coterie.array._base import Array
-from coterie.array._deferred import like
+from coterie.array._deferred import defer, like
 
 __all__ = [
     "acos", "acosh", "argsort", "asin", "asinh", "astype", "atan", "atan2", "atanh", "bitwise_invert",
@@ -95,8 +96,13 @@ def unstack(x: Any, /, *, axis: int = 0) -> tuple[Array, ...]:
 # ── Order ────────────────────────────────────────────────────────────────────────────────────────────────────────────
 
 
-def _ordered(function: Any, x: Any, axis: int, descending: bool, stable: bool, dtype: Any = None) -> Array:
+def _ordered(
+    function: Any, x: Any, axis: int | None, descending: bool, stable: bool, dtype: Any = None
+) -> Array:
     x = elementwise.asarray(x)
+    x, axis = (x.ravel(), 0) if axis is None else (x, axis)
+    if math.isnan(x.size):
+        return defer(_ordered, function, x, axis, descending, stable, dtype)
     (one,) = reductions.axes_of(axis, x.ndim)
     if x.ndim == 1 and x.size > _calls.PIECE and dtype is None and x.dtype.kind in "iuf":
         found = _calls.whole(_order.sort, "sort", [x], x.chunks, x.dtype, overwrites=True)
@@ -114,8 +120,8 @@ def _ordered(function: Any, x: Any, axis: int, descending: bool, stable: bool, d
     return _calls.along(order, function.__name__, x, [one], [x._known()[one]], dtype or x.dtype)
 
 
-def sort(x: Any, /, *, axis: int = -1, descending: bool = False, stable: bool = True) -> Array:
-    """Sort along an axis. Each line has to fit into memory.
+def sort(x: Any, /, axis: int | None = -1, *, descending: bool = False, stable: bool = True) -> Array:
+    """Sort along an axis, or with None the flattened array. Each line has to fit into memory.
 
     >>> da.sort(da.asarray([3, 1, 2]), descending=True).compute()
     array([3, 2, 1])
@@ -123,7 +129,7 @@ def sort(x: Any, /, *, axis: int = -1, descending: bool = False, stable: bool = 
     return _ordered(np.sort, x, axis, descending, stable)
 
 
-def argsort(x: Any, /, *, axis: int = -1, descending: bool = False, stable: bool = True) -> Array:
+def argsort(x: Any, /, axis: int | None = -1, *, descending: bool = False, stable: bool = True) -> Array:
     """Return the indices that sort an array along an axis. Each line has to fit into memory.
 
     >>> da.argsort(da.asarray([3, 1, 2])).compute()
@@ -132,7 +138,7 @@ def argsort(x: Any, /, *, axis: int = -1, descending: bool = False, stable: bool
     return _ordered(np.argsort, x, axis, descending, stable, np.int64)
 
 
-def take_along_axis(x: Any, indices: Any, /, axis: int = -1) -> Array:
+def take_along_axis(x: Any, indices: Any, /, axis: int | None = -1) -> Array:
     """Take elements along an axis by an array of indices, as :func:`numpy.take_along_axis` does.
 
     >>> x = da.asarray([[3, 1], [5, 6]])
@@ -141,10 +147,16 @@ def take_along_axis(x: Any, indices: Any, /, axis: int = -1) -> Array:
            [5, 6]])
     """
     x, indices = elementwise.asarray(x), elementwise.asarray(indices)
+    x, axis = (x.ravel(), 0) if axis is None else (x, axis)
+    if math.isnan(x.size * indices.size):
+        return defer(take_along_axis, x, indices, axis)
     (one,) = reductions.axes_of(axis, x.ndim)
     if indices.ndim != x.ndim:
         raise ValueError("`indices` and `arr` must have the same number of dimensions")
-    lengths = [max(pair) for pair in zip(x._known(), indices._known(), strict=True)]
+    if indices.dtype.kind not in "iu":
+        raise IndexError("`indices` must be an integer array")
+    others = [(*each._known()[:one], 1, *each.shape[one + 1 :]) for each in (x, indices)]
+    lengths = list(np.broadcast_shapes(*others))
     lengths[one] = indices.shape[one]
     letters = [[None if axis == one else axis for axis in range(x.ndim)]] * 2
     chunks = tuple(

@@ -14,7 +14,7 @@ import numpy as np
 
 from coterie._coterie import ArrayNode, array_bins
 from coterie.array import _calls, _order, _reductions as reductions
-from coterie.array._base import Array, from_node
+from coterie.array._base import Array, from_node, new_array
 from coterie.array._deferred import (
     Deferred,
     Later,
@@ -394,7 +394,7 @@ def digitize(a: Any, bins: Any, right: bool = False) -> Array:
     found = _calls.elementwise(
         lambda block: np.digitize(block, edges, right), "digitize", [a], a.shape, np.dtype(np.int64)
     )
-    return Array(found, a.chunks, np.dtype(np.int64))
+    return new_array(found, a.chunks, np.dtype(np.int64))
 
 
 @like(np.bincount)

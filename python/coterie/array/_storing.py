@@ -77,8 +77,8 @@ def store(
         if not return_stored:
             return None
         written = tuple(
-            creation.from_array(target, lock=lock)[... if region is None else region]
-            for target, region in zip(targets, places, strict=True)
+            creation.from_array(target, lock=lock)[... if region is None else region].rechunk(source.chunks)
+            for source, target, region in zip(sources, targets, places, strict=True)
         )
     return written[0] if len(written) == 1 else written
 

@@ -12,7 +12,8 @@ from typing import Any
 from xarray.namedarray.parallelcompat import ChunkManagerEntrypoint
 
 import coterie.array as da
-from coterie.array import _calls, _chunks, _reductions as reductions, core
+from coterie.array import _chunks, core
+from coterie.array.reductions import cumreduction
 
 
 class ChunkManager(ChunkManagerEntrypoint[Any]):
@@ -76,19 +77,14 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
     def scan(
         self,
         func: Callable[..., Any],
-        binop: Callable[..., Any],  # noqa: ARG002 - for the results of chunks; here lines are whole
-        ident: float,  # noqa: ARG002 - the same
+        binop: Callable[..., Any],
+        ident: float,
         arr: da.Array,
         axis: int | None = None,
         dtype: Any = None,
         **hints: Any,  # noqa: ARG002 - how dask combines chunks
     ) -> da.Array:
-        if axis is None:
-            arr, axis = arr.ravel(), 0
-        (one,) = reductions.axes_of(axis, arr.ndim)
-        return _calls.along(
-            lambda block: func(block, axis=one), "scan", arr, [one], [arr.shape[one]], dtype or arr.dtype
-        )
+        return cumreduction(func, binop, ident, arr, axis, dtype or arr.dtype)
 
     def store(self, sources: Any, targets: Any, **settings: Any) -> Any:
         settings.pop("flush", None)  # nothing is kept back here

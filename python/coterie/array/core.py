@@ -20,12 +20,13 @@ from coterie.array import _chunks
 from coterie.array._array import Array, _limited  # noqa: F401 - `Array` is here as in dask, too
 from coterie.array._blocks import aligned, blockwise, lengths_of, map_blocks
 from coterie.array._creation import asanyarray, asarray, from_array
+from coterie.array._dask import PerformanceWarning, from_delayed
 from coterie.array._shapes import broadcast_to, concatenate, stack
 from coterie.array._storing import store
 
 __all__ = [
-    "asanyarray", "asarray", "blockwise", "broadcast_to", "concatenate", "concatenate3", "from_array", "map_blocks",
-    "normalize_chunks", "slices_from_chunks", "stack", "store", "unify_chunks",
+    "PerformanceWarning", "asanyarray", "asarray", "blockwise", "broadcast_to", "concatenate", "concatenate3",
+    "from_array", "from_delayed", "map_blocks", "normalize_chunks", "slices_from_chunks", "stack", "store", "unify_chunks",
 ]  # fmt: skip
 
 
@@ -62,7 +63,9 @@ def normalize_chunks(
         return tuple(map(tuple, chunks))
     previous = None
     if previous_chunks is not None and any(parts is not None for parts in previous_chunks):
-        previous = _chunks.normalize(tuple(previous_chunks), shape)
+        # A single length stands for all chunks of its axis.
+        sizes = [one[0] if np.shape(one) == (1,) else one for one in previous_chunks]
+        previous = _chunks.normalize(tuple(sizes), shape)
     if limit is not None:
         chunks = _limited(chunks, parse_bytes(limit))
     return _chunks.normalize(chunks, shape, None if dtype is None else np.dtype(dtype), previous)

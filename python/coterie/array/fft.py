@@ -60,7 +60,7 @@ def _lines(
     dtype: Any = None,
 ) -> Array:
     """Transform lines along one axis, cut off or filled with zeros to `length`."""
-    if length is None or length == -1:
+    if length is None:
         length = a._known()[axis]
         length = 2 * (length - 1) if kind in _FROM_HALF else length
     if length < 1:
@@ -73,6 +73,26 @@ def _lines(
     if dtype is None:
         dtype = transform(np.ones((2,) * a.ndim, a.dtype), 2).dtype
     return _calls.along(transform, kind, a, [axis], [_LENGTHS[kind](length)], dtype)
+
+
+def _boxes(
+    function: Callable[..., Any],
+    kind: str,
+    a: Array,
+    s: Sequence[Any],
+    axes: Sequence[int],
+    norm: Any,
+    dtype: Any,
+) -> Array:
+    """Transform along several axes by one call of a function for each block."""
+    lengths = [a._known()[axis] if n is None else n for n, axis in zip(s, axes, strict=True)]
+    if kind in _FROM_HALF and s[-1] is None:
+        lengths[-1] = 2 * (lengths[-1] - 1)
+    more = {} if norm is None else {"norm": norm}
+    if dtype is None:
+        dtype = function(np.ones((2,) * a.ndim, a.dtype), axes=axes, **more).dtype
+    new = [*lengths[:-1], _LENGTHS[kind](lengths[-1])]
+    return _calls.along(lambda block: function(block, lengths, axes, **more), kind, a, axes, new, dtype)
 
 
 def fft_wrap(
@@ -120,6 +140,11 @@ def fft_wrap(
         lengths: Sequence[int | None] = [None] * len(places) if s is None else s
         if len(lengths) != len(places):
             raise ValueError("Shape and axes have different lengths.")
+        if not places:
+            return a.copy()
+        lengths = [a._known()[place] if n == -1 else n for n, place in zip(lengths, places, strict=True)]
+        if home is not np.fft:  # it may have no functions for single axes
+            return _boxes(fft_func, one, a, lengths, places, norm, dtype)
         # As in NumPy, a real transform is along the last axis: the first step, or the last one on the way back.
         kinds = [one.removeprefix("r") if one == "rfft" else one.replace("irfft", "ifft")] * (
             len(places) - 1

@@ -1,8 +1,9 @@
 """Linear algebra on chunked arrays: chunks may lie as they like.
 
-A matrix with many more rows than columns, or the other way round, is factorized piece by piece. Other matrices are
-passed to NumPy and SciPy as a whole, so they have to fit into memory. `qr`, `svd`, `cholesky`, `inv`, `pinv`, `det`,
-`slogdet`, `eigh` and what follows from them also take arrays with a matrix in the last two axes.
+A matrix with many more rows than columns, or the other way round, is factorized piece by piece. `cholesky`, `lu`, `inv`,
+`solve` and `solve_triangular` let SciPy work in place on a large matrix, which lies in a temporary file if it exceeds the
+memory limit. Other matrices have to fit into memory. The functions that NumPy has, too, except for `lstsq`, also take
+arrays with a matrix in the last two axes.
 
 Examples
 --------
@@ -15,19 +16,20 @@ np.True_
 from __future__ import annotations
 
 import functools
+import importlib.util
 import math
 from collections.abc import Callable, Sequence
-from typing import Any, cast
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from coterie.array import _calls, _elementwise as elementwise, _reductions as reductions, random
 from coterie.array._base import Array
 from coterie.array._blocks import map_blocks
-from coterie.array._creation import eye
+from coterie.array._creation import arange, eye, zeros
 from coterie.array._deferred import defer, is_deferred
 from coterie.array._products import dot, matmul, one_thread, outer, tensordot
-from coterie.array._shapes import diagonal as _diagonal, moveaxis, stack
+from coterie.array._shapes import concatenate, diagonal as _diagonal, moveaxis, stack, tril, triu
 from coterie.array._standard import matrix_transpose, vecdot
 
 __all__ = [
@@ -43,6 +45,27 @@ _PIECE = 1 << 17
 
 def __dir__() -> list[str]:
     return __all__
+
+
+class _QRResult(NamedTuple):
+    Q: Array
+    R: Array
+
+
+class _SVDResult(NamedTuple):
+    U: Array
+    S: Array
+    Vh: Array
+
+
+class _EighResult(NamedTuple):
+    eigenvalues: Array
+    eigenvectors: Array
+
+
+class _SlogdetResult(NamedTuple):
+    sign: Array
+    logabsdet: Array
 
 
 def _matrix(a: Any, is_square: bool = False, several: bool = False) -> Array:
@@ -70,8 +93,8 @@ def _results(
         ahead = many.shape[:-2]
 
         def each(block: Any) -> Any:
-            parts = function(block)
-            return np.concatenate([np.reshape(one, (*block.shape[:-2], 1, -1)) for one in parts], axis=-1)
+            parts = zip(function(block), sizes, strict=True)
+            return np.concatenate([np.reshape(one, (*block.shape[:-2], 1, size)) for one, size in parts], -1)
 
         joined = _calls.along(each, name, many, [many.ndim - 2, many.ndim - 1], [1, sum(sizes)], dtype)
         ends = np.cumsum(sizes).tolist()
@@ -96,8 +119,48 @@ def _result(
     return _results(lambda *blocks: [function(*blocks)], name, arrays, [shape])[0]
 
 
-def qr(a: Any) -> tuple[Array, Array]:
+def _is_large(a: Array) -> bool:
+    """Whether to factorize a matrix in place: NumPy's functions would need several copies of it in memory."""
+    return a.ndim == 2 and a.size > _calls.PIECE and importlib.util.find_spec("scipy") is not None
+
+
+def _lapack(name: str, *matrices: Any, **settings: Any) -> list[Any]:
+    """Call a routine of LAPACK's that overwrites matrices, and return its results."""
+    import scipy.linalg  # type: ignore[import-untyped]  # noqa: PLC0415 - only some functions need SciPy
+
+    *found, problem = scipy.linalg.get_lapack_funcs(name, matrices)(*matrices, **settings)
+    if problem and name != "getrf":  # a singular matrix has these factors, too
+        raise np.linalg.LinAlgError(
+            "Matrix is not positive definite" if name[:2] == "po" else "Singular matrix"
+        )
+    return found
+
+
+def _in_place(function: Callable[..., Any], name: str, *matrices: Array) -> Array:
+    """Return the last of some matrices after a function has overwritten it."""
+    dtype = np.result_type(*(one.dtype for one in matrices), np.float32)
+    # LAPACK works in place only on columns that lie together in memory, which are the rows of the transpose.
+    turned = [elementwise.astype(one, dtype).T for one in matrices]
+
+    def call(*blocks: Any) -> Any:
+        return function(*(block.T for block in blocks)).T
+
+    return _calls.whole(call, name, turned, turned[-1].chunks, dtype, overwrites=True).T
+
+
+def _solved(routine: str, a: Array, b: Array, **settings: Any) -> Array:
+    """Solve a large system of equations in place."""
+
+    def find(a: Any, b: Any) -> Any:
+        return _lapack(routine, a, b, overwrite_b=True, **settings)[-1]
+
+    return _in_place(find, routine, a, b) if b.ndim == 2 else _in_place(find, routine, a, b[:, None])[:, 0]
+
+
+def qr(a: Any, *, mode: str = "reduced") -> _QRResult:
     """Return an orthogonal and an upper triangular matrix with the product `a`, as :func:`numpy.linalg.qr` does.
+
+    With ``mode="complete"`` the former is square, and has to fit into memory.
 
     >>> q, r = da.linalg.qr(da.eye(3) * 2)
     >>> abs(r).compute()
@@ -105,11 +168,19 @@ def qr(a: Any) -> tuple[Array, Array]:
            [0., 2., 0.],
            [0., 0., 2.]])
     """
+    if mode not in ("reduced", "complete"):
+        raise ValueError(f"mode must be 'reduced' or 'complete', not {mode!r}; for R alone, use qr(a).R")
     if is_deferred(elementwise.asarray(a)):
-        return cast("tuple[Array, Array]", defer(qr, a))
+        return _QRResult(*defer(qr, a, mode=mode))
     a = _matrix(a, several=True)
+    if mode == "complete":
+        shapes = [(a.shape[-2],) * 2, a.shape[-2:]]
+        return _QRResult(*_results(functools.partial(np.linalg.qr, mode="complete"), "qr", [a], shapes))
+    if a.ndim == 2 and a._known()[1] > len(a) and a.size > _calls.PIECE:
+        q = qr(a[:, : len(a)]).Q  # the first columns determine it
+        return _QRResult(q, triu(matmul(q.conj().T, a)))
     times, r = _factors(a)
-    return times(None), r
+    return _QRResult(times(None), r)
 
 
 def _factors(a: Array) -> tuple[Callable[[Array | None], Array], Array]:
@@ -165,7 +236,7 @@ def sfqr(data: Any, name: Any = None) -> tuple[Array, Array]:  # noqa: ARG001 - 
     return qr(data)
 
 
-def svd(a: Any, coerce_signs: bool = True, full_matrices: bool = False) -> tuple[Array, Array, Array]:
+def svd(a: Any, coerce_signs: bool = True, full_matrices: bool = False) -> _SVDResult:
     """Return the singular value decomposition of a matrix: ``u @ diag(s) @ v``.
 
     Parameters
@@ -184,7 +255,7 @@ def svd(a: Any, coerce_signs: bool = True, full_matrices: bool = False) -> tuple
     array([4., 3.])
     """
     if is_deferred(elementwise.asarray(a)):
-        return cast("tuple[Array, Array, Array]", defer(svd, a, coerce_signs, full_matrices))
+        return _SVDResult(*defer(svd, a, coerce_signs, full_matrices))
     a = _matrix(a, several=True)
     rows, columns = a._known()[-2:]
     least = min(rows, columns)
@@ -203,9 +274,11 @@ def svd(a: Any, coerce_signs: bool = True, full_matrices: bool = False) -> tuple
         u, s, v = _results(functools.partial(np.linalg.svd, full_matrices=False), "svd", [r], shapes)
         u = times(u)
     if coerce_signs:
-        signs = elementwise.where(v[..., :least, :].sum(axis=-1).real >= 0, 1, -1).astype(s.real.dtype)
-        u, v = (u * signs[..., None, :], v * signs[..., None]) if not full_matrices else (u, v)
-    return u, s.real, v
+        signs = elementwise.where(v.sum(axis=-1).real >= 0, 1, -1).astype(s.real.dtype)
+        # Further columns of a square `u` have no row in `v`.
+        more = zeros((*signs.shape[:-1], u.shape[-1] - least), signs.dtype) + 1
+        u, v = u * concatenate([signs[..., :least], more], -1)[..., None, :], v * signs[..., None]
+    return _SVDResult(u, s.real, v)
 
 
 def svd_compressed(
@@ -278,11 +351,22 @@ def lu(a: Any) -> tuple[Array, Array, Array]:
     array([[2., 2.],
            [0., 1.]])
     """
-    import scipy.linalg  # type: ignore[import-untyped]  # noqa: PLC0415 - only these functions need SciPy
-
     a = _matrix(a, is_square=True)
-    p, lower, upper = _results(scipy.linalg.lu, "lu", [a], [a.shape] * 3)
-    return p, lower, upper
+    size = len(a)
+
+    def factorize(block: Any) -> Any:
+        block[:, :size], swaps = _lapack("getrf", block[:, :size], overwrite_a=True)
+        order = list(range(size))
+        for row, other in enumerate(swaps):
+            order[row], order[other] = order[other], order[row]
+        block[:, size] = order
+        return block
+
+    # Both triangles take the place of the matrix, and the order of their rows that of a further column.
+    found = _in_place(factorize, "lu", concatenate([a, zeros((size, 1), a.dtype)], 1)) if size else a
+    both, order = found[:, :size].rechunk(a.chunks), found[:, size:].real.T.reshape(size)
+    p = (arange(size)[:, None] == order).astype(order.dtype).rechunk(a.chunks)
+    return p, tril(both, -1) + eye(size, a.chunks, dtype=both.dtype), triu(both)
 
 
 def cholesky(a: Any, lower: bool = False) -> Array:
@@ -293,7 +377,10 @@ def cholesky(a: Any, lower: bool = False) -> Array:
            [0., 3.]])
     """
     a = _matrix(a, is_square=True, several=True)
-    found = _result(np.linalg.cholesky, "cholesky", [a], a.shape[-2:])
+    if _is_large(a):
+        found = _in_place(lambda a: _lapack("potrf", a, lower=True, overwrite_a=True)[0], "cholesky", a)
+    else:
+        found = _result(np.linalg.cholesky, "cholesky", [a], a.shape[-2:])
     return found if lower else matrix_transpose(found).conj()
 
 
@@ -303,11 +390,32 @@ def solve(a: Any, b: Any, sym_pos: Any = None, assume_a: str = "gen") -> Array:
     >>> da.linalg.solve(da.eye(2) * 2, da.asarray([2.0, 4.0])).compute()
     array([1., 2.])
     """
-    import scipy.linalg  # noqa: PLC0415 - only these functions need SciPy
-
     assume_a = "pos" if sym_pos else assume_a
-    a, b = _matrix(a, is_square=True), elementwise.asarray(b)
-    return _result(lambda a, b: scipy.linalg.solve(a, b, assume_a=assume_a), "solve", [a, b], b._known())
+    a, b = _system(a, b)
+    if _is_large(a) and b.ndim < 3 and b.size and assume_a in ("gen", "pos"):
+        return _solved("gesv" if assume_a == "gen" else "posv", a, b, overwrite_a=True)
+    if assume_a == "gen":
+        return _each_system(np.linalg.solve, "solve", a, b)
+    import scipy.linalg  # noqa: PLC0415 - only some functions need SciPy
+
+    return _each_system(functools.partial(scipy.linalg.solve, assume_a=assume_a), "solve", a, b)
+
+
+def _system(a: Any, b: Any) -> tuple[Array, Array]:
+    """Return the matrices and the right-hand sides of systems of equations; the latter may be a single vector."""
+    a, b = _matrix(a, is_square=True, several=True), elementwise.asarray(b)
+    if not b.ndim or b._known()[max(b.ndim - 2, 0)] != a.shape[-1]:
+        raise ValueError(f"a right-hand side of shape {b.shape} does not fit a matrix of shape {a.shape}")
+    return a, elementwise.astype(b, float) if b.dtype.kind in "biu" else b
+
+
+def _each_system(function: Callable[..., Any], name: str, a: Array, b: Array) -> Array:
+    """Solve systems of equations, many of them piece by piece."""
+    if b.ndim == 1:
+        return _each_system(function, name, a, b[:, None])[..., 0]
+    ahead, size = np.broadcast_shapes(a.shape[:-2], b.shape[:-2]), a.shape[-1]
+    both = concatenate([elementwise.broadcast(one, (*ahead, *one.shape[-2:])) for one in (a, b)], -1)
+    return _result(lambda both: function(both[..., :size], both[..., size:]), name, [both], b.shape[-2:])
 
 
 def solve_triangular(a: Any, b: Any, lower: bool = False) -> Array:
@@ -316,13 +424,13 @@ def solve_triangular(a: Any, b: Any, lower: bool = False) -> Array:
     >>> da.linalg.solve_triangular(da.asarray([[1.0, 1.0], [0.0, 2.0]]), da.asarray([3.0, 4.0])).compute()
     array([1., 2.])
     """
-    import scipy.linalg  # noqa: PLC0415 - only these functions need SciPy
+    import scipy.linalg  # noqa: PLC0415 - only some functions need SciPy
 
-    a, b = _matrix(a, is_square=True), elementwise.asarray(b)
-    if b.ndim not in (1, 2) or b._known()[0] != a.shape[0]:
-        raise ValueError(f"a right-hand side of shape {b.shape} does not fit a matrix of shape {a.shape}")
-    return _result(
-        lambda a, b: scipy.linalg.solve_triangular(a, b, lower=lower), "solve_triangular", [a, b], b.shape
+    a, b = _system(a, b)
+    if _is_large(a) and b.ndim < 3 and b.size:
+        return _solved("trtrs", a, b, lower=lower)
+    return _each_system(
+        functools.partial(scipy.linalg.solve_triangular, lower=lower), "solve_triangular", a, b
     )
 
 
@@ -334,18 +442,32 @@ def inv(a: Any) -> Array:
            [0. , 0.5]])
     """
     a = _matrix(a, is_square=True, several=True)
+    if _is_large(a):
+        return solve(a, eye(len(a), a.chunks, dtype=a.dtype))
     return _result(np.linalg.inv, "inv", [a], a.shape[-2:])
 
 
-def pinv(a: Any) -> Array:
+def pinv(a: Any, *, rtol: Any = 1e-15) -> Array:
     """Return the pseudo-inverse of a matrix, as :func:`numpy.linalg.pinv` does.
+
+    Singular values count as zero unless they are greater than the greatest times `rtol`; None is as in
+    :func:`matrix_rank`.
 
     >>> da.linalg.pinv(da.asarray([[2.0, 0.0]])).compute()
     array([[0.5],
            [0. ]])
     """
     a = _matrix(a, several=True)
-    return _result(np.linalg.pinv, "pinv", [a], a._known()[:-3:-1])
+    u, s, v = svd(a, coerce_signs=False)
+    inverses = elementwise.where(_is_significant(a, s, rtol), 1 / s, 0)
+    return matmul(u, inverses[..., None] * v).mT.conj()
+
+
+def _is_significant(a: Array, values: Array, rtol: Any) -> Array:
+    """Whether each singular value of matrices is more than a rounding error."""
+    rtol = max(a._known()[-2:]) * np.finfo(a.dtype).eps if rtol is None else rtol
+    found: Array = values > values[..., :1] * elementwise.asarray(rtol)[..., None]
+    return found
 
 
 def det(a: Any) -> Array:
@@ -357,7 +479,7 @@ def det(a: Any) -> Array:
     return _result(np.linalg.det, "det", [_matrix(a, is_square=True, several=True)], ())
 
 
-def slogdet(a: Any) -> tuple[Array, Array]:
+def slogdet(a: Any) -> _SlogdetResult:
     """Return the sign of the determinant and its logarithm, as :func:`numpy.linalg.slogdet` does.
 
     >>> sign, logarithm = da.linalg.slogdet(da.eye(3))
@@ -367,10 +489,10 @@ def slogdet(a: Any) -> tuple[Array, Array]:
     sign, logarithm = _results(
         np.linalg.slogdet, "slogdet", [_matrix(a, is_square=True, several=True)], [(), ()]
     )
-    return sign, logarithm.real
+    return _SlogdetResult(sign, logarithm.real)
 
 
-def eigh(a: Any) -> tuple[Array, Array]:
+def eigh(a: Any) -> _EighResult:
     """Return the eigenvalues and eigenvectors of a symmetric matrix, as :func:`numpy.linalg.eigh` does.
 
     >>> values, vectors = da.linalg.eigh(da.asarray([[2.0, 0.0], [0.0, 1.0]]))
@@ -379,7 +501,7 @@ def eigh(a: Any) -> tuple[Array, Array]:
     """
     a = _matrix(a, is_square=True, several=True)
     values, vectors = _results(np.linalg.eigh, "eigh", [a], [a.shape[-1:], a.shape[-2:]])
-    return values.real, vectors
+    return _EighResult(values.real, vectors)
 
 
 def lstsq(a: Any, b: Any) -> tuple[Array, Array, Array, Array]:
@@ -392,7 +514,11 @@ def lstsq(a: Any, b: Any) -> tuple[Array, Array, Array, Array]:
     (array([2.5]), array([5.]), np.int64(1))
     """
     a, b = _matrix(a), elementwise.asarray(b)
+    if math.isnan(a.size * b.size):
+        return defer(lstsq, a, b)
     rows, columns = a._known()
+    if b.ndim not in (1, 2) or b._known()[0] != rows:
+        raise ValueError(f"a right-hand side of shape {b.shape} does not fit a matrix of shape {a.shape}")
     q, r = qr(a)
     limit = np.finfo(a.dtype).eps * max(rows, columns)
 
@@ -415,6 +541,8 @@ def norm(x: Any, ord: Any = None, axis: Any = None, keepdims: bool = False) -> A
     x = elementwise.asarray(x)
     x = elementwise.astype(x, float) if x.dtype.kind in "biu" else x
     axes = reductions.axes_of(axis, x.ndim)
+    if axis is not None and len(axes) not in (1, 2):
+        raise ValueError("Improper number of dimensions to norm.")
     if ord is None or (ord == "fro" and len(axes) == 2) or (ord == 2 and len(axes) == 1):
         return elementwise.apply(np.sqrt, reductions.sum(reductions._squared(x), axes, keepdims=keepdims))
     if len(axes) == 1:
@@ -422,24 +550,22 @@ def norm(x: Any, ord: Any = None, axis: Any = None, keepdims: bool = False) -> A
             raise ValueError(f"Invalid norm order {ord!r} for vectors")
         size = abs(x)
         if abs(ord) == math.inf:
-            return (reductions.max if ord > 0 else reductions.min)(size, axes, keepdims=keepdims)
+            return size.max(axes, keepdims, initial=0) if ord > 0 else size.min(axes, keepdims)
         if ord == 0:
             return reductions.sum((x != 0).astype(size.dtype), axes, keepdims=keepdims)
-        return reductions.sum(size**ord, axes, keepdims=keepdims) ** (1 / ord)
+        return reductions.sum(size ** float(ord), axes, keepdims=keepdims) ** (1 / float(ord))
     if len(axes) != 2:
         raise ValueError("Improper number of dimensions to norm.")
     if ord in (1, -1, math.inf, -math.inf):
         first, second = axes if abs(ord) == 1 else axes[::-1]
         sums = reductions.sum(abs(x), first, keepdims=True)
-        found = (reductions.max if ord > 0 else reductions.min)(sums, second, keepdims=True)
+        found = sums.max(second, True, initial=0) if ord > 0 else sums.min(second, True)
         return found if keepdims else found.squeeze(axes)
     if ord not in (2, -2, "nuc"):
         raise ValueError("Invalid norm order for matrices.")
-    if x.ndim > 2:
-        raise NotImplementedError(f"the norm {ord!r} is for a single matrix, not an array of shape {x.shape}")
-    values = svd(x)[1]
-    found = values.sum() if ord == "nuc" else values[0 if ord == 2 else -1]
-    return found.reshape(1, 1) if keepdims else found
+    values = svdvals(moveaxis(x, axes, (-2, -1)))
+    found = values.sum(axis=-1) if ord == "nuc" else values[..., 0 if ord == 2 else -1]
+    return found[tuple(None if one in axes else slice(None) for one in range(x.ndim))] if keepdims else found
 
 
 # ── Names of the array API standard ──────────────────────────────────────────────────────────────────────────────────
@@ -451,7 +577,8 @@ def eigvalsh(a: Any) -> Array:
     >>> da.linalg.eigvalsh(da.asarray([[2.0, 0.0], [0.0, 1.0]])).compute()
     array([1., 2.])
     """
-    return eigh(a)[0]
+    a = _matrix(a, is_square=True, several=True)
+    return _result(np.linalg.eigvalsh, "eigvalsh", [a], a.shape[-1:]).real
 
 
 def svdvals(a: Any) -> Array:
@@ -463,16 +590,14 @@ def svdvals(a: Any) -> Array:
     return svd(a)[1]
 
 
-def matrix_rank(a: Any, *, rtol: float | None = None) -> Array:
+def matrix_rank(a: Any, *, rtol: Any = None) -> Array:
     """Return the number of singular values that are greater than the greatest times `rtol`.
 
     >>> da.linalg.matrix_rank(da.ones((3, 2))).compute()
     np.int64(1)
     """
-    a = _matrix(a)
-    values = svdvals(a)
-    limit = max(a.shape) * np.finfo(a.dtype).eps if rtol is None else rtol
-    return (values > values.max() * limit).sum()
+    a = _matrix(a, several=True)
+    return _is_significant(a, svdvals(a), rtol).sum(axis=-1)
 
 
 def diagonal(x: Any, /, *, offset: int = 0) -> Array:
@@ -546,6 +671,7 @@ def vector_norm(x: Any, /, *, axis: Any = None, keepdims: bool = False, ord: Any
         return norm(x, ord, axis, keepdims)
     axes = reductions.axes_of(axis, x.ndim)
     others = [one for one in range(x.ndim) if one not in axes]
-    flat = x.transpose([*others, *axes]).reshape([*(x.shape[one] for one in others), -1])
+    flat = x.transpose([*others, *axes])
+    flat = flat.reshape([*flat.shape[: len(others)], math.prod(flat.shape[len(others) :])])
     found = norm(flat, ord, -1)
     return found.reshape([1 if one in axes else n for one, n in enumerate(x.shape)]) if keepdims else found

@@ -67,6 +67,8 @@ def masked_array(
     mask = elementwise.astype(creation.asarray(mask), bool)
     if mask.size == 1:
         mask = mask.reshape((1,) * data.ndim)
+    elif mask.size == data.size:
+        mask = mask.reshape(data.shape)
     elif mask.shape != data.shape:
         raise np.ma.MaskError(
             f"Mask and data not compatible: the data have the shape {data.shape}, and the mask {mask.shape}"
@@ -194,7 +196,9 @@ def fix_invalid(a: Any, fill_value: Any = None) -> Array:
 def _value_for(a: Array, value: Any = None) -> Any:
     """Return what replaces masked elements: the given value, that of the array, or the usual one for its type."""
     value = _masked.fill_of(a, a.dtype) if value is None else value
-    return np.asarray(np.ma.default_fill_value(a.dtype) if value is None else value, a.dtype)
+    if value is None:
+        return np.asarray(np.ma.default_fill_value(a.dtype)).astype(a.dtype)  # which short integers cut off
+    return np.asarray(value, a.dtype)
 
 
 def filled(a: Any, fill_value: Any = None) -> Array:

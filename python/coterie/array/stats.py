@@ -1,4 +1,7 @@
-"""Statistical tests, with the functions of :mod:`scipy.stats`: SciPy gets whole arrays.
+"""Statistical tests and moments, with the meaning that :mod:`scipy.stats` gives them. They need SciPy.
+
+All follow from sums, so the arrays are read piece by piece. With ``nan_policy="omit"`` elements that are nan are left
+out, and with ``"raise"`` they are an error. `alternative` is ``"two-sided"``, ``"less"`` or ``"greater"``.
 
 Examples
 --------
@@ -9,15 +12,18 @@ TestResult(statistic=np.float64(0.0), pvalue=np.float64(1.0))
 
 from __future__ import annotations
 
-import inspect
+import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import numpy as np
-import scipy.stats  # type: ignore[import-untyped]
+from scipy import special  # type: ignore[import-untyped]
 
-from coterie.array import _calls, _elementwise as elementwise, _reductions as reductions, _running as running
+from coterie.array import _elementwise as elementwise, _reductions as reductions, _running as running
 from coterie.array._base import Array
+from coterie.array._deferred import defer, is_deferred, is_masked, refuse_mask
+from coterie.array._elementwise import asarray, where
+from coterie.array._shapes import broadcast_arrays, stack
 
 __all__ = [
     "TestResult", "chisquare", "f_oneway", "kurtosis", "kurtosistest", "moment", "normaltest",
@@ -45,49 +51,358 @@ class TestResult(NamedTuple):
         return TestResult(*running.compute(*self, **settings))
 
 
-def _wrapped(function: Callable[..., Any], count: int = 1, is_test: bool = True) -> Callable[..., Any]:
-    """Return the version for chunked arrays of a function of SciPy's, whose first `count` arguments are arrays."""
-    signature = inspect.signature(function)
+class _Sample:
+    """The observations along an axis. What is found of them keeps that axis, and has double precision."""
 
-    def call(*args: Any, **options: Any) -> Any:
-        split = len(args) if function is scipy.stats.f_oneway else count
-        arrays = [elementwise.asarray(one) for one in args[:split]]
-        given = signature.bind(*args, **options)
-        given.apply_defaults()
-        axis = given.arguments.get("axis", 0)
-        kept = reductions._kept(
-            arrays[0], reductions.axes_of(axis, arrays[0].ndim), given.arguments.get("keepdims", False)
+    def __init__(self, a: Any, axis: Any, nan_policy: str, keepdims: bool) -> None:
+        if nan_policy not in ("propagate", "omit", "raise"):
+            raise ValueError(f"nan_policy must be 'propagate', 'omit' or 'raise', not {nan_policy!r}")
+        a = asarray(a)
+        if is_masked(a):
+            raise refuse_mask()
+        self.dtype: Any = a.dtype if a.dtype.kind == "f" else np.dtype(float)
+        self.axes = tuple(
+            one - a.ndim for one in reductions.axes_of(axis, a.ndim)
+        )  # from the end, to be broadcast
+        self._keepdims = keepdims
+        self.x = a.astype(float, casting="same_kind")
+        self.x = (
+            _checked(self.x, self.x == self.x, "The input contains nan values")
+            if nan_policy == "raise"
+            else self.x
         )
-        dtype = np.result_type(
-            *(one.dtype for one in arrays), *([] if arrays[0].dtype.kind == "f" else [float])
-        )
+        self._kept = self.x == self.x if nan_policy == "omit" else True
+        self.count = self.sum(np.ones_like(self.x))
+        self.mean = self.sum(self.x) / self.count
 
-        def test(*blocks: Any) -> Any:
-            found = function(*blocks, *args[split:], **options)
-            return np.stack([np.asarray(one) for one in found[:2]]) if is_test else np.asarray(found)
+    def sum(self, terms: Any) -> Any:
+        return reductions.sum(terms, self.axes, keepdims=True, where=self._kept)
 
-        chunks = ((2,), *kept) if is_test else kept
-        found: Array = _calls.whole(test, function.__name__, arrays, chunks, dtype)
-        return TestResult(found[0], found[1]) if is_test else found
+    def moment(self, order: int, center: Any = None) -> Any:
+        return self.sum((self.x - (self.mean if center is None else center)) ** order) / self.count
 
-    name = function.__name__
-    example = ", ".join(["da.arange(30.0) + 1"] * count + ["3.0"] * (name == "ttest_1samp"))
-    call.__name__ = call.__qualname__ = name
-    call.__doc__ = (
-        f"Do what :func:`scipy.stats.{name}` does, later.\n\n>>> found = da.stats.{name}({example})"
+    def standardized(self, order: int) -> Any:
+        """Return a moment in units of the standard deviation; nan if that is no more than a rounding error."""
+        spread = self.moment(2)
+        is_constant = spread <= (np.finfo(self.dtype).eps * self.mean) ** 2
+        return where(is_constant, np.nan, self.moment(order) / spread ** (order / 2))
+
+    def result(self, found: Any, *others: _Sample) -> Array:
+        """Give what was found the dtype and the axes that the caller expects."""
+        found = found.astype(np.result_type(self.dtype, *(one.dtype for one in others)))
+        return found if self._keepdims else found.squeeze(self.axes)
+
+    def test(self, statistic: Any, pvalue: Any, *others: _Sample) -> TestResult:
+        return TestResult(self.result(statistic, *others), self.result(pvalue, *others))
+
+
+def _checked(x: Array, good: Array, message: str) -> Array:
+    return defer(_checked, x, good, message) if is_deferred(x) else reductions._checked(x, good, message)
+
+
+def _samples(arrays: Any, axis: Any, nan_policy: str, keepdims: bool) -> list[_Sample]:
+    """Return samples of any sizes, whose other axes are broadcast."""
+    arrays = [asarray(one) for one in arrays]
+    ndim = max(one.ndim for one in arrays)
+    return [_Sample(one[(None,) * (ndim - one.ndim)], axis, nan_policy, keepdims) for one in arrays]
+
+
+def _pvalue(statistic: Any, below: Callable[[Any], Any], alternative: str) -> Any:
+    """Return the probability of a statistic with a symmetric distribution, whose cumulative function is `below`."""
+    if alternative not in ("two-sided", "less", "greater"):
+        raise ValueError(f"alternative must be 'two-sided', 'less' or 'greater', not {alternative!r}")
+    if alternative == "two-sided":
+        return 2 * below(-abs(statistic))
+    return below(statistic if alternative == "less" else -statistic)
+
+
+# ── Moments ──────────────────────────────────────────────────────────────────────────────────────────────────────────
+
+
+def moment(
+    a: Any,
+    moment: Any = None,
+    axis: Any = 0,
+    nan_policy: str = "propagate",
+    *,
+    order: Any = None,
+    center: Any = None,
+    keepdims: bool = False,
+) -> Array:
+    """Return the central moment of an order, or of several, as :func:`scipy.stats.moment` does.
+
+    `moment` is dask's name of `order`; the default is 1.
+
+    >>> da.stats.moment(da.arange(5.0), 2).compute()
+    np.float64(2.0)
+    """
+    if moment is not None and order is not None:
+        raise TypeError("moment= is another name of order=; give only one of them")
+    orders = np.asarray(next(one for one in (order, moment, 1) if one is not None))
+    if orders.ndim > 1 or not orders.size or np.any(orders % 1):
+        raise ValueError(f"order must be an integer or a list of integers, not {orders}")
+    sample = _Sample(a, axis, nan_policy, keepdims)
+    # The first central moment is zero by definition, without rounding errors.
+    found = [
+        sample.result(sample.mean * 0 if one == 1 and center is None else sample.moment(int(one), center))
+        for one in orders.flat
+    ]
+    return stack(found) if orders.ndim else found[0]
+
+
+def skew(
+    a: Any, axis: Any = 0, bias: bool = True, nan_policy: str = "propagate", *, keepdims: bool = False
+) -> Array:
+    """Return the skewness, as :func:`scipy.stats.skew` does.
+
+    >>> da.stats.skew(da.arange(5.0)).compute()
+    np.float64(0.0)
+    """
+    sample = _Sample(a, axis, nan_policy, keepdims)
+    found, n = sample.standardized(3), sample.count
+    return sample.result(found if bias else where(n > 2, found * (n * (n - 1)) ** 0.5 / (n - 2), found))
+
+
+def kurtosis(
+    a: Any,
+    axis: Any = 0,
+    fisher: bool = True,
+    bias: bool = True,
+    nan_policy: str = "propagate",
+    *,
+    keepdims: bool = False,
+) -> Array:
+    """Return the kurtosis, with `fisher` less that of a normal distribution, as :func:`scipy.stats.kurtosis` does.
+
+    >>> da.stats.kurtosis(da.arange(5.0)).compute()
+    np.float64(-1.3)
+    """
+    sample = _Sample(a, axis, nan_policy, keepdims)
+    excess, n = sample.standardized(4) - 3, sample.count
+    if not bias:
+        excess = where(n > 3, ((n + 1) * excess + 6) * (n - 1) / ((n - 2) * (n - 3)), excess)
+    return sample.result(excess if fisher else excess + 3)
+
+
+# ── Tests of normality ───────────────────────────────────────────────────────────────────────────────────────────────
+# D'Agostino, Belanger, D'Agostino: A suggestion for using powerful and informative tests of normality (1990).
+
+
+def _skew_score(sample: _Sample) -> Any:
+    n = where(sample.count < 8, np.nan, sample.count)
+    y = sample.standardized(3) * ((n + 1) * (n + 3) / (6 * (n - 2))) ** 0.5
+    beta = 3 * (n**2 + 27 * n - 70) * (n + 1) * (n + 3) / ((n - 2) * (n + 5) * (n + 7) * (n + 9))
+    w = (2 * (beta - 1)) ** 0.5 - 1
+    y = where(y == 0, 1, y)  # as in SciPy and dask
+    return np.arcsinh(y * ((w - 1) / 2) ** 0.5) / (np.log(w) / 2) ** 0.5
+
+
+def _kurtosis_score(sample: _Sample) -> Any:
+    n = where(sample.count < 5, np.nan, sample.count)
+    variance = 24 * n * (n - 2) * (n - 3) / ((n + 1) ** 2 * (n + 3) * (n + 5))
+    x = (sample.standardized(4) - 3 * (n - 1) / (n + 1)) / variance**0.5
+    root = (
+        6
+        * (n**2 - 5 * n + 2)
+        / ((n + 7) * (n + 9))
+        * (6 * (n + 3) * (n + 5) / (n * (n - 2) * (n - 3))) ** 0.5
     )
-    return call
+    a = 6 + 8 / root * (2 / root + (1 + 4 / root**2) ** 0.5)
+    return (1 - 2 / (9 * a) - np.cbrt((1 - 2 / a) / (1 + x * (2 / (a - 4)) ** 0.5))) / (2 / (9 * a)) ** 0.5
 
 
-chisquare = _wrapped(scipy.stats.chisquare)
-f_oneway = _wrapped(scipy.stats.f_oneway, 2)
-kurtosis = _wrapped(scipy.stats.kurtosis, is_test=False)
-kurtosistest = _wrapped(scipy.stats.kurtosistest)
-moment = _wrapped(scipy.stats.moment, is_test=False)
-normaltest = _wrapped(scipy.stats.normaltest)
-power_divergence = _wrapped(scipy.stats.power_divergence)
-skew = _wrapped(scipy.stats.skew, is_test=False)
-skewtest = _wrapped(scipy.stats.skewtest)
-ttest_1samp = _wrapped(scipy.stats.ttest_1samp)
-ttest_ind = _wrapped(scipy.stats.ttest_ind, 2)
-ttest_rel = _wrapped(scipy.stats.ttest_rel, 2)
+def skewtest(
+    a: Any,
+    axis: Any = 0,
+    nan_policy: str = "propagate",
+    alternative: str = "two-sided",
+    *,
+    keepdims: bool = False,
+) -> TestResult:
+    """Test whether the skewness is that of a normal distribution, as :func:`scipy.stats.skewtest` does.
+
+    >>> da.stats.skewtest(da.arange(30.0) ** 4).pvalue.round(3).compute()
+    np.float64(0.002)
+    """
+    sample = _Sample(a, axis, nan_policy, keepdims)
+    score = _skew_score(sample)
+    return sample.test(score, _pvalue(score, special.ndtr, alternative))
+
+
+def kurtosistest(
+    a: Any,
+    axis: Any = 0,
+    nan_policy: str = "propagate",
+    alternative: str = "two-sided",
+    *,
+    keepdims: bool = False,
+) -> TestResult:
+    """Test whether the kurtosis is that of a normal distribution, as :func:`scipy.stats.kurtosistest` does.
+
+    >>> da.stats.kurtosistest(da.arange(20.0)).pvalue.round(3).compute()
+    np.float64(0.088)
+    """
+    sample = _Sample(a, axis, nan_policy, keepdims)
+    score = _kurtosis_score(sample)
+    return sample.test(score, _pvalue(score, special.ndtr, alternative))
+
+
+def normaltest(a: Any, axis: Any = 0, nan_policy: str = "propagate", *, keepdims: bool = False) -> TestResult:
+    """Test whether a sample is from a normal distribution, as :func:`scipy.stats.normaltest` does.
+
+    >>> (da.stats.normaltest(da.arange(30.0) ** 4).pvalue < 0.01).compute()
+    np.True_
+    """
+    sample = _Sample(a, axis, nan_policy, keepdims)
+    statistic = _skew_score(sample) ** 2 + _kurtosis_score(sample) ** 2
+    return sample.test(statistic, special.chdtrc(2.0, statistic))
+
+
+# ── Tests of means ───────────────────────────────────────────────────────────────────────────────────────────────────
+
+
+def ttest_1samp(
+    a: Any,
+    popmean: Any,
+    axis: Any = 0,
+    nan_policy: str = "propagate",
+    alternative: str = "two-sided",
+    *,
+    keepdims: bool = False,
+) -> TestResult:
+    """Test whether a sample has an expected mean, as :func:`scipy.stats.ttest_1samp` does.
+
+    >>> da.stats.ttest_1samp(da.arange(5.0), 2).pvalue.compute()
+    np.float64(1.0)
+    """
+    sample, expected = _Sample(a, axis, nan_policy, keepdims), asarray(popmean)
+    if any(expected.shape[one] != 1 for one in sample.axes if expected.ndim >= -one):
+        raise ValueError(
+            f"popmean must have the length 1 along the axis {axis}, not the shape {expected.shape}"
+        )
+    free = sample.count - 1
+    t = (sample.mean - expected) / (sample.moment(2) / free) ** 0.5
+    return sample.test(t, _pvalue(t, functools.partial(special.stdtr, free), alternative))
+
+
+def ttest_rel(
+    a: Any,
+    b: Any,
+    axis: Any = 0,
+    nan_policy: str = "propagate",
+    alternative: str = "two-sided",
+    *,
+    keepdims: bool = False,
+) -> TestResult:
+    """Test whether paired samples have the same mean, as :func:`scipy.stats.ttest_rel` does.
+
+    >>> da.stats.ttest_rel(da.arange(5.0), da.arange(5.0)[::-1]).pvalue.compute()
+    np.float64(1.0)
+    """
+    a, b = (
+        one if one.dtype.kind == "f" else one.astype(float, casting="same_kind")
+        for one in map(asarray, (a, b))
+    )
+    return ttest_1samp(a - b, 0, axis, nan_policy, alternative, keepdims=keepdims)
+
+
+def ttest_ind(
+    a: Any,
+    b: Any,
+    axis: Any = 0,
+    equal_var: bool = True,
+    nan_policy: str = "propagate",
+    *,
+    alternative: str = "two-sided",
+    keepdims: bool = False,
+) -> TestResult:
+    """Test whether independent samples have the same mean, as :func:`scipy.stats.ttest_ind` does.
+
+    >>> da.stats.ttest_ind(da.arange(5.0), da.arange(1.0, 4.0)).pvalue.compute()
+    np.float64(1.0)
+    """
+    one, other = both = _samples([a, b], axis, nan_policy, keepdims)
+    if equal_var:
+        free = one.count + other.count - 2
+        variance = (
+            sum(each.moment(2) * each.count for each in both) / free * (1 / one.count + 1 / other.count)
+        )
+    else:
+        parts = [each.moment(2) / (each.count - 1) for each in both]
+        variance = sum(parts)
+        free = variance**2 / (parts[0] ** 2 / (one.count - 1) + parts[1] ** 2 / (other.count - 1))
+        free = where(variance == 0, 1, free)  # then any number gives the same probability
+    t = (one.mean - other.mean) / variance**0.5
+    return one.test(t, _pvalue(t, functools.partial(special.stdtr, free), alternative), other)
+
+
+def f_oneway(
+    *samples: Any, axis: Any = 0, nan_policy: str = "propagate", keepdims: bool = False
+) -> TestResult:
+    """Test whether several samples have the same mean, as :func:`scipy.stats.f_oneway` does.
+
+    >>> da.stats.f_oneway(da.arange(5.0), da.arange(1.0, 4.0)).pvalue.compute()
+    np.float64(1.0)
+    """
+    if len(samples) < 2:
+        raise TypeError(f"f_oneway() needs at least two samples, not {len(samples)}")
+    groups = _samples(samples, axis, nan_policy, keepdims)
+    count = sum(one.count for one in groups)
+    mean = sum(one.mean * one.count for one in groups) / count
+    between = sum((one.mean - mean) ** 2 * one.count for one in groups) / (len(groups) - 1)
+    f = between / (sum(one.moment(2) * one.count for one in groups) / (count - len(groups)))
+    return groups[0].test(f, special.fdtrc(len(groups) - 1.0, count - len(groups), f), *groups)
+
+
+# ── Tests of frequencies ─────────────────────────────────────────────────────────────────────────────────────────────
+
+_POWERS = {
+    "pearson": 1, "log-likelihood": 0, "freeman-tukey": -0.5, "mod-log-likelihood": -1, "neyman": -2,
+    "cressie-read": 2 / 3,
+}  # fmt: skip
+
+
+def power_divergence(
+    f_obs: Any,
+    f_exp: Any = None,
+    ddof: Any = 0,
+    axis: Any = 0,
+    lambda_: Any = None,
+    *,
+    keepdims: bool = False,
+) -> TestResult:
+    """Test whether frequencies are the expected ones, as :func:`scipy.stats.power_divergence` does.
+
+    As in dask, their sums are not compared.
+
+    >>> da.stats.power_divergence(da.full(4, 5.0), lambda_="log-likelihood").pvalue.compute()
+    np.float64(1.0)
+    """
+    if isinstance(lambda_, str) and lambda_ not in _POWERS:
+        raise ValueError(f"lambda_ must be a number or one of {', '.join(_POWERS)}, not {lambda_!r}")
+    power = 1 if lambda_ is None else _POWERS.get(lambda_, lambda_)
+    if f_exp is not None:
+        f_obs, f_exp = broadcast_arrays(f_obs, f_exp)
+    sample = _Sample(f_obs, axis, "propagate", keepdims)
+    seen, expected = sample.x, sample.mean if f_exp is None else f_exp
+    if power == 1:
+        terms = (seen - expected) ** 2 / expected
+    elif power in (0, -1):  # the limits of the general formula
+        first, second = (seen, expected) if power == 0 else (expected, seen)
+        terms = 2 * special.xlogy(first, first / second)
+    else:
+        terms = seen * ((seen / expected) ** power - 1) / (power * (power + 1) / 2)
+    statistic = sample.result(sample.sum(terms))
+    pvalue = special.chdtrc(sample.result(sample.count) - 1 - asarray(ddof), statistic)
+    return TestResult(statistic, elementwise.astype(pvalue, sample.dtype))
+
+
+def chisquare(
+    f_obs: Any, f_exp: Any = None, ddof: Any = 0, axis: Any = 0, *, keepdims: bool = False
+) -> TestResult:
+    """Test whether frequencies are the expected ones: :func:`power_divergence` with Pearson's statistic.
+
+    >>> da.stats.chisquare(da.asarray([6, 4]), [5, 5]).statistic.compute()
+    np.float64(0.4)
+    """
+    return power_divergence(f_obs, f_exp, ddof, axis, keepdims=keepdims)

@@ -44,7 +44,7 @@ def assert_eq(
     """
     found = []
     for one in (a, b):
-        computed = np.asarray(one.compute(scheduler=scheduler) if hasattr(one, "compute") else one)
+        computed = np.asanyarray(one.compute(scheduler=scheduler) if hasattr(one, "compute") else one)
         if check_meta and isinstance(one, Array):
             known = [
                 (length, real)
@@ -61,6 +61,8 @@ def assert_eq(
         raise AssertionError(f"the dtypes differ: {first.dtype} and {second.dtype}")
     if (check_shape and first.shape != second.shape) or (check_ndim and first.ndim != second.ndim):
         raise AssertionError(f"the shapes differ: {first.shape} and {second.shape}")
+    if np.any(np.ma.getmaskarray(first) != np.ma.getmaskarray(second)):
+        raise AssertionError("the masks differ")
     if {first.dtype.kind, second.dtype.kind} <= set("biufc"):
         np.testing.assert_allclose(
             first, second, equal_nan=equal_nan, **{"rtol": 1e-5, "atol": 1e-8, **tolerance}

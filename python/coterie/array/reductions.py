@@ -1,0 +1,61 @@
+"""Reductions by your own functions: what programs import from `dask.array.reductions`.
+
+Examples
+--------
+>>> import numpy as np
+>>> from coterie.array.reductions import cumreduction
+>>> cumreduction(np.maximum.accumulate, np.maximum, 0, da.asarray([1, 3, 2])).compute()
+array([1, 3, 3])
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+from coterie.array import _calls
+from coterie.array._arguments import write
+from coterie.array._base import Array
+from coterie.array._elementwise import asarray
+from coterie.array._reductions import axes_of, reduction
+from coterie.array._sources import takes
+
+__all__ = ["cumreduction", "reduction"]
+
+
+def __dir__() -> list[str]:
+    return __all__
+
+
+def cumreduction(
+    func: Callable[..., Any],
+    binop: Any,  # noqa: ARG001 - how dask combines chunks
+    ident: Any,  # noqa: ARG001 - the same
+    x: Any,
+    axis: int | None = None,
+    dtype: Any = None,
+    out: Any = None,
+    method: str = "sequential",  # noqa: ARG001 - the same
+    preop: Any = None,  # noqa: ARG001 - the same
+) -> Array:
+    """Apply a cumulative function along an axis, or to the flattened array: ``func(lines, axis=axis)``.
+
+    The function gets whole lines. So `binop`, `ident`, `method` and `preop`, which tell dask how to combine the
+    results for chunks, are not needed.
+
+    >>> import numpy as np
+    >>> da.reductions.cumreduction(np.cumsum, np.add, 0, da.ones(3, chunks=2)).compute()
+    array([1., 2., 3.])
+    """
+    x = asarray(x)
+    if axis is None:
+        x, axis = x.ravel(), 0
+    (one,) = axes_of(axis, x.ndim)
+    is_typed = takes(func, "dtype") or isinstance(getattr(func, "__self__", None), np.ufunc)
+    settings = {"axis": one, "dtype": dtype} if is_typed and dtype is not None else {"axis": one}
+    if dtype is None:
+        dtype = func(np.ones((1,) * x.ndim, x.dtype), **settings).dtype
+    found = _calls.along(lambda block: func(block, **settings), "scan", x, [one], [x._known()[one]], dtype)
+    return found.rechunk(x.chunks) if out is None else write(out, found, "unsafe")

@@ -1,0 +1,141 @@
+"""The namespace of the Python array API standard 2024.12, which ``x.__array_namespace__()`` returns.
+
+It has all names of :mod:`coterie.array`. The functions here take the place of those to which dask.array or NumPy
+gives another meaning than the standard. Functions whose results have lengths that depend on the elements compute at
+once, as programs for the standard ask for these lengths.
+
+Examples
+--------
+>>> xp = da.ones(3).__array_namespace__()
+>>> xp.sum(xp.eye(2, 3)).compute()
+np.float64(2.0)
+"""
+
+from __future__ import annotations
+
+import types
+from typing import Any
+
+import numpy as np
+
+import coterie.array as _package
+from coterie.array import _standard
+from coterie.array._base import Array as _Array
+from coterie.array.standard import linalg as linalg
+
+__all__ = [
+    "broadcast_arrays",
+    "clip",
+    "eye",
+    "finfo",
+    "meshgrid",
+    "nonzero",
+    "unique_all",
+    "unique_counts",
+    "unique_inverse",
+    "unique_values",
+]
+
+
+def __getattr__(name: str) -> Any:
+    if name in (*_package.__all__, "fft", "__array_api_version__", "__array_namespace_info__"):
+        return getattr(_package, name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    return __all__
+
+
+def eye(
+    n_rows: int, n_cols: int | None = None, /, *, k: int = 0, dtype: Any = None, device: Any = None
+) -> _Array:
+    """Return a matrix with ones on a diagonal. In dask.array, the second argument is `chunks`.
+
+    >>> da.standard.eye(2, 3).shape
+    (2, 3)
+    """
+    return _package.eye(n_rows, M=n_cols, k=k, dtype=float if dtype is None else dtype, device=device)
+
+
+def clip(x: Any, /, min: Any = None, max: Any = None) -> _Array:  # noqa: A002 - the standard's names
+    """Limit elements to a range. The result has the dtype of `x`, whatever that of the limits is.
+
+    >>> da.standard.clip(da.arange(4, dtype="f4"), max=da.asarray(2.0)).compute()
+    array([0., 1., 2., 2.], dtype=float32)
+    """
+    x = _package.asarray(x)
+    return _package.clip(x, min, max).astype(x.dtype, casting="same_kind")
+
+
+def meshgrid(*arrays: Any, indexing: str = "xy") -> list[_Array]:
+    """Return the coordinate arrays of a grid, as a list.
+
+    >>> rows, columns = da.standard.meshgrid(da.arange(2), da.arange(3), indexing="ij")
+    """
+    return list(_package.meshgrid(*arrays, indexing=indexing))
+
+
+def broadcast_arrays(*arrays: Any) -> list[_Array]:
+    """Broadcast arrays to their common shape, and return them as a list.
+
+    >>> da.standard.broadcast_arrays(da.ones(1), da.ones(3))[0].shape
+    (3,)
+    """
+    return list(_package.broadcast_arrays(*arrays))
+
+
+def finfo(type: Any, /) -> Any:  # noqa: A002 - the standard's name
+    """Return the limits of a floating-point type, or of that of an array, as Python's numbers.
+
+    >>> da.standard.finfo(da.float32).eps
+    1.1920928955078125e-07
+    """
+    found = np.finfo(type.dtype if isinstance(type, _Array) else type)
+    limits = {name: float(getattr(found, name)) for name in ("eps", "max", "min", "smallest_normal")}
+    return types.SimpleNamespace(bits=found.bits, dtype=found.dtype, **limits)
+
+
+def nonzero(x: Any, /) -> tuple[_Array, ...]:
+    """Compute the indices of the elements that are not zero.
+
+    >>> da.standard.nonzero(da.arange(3))[0].shape
+    (2,)
+    """
+    return _package.persist(*_package.nonzero(x))
+
+
+def unique_all(x: Any, /) -> _standard.UniqueAll:
+    """Compute the distinct elements, with their first indices, their places in `x`, and their counts.
+
+    >>> da.standard.unique_all(da.ones(3)).counts.shape
+    (1,)
+    """
+    return _package.persist(_standard.unique_all(x))[0]
+
+
+def unique_counts(x: Any, /) -> _standard.UniqueCounts:
+    """Compute the distinct elements and how often each occurs.
+
+    >>> da.standard.unique_counts(da.ones(3)).counts.shape
+    (1,)
+    """
+    return _package.persist(_standard.unique_counts(x))[0]
+
+
+def unique_inverse(x: Any, /) -> _standard.UniqueInverse:
+    """Compute the distinct elements, and for each element of `x` its place among them.
+
+    >>> da.standard.unique_inverse(da.ones(3)).values.shape
+    (1,)
+    """
+    return _package.persist(_standard.unique_inverse(x))[0]
+
+
+def unique_values(x: Any, /) -> _Array:
+    """Compute the distinct elements.
+
+    >>> da.standard.unique_values(da.ones(3)).shape
+    (1,)
+    """
+    return _standard.unique_values(x).persist()
