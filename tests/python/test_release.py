@@ -17,6 +17,7 @@ RELEASES = {
 }
 # These take their arguments in the order of dask and NumPy now, which the release before did not.
 AS_IN_DASK = {
+    "Array.__init__",  # it took a node of the private engine, which no program could make
     "Array.astype",
     "Array.map_overlap",
     "Array.moment",
