@@ -319,10 +319,6 @@ where
         <ByteMedium as Medium<P>>::open(parcel)
     }
 
-    fn copy(parcel: &SentFrame) -> SentFrame {
-        parcel.clone()
-    }
-
     fn damage(parcel: SentFrame, word: u64) -> Option<SentFrame> {
         <ByteMedium as Medium<P>>::damage(parcel, word)
     }

@@ -72,10 +72,6 @@ where
         }
     }
 
-    fn copy(parcel: &SentFrame) -> SentFrame {
-        parcel.clone()
-    }
-
     fn size(parcel: &SentFrame) -> usize {
         parcel.bytes.len()
     }

@@ -310,6 +310,12 @@ impl Fault {
         Self { start: Instant::ZERO + start, length, kind, key: 0 }
     }
 
+    /// Returns the fault with a key from a random word. The key is never 0, which means that a fault has none yet.
+    pub(super) const fn keyed(mut self, word: u64) -> Self {
+        self.key = word | 1;
+        self
+    }
+
     /// The moment at which the fault ends.
     pub fn end(&self) -> Instant {
         self.start + self.length
@@ -457,7 +463,6 @@ impl Swarm {
             }
             let lasting = share(length, 20, 1_980, random);
             let Some(drawn) = self.kind(kind, random) else { continue };
-            // A key of 0 would mean that the fault has no key yet.
             let key = random.word() | 1;
             let aim = FaultTarget::draw(self.aimed, random);
             let drawn = aim.at(drawn, random);
@@ -465,13 +470,12 @@ impl Swarm {
             // Drawn even if unused, so that `evident` does not change the draws of later faults.
             let (after, refused) = (share(Duration::from_millis(20), 0, 1_000, random), random.below(2) == 0);
             if let (true, Some(about)) = (evident, drawn.cut_off()) {
-                let mut fault = Fault::new(at + after, lasting, FaultKind::FalseEvidence { about, refused });
-                fault.key = mix(key) | 1;
-                plan.push(fault);
+                plan.push(
+                    Fault::new(at + after, lasting, FaultKind::FalseEvidence { about, refused })
+                        .keyed(mix(key)),
+                );
             }
-            let mut fault = Fault::new(at, lasting, drawn);
-            fault.key = key;
-            plan.push(fault);
+            plan.push(Fault::new(at, lasting, drawn).keyed(key));
         }
     }
 
@@ -486,9 +490,7 @@ impl Swarm {
         for node in nodes {
             let after = share(self.stagger, 0, 1_000, random);
             let lasting = share(length, 20, 1_980, random);
-            let mut fault = Fault::new(at + after, lasting, FaultKind::Crash { node });
-            fault.key = random.word() | 1;
-            plan.push(fault);
+            plan.push(Fault::new(at + after, lasting, FaultKind::Crash { node }).keyed(random.word()));
         }
     }
 
@@ -545,13 +547,9 @@ impl Swarm {
                 5 => FaultKind::Drop { on: Links { from: None, to: Some(node) }, rate: 0.5 },
                 _ => continue,
             };
-            let mut fault = Fault::new(self.horizon, Fault::FOR_EVER, kind);
-            fault.key = random.word() | 1;
-            plan.push(fault);
+            plan.push(Fault::new(self.horizon, Fault::FOR_EVER, kind).keyed(random.word()));
         }
-        let mut heal = Fault::new(self.horizon, Fault::FOR_EVER, FaultKind::Heal { core });
-        heal.key = random.word() | 1;
-        plan.push(heal);
+        plan.push(Fault::new(self.horizon, Fault::FOR_EVER, FaultKind::Heal { core }).keyed(random.word()));
     }
 
     fn node(&self, random: &mut Random) -> NodeId {

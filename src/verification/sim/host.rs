@@ -57,9 +57,6 @@ pub struct ProcessView<'a, P, H> {
 
 /// Checks invariants while a world runs. `()` checks nothing and costs nothing.
 pub trait WorldWatch<P: Protocol, H> {
-    /// Whether the watcher checks anything.
-    const WATCHES: bool = true;
-
     /// Called before a process starts from these records.
     fn recovered(&mut self, at: Instant, node: NodeId, records: &[P::Record]) -> Result<(), Violation> {
         let _ = (at, node, records);
@@ -115,9 +112,7 @@ pub trait WorldWatch<P: Protocol, H> {
     }
 }
 
-impl<P: Protocol, H> WorldWatch<P, H> for () {
-    const WATCHES: bool = false;
-}
+impl<P: Protocol, H> WorldWatch<P, H> for () {}
 
 /// Makes requests to the processes. `()` makes none.
 pub trait WorldLoad<P: Protocol> {

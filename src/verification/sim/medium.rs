@@ -7,7 +7,7 @@ use crate::verification::check::Violation;
 /// The layer between a protocol machine and the simulated network and disk.
 pub trait Medium<P: Protocol> {
     /// A message on its way.
-    type Parcel;
+    type Parcel: Clone;
     /// The journal of a process; it outlives the process.
     type Journal: SimulatedJournal<P>;
 
@@ -19,9 +19,6 @@ pub trait Medium<P: Protocol> {
 
     /// Unpacks a message that arrived.
     fn open(parcel: Self::Parcel) -> Result<P::Message, Damage>;
-
-    /// Copies a message on its way.
-    fn copy(parcel: &Self::Parcel) -> Self::Parcel;
 
     /// Returns the size of a message on its way, in bytes; 0 if messages have no size.
     fn size(parcel: &Self::Parcel) -> usize {
@@ -101,10 +98,6 @@ impl<P: Protocol> Medium<P> for ValueMedium {
     #[inline]
     fn open(parcel: P::Message) -> Result<P::Message, Damage> {
         Ok(parcel)
-    }
-
-    fn copy(parcel: &P::Message) -> P::Message {
-        parcel.clone()
     }
 
     fn damage(_parcel: P::Message, _word: u64) -> Option<P::Message> {

@@ -5,7 +5,6 @@ use std::time::Duration;
 use super::faults::{Fault, FaultKind, FaultPlan};
 use crate::base::id::NodeId;
 use crate::base::random::Random;
-use crate::base::time::Instant;
 
 /// The probability that a process outside the healed core gets a bit flip.
 const SHARE: f64 = 0.5;
@@ -43,20 +42,10 @@ impl FaultPlan {
         /// How long the process stays down before it starts and notices the rot.
         const DOWN: Duration = Duration::from_millis(300);
         let at = Duration::from_nanos(random.below(horizon.as_nanos() as u64));
-        self.push(Fault {
-            start: Instant::ZERO + at,
-            length: Duration::ZERO,
-            kind: FaultKind::Rot { node },
-            key: random.word() | 1,
-        });
+        self.push(Fault::new(at, Duration::ZERO, FaultKind::Rot { node }).keyed(random.word()));
         if random.below(2) == 0 {
             let soon = at + Duration::from_nanos(random.below(1_000_000_000));
-            self.push(Fault {
-                start: Instant::ZERO + soon,
-                length: DOWN,
-                kind: FaultKind::Crash { node },
-                key: random.word() | 1,
-            });
+            self.push(Fault::new(soon, DOWN, FaultKind::Crash { node }).keyed(random.word()));
         }
     }
 }

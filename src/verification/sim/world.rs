@@ -292,9 +292,7 @@ where
         last: impl FnOnce(&W, Instant) -> Result<(), Violation>,
     ) -> Result<(), WorldFailure> {
         let verdict = last(&self.watch, Instant::from_nanos(self.now));
-        if verdict.is_err() {
-            self.judge(0, verdict);
-        }
+        self.judge(0, verdict);
         self.check()
     }
 

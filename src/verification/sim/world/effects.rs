@@ -24,9 +24,7 @@ where
     /// dropped.
     #[inline]
     pub(super) fn perform(&mut self, node: usize, out: &mut Outbox<P>) {
-        if W::WATCHES {
-            self.watched(node, |watch, seen| watch.handled(seen, out.as_slice()));
-        }
+        self.watched(node, |watch, seen| watch.handled(seen, out.as_slice()));
         if out.is_empty() {
             return;
         }
@@ -38,9 +36,7 @@ where
                 break;
             }
             left -= 1;
-            if W::WATCHES {
-                self.watched(node, |watch, seen| watch.effect(seen, &effect));
-            }
+            self.watched(node, |watch, seen| watch.effect(seen, &effect));
             self.perform_one(node, effect);
         }
         if doom.is_some() {
@@ -156,7 +152,7 @@ where
         route.after = self.links.carry(self.now, (node, to), route.after, M::size(&parcel), passes);
         if let Some(after) = route.again {
             self.statistics.duplicated += 1;
-            let pending = WorldEvent::Message { from, sent, parcel: M::copy(&parcel) };
+            let pending = WorldEvent::Message { from, sent, parcel: parcel.clone() };
             self.push(self.now.saturating_add(after), to, pending);
         }
         if let Some(word) = route.damage {
@@ -180,9 +176,7 @@ where
     /// Sends a promise, now that the records before it are durable.
     #[inline]
     fn release(&mut self, node: usize, to: NodeId, message: P::Message) {
-        if W::WATCHES {
-            self.watched(node, |watch, seen| watch.promised(seen, to, &message));
-        }
+        self.watched(node, |watch, seen| watch.promised(seen, to, &message));
         self.send(node, to, message);
     }
 
@@ -312,9 +306,7 @@ where
     /// Shows a request from outside to the watcher, and schedules it as an input of `node`.
     pub(super) fn asked(&mut self, node: usize, id: RequestId, request: P::Request) {
         let verdict = self.watch.asked(Instant::from_nanos(self.now), self.processes[node].id, id, &request);
-        if verdict.is_err() {
-            self.judge(node, verdict);
-        }
+        self.judge(node, verdict);
         self.push(self.now, node, WorldEvent::Request { id, request });
     }
 
@@ -330,22 +322,15 @@ where
         let (at, step) = (Instant::from_nanos(self.now), self.step);
         let seen = ProcessView { at, step, node: process.id, life: process.life, machine, host };
         let verdict = look(&mut self.watch, &seen);
-        if verdict.is_err() {
-            self.judge(node, verdict);
-        }
+        self.judge(node, verdict);
     }
 
     /// Keeps the first violation. The world stops there.
-    #[cold]
+    #[inline]
     pub(super) fn judge(&mut self, node: usize, verdict: Result<(), Violation>) {
-        if let (Err(violation), None) = (verdict, &self.failure) {
-            self.failure = Some(WorldFailure {
-                seed: self.seed,
-                step: self.step,
-                at: Instant::from_nanos(self.now),
-                node: self.processes[node].id,
-                violation,
-            });
+        if let Err(violation) = verdict {
+            let (seed, step, at, node) = (self.seed, self.step, self.now(), self.processes[node].id);
+            self.failure.get_or_insert(WorldFailure { seed, step, at, node, violation });
         }
     }
 }

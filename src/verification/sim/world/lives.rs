@@ -39,9 +39,7 @@ where
         });
         self.statistics.starts += 1;
         let verdict = self.watch.recovered(Instant::from_nanos(self.now), id, &records);
-        if verdict.is_err() {
-            self.judge(node, verdict);
-        }
+        self.judge(node, verdict);
         let process = &mut self.processes[node];
         process.alive = Some(((self.factory)(id), H::open(id, process.host_disk.clone())));
         let now = self.clocks[node].read(self.now);
@@ -90,9 +88,7 @@ where
             }
         }
         let verdict = self.watch.crashed(Instant::from_nanos(self.now), id);
-        if verdict.is_err() {
-            self.judge(node, verdict);
-        }
+        self.judge(node, verdict);
         self.announce_down(node);
     }
 
