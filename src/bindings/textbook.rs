@@ -11,8 +11,9 @@ use coterie_macros::shielded;
 use pyo3::prelude::*;
 
 use super::guard;
+use crate::base::executor::{Executor, ExecutorTask, NoJournal};
 use crate::base::id::{NodeId, RequestId};
-use crate::base::protocol::{Effect, Outbox, Protocol};
+use crate::base::protocol::Protocol;
 use crate::base::time::Instant;
 use crate::textbook::commit::{self, Commit, Phases};
 use crate::textbook::election::{self, Election};
@@ -188,55 +189,17 @@ impl TextbookReplication {
     }
 }
 
-/// A state machine outside of any world. Its records count as durable at once.
-struct SingleMachine<P: Protocol> {
-    id: NodeId,
-    machine: P,
-    asked: u64,
-    outbox: Outbox<P>,
+/// A state machine outside of any world. Its records count as durable at once, and its time stands still.
+type SingleMachine<P> = Executor<P, NoJournal>;
+
+/// Passes a request to a machine, whose answer nobody reads.
+fn request<P: Protocol>(machine: &mut SingleMachine<P>, request: P::Request) {
+    machine.request(Instant::ZERO, RequestId(0), request);
 }
 
-/// A message or an event from a machine.
-enum NodeEvent<P: Protocol> {
-    To(NodeId, P::Message),
-    Event(P::Event),
-}
-
-impl<P: Protocol> SingleMachine<P> {
-    fn new(id: NodeId, machine: P) -> Self {
-        Self { id, machine, asked: 0, outbox: Outbox::new() }
-    }
-
-    fn request(&mut self, request: P::Request) -> Vec<NodeEvent<P>> {
-        self.asked += 1;
-        self.machine.request(Instant::ZERO, RequestId(self.asked), request, &mut self.outbox);
-        self.act()
-    }
-
-    fn receive(&mut self, from: NodeId, message: P::Message) -> Vec<NodeEvent<P>> {
-        self.machine.receive(Instant::ZERO, from, message, &mut self.outbox);
-        self.act()
-    }
-
-    fn act(&mut self) -> Vec<NodeEvent<P>> {
-        let mut said = Vec::new();
-        while !self.outbox.is_empty() {
-            for effect in self.outbox.drain().collect::<Vec<_>>() {
-                match effect {
-                    // All records count as durable, so a promise to itself has nothing to wait for.
-                    Effect::Promise(to, message) if to == self.id => {
-                        self.machine.receive(Instant::ZERO, to, message, &mut self.outbox);
-                    }
-                    Effect::Send(to, message) | Effect::Promise(to, message) => {
-                        said.push(NodeEvent::To(to, message));
-                    }
-                    Effect::Notify(event) => said.push(NodeEvent::Event(event)),
-                    _ => {}
-                }
-            }
-        }
-        said
-    }
+/// Returns the messages and events that the inputs so far have caused.
+fn tasks<P: Protocol>(machine: &mut SingleMachine<P>) -> Vec<ExecutorTask<P>> {
+    std::iter::from_fn(|| machine.next(Instant::ZERO).ok()?).collect()
 }
 
 /// A member that exchanges its value with other members, one at a time.
@@ -253,25 +216,26 @@ impl TextbookGossip {
     #[new]
     fn new(name: u64) -> Self {
         let id = NodeId(name);
-        Self { id, alone: Mutex::new(SingleMachine::new(id, Gossip::new(id, [id]))) }
+        Self { id, alone: Mutex::new(Executor::new(id, Gossip::new(id, [id]), NoJournal)) }
     }
 
     /// Write a number, which replaces all that this member has seen.
     fn write(&self, py: Python<'_>, number: u64) -> PyResult<()> {
         guard::attached(py, &self.alone, |alone| {
-            drop(alone.request(gossip::GossipRequest::Write(written(number))));
+            request(alone, gossip::GossipRequest::Write(written(number)));
+            tasks(alone);
         })
     }
 
     /// Send this member's number to another member. Return the other member's number if it has changed.
     fn tell(&self, py: Python<'_>, other: &Self) -> PyResult<Option<u64>> {
-        let current = guard::attached(py, &self.alone, |alone| alone.machine.current().clone())?;
+        let current = guard::attached(py, &self.alone, |alone| alone.protocol.current().clone())?;
         guard::attached(py, &other.alone, |alone| {
-            alone.machine.meet(self.id);
-            let said = alone.receive(self.id, gossip::GossipMessage::Value(current));
-            said.iter().find_map(|said| match said {
-                NodeEvent::Event(gossip::GossipEvent::Changed { to, .. }) => read(&to.value),
-                NodeEvent::To(..) => None,
+            alone.protocol.meet(self.id);
+            alone.receive(Instant::ZERO, self.id, gossip::GossipMessage::Value(current));
+            tasks(alone).iter().find_map(|said| match said {
+                ExecutorTask::Notify(gossip::GossipEvent::Changed { to, .. }) => read(&to.value),
+                _ => None,
             })
         })
     }
@@ -296,33 +260,33 @@ impl TextbookCommit {
         let mut settings = commit::CommitSettings::new(phases, COORDINATOR, (0..participants).map(NodeId));
         // The participants wait for the coordinator's messages, and decide nothing themselves.
         settings.obedient = true;
-        Self(Mutex::new(SingleMachine::new(COORDINATOR, Commit::new(COORDINATOR, settings))))
+        Self(Mutex::new(Executor::new(COORDINATOR, Commit::new(COORDINATOR, settings), NoJournal)))
     }
 
     /// Begin the commit, and return the first messages.
     fn begin(&self, py: Python<'_>) -> PyResult<AddressedMessages> {
-        self.with(py, |alone| alone.request(commit::CommitRequest::Commit))
+        self.with(py, |alone| request(alone, commit::CommitRequest::Commit))
     }
 
     /// Report that a participant has agreed to its latest message. Return the next messages.
     fn agree(&self, py: Python<'_>, participant: u64) -> PyResult<AddressedMessages> {
         self.with(py, |alone| {
-            let message = match alone.machine.state() {
+            let message = match alone.protocol.state() {
                 commit::CommitState::Ready => commit::CommitMessage::Acknowledged,
                 _ => commit::CommitMessage::Vote(true),
             };
-            alone.receive(NodeId(participant), message)
+            alone.receive(Instant::ZERO, NodeId(participant), message);
         })
     }
 
     /// Report that a participant has refused or has not answered. Return the next messages.
     fn abort(&self, py: Python<'_>) -> PyResult<AddressedMessages> {
-        self.with(py, |alone| alone.request(commit::CommitRequest::Abort))
+        self.with(py, |alone| request(alone, commit::CommitRequest::Abort))
     }
 
     /// Return whether the transaction is committed, or None while that is undecided.
     fn outcome(&self, py: Python<'_>) -> PyResult<Option<bool>> {
-        guard::attached(py, &self.0, |alone| alone.machine.state().outcome())
+        guard::attached(py, &self.0, |alone| alone.protocol.state().outcome())
     }
 }
 
@@ -330,15 +294,18 @@ impl TextbookCommit {
     fn with(
         &self,
         py: Python<'_>,
-        body: impl FnOnce(&mut SingleMachine<Commit>) -> Vec<NodeEvent<Commit>>,
+        body: impl FnOnce(&mut SingleMachine<Commit>),
     ) -> PyResult<AddressedMessages> {
         let word = |said| match said {
-            NodeEvent::To(to, commit::CommitMessage::Prepare) => Some((to.0, "prepare")),
-            NodeEvent::To(to, commit::CommitMessage::Ready) => Some((to.0, "query")),
-            NodeEvent::To(to, commit::CommitMessage::Decided(true)) => Some((to.0, "commit")),
-            NodeEvent::To(to, commit::CommitMessage::Decided(false)) => Some((to.0, "abort")),
+            ExecutorTask::Send(to, commit::CommitMessage::Prepare) => Some((to.0, "prepare")),
+            ExecutorTask::Send(to, commit::CommitMessage::Ready) => Some((to.0, "query")),
+            ExecutorTask::Send(to, commit::CommitMessage::Decided(true)) => Some((to.0, "commit")),
+            ExecutorTask::Send(to, commit::CommitMessage::Decided(false)) => Some((to.0, "abort")),
             _ => None,
         };
-        guard::attached(py, &self.0, |alone| body(alone).into_iter().filter_map(word).collect())
+        guard::attached(py, &self.0, |alone| {
+            body(alone);
+            tasks(alone).into_iter().filter_map(word).collect()
+        })
     }
 }

@@ -1,6 +1,7 @@
 //! Converts the values of protocols to Python: to frozen dataclasses with the names and fields of the types
 //! in Rust.
 
+use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -91,7 +92,7 @@ macro_rules! plain {
         }
     )* };
 }
-plain!(u8, u64, usize, i64, f64, bool, String);
+plain!(u8, u32, u64, usize, i64, f64, bool, String);
 
 impl PythonValue for NodeId {
     fn show<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
@@ -206,11 +207,27 @@ impl<A: PythonValue, B: PythonValue> PythonValue for (A, B) {
     }
 }
 
-/// Reads a value with only a few names, such as a role or a timer, from a string.
-pub(super) fn one_of<T: Copy + ToString>(value: &Bound<'_, PyAny>, all: &[T], what: &str) -> PyResult<T> {
+/// Lets an enumeration without fields, such as a role or a timer, cross to Python as the names of its variants.
+macro_rules! named {
+    ($type:ty, $what:literal: $($variant:ident)*) => {
+        impl crate::bindings::words::PythonValue for $type {
+            fn show<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
+                format!("{self:?}").show(py)
+            }
+
+            fn read(value: &Bound<'_, PyAny>) -> PyResult<Self> {
+                crate::bindings::words::one_of(value, &[$(Self::$variant),*], $what)
+            }
+        }
+    };
+}
+pub(super) use named;
+
+/// Reads one of these values from its `Debug` form.
+pub(super) fn one_of<T: Copy + Debug>(value: &Bound<'_, PyAny>, all: &[T], what: &str) -> PyResult<T> {
     let word = value.cast::<PyString>().map_err(|_| unexpected(value, what))?.to_cow()?;
-    all.iter().copied().find(|known| known.to_string() == *word).ok_or_else(|| {
-        let known: Vec<String> = all.iter().map(|known| format!("{:?}", known.to_string())).collect();
+    all.iter().copied().find(|known| format!("{known:?}") == *word).ok_or_else(|| {
+        let known: Vec<String> = all.iter().map(|known| format!("\"{known:?}\"")).collect();
         PyValueError::new_err(format!("{word:?} is no {what}; there are {}", known.join(", ")))
     })
 }

@@ -66,7 +66,7 @@ const MAY_IMPORT: &[(&str, &str)] = &[
     (
         "bindings",
         "id time random quorum protocol wire wal raft paxos commit gossip election replication ledger store replica \
-         check sim descriptors net node client ring balance proxy pool array bag",
+         check sim descriptors executor net node client ring balance proxy pool array bag",
     ),
 ];
 

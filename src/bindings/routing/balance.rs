@@ -15,6 +15,7 @@ use pyo3::types::{PyBytes, PyDict, PyString};
 use super::ring::{PyRing, read_key};
 use crate::base::random::GOLDEN;
 use crate::base::time::Instant;
+use crate::bindings::words::read_settings;
 use crate::bindings::{errors, guard};
 use crate::pool::gate;
 use crate::routing::balance::{
@@ -132,35 +133,13 @@ impl Hasher for AddressHasher {
     }
 }
 
-/// The settings of `coterie.balance.Healthy`, which has checked them. Times are in seconds.
-#[derive(FromPyObject)]
-#[pyo3(from_item_all)]
-struct HealthArguments {
-    consecutive_failures: u32,
-    success_rate_min: f64,
-    window: f64,
-    window_requests_min: u32,
-    ejection_time: f64,
-    ejection_time_max: f64,
-    ejected_max: f64,
-    panic_threshold: f64,
-    slow_start: f64,
-}
-
-impl From<HealthArguments> for HealthSettings {
-    fn from(arguments: HealthArguments) -> Self {
-        Self {
-            consecutive_failures: arguments.consecutive_failures,
-            success_rate_min: arguments.success_rate_min,
-            window: seconds(arguments.window),
-            window_requests_min: arguments.window_requests_min,
-            ejection_time: seconds(arguments.ejection_time),
-            ejection_time_max: seconds(arguments.ejection_time_max),
-            ejected_max: arguments.ejected_max,
-            panic_threshold: arguments.panic_threshold,
-            slow_start: seconds(arguments.slow_start),
-        }
-    }
+/// Returns the layer for the settings of `coterie.balance.Healthy`, which has checked them.
+fn healthy(given: &Bound<'_, PyDict>, seed: u64) -> PyResult<Healthy> {
+    let settings = read_settings!(given, HealthSettings:
+        consecutive_failures success_rate_min window window_requests_min ejection_time ejection_time_max ejected_max
+        panic_threshold slow_start
+    );
+    Ok(Healthy::new(settings, seed))
 }
 
 /// Converts a number of seconds that Python has checked. Numbers beyond the range of `Duration` give its maximum.
@@ -187,7 +166,7 @@ impl PyBalancer {
         py: Python<'_>,
         policy: &str,
         below: Option<Bound<'_, Self>>,
-        health: Option<HealthArguments>,
+        health: Option<&Bound<'_, PyDict>>,
         ring: Option<&Bound<'_, PyRing>>,
         seed: u64,
         clock: Option<Py<PyAny>>,
@@ -195,7 +174,7 @@ impl PyBalancer {
         penalty: f64,
     ) -> PyResult<Self> {
         if let Some(below) = below {
-            let healthy = health.map(|arguments| Healthy::new(arguments.into(), seed));
+            let healthy = health.map(|given| healthy(given, seed)).transpose()?;
             return Self::layer(py, below, healthy, clock);
         }
         if let Some(ring) = ring {
@@ -373,7 +352,7 @@ impl PyBalancer {
                 inner.balancer.drop_now(slot);
             }
         })?;
-        self.report(py)
+        self.shared.report(py)
     }
 
     /// Replace the ring of a `Hashed` policy. Nodes that are not in the table of backends get no requests.
@@ -429,7 +408,7 @@ impl PyBalancer {
             });
             with_backend.collect()
         })?;
-        self.report(py)?;
+        self.shared.report(py)?;
         Ok(states)
     }
 
@@ -561,7 +540,7 @@ impl PyBalancer {
             (picked, inner.balancer.has_news())
         })?;
         if news {
-            self.report(py)?;
+            self.shared.report(py)?;
         }
         match picked {
             Ok(Some(chosen)) => Ok(chosen),
@@ -593,11 +572,7 @@ impl PyBalancer {
                 inner.balancer.has_news()
             })?
         };
-        if news { self.report(py) } else { Ok(()) }
-    }
-
-    fn report(&self, py: Python<'_>) -> PyResult<()> {
-        self.shared.report(py)
+        if news { self.shared.report(py) } else { Ok(()) }
     }
 
     /// Counts the end of a request without a lock. Returns false if that is not possible.
@@ -991,7 +966,7 @@ impl PyLease {
             (closed, inner.balancer.has_news())
         })?;
         if news {
-            balancer.report(py)?;
+            balancer.shared.report(py)?;
         }
         Ok(closed)
     }

@@ -11,7 +11,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyTuple;
 
 use self::history::HistoryTable;
-use self::models::{Chosen, with_model};
+use self::models::{Rows, with_model};
 use crate::bindings::errors;
 use crate::verification::check::linearizability::{
     Conflict, ConflictRole, Judge, JudgeLimits, JudgeProgress, Model, Operation, UnknownReason, Verdict,
@@ -81,9 +81,9 @@ impl CheckHistory {
         timeout: f64,
         memory: u64,
     ) -> PyResult<PyJudgment> {
-        let chosen = Chosen::new(model, settings)?;
         let objects = keys.map(|keys| HistoryTable::objects(py, keys)).transpose()?;
-        with_model!(py, &self.table, &chosen, objects.as_deref(), None, |model, operations| {
+        let rows = Rows { table: &self.table, objects: objects.as_deref(), part: None };
+        with_model!(rows, model, settings, |model, operations| {
             self.judge(py, model, operations, JudgeBudget::new(timeout, memory))
         })
     }
@@ -98,8 +98,8 @@ impl CheckHistory {
         timeout: f64,
         memory: u64,
     ) -> PyResult<PyConflict> {
-        let chosen = Chosen::new(model, settings)?;
-        with_model!(py, &self.table, &chosen, None, Some(&*part.records), |model, operations| {
+        let rows = Rows { table: &self.table, objects: None, part: Some(&part.records) };
+        with_model!(rows, model, settings, |model, operations| {
             self.conflict(py, model, operations, part.place, JudgeBudget::new(timeout, memory))
         })
     }
@@ -116,7 +116,9 @@ impl CheckHistory {
 /// A model that may raise an exception in Python.
 pub(in crate::bindings) trait Raises: Model {
     /// Returns the exception that the model has raised, if any.
-    fn raised(&self, py: Python<'_>) -> Option<PyErr>;
+    fn raised(&self, _py: Python<'_>) -> Option<PyErr> {
+        None
+    }
 }
 
 /// The limits of a search in time and memory.

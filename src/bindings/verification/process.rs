@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use coterie_macros::shielded;
-use pyo3::exceptions::{PyException, PyRuntimeError, PyTypeError, PyValueError};
+use pyo3::exceptions::{PyRuntimeError, PyTypeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyList, PySequence, PyString, PyTuple};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::effects::{show_effects_with, show_link};
+use super::effects::show_effect;
 use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::{Application, Effect, Outbox, PeerLink, Protocol};
 use crate::base::random::Random;
@@ -19,9 +19,9 @@ use crate::base::time::Instant;
 use crate::base::wire::Encode;
 use crate::base::wire::value::WireValue;
 use crate::bindings::values::Classes;
-use crate::bindings::words::{PythonValue, class, instant, seconds_of};
+use crate::bindings::words::{PythonValue, class, instant};
 use crate::bindings::{errors, guard};
-use crate::cluster::raft::{self, Raft};
+use crate::cluster::raft::{self, Raft, RaftRequest};
 use crate::verification::sim::standard::{KeySnapshots, KeyWrites};
 use crate::verification::sim::{Fingerprint, ProcessRole, SimulatedHost, of_debug};
 
@@ -58,13 +58,10 @@ impl<N: Display> Debug for WorldMessage<N> {
     }
 }
 
-/// A request to Raft. The wrapper is there because requests have no `Display` form of their own.
-#[derive(Clone, PartialEq, Hash)]
-pub(in crate::bindings) struct WorldRequest(pub(in crate::bindings) raft::RaftRequest);
-
-impl Display for WorldRequest {
+/// Requests have no form of a line; traces show their `Debug` form.
+impl Display for RaftRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        Debug::fmt(&self.0, f)
+        Debug::fmt(self, f)
     }
 }
 
@@ -277,7 +274,7 @@ impl PyProcess {
 }
 
 /// Converts a value for a process in Python.
-fn show<'py, N: PythonValue>(
+pub(super) fn show<'py, N: PythonValue>(
     py: Python<'py>,
     classes: &Classes,
     said: &WorldMessage<N>,
@@ -302,18 +299,8 @@ fn read<N: PythonValue>(
     }
 }
 
-impl PythonValue for WorldRequest {
-    fn show<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        self.0.show(py)
-    }
-
-    fn read(value: &Bound<'_, PyAny>) -> PyResult<Self> {
-        raft::RaftRequest::read(value).map(Self)
-    }
-}
-
 /// Passes one input to a native member, and its effects to the world.
-fn native(out: &mut Outbox<WorldMember>, input: impl FnOnce(&mut Outbox<Raft>)) {
+pub(super) fn native(out: &mut Outbox<WorldMember>, input: impl FnOnce(&mut Outbox<Raft>)) {
     let mut effects = Outbox::<Raft>::new();
     input(&mut effects);
     for effect in effects.drain() {
@@ -337,7 +324,7 @@ impl Protocol for WorldMember {
     type Record = WorldMessage<raft::RaftRecord>;
     type Timer = AlarmName;
     type Event = WorldMessage<raft::RaftEvent>;
-    type Request = WorldMessage<WorldRequest>;
+    type Request = WorldMessage<RaftRequest>;
     type Answer = WorldMessage<raft::RaftAnswer>;
     type Error = WorldMessage<raft::RaftError>;
 
@@ -391,7 +378,7 @@ impl Protocol for WorldMember {
     fn request(&mut self, now: Instant, id: RequestId, request: Self::Request, out: &mut Outbox<Self>) {
         match self {
             Self::Native(machine) => match request {
-                WorldMessage::Native(WorldRequest(request)) => {
+                WorldMessage::Native(request) => {
                     native(out, |out| machine.request(now, id, request, out));
                 }
                 WorldMessage::Value(_) => {
@@ -411,9 +398,8 @@ impl Protocol for WorldMember {
     fn link(&mut self, now: Instant, peer: NodeId, link: PeerLink, out: &mut Outbox<Self>) {
         match self {
             Self::Native(machine) => native(out, |out| machine.link(now, peer, link, out)),
-            Self::Python(process) if process.links => process.call("link", now, out, |py, _| {
-                Ok(vec![peer.show(py)?.unbind(), show_link(py, link).into_any().unbind()])
-            }),
+            Self::Python(process) if process.links => process
+                .call("link", now, out, |py, _| Ok(vec![peer.show(py)?.unbind(), link.show(py)?.unbind()])),
             _ => {}
         }
     }
@@ -447,7 +433,7 @@ impl Fingerprint for WorldMember {
     }
 
     fn of_request(request: &Self::Request) -> u64 {
-        request.fingerprint(|request| Raft::of_request(&request.0))
+        request.fingerprint(Raft::of_request)
     }
 
     fn of_answer(answer: &Result<Self::Answer, Self::Error>) -> u64 {
@@ -471,14 +457,9 @@ fn of_value(value: &WireValue) -> u64 {
 pub(in crate::bindings) struct NativeKeys(KeyWrites);
 
 impl Application<WorldMember> for NativeKeys {
-    fn hear(&mut self, event: WorldMessage<raft::RaftEvent>) -> Vec<WorldMessage<WorldRequest>> {
+    fn hear(&mut self, event: WorldMessage<raft::RaftEvent>) -> Vec<WorldMessage<RaftRequest>> {
         match event {
-            WorldMessage::Native(event) => self
-                .0
-                .hear(event)
-                .into_iter()
-                .map(|request| WorldMessage::Native(WorldRequest(request)))
-                .collect(),
+            WorldMessage::Native(event) => self.0.hear(event).into_iter().map(WorldMessage::Native).collect(),
             WorldMessage::Value(_) => Vec::new(),
         }
     }
@@ -693,17 +674,7 @@ impl SimOutbox {
     #[getter]
     fn effects<'py>(&self, py: Python<'py>) -> PyResult<Vec<Bound<'py, PyAny>>> {
         let effects = guard::attached(py, &self.effects, |effects| effects.clone())?.unwrap_or_default();
-        let classes = &self.classes;
-        show_effects_with(
-            py,
-            effects,
-            |message| show(py, classes, message),
-            |record| show(py, classes, record),
-            |timer| Ok(PyString::new(py, &format!("{timer:?}")).into_any()),
-            |event| show(py, classes, event),
-            |answer| show(py, classes, answer),
-            |error| show(py, classes, error),
-        )
+        effects.iter().map(|effect| show_effect(py, &self.classes, effect)).collect()
     }
 }
 
@@ -724,14 +695,8 @@ pub(in crate::bindings) fn show_answer<'py>(
 pub(in crate::bindings) fn read_request(
     classes: &Classes,
     value: &Bound<'_, PyAny>,
-) -> PyResult<WorldMessage<WorldRequest>> {
+) -> PyResult<WorldMessage<RaftRequest>> {
     read(classes, class!(value.py(), "coterie.raft.requests", "Request")?, value)
-}
-
-/// Whether an exception is an error of the process, and not one that is to end the program, such as
-/// `KeyboardInterrupt`.
-pub(in crate::bindings) fn is_error(py: Python<'_>, error: &PyErr) -> bool {
-    error.is_instance_of::<PyException>(py)
 }
 
 /// A seeded random number generator, with the same draws on every platform and every version of Python.
@@ -820,9 +785,4 @@ impl SimRandom {
     fn split(&self, py: Python<'_>) -> PyResult<Self> {
         guard::attached(py, &self.random, Random::split).map(Self::of)
     }
-}
-
-/// Formats an instant of the world for a message.
-pub(in crate::bindings) fn format_instant(at: Instant) -> String {
-    format!("{:.6} s", seconds_of(at))
 }

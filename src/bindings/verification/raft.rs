@@ -8,11 +8,13 @@ use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyString, PyTuple};
 
-use super::effects::{self, show_effects};
+use super::effects::show_effect;
+use super::process::native;
 use crate::base::id::{NodeId, RequestId};
-use crate::base::protocol::{Outbox, Protocol};
+use crate::base::protocol::{Outbox, PeerLink, Protocol};
 use crate::base::random::Random;
-use crate::bindings::words::{PythonValue, class, instant, one_of, read_settings, unexpected};
+use crate::bindings::values::Classes;
+use crate::bindings::words::{PythonValue, class, field, instant, named, read_settings, unexpected};
 use crate::bindings::{errors, guard};
 use crate::cluster::raft::{
     CommandBatch, Entries, Heartbeat, InvalidChange, Membership, MembershipChange, Raft, RaftAnswer,
@@ -37,9 +39,9 @@ impl PythonValue for Membership {
         if !value.is_exact_instance(class!(value.py(), MEMBERSHIP, "Membership")?) {
             return Err(unexpected(value, "a Membership"));
         }
-        let voters: Vec<(NodeId, Weight)> = crate::bindings::words::field(value, "voters")?;
-        let outgoing: Vec<NodeId> = crate::bindings::words::field(value, "outgoing")?;
-        let learners: Vec<NodeId> = crate::bindings::words::field(value, "learners")?;
+        let voters: Vec<(NodeId, Weight)> = field(value, "voters")?;
+        let outgoing: Vec<NodeId> = field(value, "outgoing")?;
+        let learners: Vec<NodeId> = field(value, "learners")?;
         Ok(Self::joint(voters, outgoing, learners))
     }
 }
@@ -87,26 +89,8 @@ impl PythonValue for Entries {
     }
 }
 
-impl PythonValue for RaftRole {
-    fn show<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        Ok(PyString::new(py, &self.to_string()).into_any())
-    }
-
-    fn read(value: &Bound<'_, PyAny>) -> PyResult<Self> {
-        one_of(value, &[Self::Follower, Self::PreCandidate, Self::Candidate, Self::Leader], "role")
-    }
-}
-
-impl PythonValue for RaftTimer {
-    fn show<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        Ok(PyString::new(py, &self.to_string()).into_any())
-    }
-
-    fn read(value: &Bound<'_, PyAny>) -> PyResult<Self> {
-        let all = [Self::Election, Self::Heartbeat, Self::Quorum, Self::Transfer, Self::Deadline];
-        one_of(value, &all, "timer")
-    }
-}
+named!(RaftRole, "role": Follower PreCandidate Candidate Leader);
+named!(RaftTimer, "timer": Election Heartbeat Quorum Transfer Deadline);
 
 /// The reason why a machine has stopped. A process in Python may give any reason, which is replaced here and
 /// appears only in the trace of the process.
@@ -187,8 +171,8 @@ impl RaftNode {
         input: impl FnOnce(&mut Raft, &mut Outbox<Raft>),
     ) -> PyResult<Vec<Bound<'py, PyAny>>> {
         let mut out = Outbox::new();
-        guard::attached(py, &self.machine, |machine| input(machine, &mut out))?;
-        show_effects(py, &mut out)
+        guard::attached(py, &self.machine, |machine| native(&mut out, |out| input(machine, out)))?;
+        out.as_slice().iter().map(|effect| show_effect(py, &Classes::default(), effect)).collect()
     }
 }
 
@@ -342,7 +326,7 @@ impl RaftNode {
         peer: u64,
         link: &Bound<'py, PyAny>,
     ) -> PyResult<Vec<Bound<'py, PyAny>>> {
-        let (now, link) = (instant(now)?, effects::read_link(link)?);
+        let (now, link) = (instant(now)?, PeerLink::read(link)?);
         self.drive(py, |machine, out| machine.link(now, NodeId(peer), link, out))
     }
 

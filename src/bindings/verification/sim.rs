@@ -6,20 +6,18 @@ use std::time::Duration;
 
 use coterie_macros::shielded;
 use pyo3::PyTraverseError;
-use pyo3::exceptions::PyTypeError;
+use pyo3::exceptions::{PyException, PyTypeError};
 use pyo3::gc::PyVisit;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 
-use super::process::{
-    NativeKeys, PyProcess, WorldMember, WorldShared, format_instant, is_error, read_request, show_answer,
-};
+use super::process::{NativeKeys, PyProcess, WorldMember, WorldShared, read_request, show_answer};
 use super::raft::RaftNode;
 use super::simulation::Simulation;
 use crate::base::id::{NodeId, RequestId};
 use crate::base::random::mix;
 use crate::base::time::Instant;
-use crate::bindings::words::{PythonValue, class, instant, seconds_of, span};
+use crate::bindings::words::{PythonValue, class, field, instant, seconds_of, span};
 use crate::bindings::{errors, guard};
 use crate::cluster::raft::{self, Membership, Raft};
 use crate::cluster::replica;
@@ -99,23 +97,17 @@ impl SimWorld {
     /// Run until ``end``, in seconds since the beginning, with regular checks for Ctrl-C.
     fn _run(&self, py: Python<'_>, end: f64) -> PyResult<()> {
         let end = instant(end)?;
-        let mut simulation = self.take(py)?;
-        // A panic drops the world, and later calls raise an error that says so.
-        let ran = self.drive(py, &mut simulation, end);
-        let failed = ran.and_then(|()| self.verdict(py, &simulation));
-        self.give_back(py, simulation)?;
-        failed
+        self.alone(py, |simulation| self.drive(py, simulation, end))
     }
 
     /// Raise the violation of an invariant, or the exception of a process, if there is one.
     fn _check(&self, py: Python<'_>) -> PyResult<()> {
-        let now = self.with(py, |simulation| {
-            // Reports missing progress, too. During a run, a violation is found only when progress comes too
-            // late.
+        // During a run, missing progress is found only when progress comes too late.
+        let is_violated = self.with(py, |simulation| {
             simulation.check_progress();
-            simulation.failure().map(|failure| (failure, TraceRows::of(simulation.trace())))
+            simulation.failure().is_some()
         })?;
-        self.raise(py, now)
+        if is_violated || self.shared.has_failed() { self.alone(py, |_| Ok(())) } else { Ok(()) }
     }
 
     fn _inject(&self, py: Python<'_>, faults: &Bound<'_, PyAny>) -> PyResult<()> {
@@ -131,13 +123,11 @@ impl SimWorld {
 
     /// Apply a verb to a member: "crash", "restart", "pause" or "resume".
     fn _act(&self, py: Python<'_>, verb: &str, node: u64) -> PyResult<()> {
-        let node = NodeId(node);
-        let mut simulation = self.take(py)?;
-        // A restart may call Python code, so the lock is not held here either.
-        py.detach(|| simulation.act(verb, node));
-        let verdict = self.verdict(py, &simulation);
-        self.give_back(py, simulation)?;
-        verdict
+        // A restart may call Python code.
+        self.alone(py, |simulation| {
+            py.detach(|| simulation.act(verb, NodeId(node)));
+            Ok(())
+        })
     }
 
     fn _partition(&self, py: Python<'_>, side: Vec<u64>, other: Option<Vec<u64>>) -> PyResult<()> {
@@ -294,14 +284,14 @@ impl SimWorld {
 }
 
 impl SimWorld {
-    /// Takes the world out, to run it without the lock. Processes in Python that use this object meanwhile
-    /// get an error.
-    fn take(&self, py: Python<'_>) -> PyResult<BoxedSimulation> {
-        guard::attached(py, &self.world, Option::take)?.ok_or_else(running)
-    }
-
-    fn give_back(&self, py: Python<'_>, simulation: BoxedSimulation) -> PyResult<()> {
-        guard::attached(py, &self.world, |world| *world = Some(simulation))
+    /// Takes the world out, lets `body` change it without the lock, and raises what has failed in it. Processes in Python
+    /// that use this object meanwhile get an error.
+    fn alone(&self, py: Python<'_>, body: impl FnOnce(&mut BoxedSimulation) -> PyResult<()>) -> PyResult<()> {
+        let mut simulation = guard::attached(py, &self.world, Option::take)?.ok_or_else(running)?;
+        // A panic drops the world, and later calls raise an error that says so.
+        let verdict = body(&mut simulation).and_then(|()| self.verdict(py, &simulation));
+        guard::attached(py, &self.world, |world| *world = Some(simulation))?;
+        verdict
     }
 
     /// Accesses the world under the lock. `look` must be short and run no Python code.
@@ -337,22 +327,13 @@ impl SimWorld {
                 format!("{}() of process {} raised {}", raised.verb, raised.node, raised.error),
             );
             let failure = WorldFailure { seed, step, at, node: raised.node, violation };
-            if !is_error(py, &raised.error) {
+            // Others, such as `KeyboardInterrupt`, are to end the program.
+            if !raised.error.is_instance_of::<PyException>(py) {
                 return Err(self.shared.stop(raised));
             }
             return Err(violated(py, &failure, trace, Some(raised.error)));
         }
         failure.map_or(Ok(()), |failure| Err(violated(py, &failure, trace, None)))
-    }
-
-    fn raise(&self, py: Python<'_>, failure: Option<(WorldFailure, TraceRows)>) -> PyResult<()> {
-        if self.shared.has_failed() {
-            let simulation = self.take(py)?;
-            let verdict = self.verdict(py, &simulation);
-            self.give_back(py, simulation)?;
-            return verdict;
-        }
-        failure.map_or(Ok(()), |(failure, trace)| Err(violated(py, &failure, trace, None)))
     }
 }
 
@@ -371,7 +352,7 @@ fn violated(py: Python<'_>, failure: &WorldFailure, trace: TraceRows, cause: Opt
         fields.set_item("invariant", failure.violation.invariant)?;
         fields.set_item("trace", trace.show(py, Some(failure))?)?;
         let WorldFailure { seed, step, at, violation, .. } = failure;
-        let message = format!("seed {seed}, step {step}, {}: {violation}", format_instant(*at));
+        let message = format!("seed {seed}, step {step}, {:.6} s: {violation}", seconds_of(*at));
         let kind = py.get_type::<errors::InvariantViolated>();
         let error = PyErr::from_value(kind.call((message,), Some(&fields))?);
         error.set_cause(py, cause);
@@ -445,15 +426,11 @@ fn bare(
 ) -> BoxedSimulation {
     let settings = settings_of(first);
     let factory = move |id: NodeId| machine(id, &settings[&id]);
+    let watch = RaftWatcher::default();
     if through_bytes {
-        return Box::new(World::<Raft, KeyWrites, _, _, ByteMedium>::with(
-            world,
-            factory,
-            RaftWatcher::default(),
-            (),
-        ));
+        return Box::new(World::<Raft, KeyWrites, _, _, ByteMedium>::with(world, factory, watch, ()));
     }
-    Box::new(World::<Raft, KeyWrites, _, _>::with(world, factory, RaftWatcher::default(), ()))
+    Box::new(World::<Raft, KeyWrites, _, _>::with(world, factory, watch, ()))
 }
 
 fn standard(
@@ -538,17 +515,6 @@ fn world_settings(seed: u64, members: u64, given: &Bound<'_, PyDict>) -> PyResul
     Ok(settings)
 }
 
-/// The settings of a `coterie.sim.Swarm`, with times in seconds.
-#[derive(FromPyObject)]
-pub(in crate::bindings) struct SwarmSettings {
-    heals: bool,
-    share: f64,
-    interval: f64,
-    length: f64,
-    drift_ppm_max: i64,
-    jump_max: f64,
-}
-
 /// Return the faults that a swarm draws, shifted by ``start`` seconds.
 ///
 /// If ``everybody`` is true, a heal covers all members, because which quorum would do cannot be known
@@ -556,20 +522,24 @@ pub(in crate::bindings) struct SwarmSettings {
 #[shielded]
 #[pyfunction]
 #[pyo3(signature = (seed, settings, *, members, start, horizon, everybody))]
-pub(in crate::bindings) fn sim_swarm(
-    py: Python<'_>,
+pub(in crate::bindings) fn sim_swarm<'py>(
+    py: Python<'py>,
     seed: u64,
-    settings: SwarmSettings,
+    settings: &Bound<'py, PyAny>,
     members: u64,
     start: f64,
     horizon: f64,
     everybody: bool,
-) -> PyResult<Bound<'_, PyAny>> {
-    let mut swarm = Swarm::new(members, span(horizon)?);
-    (swarm.heals, swarm.share, swarm.drift_ppm_max) =
-        (settings.heals, settings.share, settings.drift_ppm_max);
-    swarm.interval = span(settings.interval)?;
-    (swarm.length, swarm.jump_max) = (span(settings.length)?, span(settings.jump_max)?);
+) -> PyResult<Bound<'py, PyAny>> {
+    let swarm = Swarm {
+        heals: field(settings, "heals")?,
+        share: field(settings, "share")?,
+        interval: field(settings, "interval")?,
+        length: field(settings, "length")?,
+        drift_ppm_max: field(settings, "drift_ppm_max")?,
+        jump_max: field(settings, "jump_max")?,
+        ..Swarm::new(members, span(horizon)?)
+    };
     let start: Duration = span(start)?;
     let mut plan = py.detach(|| swarm.draw(mix(seed)));
     for fault in &mut plan.faults {

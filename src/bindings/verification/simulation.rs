@@ -5,10 +5,10 @@ use std::borrow::Cow;
 
 use pyo3::prelude::*;
 
-use super::process::{WorldMember, WorldMessage, WorldRequest, WorldShared};
+use super::process::{WorldMember, WorldMessage, WorldShared};
 use crate::base::id::{NodeId, RequestId};
 use crate::base::time::Instant;
-use crate::cluster::raft::{self, Membership, Raft, RaftRole};
+use crate::cluster::raft::{self, Membership, Raft, RaftRequest, RaftRole};
 use crate::cluster::replica::asks::RefusalReason;
 use crate::cluster::replica::{self, Replica};
 use crate::verification::check::Violation;
@@ -41,7 +41,7 @@ pub(in crate::bindings) trait PythonMembers: Fingerprint {
     }
 
     /// Converts a request from Python, or returns why the member does not accept it.
-    fn asked(said: WorldMessage<WorldRequest>) -> Result<Self::Request, &'static str>;
+    fn asked(said: WorldMessage<RaftRequest>) -> Result<Self::Request, &'static str>;
 
     /// Converts an answer to one of Raft.
     fn answered(answer: &Result<Self::Answer, Self::Error>) -> RequestResult;
@@ -56,9 +56,9 @@ impl PythonMembers for Raft {
         Some(self)
     }
 
-    fn asked(said: WorldMessage<WorldRequest>) -> Result<raft::RaftRequest, &'static str> {
+    fn asked(said: WorldMessage<RaftRequest>) -> Result<RaftRequest, &'static str> {
         match said {
-            WorldMessage::Native(WorldRequest(request)) => Ok(request),
+            WorldMessage::Native(request) => Ok(request),
             WorldMessage::Value(_) => Err(NOT_OF_RAFT),
         }
     }
@@ -67,8 +67,8 @@ impl PythonMembers for Raft {
         answer.clone().map(WorldMessage::Native).map_err(WorldMessage::Native)
     }
 
-    fn bootstrap(membership: &Membership) -> Option<raft::RaftRequest> {
-        Some(raft::RaftRequest::Bootstrap(membership.clone()))
+    fn bootstrap(membership: &Membership) -> Option<RaftRequest> {
+        Some(RaftRequest::Bootstrap(membership.clone()))
     }
 }
 
@@ -78,13 +78,11 @@ impl PythonMembers for Replica {
     }
 
     /// Accepts only the requests of an operator.
-    fn asked(said: WorldMessage<WorldRequest>) -> Result<replica::ReplicaRequest, &'static str> {
+    fn asked(said: WorldMessage<RaftRequest>) -> Result<replica::ReplicaRequest, &'static str> {
         match said {
-            WorldMessage::Native(WorldRequest(
-                request @ (raft::RaftRequest::Transfer { .. }
-                | raft::RaftRequest::Change { .. }
-                | raft::RaftRequest::Campaign),
-            )) => Ok(replica::ReplicaRequest::Raft(request)),
+            WorldMessage::Native(
+                request @ (RaftRequest::Transfer { .. } | RaftRequest::Change { .. } | RaftRequest::Campaign),
+            ) => Ok(replica::ReplicaRequest::Raft(request)),
             WorldMessage::Native(_) => Err(NOT_OF_CLIENTS),
             WorldMessage::Value(_) => Err(NOT_OF_RAFT),
         }
@@ -134,7 +132,7 @@ impl PythonMembers for WorldMember {
         }
     }
 
-    fn asked(said: WorldMessage<WorldRequest>) -> Result<WorldMessage<WorldRequest>, &'static str> {
+    fn asked(said: WorldMessage<RaftRequest>) -> Result<WorldMessage<RaftRequest>, &'static str> {
         Ok(said)
     }
 
@@ -142,8 +140,8 @@ impl PythonMembers for WorldMember {
         answer.clone()
     }
 
-    fn bootstrap(membership: &Membership) -> Option<WorldMessage<WorldRequest>> {
-        Raft::bootstrap(membership).map(|request| WorldMessage::Native(WorldRequest(request)))
+    fn bootstrap(membership: &Membership) -> Option<WorldMessage<RaftRequest>> {
+        Raft::bootstrap(membership).map(WorldMessage::Native)
     }
 }
 
@@ -204,7 +202,7 @@ pub(in crate::bindings) trait Simulation: Send {
     fn act(&mut self, verb: &str, node: NodeId);
     fn cut(&mut self, kind: FaultKind);
     fn heal(&mut self);
-    fn request(&mut self, node: NodeId, said: WorldMessage<WorldRequest>) -> Result<RequestId, &'static str>;
+    fn request(&mut self, node: NodeId, said: WorldMessage<RaftRequest>) -> Result<RequestId, &'static str>;
     fn answer(&self, id: RequestId) -> Option<RequestResult>;
     /// Tells all members the initial membership.
     fn bootstrap(&mut self, membership: &Membership);
@@ -308,7 +306,7 @@ where
         Self::heal(self);
     }
 
-    fn request(&mut self, node: NodeId, said: WorldMessage<WorldRequest>) -> Result<RequestId, &'static str> {
+    fn request(&mut self, node: NodeId, said: WorldMessage<RaftRequest>) -> Result<RequestId, &'static str> {
         P::asked(said).map(|request| Self::request(self, node, request))
     }
 

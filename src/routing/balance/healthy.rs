@@ -9,7 +9,7 @@ use crate::base::random::Random;
 use crate::base::time::Instant;
 
 /// The settings of a [`Healthy`] layer.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct HealthSettings {
     /// Number of failures in a row that eject a backend; 0 turns this rule off.
     pub consecutive_failures: u32,

@@ -6,107 +6,40 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyTuple};
 
 use super::history::{HistoryRecord, HistoryTable, RecordOutcome, symbols};
+use super::python_model::PythonModel;
 use super::{Raises, malformed};
-use crate::bindings::errors;
 use crate::verification::check::linearizability::{
     Counter, CounterAction, Lock, LockAction, NOTHING, Operation, Queue, QueueAction, Register,
     RegisterAction, SequenceKind, Sequences, Set, SetAction, ValueNumber,
 };
 
-/// The model that Python has chosen, with its settings.
-pub(super) enum Chosen<'py> {
-    Register {
-        initial: Bound<'py, PyAny>,
-        verbs: &'static [(&'static str, RegisterVerb)],
-        name: &'static str,
-    },
-    Queue,
-    Lock {
-        expires: bool,
-    },
-    Counter {
-        initial: i64,
-    },
-    Set,
-    List,
-    Python {
-        model: Bound<'py, PyAny>,
-        reads: Vec<String>,
-        refused: Bound<'py, PyAny>,
-        unheard: Bound<'py, PyAny>,
-    },
-}
-
-impl<'py> Chosen<'py> {
-    pub(super) fn new(kind: &str, settings: &Bound<'py, PyTuple>) -> PyResult<Self> {
-        let first = || settings.get_item(0);
-        Ok(match kind {
-            "register" => Self::Register { initial: first()?, verbs: REGISTER, name: "register" },
-            "cas-register" => Self::Register { initial: first()?, verbs: CAS_REGISTER, name: "cas-register" },
-            "key-value" => Self::Register { initial: first()?, verbs: KEY_VALUE, name: "key-value" },
-            "queue" => Self::Queue,
-            "lock" => Self::Lock { expires: first()?.extract()? },
-            "counter" => Self::Counter { initial: first()?.extract()? },
-            "set" => Self::Set,
-            "list" => Self::List,
-            "python" => {
-                let (model, reads, refused, unheard) = settings.extract()?;
-                Self::Python { model, reads, refused, unheard }
-            }
-            other => return Err(errors::ConfigError::new_err(format!("there is no model '{other}'"))),
-        })
-    }
-}
-
-/// Builds the chosen model and its operations, and evaluates `$body` with them, whatever their types are.
+/// Builds the model of this kind, with its settings from Python, and the operations of these rows. Evaluates `$body` with
+/// them, whatever their types are.
 macro_rules! with_model {
-    ($py:expr, $table:expr, $chosen:expr, $objects:expr, $part:expr, |$model:ident, $operations:ident| $body:expr) => {{
-        let rows = $crate::bindings::verification::check::models::Rows {
-            table: $table,
-            objects: $objects,
-            part: $part,
-        };
-        match $chosen {
-            $crate::bindings::verification::check::models::Chosen::Register { initial, verbs, name } => {
-                let ($model, $operations) = rows.register($py, initial, verbs, name)?;
+    ($rows:ident, $kind:ident, $settings:ident, |$model:ident, $operations:ident| $body:expr) => {{
+        let (py, first) = ($settings.py(), || $settings.get_item(0));
+        macro_rules! of {
+            ($built:expr) => {{
+                let ($model, $operations) = $built?;
                 $body
-            }
-            $crate::bindings::verification::check::models::Chosen::List => {
-                let ($model, $operations) = rows.list($py)?;
-                $body
-            }
-            $crate::bindings::verification::check::models::Chosen::Queue => {
-                let ($model, $operations) = rows.queue()?;
-                $body
-            }
-            $crate::bindings::verification::check::models::Chosen::Lock { expires } => {
-                let ($model, $operations) = rows.lock($py, *expires)?;
-                $body
-            }
-            $crate::bindings::verification::check::models::Chosen::Counter { initial } => {
-                let ($model, $operations) = rows.counter($py, *initial)?;
-                $body
-            }
-            $crate::bindings::verification::check::models::Chosen::Set => {
-                let ($model, $operations) = rows.set()?;
-                $body
-            }
-            $crate::bindings::verification::check::models::Chosen::Python {
-                model,
-                reads,
-                refused,
-                unheard,
-            } => {
-                let ($model, $operations) = rows.python($py, model, reads, refused, unheard)?;
-                $body
-            }
+            }};
+        }
+        match $kind {
+            "register" | "cas-register" | "key-value" => of!($rows.register(py, &first()?, $kind)),
+            "list" => of!($rows.list(py)),
+            "queue" => of!($rows.queue()),
+            "lock" => of!($rows.lock(py, first()?.extract()?)),
+            "counter" => of!($rows.counter(py, first()?.extract()?)),
+            "set" => of!($rows.set()),
+            "python" => of!($rows.python($settings)),
+            other => Err(errors::ConfigError::new_err(format!("there is no model '{other}'"))),
         }
     }};
 }
 pub(super) use with_model;
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum RegisterVerb {
+enum RegisterVerb {
     Read,
     Write,
     Delete,
@@ -186,17 +119,10 @@ impl Rows<'_> {
 
     /// Returns the result of an operation that must return True or False.
     fn truth(&self, py: Python<'_>, index: usize, record: &HistoryRecord, what: &str) -> PyResult<bool> {
-        match Some(record.result) {
-            result if result == self.table.truth => Ok(true),
-            result if result == self.table.false_number => Ok(false),
-            _ => Err(malformed(
-                index,
-                format_args!(
-                    "the result of {what} is True or False, not {}",
-                    self.table.show(py, record.result)
-                ),
-            )),
-        }
+        self.optional_bool(record).ok_or_else(|| {
+            let shown = self.table.show(py, record.result);
+            malformed(index, format_args!("the result of {what} is True or False, not {shown}"))
+        })
     }
 
     /// Returns the result of an operation that may return True or False.
@@ -221,9 +147,13 @@ impl Rows<'_> {
         &self,
         py: Python<'_>,
         initial: &Bound<'_, PyAny>,
-        verbs: &[(&str, RegisterVerb)],
         name: &str,
     ) -> PyResult<(Register, Vec<Operation<RegisterAction>>)> {
+        let verbs = match name {
+            "register" => REGISTER,
+            "cas-register" => CAS_REGISTER,
+            _ => KEY_VALUE,
+        };
         let meaning = self.verbs(name, verbs)?;
         let appends = meaning.iter().any(|verb| matches!(verb, RegisterVerb::Append));
         let known = self.table.number(initial)?;
@@ -455,33 +385,31 @@ impl Rows<'_> {
 
     pub(super) fn python(
         &self,
-        py: Python<'_>,
-        model: &Bound<'_, PyAny>,
-        reads: &[String],
-        refused: &Bound<'_, PyAny>,
-        unheard: &Bound<'_, PyAny>,
-    ) -> PyResult<(super::python_model::PythonModel, Vec<Operation<u32>>)> {
-        let mut model = super::python_model::PythonModel::new(model, refused)?;
+        settings: &Bound<'_, PyTuple>,
+    ) -> PyResult<(PythonModel, Vec<Operation<u32>>)> {
+        let py = settings.py();
+        let (model, reads, refused, unheard): (
+            Bound<'_, PyAny>,
+            Vec<String>,
+            Bound<'_, PyAny>,
+            Bound<'_, PyAny>,
+        ) = settings.extract()?;
+        let mut model = PythonModel::new(&model, &refused)?;
         let operations = self.operations(|_, record| {
             let name = &self.table.names[record.operation as usize];
             let is_read = reads.contains(name);
             let value = self.table.value(py, record.value);
             let answered = record.outcome == RecordOutcome::Ok;
-            let result = if answered { self.table.value(py, record.result) } else { unheard };
+            let result = if answered { self.table.value(py, record.result) } else { &unheard };
             let told = (record.operation, record.value, answered.then_some(record.result));
-            model.action(told, name, value, result, unheard, is_read)
+            model.action(told, name, value, result, &unheard, is_read)
         })?;
         Ok((model, operations))
     }
 }
 
-macro_rules! never_raises {
-    ($($model:ty),*) => { $(
-        impl Raises for $model {
-            fn raised(&self, _: Python<'_>) -> Option<PyErr> {
-                None
-            }
-        }
-    )* };
-}
-never_raises!(Register, Queue, Lock, Counter, Set);
+impl Raises for Register {}
+impl Raises for Queue {}
+impl Raises for Lock {}
+impl Raises for Counter {}
+impl Raises for Set {}
