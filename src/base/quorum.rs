@@ -26,19 +26,22 @@ pub const fn majority(voters: usize) -> usize {
 /// each voter. `None` without voters, which set no condition.
 #[inline]
 pub fn reached_by_majority<V: Ord + Copy>(
-    voters: impl ExactSizeIterator<Item = NodeId>,
+    mut voters: impl ExactSizeIterator<Item = NodeId>,
     mut reached: impl FnMut(NodeId) -> V,
 ) -> Option<V> {
-    const STACK: usize = 16;
+    const STACK: usize = 9;
     let count = voters.len();
     let place = count.checked_sub(majority(count))?;
     if count <= STACK {
         // For so few values, an insertion sort is faster than any library's sort, and allocates nothing.
-        let mut sorted: smallvec::SmallVec<[V; STACK]> = smallvec::SmallVec::new();
-        for voter in voters {
+        let mut sorted = [reached(voters.next()?); STACK];
+        for (mut at, voter) in (1..STACK).zip(voters) {
             let value = reached(voter);
-            let at = sorted.iter().position(|&other| value < other).unwrap_or(sorted.len());
-            sorted.insert(at, value);
+            while at > 0 && value < sorted[at - 1] {
+                sorted[at] = sorted[at - 1];
+                at -= 1;
+            }
+            sorted[at] = value;
         }
         return sorted.get(place).copied();
     }

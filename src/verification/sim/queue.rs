@@ -3,14 +3,18 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// The low bits of a key's second word hold the item's slot. The other bits hold the number of items pushed so far.
+/// A key consists of the time, the number of items pushed so far, and in these low bits the item's slot.
 const SLOT_BITS: u32 = 24;
-const SLOT_MASK: u64 = (1 << SLOT_BITS) - 1;
+const SLOT_MASK: u128 = (1 << SLOT_BITS) - 1;
+/// The greatest length of `soon`, which is searched linearly.
+const SOON_MAX: usize = 32;
 
-/// A priority queue of `T`. The heap moves only two words per item; the items themselves stay in slots, which are
-/// reused.
+/// A priority queue of `T`. Only keys are moved; the items themselves stay in slots, which are reused.
 pub(super) struct EventQueue<T> {
-    heap: BinaryHeap<Reverse<(u64, u64)>>,
+    /// Keys that are less than all in `later`, the least one last. Most events are messages that arrive before the
+    /// next timer or fault. In the heap, each of them would climb past all of those and push them back down.
+    soon: Vec<u128>,
+    later: BinaryHeap<Reverse<u128>>,
     slots: Vec<Option<T>>,
     free: Vec<u32>,
     pushed: u64,
@@ -18,50 +22,65 @@ pub(super) struct EventQueue<T> {
 
 impl<T> EventQueue<T> {
     pub(super) const fn new() -> Self {
-        Self { heap: BinaryHeap::new(), slots: Vec::new(), free: Vec::new(), pushed: 0 }
+        Self { soon: Vec::new(), later: BinaryHeap::new(), slots: Vec::new(), free: Vec::new(), pushed: 0 }
     }
 
     /// Adds `item` behind all items that are due at `at`.
     #[inline]
     pub(super) fn push(&mut self, at: u64, item: T) {
-        let slot = if let Some(slot) = self.free.pop() {
-            self.slots[slot as usize] = Some(item);
-            slot
-        } else {
-            assert!((self.slots.len() as u64) < SLOT_MASK, "more than 16 million events are pending");
-            self.slots.push(Some(item));
+        let slot = self.free.pop().unwrap_or_else(|| {
+            assert!((self.slots.len() as u128) < SLOT_MASK, "more than 16 million events are pending");
+            self.slots.push(None);
             (self.slots.len() - 1) as u32
-        };
+        });
+        self.slots[slot as usize] = Some(item);
         self.pushed += 1;
-        self.heap.push(Reverse((at, (self.pushed << SLOT_BITS) | u64::from(slot))));
+        let key = u128::from(at) << 64 | u128::from(self.pushed << SLOT_BITS | u64::from(slot));
+        if self.later.peek().is_some_and(|Reverse(first)| *first < key) {
+            return self.later.push(Reverse(key));
+        }
+        let mut place = self.soon.len();
+        self.soon.push(key);
+        while place > 0 && self.soon[place - 1] < key {
+            self.soon[place] = self.soon[place - 1];
+            place -= 1;
+        }
+        self.soon[place] = key;
+        if self.soon.len() > SOON_MAX {
+            self.later.push(Reverse(self.soon.remove(0)));
+        }
     }
 
     /// Returns the next item and its time.
     #[inline]
     pub(super) fn peek(&self) -> Option<(u64, &T)> {
-        let Reverse((at, key)) = self.heap.peek()?;
-        Some((*at, self.slots[(key & SLOT_MASK) as usize].as_ref()?))
+        let key = self.first()?;
+        Some(((key >> 64) as u64, self.slots[(key & SLOT_MASK) as usize].as_ref()?))
     }
 
     /// Returns the time of the next item.
     #[inline]
     pub(super) fn next_at(&self) -> Option<u64> {
-        self.heap.peek().map(|Reverse((at, _))| *at)
+        self.first().map(|key| (key >> 64) as u64)
     }
 
     /// Removes the next item and returns it with its time.
     #[inline]
     pub(super) fn pop(&mut self) -> Option<(u64, T)> {
-        let Reverse((at, key)) = self.heap.pop()?;
+        let key = self.soon.pop().or_else(|| Some(self.later.pop()?.0))?;
         let slot = (key & SLOT_MASK) as u32;
-        let item = self.slots[slot as usize].take()?;
         self.free.push(slot);
-        Some((at, item))
+        Some(((key >> 64) as u64, self.slots[slot as usize].take()?))
     }
 
     /// Returns the number of pending items.
     pub(super) fn len(&self) -> usize {
-        self.heap.len()
+        self.soon.len() + self.later.len()
+    }
+
+    #[inline]
+    fn first(&self) -> Option<u128> {
+        self.soon.last().copied().or_else(|| Some(self.later.peek()?.0))
     }
 }
 

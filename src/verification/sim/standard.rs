@@ -14,6 +14,8 @@ mod watcher;
 
 use std::time::Duration;
 
+use crate::base::id::NodeId;
+
 pub use keys::{KeySnapshots, KeyWrites, PutKey};
 pub use load::{LoadGenerator, PendingRequest, Serves, SimulatedClient, own_alarm};
 pub use operator::{Operator, Orders};
@@ -26,3 +28,36 @@ pub const HORIZON: Duration = Duration::from_secs(50);
 pub const EPILOGUE: Duration = Duration::from_secs(10);
 /// The longest time for which the healed quorum may go without an acknowledged write.
 pub const PROGRESS_BOUND: Duration = Duration::from_secs(6);
+
+/// A value for some processes of a world. Watchers look one up after each batch of inputs, and the ids in a world are
+/// small, so they are indexes here.
+#[derive(Clone, Debug)]
+struct ByProcess<T>(Vec<Option<T>>);
+
+impl<T> Default for ByProcess<T> {
+    fn default() -> Self {
+        Self(Vec::new())
+    }
+}
+
+impl<T> ByProcess<T> {
+    fn get(&self, node: NodeId) -> Option<&T> {
+        self.0.get(node.0 as usize)?.as_ref()
+    }
+
+    fn insert(&mut self, node: NodeId, value: T) {
+        let index = node.0 as usize;
+        if self.0.len() <= index {
+            self.0.resize_with(index + 1, || None);
+        }
+        self.0[index] = Some(value);
+    }
+
+    fn remove(&mut self, node: NodeId) -> Option<T> {
+        self.0.get_mut(node.0 as usize)?.take()
+    }
+
+    fn iter(&self) -> impl Iterator<Item = (NodeId, &T)> {
+        (0..).map(NodeId).zip(&self.0).filter_map(|(node, value)| Some((node, value.as_ref()?)))
+    }
+}

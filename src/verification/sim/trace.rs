@@ -1,6 +1,5 @@
 //! The trace of a world: a digest of all events, the last events, and a full recording if the settings ask for one.
 
-use std::collections::VecDeque;
 use std::fmt::{self, Debug, Write};
 use std::hash::{Hash, Hasher};
 
@@ -291,7 +290,9 @@ impl fmt::Display for Row {
 /// The last events of a world, or all of them in a recording.
 #[derive(Clone, Debug, Default)]
 pub struct Trace {
-    rows: VecDeque<Row>,
+    /// Once there are `kept` rows, a new one overwrites the one at `oldest`.
+    rows: Vec<Row>,
+    oldest: usize,
     kept: usize,
     recording: bool,
     /// Whether effects are kept, too.
@@ -303,7 +304,8 @@ pub struct Trace {
 impl Trace {
     pub(super) fn new(kept: usize, recording: bool) -> Self {
         Self {
-            rows: VecDeque::with_capacity(if recording { 0 } else { kept.min(1024) }),
+            rows: Vec::with_capacity(if recording { 0 } else { kept.min(1024) }),
+            oldest: 0,
             kept,
             recording,
             effects: recording,
@@ -335,18 +337,16 @@ impl Trace {
 
     #[inline]
     pub(super) fn push(&mut self, row: Row) {
-        if !self.recording {
-            if self.kept == 0 {
-                return;
-            }
-            if self.rows.len() == self.kept
-                && let Some(old) = self.rows.pop_front()
-                && old.verb.lasts()
-            {
-                self.retain_state(old);
-            }
+        if self.recording || self.rows.len() < self.kept {
+            return self.rows.push(row);
         }
-        self.rows.push_back(row);
+        if let Some(old) = self.rows.get(self.oldest) {
+            if old.verb.lasts() {
+                self.retain_state(old.clone());
+            }
+            self.rows[self.oldest] = row;
+            self.oldest = if self.oldest + 1 == self.kept { 0 } else { self.oldest + 1 };
+        }
     }
 
     /// Moves a dropped row to `before`, where it replaces the rows that it makes obsolete.
@@ -384,6 +384,6 @@ impl Trace {
 
     /// Returns all rows, in order.
     pub fn rows(&self) -> impl DoubleEndedIterator<Item = &Row> + Clone {
-        self.rows.iter()
+        self.rows[self.oldest..].iter().chain(&self.rows[..self.oldest])
     }
 }

@@ -7,6 +7,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::super::faults::VOTER;
 use super::super::host::ProcessView;
 use super::super::trace::of_hash;
+use super::ByProcess;
 use crate::base::id::NodeId;
 use crate::base::protocol::{Effect, Protocol};
 use crate::base::time::Instant;
@@ -25,7 +26,7 @@ pub struct RaftJudge {
     pub votes: VoteJudge,
     /// Checks the leases that members grant and that leaders count on.
     pub leases: LeaseJudge,
-    roles: BTreeMap<NodeId, LastSeen>,
+    roles: ByProcess<LastSeen>,
     /// By member: the index of the entry that set its membership.
     changed: BTreeMap<NodeId, Index>,
 }
@@ -174,18 +175,18 @@ impl RaftJudge {
             return self.votes.latest();
         }
         let leaders = self.roles.iter().filter(|(_, part)| part.role == RaftRole::Leader);
-        leaders.max_by_key(|(_, part)| part.term).map(|(node, _)| *node)
+        leaders.max_by_key(|(_, part)| part.term).map(|(node, _)| node)
     }
 
     /// Called after a process has crashed.
     pub fn crashed(&mut self, node: NodeId) {
-        self.roles.remove(&node);
+        self.roles.remove(node);
         self.consensus.crashed(node);
     }
 
     fn role_seen(&mut self, at: Instant, node: NodeId, machine: &Raft) -> Result<(), Violation> {
         let (role, term, commit) = (machine.role(), machine.term(), machine.commit());
-        let (before, now) = (self.roles.get(&node).copied(), LastSeen { role, term, commit });
+        let (before, now) = (self.roles.get(node).copied(), LastSeen { role, term, commit });
         if before != Some(now) {
             self.roles.insert(node, now);
         }

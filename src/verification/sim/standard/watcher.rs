@@ -1,7 +1,6 @@
 //! A watcher for every world in which Raft is spoken, even beside other protocols.
 
-use std::collections::BTreeMap;
-
+use super::ByProcess;
 use crate::base::id::NodeId;
 use crate::base::protocol::{Effect, Protocol};
 use crate::base::time::Instant;
@@ -38,18 +37,18 @@ impl SpeaksRaft for Raft {
 #[derive(Debug, Default)]
 pub struct RaftWatcher {
     consensus: ConsensusJudge,
-    roles: BTreeMap<NodeId, (RaftRole, Term)>,
+    roles: ByProcess<(RaftRole, Term)>,
 }
 
 impl RaftWatcher {
     /// Returns the leader of the latest term that has a leader.
     pub fn leader(&self) -> Option<NodeId> {
         let leaders = self.roles.iter().filter(|(_, (role, _))| *role == RaftRole::Leader);
-        leaders.max_by_key(|(_, (_, term))| *term).map(|(node, _)| *node)
+        leaders.max_by_key(|(_, (_, term))| *term).map(|(node, _)| node)
     }
 
     fn plays(&mut self, node: NodeId, role: RaftRole, term: Term) -> Result<(), Violation> {
-        if self.roles.get(&node) == Some(&(role, term)) {
+        if self.roles.get(node) == Some(&(role, term)) {
             return Ok(());
         }
         self.roles.insert(node, (role, term));
@@ -93,7 +92,7 @@ impl<P: SpeaksRaft, H> WorldWatch<P, H> for RaftWatcher {
     }
 
     fn crashed(&mut self, _at: Instant, node: NodeId) -> Result<(), Violation> {
-        self.roles.remove(&node);
+        self.roles.remove(node);
         self.consensus.crashed(node);
         Ok(())
     }

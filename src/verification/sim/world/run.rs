@@ -102,14 +102,14 @@ where
     /// Returns whether the next event is an input of `node` that is due now.
     #[inline]
     fn is_next(&self, node: usize) -> bool {
-        self.queue.peek().is_some_and(|(at, cell)| {
-            at == self.now
-                && cell.node as usize == node
-                && !matches!(
-                    cell.pending,
-                    WorldEvent::Synced { .. } | WorldEvent::Start | WorldEvent::Crash { .. }
-                )
-        })
+        self.queue.next_at() == Some(self.now)
+            && self.queue.peek().is_some_and(|(_, cell)| {
+                cell.node as usize == node
+                    && !matches!(
+                        cell.pending,
+                        WorldEvent::Synced { .. } | WorldEvent::Start | WorldEvent::Crash { .. }
+                    )
+            })
     }
 
     /// Hands one input to a machine.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::super::super::host::{ProcessView, SimulatedHost, WorldWatch};
+use super::super::ByProcess;
 use super::super::raft::RaftJudge;
 use super::{LIMITS, Replicates};
 use crate::base::id::{NodeId, RequestId};
@@ -39,7 +40,7 @@ pub struct ReplicatedJudge {
     results: BTreeMap<Index, Bytes>,
     answers: AnswerJudge<AskedRequest>,
     /// By running member: the index that it had applied at the last check, and its revision then.
-    members: BTreeMap<NodeId, (Index, Revision)>,
+    members: ByProcess<(Index, Revision)>,
     /// By index: the digest of the sessions in a snapshot at that index.
     sessions: BTreeMap<Index, u64>,
     /// Sessions that were opened, but that no client has received yet.
@@ -84,7 +85,7 @@ impl ReplicatedJudge {
             reference,
             results: BTreeMap::new(),
             answers: AnswerJudge::new(core, answer),
-            members: BTreeMap::new(),
+            members: ByProcess::default(),
             sessions: BTreeMap::new(),
             ungiven: BTreeSet::new(),
             counts: JudgedCounts::default(),
@@ -180,13 +181,13 @@ impl ReplicatedJudge {
     /// Checks that a member has the state that the log gives at the same index.
     fn state_agrees(&mut self, node: NodeId, host: &Machine<Store>) -> Result<(), Violation> {
         let (index, revision) = (host.applied().index, host.state().revision());
-        let Some(known) = self.members.get_mut(&node).filter(|known| known.0 != index) else { return Ok(()) };
+        let Some(known) = self.members.get(node).filter(|known| known.0 != index) else { return Ok(()) };
         // An installed snapshot may replace everything that a member knows, but never by an older state.
         if known.1 > revision {
             let detail = format!("{node:?} was at revision {}, and is at {revision}", known.1);
             return Err(Violation::new("revisions only grow", detail));
         }
-        *known = (index, revision);
+        self.members.insert(node, (index, revision));
         self.counts.states += 1;
         if self.digests.get(index as usize) != Some(&host.state().digest()) {
             let detail = format!("the state of {node:?} at index {index} differs from what the log gives");
@@ -211,7 +212,7 @@ impl ReplicatedJudge {
 impl ReplicatedJudge {
     /// Records a request. A command to a member that is down may have any outcome.
     pub fn asked(&mut self, at: Instant, node: NodeId, id: RequestId, request: &ReplicaRequest) {
-        let there = self.members.get(&node);
+        let there = self.members.get(node);
         let since = match request {
             ReplicaRequest::Command { session, command, .. } => {
                 self.requests.asked(name_of(*session, command), session.is_some());
@@ -381,7 +382,7 @@ impl<P: Replicates, H: SimulatedHost<P> + AsRef<Machine<Store>>> WorldWatch<P, H
     }
 
     fn crashed(&mut self, _at: Instant, node: NodeId) -> Result<(), Violation> {
-        self.members.remove(&node);
+        self.members.remove(node);
         self.answers.crashed(node);
         self.raft.crashed(node);
         Ok(())
