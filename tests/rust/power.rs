@@ -1,5 +1,7 @@
 //! Power loss: worlds of a store with real journals hold, and disks and drivers that do not sync are found.
 
+use std::cell::Cell;
+
 use crate::stores::{self as stored, Disk, Judge, Patrons, Scenario, StoreHost, Stored};
 use coterie::base::id::NodeId;
 use coterie::base::protocol::{Application, Protocol};
@@ -31,82 +33,53 @@ fn worlds_of_a_store_through_bytes_hold() {
 
 #[test]
 fn a_disk_that_never_syncs_is_found() {
-    found_by_everybody(
-        "no fdatasync",
-        find::<Lying<SYNC, true>, StoreHost>,
-        find::<Lying<SYNC, false>, StoreHost>,
-    );
+    found_by_everybody(FileAction::Sync);
 }
 
 #[test]
 fn a_folder_that_is_never_synced_is_found() {
-    found_by_everybody(
-        "the folder",
-        find::<Lying<FOLDER, true>, StoreHost>,
-        find::<Lying<FOLDER, false>, StoreHost>,
-    );
+    found_by_everybody(FileAction::SyncFolder);
 }
 
 #[test]
 fn a_snapshot_that_is_not_durable_when_the_journal_forgets_is_found() {
-    let (worlds, failure) = find::<ByteMedium, Careless>(0).expect("in its first worlds");
+    let (worlds, failure) = find::<ByteMedium, Careless>().expect("in its first worlds");
     println!("the snapshot: in world {worlds}: {}", failure.violation);
 }
 
-/// Measures how many worlds it takes to find each bug, in disjoint ranges of seeds.
-#[test]
-#[ignore = "measures"]
-fn how_many_worlds_it_takes() {
-    let measure = |name: &str, find: Find| {
-        let mut counts = Vec::new();
-        for range in 1..=10 {
-            let found = find(range * 1_000);
-            let words = found.as_ref().map(|(_, failure)| failure.violation.invariant);
-            println!("{name}: {:?} {words:?}", found.as_ref().map(|(worlds, _)| worlds));
-            counts.push(found.map_or(u64::MAX, |(worlds, _)| worlds));
-        }
-        counts.sort_unstable();
-        println!("{name}: median {}, most {}", counts[counts.len() / 2], counts[counts.len() - 1]);
-    };
-    measure("no fdatasync, witness", find::<Lying<SYNC, true>, StoreHost>);
-    measure("no fdatasync, judges alone", find::<Lying<SYNC, false>, StoreHost>);
-    measure("no sync of the folder, witness", find::<Lying<FOLDER, true>, StoreHost>);
-    measure("no sync of the folder, judges alone", find::<Lying<FOLDER, false>, StoreHost>);
-    measure("no sync of the snapshot", find::<ByteMedium, Careless>);
-}
-
-type Find = fn(u64) -> Option<(u64, WorldFailure)>;
-
 /// Checks that a bug is found in two ways: by the journal's witness, which knows what was durable, and by
 /// judges that see only members and clients.
-fn found_by_everybody(name: &str, watched: Find, unwatched: Find) {
-    let (worlds, failure) = watched(0).expect("in its first worlds");
-    println!("{name}: in world {worlds}: {}", failure.violation);
-    let (worlds, failure) = unwatched(0).expect("in its first worlds");
-    println!("{name}, by its effects: in world {worlds}: {}", failure.violation);
+fn found_by_everybody(ignored: FileAction) {
+    for is_watched in [true, false] {
+        LIE.set((ignored, is_watched));
+        let (worlds, failure) = find::<Lying, StoreHost>().expect("in its first worlds");
+        println!("{ignored:?}, watched: {is_watched}: in world {worlds}: {}", failure.violation);
+    }
 }
 
-/// Returns the first failure in 40 worlds from this seed on, and how many worlds it took.
-fn find<M, H>(from: u64) -> Option<(u64, WorldFailure)>
+/// Returns the first failure in 40 worlds, and how many worlds it took.
+fn find<M, H>() -> Option<(u64, WorldFailure)>
 where
     M: Medium<Replica>,
     H: SimulatedHost<Replica> + AsRef<Machine<Store>>,
 {
     const WORLDS: u64 = 40;
     (0..WORLDS).find_map(|count| {
-        let mut world: World<Replica, H, Judge, Patrons, M> = Scenario::new(from + count).build_of();
+        let mut world: World<Replica, H, Judge, Patrons, M> = Scenario::new(count).build_of();
         stored::finish(&mut world).err().map(|failure| (count + 1, failure))
     })
 }
 
-const SYNC: u8 = 0;
-const FOLDER: u8 = 1;
+thread_local! {
+    /// What the disks of `Lying` leave out, and whether the journal's witness compares what recovery finds with what was
+    /// durable. As parameters of the type, each choice would compile all of a world once more.
+    static LIE: Cell<(FileAction, bool)> = const { Cell::new((FileAction::Sync, true)) };
+}
 
-/// A planted bug: disks that report a sync as done without syncing. If `WATCHED`, the journal's witness
-/// compares what recovery finds with what was durable.
-struct Lying<const ABOUT: u8, const WATCHED: bool>;
+/// A planted bug: disks that report a sync as done without syncing.
+struct Lying;
 
-impl<const ABOUT: u8, const WATCHED: bool, P> Medium<P> for Lying<ABOUT, WATCHED>
+impl<P> Medium<P> for Lying
 where
     P: Protocol,
     P::Message: Encode + Decode,
@@ -117,8 +90,9 @@ where
 
     fn journal(word: u64) -> Self::Journal {
         let mut journal = ByteJournal::new(word);
-        journal.files().ignore(if ABOUT == SYNC { FileAction::Sync } else { FileAction::SyncFolder });
-        if !WATCHED {
+        let (ignored, is_watched) = LIE.get();
+        journal.files().ignore(ignored);
+        if !is_watched {
             journal.trust();
         }
         journal

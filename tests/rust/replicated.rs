@@ -1,6 +1,7 @@
 //! Standard worlds of a replica hold, and their judge finds planted bugs.
 
 use bytes::Bytes;
+use std::cell::Cell;
 use std::time::Duration;
 
 use crate::scenarios;
@@ -98,6 +99,7 @@ fn seen(mut run: impl FnMut(ReplicatedScenario) -> Result<(), WorldFailure>) -> 
 }
 
 fn with_trick(trick: Trick) -> impl FnMut(ReplicatedScenario) -> Result<(), WorldFailure> {
+    BUG.set(NOT);
     move |scenario| {
         let make = move |id, settings| Disguise {
             inner: Replica::new(id, settings).expect("settings that work"),
@@ -105,13 +107,14 @@ fn with_trick(trick: Trick) -> impl FnMut(ReplicatedScenario) -> Result<(), Worl
             trick,
             count: 0,
         };
-        replicated::finish(&mut scenario.build_with::<Disguise, Altered<NOT>, ValueMedium>(make))
+        replicated::finish(&mut scenario.build_with::<Disguise, Altered, ValueMedium>(make))
     }
 }
 
-fn with_bug<const BUG: u8>(scenario: ReplicatedScenario) -> Result<(), WorldFailure> {
-    let make = |id, settings| Replica::new(id, settings).expect("settings that work");
-    replicated::finish(&mut scenario.build_with::<Replica, Altered<BUG>, ValueMedium>(make))
+fn with_bug(bug: u8) -> impl FnMut(ReplicatedScenario) -> Result<(), WorldFailure> {
+    let run = with_trick(Trick::None);
+    BUG.set(bug);
+    run
 }
 
 #[test]
@@ -154,25 +157,25 @@ fn a_replica_that_serves_nobody_is_seen() {
 
 #[test]
 fn a_machine_that_skips_a_command_is_seen() {
-    assert_eq!(seen(with_bug::<SKIPS>), "state-machine safety");
+    assert_eq!(seen(with_bug(SKIPS)), "state-machine safety");
 }
 
 #[test]
 fn a_compare_and_swap_that_lies_is_seen() {
-    assert_eq!(seen(with_bug::<SWAPS_IN_WORDS>), "results match the log");
+    assert_eq!(seen(with_bug(SWAPS_IN_WORDS)), "results match the log");
 }
 
 #[test]
 fn a_machine_that_does_not_know_a_duplicate_is_seen() {
     // The judge sees either an answer that names the second entry, or a state with both effects.
-    let name = seen(with_bug::<STAMPLESS>);
+    let name = seen(with_bug(STAMPLESS));
     assert!(["no acknowledged write lost", "state-machine safety"].contains(&name), "{name}");
 }
 
 #[test]
 fn a_member_that_forgets_sessions_is_seen() {
     // The judge sees either the answer that an open session has expired, or a state that lacks its commands.
-    let name = seen(with_bug::<AMNESIAC>);
+    let name = seen(with_bug(AMNESIAC));
     assert!(["a closed session stays closed", "state-machine safety"].contains(&name), "{name}");
 }
 
@@ -324,7 +327,12 @@ impl RaftInside for Disguise {
 // ── Applications with a planted bug ────────────────────────────────────────────────────────────────────────
 
 /// A store with one planted bug.
-struct Altered<const BUG: u8>(Machine<Store>);
+struct Altered(Machine<Store>);
+
+thread_local! {
+    /// The bug of `Altered` in this test. As a parameter of the type, each bug would compile all of a world once more.
+    static BUG: Cell<u8> = const { Cell::new(NOT) };
+}
 
 /// No bug.
 const NOT: u8 = 0;
@@ -337,24 +345,22 @@ const SKIPS: u8 = 3;
 /// Reports a swap that has not happened.
 const SWAPS_IN_WORDS: u8 = 4;
 
-impl<const BUG: u8> AsRef<Machine<Store>> for Altered<BUG> {
+impl AsRef<Machine<Store>> for Altered {
     fn as_ref(&self) -> &Machine<Store> {
         &self.0
     }
 }
 
-impl<const BUG: u8, P: Protocol<Event = ReplicaEvent, Request = ReplicaRequest>> Application<P>
-    for Altered<BUG>
-{
+impl<P: Protocol<Event = ReplicaEvent, Request = ReplicaRequest>> Application<P> for Altered {
     fn hear(&mut self, event: ReplicaEvent) -> Vec<ReplicaRequest> {
         let mut requests = self.0.hear(match event {
             ReplicaEvent::Apply { entries, wanted } => {
-                ReplicaEvent::Apply { entries: altered(BUG, &entries), wanted }
+                ReplicaEvent::Apply { entries: altered(BUG.get(), &entries), wanted }
             }
             event => event,
         });
         for request in &mut requests {
-            if let (SWAPS_IN_WORDS, ReplicaRequest::Applied { outcomes, .. }) = (BUG, request) {
+            if let (SWAPS_IN_WORDS, ReplicaRequest::Applied { outcomes, .. }) = (BUG.get(), request) {
                 outcomes.iter_mut().for_each(claim_the_swap);
             }
         }
@@ -362,13 +368,11 @@ impl<const BUG: u8, P: Protocol<Event = ReplicaEvent, Request = ReplicaRequest>>
     }
 }
 
-impl<const BUG: u8, P: Protocol<Event = ReplicaEvent, Request = ReplicaRequest>> SimulatedHost<P>
-    for Altered<BUG>
-{
+impl<P: Protocol<Event = ReplicaEvent, Request = ReplicaRequest>> SimulatedHost<P> for Altered {
     type Disk = SnapshotStore;
 
     fn open(id: NodeId, snapshots: SnapshotStore) -> Self {
-        let sessions_max = if BUG == AMNESIAC && id == NodeId(1) { 1 } else { LIMITS.sessions_max };
+        let sessions_max = if BUG.get() == AMNESIAC && id == NodeId(1) { 1 } else { LIMITS.sessions_max };
         let limits = SessionLimits { sessions_max, ..LIMITS };
         Self(Machine::open(id, Store::default(), limits, snapshots))
     }

@@ -645,18 +645,3 @@ fn an_answer_given_twice_is_a_violation() {
     let failure = world.run(ms(1)).expect_err("twice");
     assert_eq!((failure.violation.invariant, failure.node, failure.seed), ("answered once", NodeId(1), 15));
 }
-
-/// Measures how fast a world runs: `cargo test --release --test rust speed -- --ignored --nocapture`.
-#[test]
-#[ignore = "a measurement"]
-#[expect(clippy::disallowed_methods, reason = "it measures")]
-fn speed_of_a_bare_world() {
-    for (members, seconds) in [(5, 600), (50, 20)] {
-        let mut world = pingers(WorldSettings::new(1, members));
-        let begun = std::time::Instant::now();
-        world.run(Duration::from_secs(seconds)).expect("nothing is watched");
-        let took = begun.elapsed();
-        let rate = world.steps() as f64 / took.as_secs_f64() / 1e6;
-        println!("{members} pingers: {} inputs in {took:.2?}: {rate:.2} M inputs/s", world.steps());
-    }
-}

@@ -120,32 +120,6 @@ fn a_standard_world_is_the_same_twice() {
     }
 }
 
-/// How fast worlds go; `cargo test --release --test rust speed -- --ignored --nocapture`.
-#[test]
-#[ignore = "a measurement"]
-#[expect(clippy::disallowed_methods, reason = "it measures")]
-fn speed_of_standard_worlds() {
-    let begun = std::time::Instant::now();
-    let (mut steps, mut failures) = (0, 0);
-    let seeds = std::env::var("SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(100);
-    for seed in 0..seeds {
-        match scenarios::run(1_000 + seed) {
-            Ok(world) => steps += world.steps(),
-            Err(failure) => {
-                println!("{failure}");
-                failures += 1;
-            }
-        }
-    }
-    let took = begun.elapsed().as_secs_f64();
-    let simulated = seeds as f64 * (HORIZON + EPILOGUE).as_secs_f64();
-    println!(
-        "{seeds} worlds, {failures} failures, {steps} inputs in {took:.1} s: {:.2} M inputs/s, {:.0} simulated s/s",
-        f64::from(steps as u32) / took / 1e6,
-        simulated / took
-    );
-}
-
 /// Each planted bug is found within its first worlds. `examples/worlds.rs` measures more ranges.
 #[cfg(feature = "mutants")]
 #[test]
