@@ -161,6 +161,8 @@ impl CheckHistory {
             (judge, progress)
         });
         loop {
+            // Before the verdict: after an exception the model refuses every step, which proves nothing about the
+            // history.
             if let Some(raised) = judge.model().raised(py) {
                 return Err(raised);
             }

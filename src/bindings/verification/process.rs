@@ -216,6 +216,7 @@ impl PyProcess {
     ) -> PyResult<Self> {
         let base = class!(object.py(), "coterie.sim", "Process")?;
         let overrides = |verb| PyResult::Ok(!object.get_type().getattr(verb)?.is(base.getattr(verb)?));
+        // Both are called very often, and a call that does nothing would still take the interpreter.
         let (flushes, links) = (overrides("flush")?, overrides("link")?);
         Ok(Self { id, object: object.clone().unbind(), shared, flushes, links, last: (Instant::ZERO, 0) })
     }

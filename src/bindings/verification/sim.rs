@@ -321,6 +321,7 @@ impl SimWorld {
         }
         let (step, at, seed) = (simulation.steps(), simulation.now(), self.seed);
         let trace = TraceRows::of(simulation.trace());
+        // A process's exception comes first: its effects were dropped, which may be what has violated an invariant.
         if let Some(raised) = self.shared.failure(py)? {
             let violation = Violation::new(
                 "no process raises",
@@ -479,6 +480,8 @@ fn mixed(
         FactoryMember::Python(member) => member,
     };
     let make = move |id: NodeId| {
+        // The first lives were made when the world was. Each restart asks the factory again, so no state survives a
+        // crash.
         if let Some(made) = first.remove(&id) {
             return member(made, id);
         }

@@ -144,6 +144,7 @@ impl LinkTable {
                 let Some(trouble) = &mut self.troubles[fault as usize] else { continue };
                 overtakes |= trouble.apply(&mut route, &self.quantiles, link.latency)?;
             }
+            // After the other faults have drawn, so that removing a partition leaves their draws unchanged.
             if link.cuts > 0 {
                 return None;
             }

@@ -198,6 +198,7 @@ where
     ) -> Self {
         let seed = settings.seed;
         let members = settings.members as usize;
+        // A power of two, so that rounding a time up to the next poll takes a mask and no division.
         let poll = nanos(settings.poll).checked_next_power_of_two().unwrap_or(1);
         let poll_mask = if settings.poll.is_zero() { 0 } else { poll - 1 };
         let mut world = Self {

@@ -384,6 +384,7 @@ impl Times {
                 };
                 if let Ok(number) = time.cast::<PyInt>() {
                     let number: i64 = number.extract().map_err(wrong)?;
+                    // A float has 53 bits of precision. Beyond them, different times could become equal.
                     if number.unsigned_abs() > 1 << 53 {
                         inexact = Some(index);
                     }

@@ -99,8 +99,8 @@ impl ReplicatedScenario {
         let each = client::clients(seed, self.clients.count);
         let callers = StoreClients::new(each, script, Duration::from_nanos(interval), members, operator);
         // Elections and time-outs delay progress, so long ones raise the bound.
-        let patience = (self.replica.raft.election_timeout * 20).max(self.clients.timeout * 12);
-        let bound = PROGRESS_BOUND.max(patience);
+        let longest_wait = (self.replica.raft.election_timeout * 20).max(self.clients.timeout * 12);
+        let bound = PROGRESS_BOUND.max(longest_wait);
         let (from, core) = heals(&self.world.faults);
         let mut progress = ProgressJudge::new(bound);
         if let Some(from) =

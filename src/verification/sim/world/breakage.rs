@@ -66,6 +66,7 @@ where
             self.watch.target(node).unwrap_or(drawn)
         });
         if names_the_moment {
+            // Another process may lead when the fault ends, and it must end where it began.
             self.aimed.insert(place, kind.clone());
         }
         kind
@@ -76,6 +77,7 @@ where
         let Fault { kind, start, .. } = self.plan.faults[place].clone();
         let kind = self.aimed.remove(&place).unwrap_or(kind);
         let node = kind.node().and_then(|node| self.index(node));
+        // A heal has reset the counts of faults, so this end would be taken for that of a later fault.
         if kind.node().is_some() && node.is_none_or(|node| self.processes[node].healed.has(place, start)) {
             return;
         }

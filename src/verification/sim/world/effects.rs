@@ -128,6 +128,7 @@ where
             return;
         };
         if to == node {
+            // No fault of the network meets a message to the process itself, but a crash loses it.
             let life = self.processes[node].life;
             self.push(self.now, node, WorldEvent::Own { life, message });
             return;
@@ -150,6 +151,7 @@ where
         let passes = P::may_pass(&message);
         let mut parcel = M::pack(message);
         route.after = self.links.carry(self.now, (node, to), route.after, M::size(&parcel), passes);
+        // Before the damage, so that the second copy arrives intact.
         if let Some(after) = route.again {
             self.statistics.duplicated += 1;
             let pending = WorldEvent::Message { from, sent, parcel: parcel.clone() };
@@ -183,6 +185,7 @@ where
     /// Ends a sync: the records that it covers are durable, and the promises that waited for them are sent.
     pub(super) fn synced(&mut self, node: usize, life: u32, count: u64) {
         let process = &mut self.processes[node];
+        // The process has crashed meanwhile, and the crash has decided what is durable.
         if process.life != life {
             return;
         }
@@ -251,6 +254,7 @@ where
             self.host_requests += 1;
             let takes = self.links.quantiles().draw(self.apply, mix(id.0 ^ self.seed));
             let process = &mut self.processes[node];
+            // An application handles events in order, so a quick one does not overtake a slow one.
             process.applied = process.applied.max(self.now.saturating_add(takes));
             let at = process.applied;
             self.push(at, node, WorldEvent::Applied { life, id, request });

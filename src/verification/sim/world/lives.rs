@@ -38,6 +38,7 @@ where
             format!("life {life}, {} records", records.len())
         });
         self.statistics.starts += 1;
+        // Before the machine starts, so that the watcher knows the log to which its first effects refer.
         let verdict = self.watch.recovered(Instant::from_nanos(self.now), id, &records);
         self.judge(node, verdict);
         let process = &mut self.processes[node];

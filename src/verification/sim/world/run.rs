@@ -55,6 +55,7 @@ where
         match cell.pending {
             WorldEvent::Start => self.begin_life(node),
             WorldEvent::Crash { life } => {
+                // Otherwise the process has crashed at one of its effects, or a heal has spared it.
                 if process.life == life && process.doomed.is_some() {
                     self.end_life(node);
                 }
@@ -83,6 +84,8 @@ where
         let before = self.step;
         self.deliver(node, now, first, &mut out);
         if self.batch_max > 1 && self.is_next(node) {
+            // A real driver ends a batch wherever its queue happens to be empty, so a protocol must not count on any
+            // size.
             let mut left = self.processes[node].batches.below(self.batch_max);
             while left > 0 && self.is_next(node) {
                 let Some((_, cell)) = self.queue.pop() else { break };
