@@ -17,9 +17,10 @@ CARGO_DENY ?= $(BIN)/cargo-deny
 RUST_SOURCES := $(shell find src macros -type d -o -name '*.rs') Cargo.toml Cargo.lock
 PYTHON_SOURCES := $(shell find python -type d -o -name '*.py' -o -name '*.pyi' -o -name py.typed) pyproject.toml README.md
 
-# The wheel is built beside the lints, and the docs beside types and notebooks, because each of them uses one processor
-# for much of its time. No test runs beside anything else: members and pools live by real time.
-TESTS := set-up wheel& lint wheel check-stubs docs& typing notebooks docs test-rust test-python test-chaos test-power
+# Builds, lints and docs run beside each other, because each of them uses one processor for much of its time. No test
+# runs beside anything else: members and pools live by real time.
+TESTS := build-tests& set-up lint& wheel docs& check-stubs typing build-tests lint notebooks docs \
+	test-rust test-python test-chaos test-power
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
@@ -122,9 +123,18 @@ FEATURES := array,member,mutants,pool
 # work, and members and pools live by real time. Faults of chaos tests and of worlds are never repeated away.
 # `--tests` leaves out the examples, which have no tests; `lint` checks them.
 RETRY ?= false
+RUST_TESTS := $(CARGO) test --quiet --locked --features $(FEATURES) --tests
+PRELOAD := --quiet --locked --manifest-path tests/preload/Cargo.toml --target-dir target/preload
+
+.PHONY: build-tests
+build-tests:
+	$(RUST_TESTS) --no-run
+	$(CARGO) test $(PRELOAD) --no-run
+	$(CARGO) build $(PRELOAD) --release
+
 .PHONY: test-rust
 test-rust: ## all tests in Rust, without Python: pure cores, planted bugs, members on real sockets and disks
-	$(CARGO) test --quiet --locked --features $(FEATURES) --tests || { $(RETRY) && $(CARGO) test --quiet --locked --features $(FEATURES) --tests; }
+	$(RUST_TESTS) || { $(RETRY) && $(RUST_TESTS); }
 
 # Three processes for two processors, because many tests wait for time to pass. `worksteal` spreads the last tests.
 .PHONY: test-python
@@ -137,8 +147,8 @@ test-chaos: set-up wheel ## faults of real processes, networks and disks: nothin
 
 .PHONY: test-power
 test-power: set-up wheel ## the power of all members fails again and again: acknowledged writes survive
-	$(CARGO) test --quiet --locked --manifest-path tests/preload/Cargo.toml --target-dir target/preload
-	$(CARGO) build --quiet --locked --release --manifest-path tests/preload/Cargo.toml --target-dir target/preload
+	$(CARGO) test $(PRELOAD)
+	$(CARGO) build $(PRELOAD) --release
 	$(BIN)/python -m pytest -s tests/chaos/test_power.py
 
 .PHONY: typing

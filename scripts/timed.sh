@@ -6,27 +6,33 @@
 set -uo pipefail
 
 title=$1; shift
-summary= status=0 beside= process=
+summary= status=0
+beside=() # the targets in the background, by the ids of their processes
 started=$(date +%s)
 run() { "${MAKE:-make}" --no-print-directory "$1"; }
-trap '[ -z "$process" ] || kill -- "-$process" 2> /dev/null' EXIT
+trap 'for process in "${!beside[@]}"; do kill -- "-$process" 2> /dev/null; done' EXIT
+finish() {
+    for process in "${!beside[@]}"; do
+        if [ "${beside[process]}" = "$1" ]; then
+            wait "$process"
+            local ended=$?
+            unset "beside[process]"
+            return "$ended"
+        fi
+    done
+    run "$1"
+}
 for target in "$@"; do
     before=$(date +%s)
     if [ "$target" != "${target%&}" ]; then
-        beside=${target%&}
-        printf '\n== %s, beside what follows\n' "$beside"
+        printf '\n== %s, beside what follows\n' "${target%&}"
         set -m # a process group of its own, so that the trap can end all of it
-        run "$beside" & process=$!
+        run "${target%&}" & beside[$!]=${target%&}
         set +m
         continue
     fi
     printf '\n== %s\n' "$target"
-    if [ "$target" = "$beside" ]; then
-        wait "$process" || status=$?
-        process=
-    else
-        run "$target" || status=$?
-    fi
+    finish "$target" || status=$?
     summary+=" · $target $(($(date +%s) - before)) s"
     [ "$status" = 0 ] || { summary+=" (FAILED)"; break; }
 done
