@@ -139,7 +139,7 @@ test-rust: ## all tests in Rust, without Python: pure cores, planted bugs, membe
 # Three processes for two processors, because many tests wait for time to pass. `worksteal` spreads the last tests.
 .PHONY: test-python
 test-python: set-up wheel ## the installed wheel: tests, doctests, the README's code
-	$(BIN)/python -m pytest -n 3 --dist worksteal tests/python || { $(RETRY) && $(BIN)/python -m pytest --last-failed tests/python; }
+	$(BIN)/python -m pytest -n 3 --dist worksteal --durations 10 tests/python || { $(RETRY) && $(BIN)/python -m pytest --last-failed tests/python; }
 
 .PHONY: test-chaos
 test-chaos: set-up wheel ## faults of real processes, networks and disks: nothing is lost, stale or locked twice
