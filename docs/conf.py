@@ -35,10 +35,12 @@ def write_reference(_app: Any) -> None:
     public = ["coterie", *sorted(name for name in names if "._" not in name)]
     for stale in {*pages.glob("*.rst")} - {pages / f"{name}.rst" for name in public}:
         stale.unlink()
+    described: list[object] = []  # Sphinx refuses a class that has two pages
     for name in public:
         module = importlib.import_module(name)
         # What a package only hands on is documented where it lives.
-        own = [member for member in module.__all__ if is_own(getattr(module, member), name)]
+        own = [member for member in module.__all__ if is_own(getattr(module, member), name, described)]
+        described += [getattr(module, member) for member in own]
         handed_on = sorted(set(module.__all__) - set(own))
         text = f"{name}\n{'=' * len(name)}\n\n.. automodule:: {name}\n\n"
         if handed_on:
@@ -64,7 +66,9 @@ def class_options(thing: type) -> str:
     return f"   :members: {', '.join(members)}\n   :show-inheritance:\n"
 
 
-def is_own(thing: object, name: str) -> bool:
+def is_own(thing: object, name: str, described: list[object]) -> bool:
+    if inspect.isclass(thing) and any(thing is other for other in described):
+        return False
     # What a private module defines has no other page.
     where = home(thing, name)
     return where == name or "._" in where
