@@ -1,6 +1,6 @@
 """Compares chunked arrays with dask.array's threads and NumPy.
 
-    python benches/bench_array.py [--rounds 3] [--only WORD] [--scale 1.0] [--threads 2]
+    python benches/bench_array.py [--rounds 3] [--only WORD ...] [--scale 1.0] [--threads 2]
 
 Each measurement runs in a process of its own, which makes its input before the clock starts. The contestants
 take turns, and the figures are medians over the rounds. Building the expression is part of the work. The
@@ -210,7 +210,7 @@ def beyond_memory(name: str, gigabytes: float) -> tuple[float, float]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--only", default="")
+    parser.add_argument("--only", nargs="+", default=[""], help="rows whose names have one of these words")
     parser.add_argument(
         "--scale", type=float, default=1.0, help="share of the elements; do not quote figures from it"
     )
@@ -229,7 +229,7 @@ def main() -> None:
         return
     print(f"{'milliseconds':40} {'ours':>9} {'dask':>9} {'NumPy':>9} {'times':>7} {'limit':>9}")
     for name in WORK:
-        if options.only not in name:
+        if not any(word in name for word in options.only):
             continue
         contestants = [*CONTESTANTS, *(["limit"] if name in LEAST else [])]
         found: dict[str, list[float]] = {module: [] for module in contestants}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from pathlib import Path
 from typing import Any
 
 import dask
@@ -54,6 +55,7 @@ def test_elements_and_chunks_are_those_of_dask(call: str) -> None:
     """
     m[m > 0] ; x[m > 0] ; xp.ma.filled(xp.ma.masked_less(abs(x).astype("u1"), 1)) ; xp.ones_like(m, shape=3)
     xp.ma.masked_array(x, np.arange(60) % 2) ; xp.sort(x, None) ; xp.argsort(x, 0) ; xp.sort(x[x > 0])
+    xp.eye(2, k=2**63) ; xp.tri(3, 2, -9) ; xp.tri(2, 3, 9)
     xp.take_along_axis(x[x > 0], xp.argsort(x[x > 0]), None) ; xp.fft.fftn(x, axes=())
     xp.linalg.lstsq(x[x[:, 0] > 0, :2], x[x[:, 0] > 0, 3])[0] ; xp.isclose(xp.full(2, 0.1, "f4"), 0.1, 0, 0)
     """.strip()
@@ -128,6 +130,11 @@ def test_one_processor_sorts_a_large_array(monkeypatch: pytest.MonkeyPatch) -> N
     np.testing.assert_array_equal(da.sort(values), np.sort(values))
 
 
+def test_a_large_array_of_half_precision_is_sorted() -> None:
+    values = (np.random.default_rng(0).normal(size=700_001) * 40).astype(int)
+    np.testing.assert_array_equal(da.sort(values.astype("f2")), np.sort(values))
+
+
 def test_the_results_of_many_pieces_are_joined_in_order_and_not_copied_for_each(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -166,3 +173,14 @@ def test_the_mean_of_windows_is_that_of_numpy(dtype: str) -> None:
         np.lib.stride_tricks.sliding_window_view(x, (2, 3)) for x in (da.asarray(values), values)
     )
     da.assert_eq(found.mean(axis=(-2, -1)), wanted.mean(axis=(-2, -1)), atol=1e-2 if dtype == "f2" else 1e-5)
+
+
+def test_an_array_without_elements_is_written_to_hdf5(tmp_path: Path) -> None:
+    da.ones((0, 3)).to_hdf5(tmp_path / "empty.h5", "x")
+    with pytest.importorskip("h5py").File(tmp_path / "empty.h5") as file:
+        assert file["x"].shape == (0, 3)
+
+
+def test_an_open_zarr_array_has_no_components() -> None:
+    with pytest.raises(ValueError, match="component="):
+        da.from_zarr(pytest.importorskip("zarr").zeros(3), "x")

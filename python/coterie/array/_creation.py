@@ -328,7 +328,7 @@ def _ordered(compare: np.ufunc, rows: int, columns: int | None, k: int, dtype: A
     shape = (int(rows), int(rows if columns is None else columns))
     found = _chunks.normalize(chunks, shape, np.dtype(dtype))
     row, column = _count(shape[0], -1), _count(shape[1], -1)
-    answer = elementwise.apply(compare, column[None, :], row[:, None] + int(k))
+    answer = elementwise.apply(compare, column[None, :], row[:, None] + min(max(int(k), -shape[0]), shape[1]))
     return from_node(elementwise.astype(answer, dtype)._node, found, dtype)  # type: ignore[arg-type]
 
 

@@ -52,6 +52,8 @@ def from_zarr(
     if not isinstance(url, zarr.Array):
         settings = {"mode": "r", "path": component, "storage_options": storage_options, **kwargs}
         url = zarr.open_array(_name(url), **settings)
+    elif kwargs or component is not None:
+        raise ValueError(f"{min(kwargs, default='component')}= is for opening an array, but this one is open")
     known = getattr(url, "shards", None) or url.chunks
     return creation.from_array(url, known if chunks is None else chunks)
 
@@ -154,7 +156,7 @@ def to_hdf5(filename: Any, *args: Any, chunks: Any = True, **kwargs: Any) -> Non
                 path,
                 x._known(),
                 x.dtype,
-                chunks=(x.chunksize or None) if chunks is True else chunks,
+                chunks=(x.chunksize if x.ndim and x.size else None) if chunks is True else chunks,
                 **kwargs,
             )
             for path, x in data.items()

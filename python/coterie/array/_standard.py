@@ -104,7 +104,9 @@ def _ordered(
     if math.isnan(x.size):
         return defer(_ordered, function, x, axis, descending, stable, dtype)
     (one,) = reductions.axes_of(axis, x.ndim)
-    if x.ndim == 1 and x.size > _calls.PIECE and dtype is None and x.dtype.kind in "iuf":
+    # NumPy's unstable sort misplaces elements of half precision on some processors.
+    is_safe = x.dtype.kind in "iuf" and x.dtype != np.float16
+    if x.ndim == 1 and x.size > _calls.PIECE and dtype is None and is_safe:
         found = _calls.whole(_order.sort, "sort", [x], x.chunks, x.dtype, overwrites=True)
         return found[::-1] if descending else found
 
