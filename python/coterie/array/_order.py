@@ -18,7 +18,7 @@ import numpy as np
 from coterie.array import _calls
 from coterie.array._base import Array
 
-__all__ = ["distinct", "find", "is_for", "sort"]
+__all__ = ["distinct", "find", "is_for", "sort", "sorts"]
 
 _Elements = np.ndarray[Any, Any]
 # For methods that look at the neighbours of a place in the sorted array, the one that they choose; None stands for both.
@@ -71,13 +71,18 @@ def _fold(
 # ── Quantiles ────────────────────────────────────────────────────────────────────────────────────────────────────────
 
 # A span of values: its least and greatest one, how many elements are less than it, how many are in it, and some or all
-# of the latter.
+# of the latter, in order.
 _Span = tuple[Any, Any, int, int, _Elements]
+
+
+def sorts(dtype: np.dtype[Any]) -> bool:
+    """Whether NumPy's quick, unstable sort serves for a type. On some processors it misplaces half precision."""
+    return dtype.kind in "iuf" and dtype != np.float16
 
 
 def is_for(array: Array, axes: Sequence[int], weights: Any, method: str) -> bool:
     """Whether :func:`find` finds such quantiles: of all elements of a large array."""
-    is_plain = len(axes) == array.ndim and weights is None and array.dtype.kind in "iuf"
+    is_plain = len(axes) == array.ndim and weights is None and sorts(array.dtype)
     return is_plain and array.size > _calls.PIECE and method in (*METHODS, "median")
 
 
@@ -122,6 +127,8 @@ def _whole(array: _Elements) -> _Span:
 
 def _at(array: _Elements, span: _Span, ranks: list[int]) -> _Elements:
     """Return the elements that have these ranks in the sorted array, all of which are in `span`."""
+    if len(span[4]) == span[3]:  # all are known
+        return span[4][ranks]
     found: dict[int, Any] = {}
     near = dict.fromkeys(ranks, span)
     while near:
@@ -139,7 +146,7 @@ def _at(array: _Elements, span: _Span, ranks: list[int]) -> _Elements:
             elif one[0] == one[1]:
                 found[rank] = one[0]
             elif shares[place] == 1:
-                found[rank] = np.partition(one[4], rank - one[2])[rank - one[2]]
+                found[rank] = one[4][rank - one[2]]
             else:
                 near[rank] = one
         near = {rank: one for rank, one in near.items() if rank not in found}
@@ -164,7 +171,6 @@ def _narrowed(span: _Span, rank: int) -> tuple[Any, Any]:
     low, high, below, count, known = span
     if len(known) < _LEAST // 4:
         return low, high  # what is left beside another span: it gets a new sample
-    known = np.sort(known)
     middle = int((rank - below) / count * len(known))
     reach = int(4 * math.sqrt(len(known)))  # eight standard deviations at least
     first = middle // reach * reach - reach  # in steps, so that neighbours have the same span
@@ -219,7 +225,7 @@ def _look(array: _Elements, spans: Sequence[tuple[Any, Any]], shares: Sequence[f
 
     found = _fold(look, merge, array)
     return [
-        (*span, below, count, np.concatenate(inside))
+        (*span, below, count, np.sort(np.concatenate(inside)))
         for span, (below, count, inside) in zip(spans, found, strict=True)
     ]
 

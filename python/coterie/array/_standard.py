@@ -104,16 +104,16 @@ def _ordered(
     if math.isnan(x.size):
         return defer(_ordered, function, x, axis, descending, stable, dtype)
     (one,) = reductions.axes_of(axis, x.ndim)
-    # NumPy's unstable sort misplaces elements of half precision on some processors.
-    is_safe = x.dtype.kind in "iuf" and x.dtype != np.float16
-    if x.ndim == 1 and x.size > _calls.PIECE and dtype is None and is_safe:
+    # The order of equal numbers shows only in their indices.
+    is_quick = dtype is None and _order.sorts(x.dtype)
+    if x.ndim == 1 and x.size > _calls.PIECE and is_quick:
         found = _calls.whole(_order.sort, "sort", [x], x.chunks, x.dtype, overwrites=True)
         return found[::-1] if descending else found
 
     def order(block: Any) -> Any:
         # The order of equal elements must not be reversed, so the elements are, ahead and afterwards.
         block = np.flip(block, one) if descending else block
-        found = function(block, axis=one, stable=stable)
+        found = function(block, axis=one, stable=stable and not is_quick)
         if not descending:
             return found
         found = np.flip(found, one)
