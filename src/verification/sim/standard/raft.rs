@@ -354,18 +354,12 @@ pub(super) fn recall<'a>(
 fn plain(entries: &Entries) -> impl Iterator<Item = LogEntryDigest> + '_ {
     entries.runs().iter().flat_map(|run: &Arc<Run>| {
         let term = run.term;
-        let single = match &run.payload {
-            RunPayload::Blank => Some(1),
-            RunPayload::Membership(membership) => Some(of_hash(membership)),
-            RunPayload::Commands(_) => None,
+        let (mut single, mut commands) = match &run.payload {
+            RunPayload::Blank => (Some(1), None),
+            RunPayload::Membership(membership) => (Some(of_hash(membership)), None),
+            RunPayload::Commands(batch) => (None, Some(batch.iter())),
         };
-        let commands = match &run.payload {
-            RunPayload::Commands(batch) => Some(batch.iter().map(xxh3_64)),
-            _ => None,
-        };
-        single
-            .into_iter()
-            .chain(commands.into_iter().flatten())
+        std::iter::from_fn(move || single.take().or_else(|| commands.as_mut()?.next().map(xxh3_64)))
             .map(move |digest| LogEntryDigest { term, digest })
     })
 }

@@ -123,7 +123,9 @@ impl ReplicatedJudge {
 impl ReplicatedJudge {
     /// Splits off the entries that no member has applied before, as runs of one entry.
     pub fn fresh(&self, entries: &Entries) -> impl Iterator<Item = Run> + use<> {
-        let (runs, next) = (entries.runs().to_vec(), self.digests.len() as Index);
+        let next = self.digests.len() as Index;
+        // All members but the first to apply an entry find nothing here, and so copy nothing.
+        let runs: Vec<_> = entries.runs().iter().filter(|run| run.last() >= next).cloned().collect();
         runs.into_iter()
             .flat_map(move |run| (run.first.max(next)..=run.last()).map(move |index| run.slice(index, index)))
     }
