@@ -49,3 +49,20 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The process at {{ $labels.instance }} soon refuses connections."
+      - alert: CoterieSlowDisk
+        expr: coterie_disk_sync_seconds > 0.2
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The disk of {{ $labels.member }} takes {{ $value }} s to sync."
+      - alert: CoterieArchiveStopped
+        expr: max by (job) (coterie_archive_runs) == 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "Nothing is archived. Changes are lost for the archive when the cluster discards its history."
+      - alert: CoterieArchiveGap
+        expr: max by (job) (coterie_archive_has_gap) == 1
+        labels: { severity: warning }
+        annotations:
+          summary: "Changes are missing in the archive."

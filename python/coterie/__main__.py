@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from coterie import __version__, _proxy_command
-from coterie._member import backups, command, options
+from coterie._member import access, backups, command, options
 from coterie.exceptions import CoterieError
 
 __all__ = ["main"]
@@ -46,6 +46,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     demo.add_argument("--plain", action="store_true", help="no bold titles, even on a terminal")
     demo.set_defaults(run=_run_demo)
     command.add(commands)
+    access.add(commands)
     backups.add(commands)
     named = sys.argv[1:2] if arguments is None else list(arguments[:1])
     _proxy_command.add(commands, is_wanted=named in (["proxy"], ["completion"]))

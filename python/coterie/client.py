@@ -9,12 +9,13 @@
   that change nothing.
 - `KeyLease`: keys that vanish with their owner. `Service`: the addresses of processes. `WorkQueue`, `WorkItem`: queues
   of work. `ClusterBarrier`: processes that wait for each other.
-- `Members`, `MemberInfo`, `Status`: the members and the status of the cluster.
+- `Members`, `MemberInfo`, `Status`: the members and the status of the cluster. `Roles`, `Rights`: who may do what.
 """
 
 from __future__ import annotations
 
 from coterie._client.replicas import reads
+from coterie._client.rules import Rights
 from coterie._client.steps import Steps
 from coterie._client.synchronous import (
     Client,
@@ -27,6 +28,7 @@ from coterie._client.synchronous import (
     Members,
     Mirror,
     RLock,
+    Roles,
     RWLock,
     Semaphore,
     Service,
@@ -55,6 +57,8 @@ __all__ = [
     "Mirror",
     "RLock",
     "RWLock",
+    "Rights",
+    "Roles",
     "Semaphore",
     "Service",
     "SharedObject",

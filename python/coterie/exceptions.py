@@ -236,7 +236,7 @@ class CompactedError(RequestError):
 
 
 class AuthError(RequestError, PermissionError):
-    """A client failed to authenticate to the cluster, or the cluster to the client; nothing changed."""
+    """A client failed to authenticate to the cluster, or the cluster to the client, or the roles deny a request; nothing changed."""
 
 
 class StoppedError(RequestError):

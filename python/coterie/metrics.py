@@ -287,9 +287,12 @@ def _member(member: Member, first_term: int) -> Iterator[_Metric]:
     text = "Whether there is a connection to the other member."
     yield _Metric("etcd_network_active_peers", False, text, links)
     yield counter("coterie_disk_syncs", "Syncs of the journal.", told["syncs"])
-    yield gauge(
-        "coterie_disk_free_bytes", "Free space on the disk with the member's data.", told["disk_free"]
-    )
+    if told["disk_free"] is not None:
+        yield gauge(
+            "coterie_disk_free_bytes", "Free space on the disk with the member's data.", told["disk_free"]
+        )
+    text = "The time of the fastest of the last three syncs, or of a longer one that still runs."
+    yield gauge("coterie_disk_sync_seconds", text, max(told["sync_seconds"] or 0, told["syncing_for"] or 0))
     for name, count in told["network"].items():
         yield counter(f"coterie_network_{name}", f"Connections, frames or bytes: {name}.", count)
     store = told["store"]
@@ -301,6 +304,11 @@ def _member(member: Member, first_term: int) -> Iterator[_Metric]:
         yield gauge("coterie_store_keys", "Keys, with those of locks and elections.", keys)
         yield gauge("coterie_store_leases", "Leases.", leases)
         yield gauge("coterie_store_alarm", "Whether the store refuses new data, because it was full.", alarm)
+    if (archive := told["archive"]) is not None:
+        yield gauge("coterie_archive_runs", "Whether a process archives the cluster.", archive.runs)
+        yield gauge(
+            "coterie_archive_has_gap", "Whether changes are missing in the archive.", bool(archive.gap)
+        )
 
 
 def _pool(pool: Any, name: str) -> Iterator[_Metric]:

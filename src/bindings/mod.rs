@@ -49,7 +49,8 @@ mod _coterie {
     use super::cluster::client::{ClientAcquisition, ClientCore, ClientHold, ClientQueue, ClientWatch};
     #[pymodule_export]
     use super::cluster::member::{
-        MemberCore, StoppedMember, accept_loss, make_authority, make_certificate, restore,
+        MemberCore, StoppedMember, accept_loss, compare_backups, make_authority, make_certificate,
+        named_secret, restore,
     };
     #[cfg(any(target_os = "linux", target_os = "macos"))]
     #[pymodule_export]

@@ -5,7 +5,7 @@ use coterie_macros::Wire;
 use std::time::Duration;
 
 /// The newest version of the semantics of commands that this build knows.
-pub const SEMANTICS: u16 = 3;
+pub const SEMANTICS: u16 = 4;
 
 /// The revision of the store, which grows with each change. An empty store is at revision 1.
 pub type Revision = u64;

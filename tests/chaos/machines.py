@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import coterie
+from coterie._coterie import named_secret
 from coterie._member.certificates import HERE, issue
 from coterie._member.ports import free_ports
 from proxy import Proxy
@@ -201,6 +202,8 @@ class Group:
         The settings of all members.
     certificates
         Whether members and clients use TLS, with certificates that are made here for both sides.
+    operations
+        Whether members write audit files, and processes without a member connect as the user ``worker``.
     environments
         Environment variables for the processes of members, by the member's name.
     """
@@ -218,11 +221,13 @@ class Group:
         grace: float | None = 0.03,
         settings: Mapping[str, Any] | None = None,
         certificates: bool = False,
+        operations: bool = False,
         environments: Mapping[str, Mapping[str, str]] | None = None,
     ) -> None:
         self.folder, self.seed, self.plan, self.grace = folder, seed, plan, grace
         self._inside, self._threads = inside, threads
         self._settings = dict(settings or {})
+        self._operations = operations
         self._tls = _certificates(folder / "certificates") if certificates else None
         self.secret = secrets.token_hex(16)
         self.proxy = Proxy(seed)
@@ -256,14 +261,16 @@ class Group:
                 "advertise": self._addresses[machine.name],
                 "peers": self._addresses,
                 "data_dir": str(machine.folder),
+                "audit": str(self.folder / f"{machine.name}.audit") if self._operations else None,
                 **self._settings,
             }
+        is_worker = self._operations and member is None
         return {
             "name": machine.name,
             "life": life,
             "member": member,
             "url": self.url,
-            "secret": self.secret,
+            "secret": named_secret("worker", "coterie", self.secret.encode()) if is_worker else self.secret,
             "tls": self._tls,
             "grace": self.grace,
             "clients": self._inside if machine.is_member else self._threads,
@@ -280,12 +287,25 @@ class Group:
             self.url, secret=self.secret.encode(), tls=self._tls, timeout=timeout, grace=self.grace
         )
 
+    def trust(self) -> list[str]:
+        """The options with which a command authenticates."""
+        (self.folder / "secret").write_text(self.secret)
+        files = zip(("certificate", "key", "authority"), self._tls or (), strict=False)
+        return [
+            f"--secret-file={self.folder / 'secret'}",
+            *(f"--tls-{option}={file}" for option, file in files),
+        ]
+
     def start(self) -> None:
         """Start all processes, and wait until they are up."""
         for machine in self.members:
             machine.start()
         for machine in self.members:
             machine.wait_until_up()
+        if self._operations:
+            with self.connect() as client:
+                client.roles.grant("worker", read="", write="", lock="door")
+                client.roles.enable()
         for machine in self.outside:
             machine.start()
         for machine in self.outside:

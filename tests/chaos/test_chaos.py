@@ -2,7 +2,7 @@
 
 The seed is printed, and ``COTERIE_CHAOS_SEED`` sets it. ``COTERIE_CHAOS_SECONDS`` sets the duration,
 ``COTERIE_CHAOS_FAULTS`` the kinds of faults (``kill;pause``), and ``COTERIE_CHAOS_FEATURES`` the features
-(``tls;read lease;grace``, or ``none``). A seed determines the features, the faults and their order, but not
+(``tls;read lease;grace;operations``, or ``none``). A seed determines the features, the faults and their order, but not
 the exact times at which faults hit. The files of a failed run are kept.
 """
 
@@ -26,13 +26,14 @@ import pytest
 from faults import Faults, small_disk
 from judgement import Judgement, await_watches, judge, kept_below_log
 from machines import Group
+from operations import archived
 from proxy import CLIENT, Link
 from workload import Plan
 
 SECONDS = float(os.environ.get("COTERIE_CHAOS_SECONDS", "40"))
 SEED = int(os.environ.get("COTERIE_CHAOS_SEED") or secrets.randbelow(1 << 32))
-# Optional features. Each run has some of them.
-FEATURES = ("grace", "read lease", "tls")
+# Optional features. Each run has some of them. "operations" are roles, audit files and an archive.
+FEATURES = ("grace", "read lease", "tls", "operations")
 READ_LEASE = 0.03
 # New journal files and snapshots come every few seconds, so that crashes hit those moments, too.
 SETTINGS = {"segment_bytes": 1 << 20, "snapshot_entries": 500, "history": 60.0}
@@ -60,9 +61,12 @@ def test_nothing_is_lost_stale_or_held_twice_whatever_happens(
             grace=grace,
             settings=settings,
             certificates="tls" in features,
+            operations="operations" in features,
         )
         try:
-            faults, judgement = run(group, SECONDS, None if why_not else "n4", strict=grace is None)
+            group.start()
+            with archived(group) if "operations" in features else contextlib.nullcontext():
+                faults, judgement = run(group, SECONDS, None if why_not else "n4", strict=grace is None)
         finally:
             group.close()
         with capsys.disabled():
@@ -184,7 +188,6 @@ def run(group: Group, seconds: float, disk: str | None, *, strict: bool) -> tupl
     """Inject one fault after the other. After each, a write must be acknowledged."""
     only = os.environ.get("COTERIE_CHAOS_FAULTS", "")
     faults = Faults(group, group.seed, small_disk=disk, only=only)
-    group.start()
     group.write()
     until = time.monotonic() + seconds
     try:

@@ -22,6 +22,7 @@ fn endpoints(addresses: impl IntoIterator<Item = String>) -> Endpoints {
     Endpoints {
         addresses: addresses.into_iter().collect(),
         cluster: "coterie".to_owned(),
+        stays: false,
         secret: Some(Secret::new(b"the secret of these tests")),
         tls: None,
     }

@@ -12,7 +12,7 @@ use tokio::runtime::Builder;
 
 fn certificates(authority: &Authority, names: &[&str]) -> Certificates {
     let names: Vec<String> = names.iter().map(ToString::to_string).collect();
-    let issued = authority.issue(&names).expect("a certificate");
+    let issued = authority.issue("a test", &names).expect("a certificate");
     let pem = |text: &str| Pem::Bytes(text.as_bytes().to_vec());
     Certificates {
         certificate: pem(&issued.certificate),

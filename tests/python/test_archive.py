@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import json
+import re
 import signal
 import subprocess
 import sys
@@ -10,6 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from datetime import datetime
 from pathlib import Path
+from urllib.request import urlopen
 
 import pytest
 
@@ -57,6 +60,18 @@ class Archive:
         self._process.send_signal(number)
         return self._process.wait(PATIENCE)
 
+    def trouble(self, capsys: pytest.CaptureFixture[str]) -> tuple[list[str], dict[str, float]]:
+        """Return the faults that the doctor finds, and the metrics of the archive."""
+        capsys.readouterr()
+        main(["doctor", self.member.url, "--json", "--secret-file", str(self._secret)])
+        findings = json.loads(capsys.readouterr().out)["findings"]
+        with (
+            coterie.metrics.serve("127.0.0.1:0", self.member) as server,
+            urlopen(f"{server.url}/metrics") as page,
+        ):
+            metrics = re.findall(r"^coterie_archive_(\w+){.*} (.*)", page.read().decode(), re.MULTILINE)
+        return [finding["fault"] for finding in findings], {name: float(value) for name, value in metrics}
+
     def restored(self, folder: Path, at: str | None = None) -> dict[bytes, bytes]:
         """Restore a state into a new member, and return its keys and values."""
         words = ["restore", str(self.place), "--data-dir", str(folder), "--name", "new"]
@@ -87,7 +102,7 @@ def test_any_revision_and_any_time_come_back(archived: Archive, tmp_path: Path) 
         kv[f"key {number}"] = bytes([number]) * 700_000
         kv.delete(f"key {number - 1}")
         revision = archived.catch_up()
-        states[revision] = {entry.key: entry.value for entry in kv.range() if entry.key != b"coterie/archive"}
+        states[revision] = {entry.key: entry.value for entry in kv.range() if b"coterie/" not in entry.key}
         if number == 1:
             time.sleep(0.01)
             moment, then = datetime.now().astimezone().isoformat(), revision
@@ -106,6 +121,21 @@ def test_any_revision_and_any_time_come_back(archived: Archive, tmp_path: Path) 
     assert archived.restored(tmp_path / "moment", moment) == states[then]
     assert archived.stop() == 0
     assert archive.verify(str(archived.place))[0] == []
+
+
+def test_the_roles_of_each_moment_come_back(archived: Archive, tmp_path: Path) -> None:
+    archived.start()
+    archived.catch_up()
+    revisions = {}
+    for user in ("ann", "bob"):
+        archived.member.roles.grant(user, read="")
+        revisions[user] = archived.member.status().revision
+    # Without any other write.
+    eventually(lambda: archive._Place(str(archived.place)).identity()["revision"] >= revisions["bob"])
+    for user, revision in revisions.items():
+        archived.restored(tmp_path / user, str(revision))
+        with coterie.Member("new", listen="127.0.0.1:0", data_dir=tmp_path / user) as member:
+            assert max(member.roles.rights()) == user
 
 
 def test_all_members_of_a_new_cluster_get_the_same_backup(archived: Archive, tmp_path: Path) -> None:
@@ -169,12 +199,14 @@ def test_changes_that_the_cluster_has_discarded_are_a_gap_that_is_told(
     archived.member.kv["key"] = "1"
     archived.catch_up()
     archived.stop()
+    assert archived.trouble(capsys) == (["archive stopped"], {"runs": 0, "has_gap": 0})
     before = archive._Place(str(archived.place)).identity()["revision"]
     archived.member.kv["key"] = "lost"
     archived.member.kv["key"] = "2"
     archived.member.compact(archived.member.status().revision)
     archived.start()
     archived.catch_up()
+    assert archived.trouble(capsys) == (["archive gap"], {"runs": 1, "has_gap": 1})
     [problem], _ = archive.verify(str(archived.place))
     assert problem.startswith(f"the changes after revision {before}, up to revision ")
     assert archived.restored(tmp_path / "after")[b"key"] == b"2"

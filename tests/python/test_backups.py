@@ -230,3 +230,29 @@ def test_a_backup_refuses_options_of_the_other_kind_of_source(
     ]:
         assert main(["backup", *words]) == 1
         assert complaint in capsys.readouterr().err
+
+
+def test_a_differential_backup_is_small_and_comes_back_with_its_full_one(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    full, later = str(tmp_path / "full"), str(tmp_path / "later")
+    with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path / "a") as member:
+        member.kv.put_many({f"key {number}": bytes(1000) for number in range(100)})
+        assert main(["backup", member.url, full]) == 0
+        member.kv.put_many({"key 1": "changed", "new": "added"})
+        member.kv.delete("key 2")
+        assert main(["backup", member.url, later, "--since", full]) == 0
+        assert main(["backup", member.url, full, "--since", full]) == 1
+        assert main(["backup", member.url, str(tmp_path / "other")]) == 0
+        expected = list(member.kv.range())
+    assert Path(later).stat().st_size < 500
+    restore = ["restore", later, "--data-dir", str(tmp_path / "b"), "--name", "b"]
+    for options, complaint in (
+        ([], "--base FILE"),
+        (["--base", str(tmp_path / "other")], "another full backup"),
+    ):
+        assert main([*restore, *options]) == 1
+        assert complaint in capsys.readouterr().err
+    assert main([*restore, "--base", full]) == 0
+    with coterie.Member("b", listen="127.0.0.1:0", data_dir=tmp_path / "b") as member:
+        assert list(member.kv.range()) == expected

@@ -13,7 +13,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -22,6 +22,7 @@ import pytest
 
 import coterie
 from coterie.__main__ import main
+from coterie._member import certificates
 from coterie._member.ports import free_ports
 
 # The chaos tests share the proxy and the small disk.
@@ -47,12 +48,17 @@ class Members:
             name: f"127.0.0.1:{self.proxy.serve(name, port)}" for name, port in self.ports.items()
         }
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        self._preload = folder / "faulty_machine.so"
+        source = Path(__file__).with_name("faulty_machine.c")
+        subprocess.run(
+            [shutil.which("cc"), "-shared", "-fPIC", "-o", self._preload, source, "-ldl"], check=True
+        )
 
     @property
     def url(self) -> str:
         return "coterie://" + ",".join(self.addresses.values())
 
-    def start(self, *names: str) -> None:
+    def start(self, *names: str, options: Sequence[str] = ()) -> None:
         peers = ",".join(f"{name}={address}" for name, address in self.addresses.items())
         for name in names:
             settings = {
@@ -65,7 +71,12 @@ class Members:
             words = [str(word) for pair in settings.items() for word in pair]
             with (self.folder / f"{name}.log").open("ab") as log:
                 process = subprocess.Popen(
-                    [sys.executable, "-m", "coterie", "member", name, *words, *self._options],
+                    [sys.executable, "-m", "coterie", "member", name, *words, *self._options, *options],
+                    env=os.environ
+                    | {
+                        "LD_PRELOAD": str(self._preload),
+                        "FAULTY_MACHINE": str(self.folder / f"{name}.faults"),
+                    },
                     stdout=subprocess.DEVNULL,
                     stderr=log,
                 )
@@ -75,6 +86,31 @@ class Members:
     def kill(self, name: str) -> None:
         self.processes[name].kill()
         self.processes[name].wait()
+
+    @contextlib.contextmanager
+    def faulty(self, name: str, fault: str, seconds: float) -> Iterator[None]:
+        """Plant a fault of `faulty_machine.c`."""
+        file = self.folder / f"{name}.faults" / fault
+        file.parent.mkdir(exist_ok=True)
+        file.write_text(str(seconds))
+        try:
+            yield
+        finally:
+            file.unlink()
+
+    @contextlib.contextmanager
+    def restarted(self, name: str, *options: str) -> Iterator[None]:
+        """Run a member with other options."""
+        self.kill(name)
+        self.start(name, options=options)
+        try:
+            until = time.monotonic() + PATIENCE
+            while ("stopped", name) in faults(ask(self)):
+                assert time.monotonic() < until
+            yield
+        finally:
+            self.kill(name)
+            self.start(name)
 
     def leader(self) -> str:
         """Wait until the cluster serves, and return its leader."""
@@ -105,14 +141,15 @@ def shared() -> Iterator[Members]:
             members.close()
 
 
-def ask(members: Members, *options: str, url: str = "") -> dict[str, Any]:
-    """Run the doctor, and return what it says as JSON, with what it prints for people as `text`."""
+def ask(members: Members, *options: str, url: str = "", text: bool = False) -> dict[str, Any]:
+    """Run the doctor, and return what it says as JSON; with `text`, also what it prints for people."""
     # Longer than the default, because the tests' machine may be busy.
     words = ["doctor", url or members.url, "--timeout", "4", *options]
     if "--secret-file" not in options:
         words += ["--secret-file", str(members.secret)]
     told = run([*words, "--json"])
-    told["text"] = run(words)["text"]
+    if text:
+        told["text"] = run(words)["text"]
     return told
 
 
@@ -120,10 +157,14 @@ def run(words: list[str]) -> dict[str, Any]:
     """Run a command in this process."""
     printed = io.StringIO()
     with contextlib.redirect_stdout(printed):
+        begun = time.monotonic()
         status = main(words)
     text = printed.getvalue()
     told: dict[str, Any] = json.loads(text) if "--json" in words else {}
     assert status == (0 if told.get("healthy", "healthy" in text) else 1)
+    if told.get("findings"):
+        # For `pytest -s`.
+        sys.stderr.write(f"{time.monotonic() - begun:5.2f} s: {faults(told)}\n")
     return told | {"text": text}
 
 
@@ -137,16 +178,16 @@ def first(told: dict[str, Any]) -> tuple[str, str | None]:
 
 def await_health(members: Members) -> None:
     """Wait until nothing is wrong any more."""
-    members.leader()
     end = time.monotonic() + PATIENCE
-    while found := faults(ask(members)):
+    # Finding the leader is a write, which shows that a disk is no longer slow.
+    while members.leader() and (found := faults(ask(members))):
         assert time.monotonic() < end, found
 
 
 def test_the_doctor_has_nothing_to_say_about_a_healthy_cluster(shared: Members) -> None:
     await_health(shared)
     leader = shared.leader()
-    told = ask(shared)
+    told = ask(shared, text=True)
     assert (told["findings"], told["leader"], told["unchecked_disks"]) == ([], leader, [])
     assert told["text"] == f"healthy: the leader is {leader}, and all members answer: a, b, c\n"
     # One address is enough.
@@ -157,7 +198,7 @@ def test_the_doctor_names_the_option_that_is_wrong(shared: Members, tmp_path: Pa
     other = tmp_path / "secret"
     other.write_bytes(b"t" * 32)
     for options in (["--cluster", "other"], ["--secret-file", str(other)]):
-        told = ask(shared, *options)
+        told = ask(shared, *options, text=True)
         assert first(told)[0] == {"--cluster": "wrong cluster", "--secret-file": "wrong secret"}[options[0]]
         assert f"coterie doctor … {options[0]}" in told["text"]
 
@@ -200,6 +241,130 @@ def test_the_doctor_names_the_member_that_does_not_hear_the_leader(shared: Membe
         assert first(ask(shared)) == ("cut off", deaf)
 
 
+def test_the_doctor_names_the_member_that_the_leader_does_not_hear(shared: Members) -> None:
+    await_health(shared)
+    leader = shared.leader()
+    mute = min({*"abc"} - {leader})
+    with shared.proxy.links([(mute, leader)], Link(cut=True)):
+        time.sleep(1)
+        assert first(ask(shared)) == ("one-way partition", mute)
+
+
+def test_the_doctor_names_the_disk_that_is_slow_or_hangs(shared: Members) -> None:
+    await_health(shared)
+    with shared.faulty("b", "sync", 0.3):
+        for _ in range(4):
+            shared.leader()
+            time.sleep(0.4)
+        assert first(ask(shared)) == ("slow disk", "b")
+    await_health(shared)
+    slow = min({*"abc"} - {shared.leader()})
+    with shared.faulty(slow, "sync", PATIENCE):
+        shared.leader()
+        time.sleep(2.1)
+        assert first(ask(shared)) == ("hanging disk", slow)
+
+
+def test_the_doctor_names_the_clock_that_is_wrong(shared: Members) -> None:
+    await_health(shared)
+    for seconds, word in ((90, "ahead"), (-90, "behind")):
+        with shared.faulty("c", "clock", seconds):
+            told = ask(shared)
+        assert faults(told) == [("wrong clock", "c")]
+        assert f" s {word}" in told["text"]
+
+
+def test_the_doctor_names_the_member_that_was_started_with_other_options(
+    shared: Members, tmp_path: Path
+) -> None:
+    (tmp_path / "secret").write_bytes(b"t" * 32)
+    await_health(shared)
+    with shared.restarted("c", "--secret-file", str(tmp_path / "secret")):
+        assert first(ask(shared)) == ("wrong secret", "c")
+    with shared.restarted("c", "--read-lease", "0.1"):
+        assert ("different settings", "c") in faults(ask(shared))
+
+
+def test_the_doctor_names_the_member_that_stays_with_an_earlier_format(tmp_path: Path) -> None:
+    secret, peers = (
+        tmp_path / "secret",
+        {name: f"127.0.0.1:{port}" for name, port in zip("ab", free_ports(2), strict=True)},
+    )
+    secret.write_bytes(b"s" * 32)
+    with (
+        coterie.Member("a", listen=peers["a"], peers=peers, data_dir=tmp_path / "a", secret=secret) as new,
+        coterie.Member(
+            "b", listen=peers["b"], peers=peers, data_dir=tmp_path / "b", secret=secret, format_version=2
+        ),
+    ):
+        new.kv.put("x", "1", timeout=PATIENCE)
+        words = ["doctor", new.url, "--json", "--timeout", "4", "--secret-file", str(secret)]
+        told = run(words)
+        assert (faults(told), told["unchecked_disks"]) == ([], ["b"])
+        assert faults(run([*words, "--upgrade-time", "0.001"])) == [("mixed versions", "b")]
+
+
+def test_the_doctor_names_the_member_that_the_others_do_not_accept(tmp_path: Path) -> None:
+    ours, other = (
+        certificates.issue(tmp_path / "ours", "member"),
+        certificates.issue(tmp_path / "others", "c"),
+    )
+    both = tmp_path / "both.pem"
+    both.write_text(ours[2].read_text() + other[2].read_text())
+    peers = {name: f"127.0.0.1:{port}" for name, port in zip("abc", free_ports(3), strict=True)}
+
+    def start(name: str, tls: tuple[Path, Path, Path]) -> coterie.Member:
+        return coterie.Member(name, listen=peers[name], peers=peers, data_dir=tmp_path / name, tls=tls)
+
+    with start("a", ours) as a, start("b", ours):
+        with start("c", ours) as c:
+            c.kv.put("x", "1", timeout=PATIENCE)
+            c.kv.get("x", timeout=PATIENCE)
+        # It and this client trust the new authority, and the other members not yet.
+        with start("c", (*other[:2], both)):
+            time.sleep(1)
+            trust = [
+                "--tls-certificate",
+                str(ours[0]),
+                "--tls-key",
+                str(ours[1]),
+                "--tls-authority",
+                str(both),
+            ]
+            assert first(run(["doctor", a.url, "--json", "--timeout", "4", *trust])) == (
+                "member refused",
+                "c",
+            )
+
+
+def test_the_doctor_names_the_member_that_has_moved(tmp_path: Path) -> None:
+    secret, [old, new] = tmp_path / "secret", (f"127.0.0.1:{port}" for port in free_ports(2))
+    secret.write_bytes(b"s" * 32)
+    with coterie.Member("a", listen=new, advertise=old, data_dir=tmp_path / "a", secret=secret):
+        words = ["doctor", f"coterie://{new}", "--json", "--secret-file", str(secret)]
+        assert first(run(words)) == ("changed address", "a")
+
+
+def test_the_doctor_has_nothing_to_say_about_healthy_clusters(tmp_path: Path) -> None:
+    for number in range(int(os.environ.get("COTERIE_HEALTHY_CLUSTERS", "3"))):
+        folder = tmp_path / str(number)
+        with (
+            coterie.Cluster(1 + number % 5, folder, segment_bytes=1 << 20) as cluster,
+            cluster.connect() as client,
+        ):
+            client.kv.put_many({str(key): "x" for key in range(number * 10)})
+            words = [
+                "doctor",
+                cluster.url,
+                "--json",
+                "--timeout",
+                "4",
+                "--secret-file",
+                str(folder / "secret"),
+            ]
+            assert faults(run(words)) == []
+
+
 def test_the_doctor_names_the_member_that_is_behind(shared: Members) -> None:
     await_health(shared)
     leader = shared.leader()
@@ -222,9 +387,12 @@ def test_the_doctor_names_the_store_that_is_full(shared: Members) -> None:
             for number in range(100):
                 client.kv[f"large/{number}"] = bytes(1 << 20)
 
+        client.compact(client.status().revision)
+        client.kv.put_many({f"large/first/{number}": bytes(1 << 20) for number in range(14)})
+        assert first(ask(shared)) == ("store nearly full", None)
         with pytest.raises(coterie.QuotaError):
             fill()
-        assert faults(ask(shared)) == [("store full", None)]
+        assert first(ask(shared)) == ("store full", None)
         client.kv.delete(prefix="large/")
         client.compact(client.status().revision)
         client.disarm()
@@ -255,7 +423,7 @@ def test_the_doctor_names_the_disk_that_is_full_and_members_that_are_gone(shared
         os.posix_fallocate(ballast.fileno(), 0, disk.f_bavail * disk.f_frsize - (3 << 20))
     told = ask(shared)
     assert faults(told) == [("disk nearly full", "a")]
-    assert f"du -xhd1 {folder} | sort -h" in told["text"]
+    assert f"findmnt -no TARGET -T {folder}" in told["text"]
     # When a majority is down, too.
     shared.kill("b")
     shared.kill("c")
@@ -325,6 +493,15 @@ def test_the_doctor_names_certificates_that_expire_soon_or_are_not_accepted(tmp_
         assert "expires in 11 days" in told["findings"][0]["text"]
         assert first(run([*words, *options("others", "client")]))[0] == "wrong certificate"
         assert first(run(words))[0] == "wrong certificate"
+        # The members take new files without a restart, and keep the earlier ones while these are not complete.
+        words += options("ours", "client")
+        Path(expiring[1]).write_text("half a key")
+        assert first(run(words)) == ("certificate unusable", "n0")
+        certificates.issue(tmp_path / "ours", "member")
+        assert faults(run(words)) == []
+        issue(tmp_path / "ours", "member", days=0)
+        time.sleep(1.1)
+        assert first(run(words))[0] == "certificate expired"
 
 
 def issue(folder: Path, name: str, *, days: int) -> tuple[str, str, str]:

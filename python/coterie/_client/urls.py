@@ -11,7 +11,7 @@ from coterie._client.arguments import File, certificates, seconds, secret_source
 from coterie._engines.address import Address, wrong_address
 from coterie.exceptions import ConfigError
 
-__all__ = ["open_core"]
+__all__ = ["member_addresses", "open_core"]
 
 _FORM = "coterie://host:port,host:port"
 # Modules and classes for other services, by scheme. They are imported on first use.
@@ -49,10 +49,12 @@ def open_core(
     tls: tuple[File, File, File] | None = None,
     *,
     waits: bool = True,
+    stays: bool = False,
 ) -> _coterie.ClientCore:
     """Return the core of a client for `url`.
 
-    With `waits` false, calls fail at once when no member is reachable, instead of waiting for one.
+    With `waits` false, calls fail at once when no member is reachable, instead of waiting for one. With `stays`, the
+    client does not move to the leader.
     """
     timeout = seconds("timeout", timeout)
     grace = None if grace is None else seconds("grace", grace, or_zero=True)
@@ -75,13 +77,13 @@ def open_core(
     if scheme == "memory" and colon:
         return _coterie.ClientCore.memory(rest or None, grace)
     if scheme == "coterie" and rest.startswith("//"):
-        return _coterie.ClientCore.network(_addresses(url), cluster, secret, tls, grace, waits)
+        return _coterie.ClientCore.network(member_addresses(url), cluster, secret, tls, grace, waits, stays)
     raise ConfigError(
         f"{url!r} names no cluster; addresses begin with coterie://, memory:, etcd://, redis://, zookeeper://, file:/// or shm://"
     )
 
 
-def _addresses(url: str) -> list[str]:
+def member_addresses(url: str) -> list[str]:
     """Return ``host:port`` of each member in the address of a cluster."""
     address = Address.of(url, _FORM, 7433)
     if address.user is not None:

@@ -21,7 +21,9 @@ import json
 import logging
 import math
 import os
+import re
 import signal
+import sys
 import tempfile
 import time
 import uuid
@@ -32,7 +34,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from coterie import _coterie
+from coterie._client.rules import ROLES_KEY
 from coterie._client.synchronous import connect
+from coterie._member.reports import ARCHIVE
 from coterie.exceptions import (
     CompactedError,
     ConfigError,
@@ -43,9 +47,9 @@ from coterie.exceptions import (
 
 if TYPE_CHECKING:
     from coterie._client.synchronous import Client, Lock
-    from coterie._client.values import Event
+    from coterie._client.values import Entry, Event
 
-__all__ = ["extract", "follow", "verify"]
+__all__ = ["extract", "follow", "verify", "write_durably"]
 
 _log = logging.getLogger("coterie.archive")
 
@@ -55,6 +59,8 @@ _IDENTITY = "coterie/archive"
 _COLLECTING = 0.5
 # Seconds between two notes of how far an idle archive goes.
 _NOTING = 30.0
+# Seconds after which changes that cannot be written end the process, so that the doctor and the metrics notice.
+_WRITING = 120
 # Seconds until the next attempt after an outage.
 _PAUSE = 1.0
 # Seconds for each step of a full copy.
@@ -85,6 +91,21 @@ class _Piece(NamedTuple):
         if kind not in ("full", "changes") or len(rest) != 4:
             return None
         return cls(kind, int(rest[0]), int(rest[1]), int(rest[2]), rest[3])
+
+
+def write_durably(path: Path, content: bytes) -> None:
+    """Write a file that only this user can read. It is there as a whole, or not at all."""
+    beside = path.with_name(f".{path.name}")
+    with os.fdopen(os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+        file.write(content)
+        file.flush()
+        os.fsync(file.fileno())
+    beside.replace(path)
+    descriptor = os.open(path.parent, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)  # the new name, too
+    finally:
+        os.close(descriptor)
 
 
 class _Place:
@@ -126,17 +147,7 @@ class _Place:
             return
         folder = Path(self._path)
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        beside = folder / f".{name}"
-        with beside.open("wb") as file:
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        beside.replace(folder / name)
-        descriptor = os.open(folder, os.O_RDONLY)
-        try:
-            os.fsync(descriptor)  # the new name, too
-        finally:
-            os.close(descriptor)
+        write_durably(folder / name, content)
 
     def delete(self, name: str) -> None:
         if self._files is None:
@@ -192,12 +203,21 @@ def follow(url: str, address: str, every: float, keep: float | None, **trust: An
     """
     place = _Place(address)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that both end it in order
+    signal.signal(
+        signal.SIGALRM, lambda *_: sys.exit(f"coterie archive: {address} has taken no file for {_WRITING} s")
+    )
     with contextlib.suppress(KeyboardInterrupt), connect(url, timeout=_TIMEOUT, **trust) as client:
         identity = _identify(client, place)
         while True:
             try:
-                # A second process waits, and continues when this one has ended.
-                with client.lock(f"coterie/archive/{identity}") as lock:
+                lock = client.lock(f"{ARCHIVE}{identity}")
+                if not lock.acquire(timeout=_PAUSE):
+                    _log.info(
+                        "another process archives this cluster; this one goes on when that one has ended"
+                    )
+                    lock.acquire()
+                with contextlib.ExitStack() as held:
+                    held.push(lock)
                     _Archiver(client, place, identity, every, keep).run(lock)
             except (LockLostError, UnavailableError, UnknownOutcomeError) as outage:
                 _log.warning("nothing is archived until the cluster answers again: %s", outage)
@@ -231,6 +251,10 @@ class _Archiver:
         """Archive changes until the lock is lost."""
         if not self._revision:
             self._note(self._copy())
+        # Without the user's name and password.
+        self._client.kv.put(
+            f"{ARCHIVE}place", re.sub(r"//[^/@]*@", "//", self._place.address).encode(errors="replace")
+        )
         while not lock.lost.is_set():
             try:
                 self._follow(lock)
@@ -240,7 +264,12 @@ class _Archiver:
                     "archived. The archive goes on with a new full copy",
                     self._revision,
                 )
-                self._note(self._copy())
+                revision = self._copy()
+                # Before the note, so that a process that is killed in between finds the gap again.
+                self._client.kv.put(
+                    f"{ARCHIVE}gap", f"after revision {self._revision}, up to revision {revision}"
+                )
+                self._note(revision)
 
     def _copy(self) -> int:
         """Add a full copy, and return its revision."""
@@ -263,25 +292,54 @@ class _Archiver:
 
     def _follow(self, lock: Lock) -> None:
         """Archive changes until the lock is lost, or the cluster no longer has those that come next."""
+        noted = time.monotonic()
         with self._client.watch(start_revision=self._revision + 1) as watch:
             while not lock.lost.is_set():
-                events = watch.next_batch(_NOTING)
+                events = watch.next_batch(_COLLECTING)
                 end = time.monotonic() + _COLLECTING
                 while events and (left := end - time.monotonic()) > 0:
                     events += watch.next_batch(left)
+                is_due = time.monotonic() - noted > _NOTING
                 if events:
-                    lines = "\n".join(json.dumps(_line(event)) for event in events)
-                    revision = events[-1].revision
-                    self._place.add("changes", self._revision, revision, zlib.compress(lines.encode()))
-                    self._note(revision)
-                elif self._client.status().revision == self._revision:
+                    self._add(events)
+                elif is_due and self._client.status().revision == self._revision:
                     self._note(self._revision)  # there was nothing to archive until now
-                else:
-                    # Locks have revisions without events. Behind this write, everything before it has arrived.
+                elif is_due or self._changed_roles(None):
+                    # Locks and roles have revisions without events. Behind this write, everything before it has arrived.
                     self._client.kv.put(_IDENTITY, self._identity)
+                if events or is_due:
+                    noted = time.monotonic()
                 if time.monotonic() - self._copied > self._every:
                     self._copy()
                     self._discard()
+
+    def _add(self, events: list[Event]) -> None:
+        """Write a file with these changes, and with those of the roles up to the last of them."""
+        revision = events[-1].revision
+        changes = [
+            _line(entry.mod_revision, entry.key, entry.value) for entry in self._changed_roles(revision)
+        ]
+        # Keys with a lease vanish with their owners, so they are no part of an archive.
+        changes += [
+            _line(each.revision, each.key, None if each.entry.lease else each.value) for each in events
+        ]
+        signal.alarm(_WRITING)
+        try:
+            self._place.add("changes", self._revision, revision, zlib.compress("\n".join(changes).encode()))
+            self._note(revision)
+        finally:
+            signal.alarm(0)
+
+    def _changed_roles(self, revision: int | None) -> list[Entry]:
+        """Return the versions of the roles up to a revision that the archive lacks. No watch of all keys shows them."""
+        found: list[Entry] = []
+        while revision is None or revision > self._revision:
+            entry = self._client.kv.entry(ROLES_KEY, revision=revision)
+            if entry is None or entry.mod_revision <= self._revision:
+                break
+            found.insert(0, entry)
+            revision = entry.mod_revision - 1
+        return found
 
     def _discard(self) -> None:
         """Delete what is older than `keep`, except for what restoring a later time needs."""
@@ -294,10 +352,10 @@ class _Archiver:
                 self._place.delete(piece.name)
 
 
-def _line(event: Event) -> tuple[int, str, str | None]:
-    """Return a change. Keys with a lease vanish with their owners, so they are no part of an archive."""
-    value = None if event.value is None or event.entry.lease else base64.b64encode(event.value).decode()
-    return event.revision, base64.b64encode(event.key).decode(), value
+def _line(revision: int, key: bytes, value: bytes | None) -> str:
+    """Return a change; without a value, a deletion."""
+    encoded = None if value is None else base64.b64encode(value).decode()
+    return json.dumps([revision, base64.b64encode(key).decode(), encoded])
 
 
 # Reading
@@ -361,7 +419,7 @@ def extract(address: str, at: str | None, folder: Path) -> tuple[Path, int]:
             if copy.revision < changed <= revision:
                 changes[base64.b64decode(key)] = None if value is None else base64.b64decode(value)
     # The new cluster is another one, and gets an archive of its own.
-    changes[_IDENTITY.encode()] = None
+    changes |= {key.encode(): None for key in (_IDENTITY, f"{ARCHIVE}place", f"{ARCHIVE}gap")}
     (folder / "copy").write_bytes(place.content(copy))
     _coterie.restore(str(folder / "copy"), str(folder / "member"), "coterie", "restoring", {}, _QUOTA)
     with Member(

@@ -38,6 +38,11 @@ def add(commands: Any) -> None:
         action="store_true",
         help="back up a folder although it may lack the latest writes of the other members",
     )
+    backup.add_argument(
+        "--since",
+        metavar="FILE",
+        help="write only what differs from this full backup; restoring needs both files",
+    )
     backup.add_argument("--cluster", help="the cluster's name (default coterie)")
     backup.add_argument("--timeout", type=positive, help="seconds for each step (default 30)")
     add_trust(backup)
@@ -56,6 +61,9 @@ def add(commands: Any) -> None:
         "--at",
         metavar="TIME|REVISION",
         help="which state of an archive: 2030-12-31T23:59, in local time, or a revision (default the latest)",
+    )
+    restore.add_argument(
+        "--base", metavar="FILE", help="for a differential backup: the full one of its --since"
     )
     restore.add_argument(
         "--data-dir", required=True, help="the member's data folder, which must not exist yet or be empty"
@@ -106,29 +114,45 @@ def add(commands: Any) -> None:
 
 def run_backup(chosen: argparse.Namespace) -> int:
     """Run `coterie backup`: write all keys as of one revision into a file."""
-    from coterie._client.urls import open_core  # noqa: PLC0415 - other commands do without
-    from coterie._member.status import counted  # noqa: PLC0415 - see above
+    from coterie._member.status import counted  # noqa: PLC0415 - other commands do without
 
-    if Path(chosen.data_dir).is_dir():
-        revision, keys, size = _back_up_folder(chosen)
-    elif ":" not in chosen.data_dir:
-        raise ConfigError(
-            f"{chosen.data_dir!r} is neither a folder nor an address, which begins with coterie://"
-        )
-    elif chosen.accept_loss:
-        raise ConfigError("--accept-loss is for a backup from a folder: a running cluster loses nothing")
+    file, since = Path(chosen.file), ""
+    if chosen.since is None:
+        revision, keys, size = _back_up(chosen, chosen.file)
+    elif Path(chosen.since).resolve(strict=True) == file.resolve():
+        raise ConfigError(f"{file} would replace the full backup that it needs: choose another name")
     else:
-        timeout, cluster = chosen.timeout or 30.0, chosen.cluster or "coterie"
-        core = open_core(chosen.data_dir, timeout, None, cluster, **trust(chosen), waits=False)
-        try:
-            revision, keys, size = core.backup(chosen.file, timeout)
-        finally:
-            core.close()
-    print(f"{chosen.file}: {counted(keys, 'key')} of revision {revision}, {size:,} bytes")
+        # Beside the file, because the folder for temporary files may be small.
+        with tempfile.TemporaryDirectory(prefix=".coterie-", dir=file.parent) as folder:
+            revision, keys, _ = _back_up(chosen, str(Path(folder, "full")))
+            content = _coterie.compare_backups(chosen.since, Path(folder, "full"), combines=False)
+        archive.write_durably(file, content)
+        size, since = len(content), f" that differ from {chosen.since}"
+    print(f"{chosen.file}: {counted(keys, 'key')} of revision {revision}, {size:,} bytes{since}")
     return 0
 
 
-def _back_up_folder(chosen: argparse.Namespace) -> tuple[int, int, int]:
+def _back_up(chosen: argparse.Namespace, file: str) -> tuple[int, int, int]:
+    """Write a full backup. Return its revision, and the number of keys and bytes."""
+    from coterie._client.urls import open_core  # noqa: PLC0415 - see above
+
+    if Path(chosen.data_dir).is_dir():
+        return _back_up_folder(chosen, file)
+    if ":" not in chosen.data_dir:
+        raise ConfigError(
+            f"{chosen.data_dir!r} is neither a folder nor an address, which begins with coterie://"
+        )
+    if chosen.accept_loss:
+        raise ConfigError("--accept-loss is for a backup from a folder: a running cluster loses nothing")
+    timeout, cluster = chosen.timeout or 30.0, chosen.cluster or "coterie"
+    core = open_core(chosen.data_dir, timeout, None, cluster, **trust(chosen), waits=False)
+    try:
+        return core.backup(file, timeout)
+    finally:
+        core.close()
+
+
+def _back_up_folder(chosen: argparse.Namespace, file: str) -> tuple[int, int, int]:
     """Back up the folder of a stopped member, and say first what may be lost."""
     unused = ("cluster", "timeout", "secret_file", "tls_certificate", "tls_key", "tls_authority")
     for name in unused:
@@ -146,7 +170,7 @@ def _back_up_folder(chosen: argparse.Namespace) -> tuple[int, int, int]:
         )
         if not chosen.accept_loss:
             raise ConfigError("no backup was written: to accept the loss, add --accept-loss")
-    return member.backup(chosen.file)
+    return member.backup(file)
 
 
 def run_archive(chosen: argparse.Namespace) -> int:
@@ -170,12 +194,19 @@ def run_restore(chosen: argparse.Namespace) -> int:
     with tempfile.TemporaryDirectory(prefix="coterie-") as folder:
         file = chosen.file
         if "://" in file or Path(file).is_dir():
+            if chosen.base is not None:
+                raise ConfigError(
+                    "--base is for differential backups, and an archive has its own full copies"
+                )
             file, restored = archive.extract(file, chosen.at, Path(folder))
             print(
                 f"{chosen.file}: revision {restored}. For the other members of the new cluster, use --at {restored}"
             )
         elif chosen.at is not None:
             raise ConfigError("--at is for archives, and a backup has only one state")
+        elif chosen.base is not None:
+            file = str(Path(folder, "full"))
+            Path(file).write_bytes(_coterie.compare_backups(chosen.base, chosen.file, combines=True))
         revision = _coterie.restore(
             file, chosen.data_dir, chosen.cluster, chosen.name, peers_of(chosen.peers), chosen.quota
         )

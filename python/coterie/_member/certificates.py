@@ -25,7 +25,7 @@ def issue(folder: Path, name: str, hosts: Sequence[str] = HERE) -> tuple[Path, P
     folder : path
         The folder of all files. It is created if it does not exist.
     name : str
-        The owner of the certificate. The files ``NAME.pem`` and ``NAME-key.pem`` are written or replaced.
+        The name in the certificate, by which roles know its owner. The files ``NAME.pem`` and ``NAME-key.pem`` are written or replaced.
     hosts : sequence of str
         Host names and addresses at which the owner may listen. For a client, which only connects, they do not
         matter.
@@ -40,14 +40,14 @@ def issue(folder: Path, name: str, hosts: Sequence[str] = HERE) -> tuple[Path, P
     ConfigError
         The name or a host is invalid, or the folder has an authority that this function did not create.
     """
-    if not re.fullmatch(r"[A-Za-z0-9_][A-Za-z0-9_.-]*", name) or name == _AUTHORITY:
+    if not re.fullmatch(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}", name) or name == _AUTHORITY:
         raise ConfigError(
-            f"{name!r} cannot name a certificate: use letters, digits and '_', after the first also '.' and '-', and not {_AUTHORITY!r}"
+            f"{name!r} cannot name a certificate: use at most 64 letters, digits and '_', after the first also '.' and '-', and not {_AUTHORITY!r}"
         )
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     authority, signs = _kept_authority(folder)
     certificate, key = folder / f"{name}.pem", folder / f"{name}-key.pem"
-    public, secret = _coterie.make_certificate(authority.read_text(), signs.read_text(), list(hosts))
+    public, secret = _coterie.make_certificate(authority.read_text(), signs.read_text(), name, list(hosts))
     _write(key, secret, 0o600)
     _write(certificate, public, 0o644)
     return certificate, key, authority

@@ -56,7 +56,7 @@ class Cluster:
     timeout : float, default 10.0
         Seconds within which a leader must be elected.
     **settings
-        Settings of each member; see `Member`.
+        Settings of each member; see `Member`. `audit` names a folder here, which gets a file for each member.
 
     Attributes
     ----------
@@ -133,6 +133,11 @@ class Cluster:
     def _start(self, number: int) -> _Host:
         name = self.names[number]
         peers = dict(zip(self.names, self._addresses, strict=True))
+        own = {}
+        if self._settings.get("audit") is not None:
+            files = Path(folder("audit", self._settings["audit"]))
+            files.mkdir(mode=0o700, parents=True, exist_ok=True)
+            own["audit"] = files / f"{name}.jsonl"
         return self._host(
             name,
             {
@@ -141,6 +146,7 @@ class Cluster:
                 "data_dir": self._folder / name,
                 "secret": self.secret,
                 **self._settings,
+                **own,
             },
         )
 

@@ -1,4 +1,4 @@
-"""`coterie member`, `coterie status` and `coterie certs`."""
+"""`coterie member`, `coterie status`, `coterie doctor`, `coterie logs` and `coterie certs`."""
 
 from __future__ import annotations
 
@@ -23,6 +23,9 @@ if TYPE_CHECKING:
 
 # Seconds between the main thread's checks whether the member has failed.
 _LOOK = 0.5
+DEFAULT_URL = "coterie://127.0.0.1:7433"
+#: The levels of log records, the least urgent first.
+LEVELS = ("debug", "info", "warning", "error")
 
 
 def add(commands: Any) -> None:
@@ -55,7 +58,7 @@ def add(commands: Any) -> None:
         "doctor",
         help="say what is wrong with a cluster, and what to do",
         description="Asks all members, also when no majority runs, and prints what is wrong, each with a command to type: the cause "
-        "comes first. The exit status is 0 if nothing is wrong, and else 1. Disks are checked on the machine where the command runs.",
+        "comes first. The exit status is 0 if nothing is wrong, and else 1.",
     )
     _add_cluster(doctor)
     doctor.add_argument(
@@ -70,8 +73,38 @@ def add(commands: Any) -> None:
         default=[],
         help="data folder of a member on this machine that does not run; may be given several times",
     )
+    doctor.add_argument(
+        "--upgrade-time",
+        type=positive,
+        default=3600.0,
+        help="seconds for which members may run different releases (default %(default)s)",
+    )
     add_trust(doctor)
     doctor.set_defaults(run=run_doctor)
+
+    logs = commands.add_parser(
+        "logs",
+        help="show the last records of all members",
+        description="Prints the records that the members have kept since their start, merged by time: the last 1,000 of each level. "
+        "It needs no majority, and says which members do not answer.",
+    )
+    _add_cluster(logs)
+    logs.add_argument("--since", metavar="SPAN|TIME", help="90s, 10m, 2h, 1d; or 23:59, 2030-12-31T23:59")
+    logs.add_argument(
+        "--level",
+        type=str.lower,
+        choices=LEVELS,
+        default="info",
+        help="the least level; debug adds the connections of clients (default %(default)s)",
+    )
+    logs.add_argument("--grep", metavar="PATTERN", help="a regular expression to look for in 'member: text'")
+    logs.add_argument(
+        "--count", action="store_true", help="print how many records each member has of each level"
+    )
+    logs.add_argument("-f", "--follow", action="store_true", help="go on printing new records until Ctrl-C")
+    logs.add_argument("--timeout", type=positive, default=2.0, help="seconds (default %(default)s)")
+    add_trust(logs)
+    logs.set_defaults(run=run_logs)
 
     certs = commands.add_parser(
         "certs",
@@ -84,17 +117,17 @@ def add(commands: Any) -> None:
         "names",
         nargs="+",
         metavar="NAME[=HOST,HOST]",
-        help="member names, each with its hosts: name=host,address (default localhost,127.0.0.1,::1)",
+        help="names of members and of users, each member with its hosts: name=host,address (default localhost,127.0.0.1,::1)",
     )
     certs.set_defaults(run=run_certs)
 
 
 def _add_cluster(command: argparse.ArgumentParser) -> None:
-    """Add what `status` and `doctor` have in common: the cluster to ask, and JSON."""
+    """Add what `status`, `doctor` and `logs` have in common: the cluster to ask, and JSON."""
     command.add_argument(
         "url",
         nargs="?",
-        default="coterie://127.0.0.1:7433",
+        default=DEFAULT_URL,
         help="the address of any members: coterie://host:port,… (default %(default)s)",
     )
     command.add_argument("--cluster", default="coterie", help="the cluster's name (default %(default)s)")
@@ -270,7 +303,7 @@ def run_doctor(chosen: argparse.Namespace) -> int:
     from coterie._member import doctor  # noqa: PLC0415 - see above
 
     found, summary = doctor.examine(
-        chosen.url, chosen.timeout, chosen.cluster, trust(chosen), chosen.data_dir
+        chosen.url, chosen.timeout, chosen.cluster, trust(chosen), chosen.data_dir, chosen.upgrade_time
     )
     if chosen.json:
         print(json.dumps({"healthy": not found, "findings": [each._asdict() for each in found], **summary}))
@@ -282,9 +315,17 @@ def run_doctor(chosen: argparse.Namespace) -> int:
         print(f"{number}. {finding.text}.\n     {finding.command}")
     if summary["unchecked_disks"] and not chosen.json:
         print(
-            f"Not checked: the disks of {', '.join(summary['unchecked_disks'])}. Run the command on their machines, too."
+            f"Not checked: the disks, clocks and connections of {', '.join(summary['unchecked_disks'])}, which use an earlier format."
         )
     return 1 if found else 0
+
+
+def run_logs(chosen: argparse.Namespace) -> int:
+    """Run `coterie logs`: print the last records of all members."""
+    from coterie._member import logs  # noqa: PLC0415 - see above
+
+    logs.show(chosen, trust(chosen))
+    return 0
 
 
 def run_certs(chosen: argparse.Namespace) -> int:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import os
 from typing import Any
 
+from coterie._member import reports
 from coterie._member.member import Member
 from coterie.exceptions import CoterieError
 
@@ -22,12 +22,14 @@ def read(member: Member) -> dict[str, Any] | None:
     """
     try:
         told = member._status()
+        report = reports.report(member._core, _TIMEOUT) or {}
     except CoterieError:
         return None
-    disk = os.statvfs(member._folder)
-    told |= {"quota": member._quota, "disk_free": disk.f_bavail * disk.f_frsize, "store": None}
+    told |= {name: report.get(name) for name in ("quota", "disk_free", "sync_seconds", "syncing_for")}
+    told |= {"store": None, "archive": None}
     with contextlib.suppress(CoterieError):
         told["store"] = member._core.store_status(_TIMEOUT)
+        told["archive"] = reports.archive_state(member._core, _TIMEOUT)
     return told
 
 

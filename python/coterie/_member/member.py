@@ -16,6 +16,7 @@ from coterie._client.arguments import (
     duration,
     folder,
     peer_addresses,
+    refused,
     seconds,
     secret_source,
     text,
@@ -93,6 +94,9 @@ class Member(Client):
         The newest version of the network and file formats that this member uses; by default the version of
         this release. While members are upgraded one by one, use the version of the previous release, so that
         a downgrade stays possible.
+    audit : path-like, optional
+        A file to which the member appends who has changed what, or was refused it. Each member needs its own, and
+        all write the same lines of JSON; ``coterie audit verify`` checks them.
 
     Attributes
     ----------
@@ -154,11 +158,14 @@ class Member(Client):
         segment_bytes: int = 64 << 20,
         snapshot_entries: int = 100_000,
         format_version: int | None = None,
+        audit: str | os.PathLike[str] | None = None,
     ) -> None:
         if role not in ("voter", "observer"):
             raise ConfigError(f"role is 'voter' or 'observer', not {role!r}")
         if client_listen is not None:
             raise ConfigError("client_listen is reserved for etcd's interface, which members do not have yet")
+        if not isinstance(audit, (str, os.PathLike, type(None))):
+            raise refused("audit", audit, "the path of a file")
         timeout = seconds("timeout", timeout)
         spans = {
             "heartbeat_interval": heartbeat_interval,
@@ -177,6 +184,7 @@ class Member(Client):
             {
                 "name": text("name", name),
                 "data_dir": folder("data_dir", data_dir),
+                "audit": audit,
                 "listen": address("listen", listen),
                 "advertise": advertise if advertise is None else address("advertise", advertise),
                 "peers": peer_addresses(peers),
@@ -193,7 +201,6 @@ class Member(Client):
             }
         )
         super().__init__(f"member:{name}", self._member.client(grace), timeout)
-        self._folder, self._quota = os.path.abspath(data_dir), quota  # noqa: PTH100 - a path as text
         trust: dict[str, Any] = {"cluster": cluster, "secret": secret, "tls": tls}
         self.members = _Members(self._core, timeout, trust)
         _living.add(self)

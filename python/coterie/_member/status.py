@@ -6,6 +6,7 @@ import argparse
 import json
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any
 
 from coterie._client.synchronous import Client
@@ -23,8 +24,8 @@ def show(chosen: argparse.Namespace, trust: dict[str, Any]) -> list[str]:
     Without a majority, the exception about the missing leader is raised after that.
     """
 
-    def connect(url: str) -> Client:
-        core = open_core(url, chosen.timeout, None, chosen.cluster, **trust, waits=False)
+    def connect(url: str, *, stays: bool = False) -> Client:
+        core = open_core(url, chosen.timeout, None, chosen.cluster, **trust, waits=False, stays=stays)
         return Client(url, core, chosen.timeout)
 
     status, keys, trouble = None, 0, None
@@ -35,7 +36,7 @@ def show(chosen: argparse.Namespace, trust: dict[str, Any]) -> list[str]:
         except UnavailableError as error:
             trouble = error
     with ThreadPoolExecutor(max(1, len(members))) as threads:
-        logs = list(threads.map(lambda member: _log(connect, member), members))
+        logs = list(threads.map(lambda member: _log(partial(connect, stays=True), member), members))
     silent = [member.name for member, log in zip(members, logs, strict=True) if log is None]
     if chosen.json:
         applied = [log and log[1] for log in logs]
@@ -77,17 +78,13 @@ def _hex(id: int) -> str:
 
 def _log(connect: Callable[[str], Client], member: MemberInfo) -> tuple[int, int] | None:
     """Return the last entries that the member itself has stored and applied; None if it does not answer."""
-    for _ in range(3):
-        try:
-            with connect(f"coterie://{member.address}") as client:
-                # Unlike `client.status`, this needs no majority.
-                _, id, *_, (last, _, applied, _) = client._core.member_status(client._timeout)
-        except CoterieError:
-            break
-        # A client moves to the leader once it is connected, so the answer may be the leader's.
-        if id == member.id:
-            return last, applied
-    return None
+    try:
+        with connect(f"coterie://{member.address}") as client:
+            # Unlike `client.status`, this needs no majority.
+            _, id, *_, (last, _, applied, _) = client._core.member_status(client._timeout)
+    except CoterieError:
+        return None
+    return (last, applied) if id == member.id else None
 
 
 def _progress(status: Status | None, log: tuple[int, int] | None) -> str:

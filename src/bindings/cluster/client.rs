@@ -311,8 +311,10 @@ impl ClientCore {
 impl ClientCore {
     /// Return a client of the cluster whose members listen at these addresses.
     ///
-    /// Unless it ``waits`` for members, requests fail as soon as no member could be reached.
+    /// Unless it ``waits`` for members, requests fail as soon as no member could be reached. If it ``stays``, it does not
+    /// move to the leader.
     #[staticmethod]
+    #[expect(clippy::too_many_arguments, reason = "a connection has as many settings")]
     fn network(
         py: Python<'_>,
         addresses: Vec<String>,
@@ -321,8 +323,10 @@ impl ClientCore {
         tls: Option<Certificates>,
         grace: Option<f64>,
         waits: bool,
+        stays: bool,
     ) -> PyResult<Self> {
-        let endpoints = member::endpoints(addresses, cluster, &secret, tls.as_ref())?;
+        let endpoints =
+            client::Endpoints { stays, ..member::endpoints(addresses, cluster, &secret, tls.as_ref())? };
         let network = py.detach(|| ClientNetwork::start(endpoints, waits)).map_err(no_thread)?;
         Ok(Self::over(network, grace))
     }
@@ -465,6 +469,11 @@ impl ClientCore {
     /// Return the status of the member to which this client is connected.
     fn member_status(&self, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
         self.ask(how, MemberRequest::Status)
+    }
+
+    /// Return, as JSON, what that member knows about its health, and its log from the record with this number on.
+    fn report(&self, first: u64, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
+        self.ask(how, MemberRequest::Report(first))
     }
 
     /// Return the term, its leader, and all members.

@@ -18,6 +18,7 @@ use crate::cluster::net::{Authority, AuthorityError, Pem};
 use crate::cluster::node::{
     self, Certificates, Config, Member, MemberFailure, MemberPart, SecretSource, StartError,
 };
+use crate::cluster::store;
 
 /// None: the secret of this user on loopback; bytes or a path: that secret; False: no secret.
 impl FromPyObject<'_, '_> for SecretSource {
@@ -72,7 +73,7 @@ pub(in crate::bindings) fn endpoints(
     };
     let loopback = tls.is_none() && addresses.iter().all(is_loopback);
     let secret = secret.load(&cluster, loopback).map_err(wrong)?;
-    Ok(Endpoints { addresses, cluster, secret, tls })
+    Ok(Endpoints { addresses, cluster, secret, tls, stays: false })
 }
 
 /// A running member.
@@ -278,7 +279,7 @@ pub(in crate::bindings) fn make_authority(py: Python<'_>) -> PyResult<(String, S
     Ok((made.certificate().to_owned(), made.key().to_owned()))
 }
 
-/// Issue a certificate for these hosts, and return it with its key, in PEM.
+/// Issue a certificate with a name, for these hosts, and return it with its key, in PEM.
 ///
 /// The certificate and key in the arguments are those of an authority that `make_authority` has made.
 #[shielded]
@@ -287,10 +288,42 @@ pub(in crate::bindings) fn make_certificate(
     py: Python<'_>,
     certificate: &str,
     key: &str,
+    name: &str,
     hosts: Vec<String>,
 ) -> PyResult<(String, String)> {
-    let issued = py.detach(|| Authority::from_pem(certificate, key)?.issue(&hosts));
+    let issued = py.detach(|| Authority::from_pem(certificate, key)?.issue(name, &hosts));
     issued.map(|issued| (issued.certificate, issued.key)).map_err(|error| unissued(&error))
+}
+
+/// Return the named secret of a user, from the secret of the cluster.
+#[shielded]
+#[pyfunction]
+pub(in crate::bindings) fn named_secret(user: &str, cluster: &str, secret: SecretSource) -> PyResult<String> {
+    match secret.load(cluster, true).map_err(|error| errors::ConfigError::new_err(error.to_string()))? {
+        Some(secret) if secret.user().is_none() => Ok(secret.named(user)),
+        _ => {
+            Err(errors::ConfigError::new_err("secret: a named secret is made from the cluster's own secret"))
+        }
+    }
+}
+
+/// Return a differential backup from two full ones or, with ``combines``, a full one from its base and a differential one.
+#[shielded]
+#[pyfunction]
+pub(in crate::bindings) fn compare_backups(
+    py: Python<'_>,
+    base: PathBuf,
+    other: PathBuf,
+    combines: bool,
+) -> PyResult<Vec<u8>> {
+    let compared = py.detach(|| {
+        let read =
+            |path: &PathBuf| std::fs::read(path).map_err(|error| format!("{}: {error}", path.display()));
+        let compare = if combines { store::combine_backups } else { store::differential_backup };
+        compare(&read(&base)?.into(), &read(&other)?.into())
+            .map_err(|(is_base, what)| format!("{}: {what}", if is_base { &base } else { &other }.display()))
+    });
+    compared.map_err(errors::ConfigError::new_err)
 }
 
 fn unissued(error: &AuthorityError) -> PyErr {

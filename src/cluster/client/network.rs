@@ -55,6 +55,8 @@ pub struct Endpoints {
     pub secret: Option<Secret>,
     /// The certificates for TLS, if the members require TLS.
     pub tls: Option<Tls>,
+    /// Whether the client stays with these addresses, and does not move to the leader: to ask a member about itself.
+    pub stays: bool,
 }
 
 /// A client's [`Transport`] to the members of a cluster, over TCP.
@@ -182,6 +184,8 @@ const REVISION_REQUEST_ID: u64 = u64::MAX;
 const UNWATCH: u64 = u64::MAX - 1;
 /// The first frame version in which a watch gets more than one reply.
 const WATCHES: u16 = 2;
+/// The first frame version in which members report their health and their log.
+const REPORTS: u16 = 4;
 
 impl ClientNetwork {
     /// Starts the client's thread, which dials the members. If `wait` is true, requests wait for a member
@@ -762,6 +766,9 @@ impl NetworkTask {
     /// member leads, or to the next address, if the member has known of no leader twice in a row.
     fn leader_elsewhere(&mut self, here: &Hello, reply: MemberResult) -> Option<DialResult> {
         let Ok(MemberAnswer::Members { leader, members, .. }) = reply else { return None };
+        if self.endpoints.stays {
+            return None;
+        }
         let known = members.iter().filter(|member| !member.address.is_empty());
         let addresses: Vec<String> = known.map(|member| member.address.clone()).collect();
         if !addresses.is_empty() {
@@ -872,7 +879,9 @@ impl NetworkTask {
             let Some(pending) = self.waiting.get_mut(&id) else { continue };
             // Members of the first release have no subscriptions. On this error the watcher asks for each
             // batch instead.
-            if pending.is_watch() && out.version < WATCHES {
+            // A member closes the connection after a request that it does not know.
+            let is_report = matches!(pending.ask, MemberRequest::Report(_));
+            if (pending.is_watch() && out.version < WATCHES) || (is_report && out.version < REPORTS) {
                 if let Some(pending) = self.remove(id) {
                     pending.hears.last(Err(ReplicaError::Malformed));
                 }

@@ -11,6 +11,8 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use std::sync::Arc;
 
+use super::names::{AUTHORITY, ORGANIZATION};
+
 /// A certificate authority.
 pub struct Authority {
     certificate: String,
@@ -31,8 +33,6 @@ pub struct IssuedCertificate {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct AuthorityError(String);
-
-const NAME: &str = "Coterie authority";
 
 impl Authority {
     /// Creates an authority with a new key.
@@ -62,15 +62,15 @@ impl Authority {
         &self.key
     }
 
-    /// Issues a certificate for these host names or addresses. A client needs none of them.
-    pub fn issue(&self, names: &[String]) -> Result<IssuedCertificate, AuthorityError> {
+    /// Issues a certificate with this name, for these host names or addresses. A client needs none of them.
+    pub fn issue(&self, name: &str, names: &[String]) -> Result<IssuedCertificate, AuthorityError> {
         // The names are checked as the dialling end will parse them.
         if let Some(wrong) = names.iter().find(|name| ServerName::try_from(name.as_str()).is_err()) {
             return Err(AuthorityError(format!("{wrong:?} is neither a host name nor an address")));
         }
         let key = KeyPair::generate().map_err(complain)?;
         let mut params = CertificateParams::new(names.to_vec()).map_err(complain)?;
-        let name = names.first().map_or("a client", String::as_str);
+        params.distinguished_name.push(DnType::OrganizationName, ORGANIZATION);
         params.distinguished_name.push(DnType::CommonName, name);
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
@@ -102,7 +102,7 @@ impl Authority {
 /// be restored from its key.
 fn params() -> Result<CertificateParams, AuthorityError> {
     let mut params = CertificateParams::new(Vec::new()).map_err(complain)?;
-    params.distinguished_name.push(DnType::CommonName, NAME);
+    params.distinguished_name.push(DnType::CommonName, AUTHORITY);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
     Ok(params)

@@ -6,7 +6,7 @@ use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use super::secret::PROOF;
+use super::secret::{PROOF, USER};
 use super::tls::explained;
 use super::{HANDSHAKE_TIMEOUT, Secret};
 use crate::base::id::NodeId;
@@ -116,6 +116,13 @@ pub enum HandshakeRefusal {
     #[error("the refusing end is about to stop")]
     #[tag(6)]
     Stopping,
+    /// Roles are on, and the other end wants to be a member, but has the certificate of a client.
+    #[error(
+        "roles are on, and the name in this certificate is not that of a member: give the member a certificate with \
+         its own name, and add it to the cluster"
+    )]
+    #[tag(7)]
+    NoMember,
 }
 
 /// Why a connection could not be made.
@@ -200,7 +207,11 @@ pub async fn dial_in<S: AsyncRead + AsyncWrite + Unpin>(
     secret: Option<&Secret>,
 ) -> Result<Agreement, HandshakeError> {
     let handshake = async {
-        let ours = WireHello::new(hello, version, secret)?.to_bytes();
+        let mut ours = WireHello::new(hello, version, secret)?;
+        if let Some(user) = secret.and_then(Secret::user) {
+            ours.hello.name = format!("{USER}{user}");
+        }
+        let ours = ours.to_bytes();
         send(stream, &ours).await?;
         let theirs = receive(stream).await?;
         let opening: WireHello = decode(theirs.clone())?;
@@ -251,6 +262,9 @@ async fn accept_within<S: AsyncRead + AsyncWrite + Unpin>(
     in_time(timeout, async {
         let theirs = receive(stream).await?;
         let opening: WireHello = decode(theirs.clone())?;
+        let named =
+            secret.zip(opening.hello.user()).map(|(secret, user)| Secret::new(secret.named(user).as_bytes()));
+        let secret = named.as_ref().or(secret);
         let stranger = opening.refusal(&hello.cluster, version, secret);
         // An end that is refused does not learn the members and their addresses.
         let shown = if stranger.is_some() { hello.anonymous() } else { hello.clone() };
@@ -311,6 +325,11 @@ impl WireHello {
 }
 
 impl Hello {
+    /// Returns the name in the named secret of a client. It is proved only if the accepting end has a secret.
+    pub fn user(&self) -> Option<&str> {
+        self.name.strip_prefix(USER).filter(|_| self.party == ConnectionParty::Client)
+    }
+
     /// Returns the hello without the members and the address, for ends that are not authenticated.
     fn anonymous(&self) -> Self {
         Self { members: Vec::new(), address: String::new(), ..self.clone() }

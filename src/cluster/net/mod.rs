@@ -21,6 +21,7 @@
 mod authority;
 mod counters;
 mod handshake;
+mod names;
 mod outgoing;
 mod secret;
 mod stream;

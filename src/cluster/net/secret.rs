@@ -1,11 +1,18 @@
-//! The cluster's secret, and the proof that an end knows it without sending it.
+//! Secrets, and the proof that an end knows it without sending it.
 
 use ring::hmac;
 use std::fmt;
 
-/// The secret that the members and clients of a cluster share.
+/// The secret that the members and clients of a cluster share, or a named secret: that of one user, which members derive
+/// from theirs and the name.
 #[derive(Clone)]
-pub struct Secret(hmac::Key);
+pub struct Secret {
+    key: hmac::Key,
+    user: Option<String>,
+}
+
+/// The beginning of a named secret, `coterie-user:NAME:DIGITS`, and of the name in the hello of its client.
+pub(super) const USER: &str = "coterie-user:";
 
 /// The length of a proof, in bytes.
 pub(super) const PROOF: usize = 32;
@@ -13,13 +20,27 @@ pub(super) const PROOF: usize = 32;
 impl Secret {
     /// Returns the secret with these bytes, which should be at least 16.
     pub fn new(bytes: &[u8]) -> Self {
-        Self(hmac::Key::new(hmac::HMAC_SHA256, bytes))
+        let named =
+            std::str::from_utf8(bytes).ok().and_then(|text| text.strip_prefix(USER)?.rsplit_once(':'));
+        let user = named.filter(|(_, digits)| digits.len() == 2 * PROOF).map(|(user, _)| user.to_owned());
+        Self { key: hmac::Key::new(hmac::HMAC_SHA256, bytes), user }
+    }
+
+    /// Returns the name in a named secret.
+    pub fn user(&self) -> Option<&str> {
+        self.user.as_deref()
+    }
+
+    /// Returns the text of a user's named secret.
+    pub fn named(&self, user: &str) -> String {
+        let digits = self.prove("coterie: user", &[user.as_bytes()]).map(|byte| format!("{byte:02x}"));
+        format!("{USER}{user}:{}", digits.concat())
     }
 
     /// Returns the proof that this end knows the secret: a message authentication code over the handshake so
     /// far. `part` names the end, so that a proof cannot be sent back.
     pub(super) fn prove(&self, part: &str, transcript: &[&[u8]]) -> [u8; PROOF] {
-        let mut context = hmac::Context::with_key(&self.0);
+        let mut context = hmac::Context::with_key(&self.key);
         update(part, transcript, |bytes| context.update(bytes));
         let mut proof = [0; PROOF];
         proof.copy_from_slice(context.sign().as_ref());
@@ -31,7 +52,7 @@ impl Secret {
     pub(super) fn verify(&self, part: &str, transcript: &[&[u8]], proof: &[u8]) -> bool {
         let mut said = Vec::new();
         update(part, transcript, |bytes| said.extend_from_slice(bytes));
-        hmac::verify(&self.0, &said, proof).is_ok()
+        hmac::verify(&self.key, &said, proof).is_ok()
     }
 }
 

@@ -86,6 +86,13 @@ impl NetworkStream {
         }
     }
 
+    /// Returns the name in the certificate of the other end, which may be empty; `None` without TLS.
+    pub fn certified_name(&self) -> Option<String> {
+        let Self::Tls(stream) = self else { return None };
+        let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        Some(certificate.map(|certificate| super::names::name_in(certificate)).unwrap_or_default())
+    }
+
     /// Returns the underlying TCP connection.
     pub fn tcp(&self) -> &TcpStream {
         match self {

@@ -6,7 +6,7 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
@@ -22,12 +22,24 @@ pub enum Pem {
     Bytes(Vec<u8>),
 }
 
-/// The certificates of this end, and the authority that it trusts.
+/// The certificates of this end, and the authority that it trusts. Their files are read again for each new connection, so
+/// that they can be replaced without a restart.
 #[derive(Clone)]
 pub struct Tls {
+    sources: Arc<[Pem; 3]>,
+    loaded: Arc<Mutex<LoadedTls>>,
+}
+
+#[derive(Clone)]
+struct LoadedTls {
+    /// The contents from which this was made.
+    contents: Arc<[Vec<u8>; 3]>,
     client: TlsConnector,
     server: TlsAcceptor,
+    name: String,
 }
+
+const PARTS: [&str; 3] = ["the certificate", "the key", "the authority"];
 
 /// Why certificates cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -50,12 +62,50 @@ impl Tls {
     /// authority), its private key, and the authority that must have signed the certificates of the other
     /// ends.
     pub fn new(certificate: &Pem, key: &Pem, authority: &Pem) -> Result<Self, TlsError> {
-        let chain = certificate.certificates("the certificate")?;
-        let key = PrivateKeyDer::from_pem_slice(&key.bytes("the key")?)
-            .map_err(|error| unreadable(&key.named("the key"), &error))?;
+        // The program may change its working directory.
+        let sources = [certificate, key, authority].map(|source| match source {
+            Pem::File(path) => Pem::File(std::path::absolute(path).unwrap_or_else(|_| path.clone())),
+            Pem::Bytes(_) => source.clone(),
+        });
+        let loaded = Self::load(&sources, Self::read(&sources)?)?;
+        Ok(Self { sources: Arc::new(sources), loaded: Arc::new(Mutex::new(loaded)) })
+    }
+
+    /// Returns the name in this end's certificate, which may be empty.
+    pub fn name(&self) -> String {
+        self.loaded.lock().unwrap_or_else(PoisonError::into_inner).name.clone()
+    }
+
+    /// Loads the files if they have changed, and returns whether they have. After an error, such as for a new certificate
+    /// whose key is not there yet, the earlier ones stay in use.
+    pub fn reload(&self) -> Result<bool, TlsError> {
+        let contents = Self::read(&self.sources)?;
+        let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        let has_changed = *loaded.contents != contents;
+        if has_changed {
+            *loaded = Self::load(&self.sources, contents)?;
+        }
+        Ok(has_changed)
+    }
+
+    fn current(&self) -> LoadedTls {
+        // Members report the error, and clients learn of it when the earlier certificate is refused.
+        let _ = self.reload();
+        self.loaded.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn read([certificate, key, authority]: &[Pem; 3]) -> Result<[Vec<u8>; 3], TlsError> {
+        Ok([certificate.bytes(PARTS[0])?, key.bytes(PARTS[1])?, authority.bytes(PARTS[2])?])
+    }
+
+    fn load([certificate, key, authority]: &[Pem; 3], contents: [Vec<u8>; 3]) -> Result<LoadedTls, TlsError> {
+        let chain = certificate.certificates(PARTS[0], &contents[0])?;
+        let name = super::names::name_in(&chain[0]);
+        let key = PrivateKeyDer::from_pem_slice(&contents[1])
+            .map_err(|error| unreadable(&key.named(PARTS[1]), &error))?;
         let mut roots = RootCertStore::empty();
-        for root in authority.certificates("the authority")? {
-            roots.add(root).map_err(|error| unreadable(&authority.named("the authority"), &error))?;
+        for root in authority.certificates(PARTS[2], &contents[2])? {
+            roots.add(root).map_err(|error| unreadable(&authority.named(PARTS[2]), &error))?;
         }
         let roots = Arc::new(roots);
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -74,7 +124,12 @@ impl Tls {
             .with_protocol_versions(versions)
             .and_then(|builder| builder.with_client_cert_verifier(verifier).with_single_cert(chain, key))
             .map_err(|error| unfit(&error))?;
-        Ok(Self { client: Arc::new(client).into(), server: Arc::new(server).into() })
+        Ok(LoadedTls {
+            contents: Arc::new(contents),
+            client: Arc::new(client).into(),
+            server: Arc::new(server).into(),
+            name,
+        })
     }
 
     /// Performs the TLS handshake of the end that has dialled. The other end's certificate must be valid for
@@ -85,7 +140,7 @@ impl Tls {
         let host = host.trim_start_matches('[').trim_end_matches(']');
         let refused = |why: String| io::Error::new(io::ErrorKind::PermissionDenied, TlsError::Unfit(why));
         let name = ServerName::try_from(host.to_owned()).map_err(|error| refused(error.to_string()))?;
-        let connected = self.client.connect(name, stream).await;
+        let connected = self.current().client.connect(name, stream).await;
         connected.map(Into::into).map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData => refused(explained(&error)),
             _ => error,
@@ -94,14 +149,13 @@ impl Tls {
 
     /// Performs the TLS handshake of the end that was dialled.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<TlsStream> {
-        self.server.accept(stream).await.map(Into::into)
+        self.current().server.accept(stream).await.map(Into::into)
     }
 }
 
 impl Pem {
-    fn certificates(&self, what: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-        let bytes = self.bytes(what)?;
-        let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&bytes).collect();
+    fn certificates(&self, what: &str, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+        let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(bytes).collect();
         let found = found.map_err(|error| unreadable(&self.named(what), &error))?;
         if found.is_empty() {
             Err(unreadable(&self.named(what), &"the file contains no certificate"))

@@ -26,7 +26,7 @@ use crate::cluster::raft::{
 };
 use crate::cluster::replica::{Machine, ReplicaEvent, SessionLimits, SnapshotStore};
 use crate::cluster::store::{
-    BackupPages, CommandAnswer, KeyRange, OperationResult, RangeQuery, ReadAt, Store, StoreAnswer,
+    BackupPages, CommandAnswer, KeyRange, OperationResult, ROLES_KEY, RangeQuery, ReadAt, Store, StoreAnswer,
     StoreLimits, StoreQuery,
 };
 
@@ -38,8 +38,8 @@ pub struct BackupWriter {
     /// The pages so far; `None` before the first page.
     backup: Option<BackupPages>,
     length: u64,
-    /// The key at which the next page begins.
-    next: Bytes,
+    /// The keys of the next page.
+    next: KeyRange,
 }
 
 /// The contents of a finished backup.
@@ -60,17 +60,22 @@ impl BackupWriter {
         part.push(".part");
         let part = PathBuf::from(part);
         let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&part)?;
-        Ok(Self { path: path.to_owned(), part, file, backup: None, length: 0, next: Bytes::new() })
+        // The roles have a page of their own, because a range of all keys leaves them out. Only who may read everything
+        // may read them, so no backup lacks the keys that its maker could not see.
+        Ok(Self {
+            path: path.to_owned(),
+            part,
+            file,
+            backup: None,
+            length: 0,
+            next: KeyRange::One(Bytes::from_static(ROLES_KEY)),
+        })
     }
 
     /// Returns the query for the next page.
     pub fn query(&self) -> StoreQuery {
         let past = self.backup.as_ref().map_or(ReadAt::Now, |backup| ReadAt::At(backup.revision()));
-        StoreQuery::Range(RangeQuery {
-            past,
-            limit: PAGE,
-            ..RangeQuery::of(KeyRange::From(self.next.clone()))
-        })
+        StoreQuery::Range(RangeQuery { past, limit: PAGE, ..RangeQuery::of(self.next.clone()) })
     }
 
     /// Writes the answer to the last query as a page. Returns whether there are more pages.
@@ -82,9 +87,11 @@ impl BackupWriter {
         if self.length == 0 {
             self.length = backup.head().len() as u64;
         }
-        if let Some(last) = entries.last() {
-            self.next = [&last.key[..], &[0]].concat().into();
-        }
+        let is_first = matches!(self.next, KeyRange::One(_));
+        let last = entries.last().filter(|_| !is_first);
+        self.next =
+            last.map_or(KeyRange::all(), |last| KeyRange::From([&last.key[..], &[0]].concat().into()));
+        let more = more || is_first;
         let mut bytes = Vec::new();
         backup.add(entries, &mut bytes);
         if !more {

@@ -17,10 +17,11 @@ use crate::cluster::net::{
 use crate::cluster::replica::asks::{
     ASKS, AnswerEnvelope, MemberAnswer, MemberRequest, MemberResult, REPLIES, RequestEnvelope,
 };
-use crate::cluster::store::LeaseId;
+use crate::cluster::store::{Caller, LeaseId};
 
 /// A connection from a client.
 pub(super) struct ServedConnection {
+    pub(super) caller: Caller,
     out: OutgoingBytes,
     /// The version that was agreed on with the client.
     version: u16,
@@ -56,8 +57,9 @@ const LARGE: usize = 64 << 10;
 const OUT_BYTES_MAX: usize = 256 << 20;
 
 impl ServedConnection {
-    fn new(agreed: &Agreement) -> Self {
+    pub(super) fn new(agreed: &Agreement, caller: Caller) -> Self {
         Self {
+            caller,
             version: agreed.version,
             parts: agreed.parts(),
             out: OutgoingBytes::new(OUT_BYTES_MAX),
@@ -167,6 +169,7 @@ impl ServedConnection {
 const fn size(reply: &MemberResult) -> usize {
     match reply {
         Ok(MemberAnswer::Result { result, .. } | MemberAnswer::Queried(result)) => result.len(),
+        Ok(MemberAnswer::Report(report)) => report.len(),
         _ => 64,
     }
 }
@@ -200,11 +203,6 @@ pub(super) async fn serve(
     connection.close();
     let holds = std::mem::take(&mut *connection.holds.lock().unwrap_or_else(PoisonError::into_inner));
     inbox.push(MemberInput::Gone(connection, holds.into_iter().collect()));
-}
-
-/// Returns the state of a new connection.
-pub(super) fn connection(agreed: &Agreement) -> Arc<ServedConnection> {
-    Arc::new(ServedConnection::new(agreed))
 }
 
 async fn hear(
@@ -279,6 +277,7 @@ pub(super) const fn is_immediate(ask: &MemberRequest) -> bool {
         MemberRequest::Hold { .. }
             | MemberRequest::Status
             | MemberRequest::Members
+            | MemberRequest::Report(_)
             | MemberRequest::Unwatch(_)
     )
 }

@@ -44,6 +44,11 @@ pub(super) fn now() -> Instant {
     read(libc::CLOCK_MONOTONIC)
 }
 
+/// Returns the time of day, which only records for people have: it may jump.
+pub(super) fn since_1970() -> Duration {
+    read(libc::CLOCK_REALTIME).since(Instant::ZERO)
+}
+
 fn read(clock: libc::clockid_t) -> Instant {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `time` is a timespec to write to. The call cannot fail, because every supported kernel has this

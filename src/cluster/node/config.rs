@@ -30,6 +30,8 @@ pub struct Config {
     pub peers: BTreeMap<String, String>,
     /// The folder for the member's journal and snapshots. Each member needs its own.
     pub data_dir: PathBuf,
+    /// The file to which the member appends the audit trail.
+    pub audit: Option<PathBuf>,
     /// The name of the cluster. Default `coterie`.
     pub cluster: String,
     /// The secret that members and clients must prove to know.
@@ -133,6 +135,7 @@ impl Config {
             advertise: None,
             peers: BTreeMap::new(),
             data_dir: data_dir.into(),
+            audit: None,
             cluster: "coterie".to_owned(),
             secret: SecretSource::Automatic,
             tls: None,
@@ -199,6 +202,18 @@ impl Config {
         }
         let tls = self.tls.as_ref().map(Certificates::load).transpose()?;
         let secret = self.secret.load(&self.cluster, loopback && tls.is_none())?;
+        if let Some(user) = secret.as_ref().and_then(Secret::user) {
+            return complain(
+                "secret",
+                format!("is the named secret of {user:?}; members need the cluster's own"),
+            );
+        }
+        if self.audit.is_some() && self.format_version < store::CALLERS_FROM {
+            return complain(
+                "audit",
+                format!("needs format {}, but `format_version` is lower", store::CALLERS_FROM),
+            );
+        }
         let replica = self.replica();
         replica.check().map_err(|invalid| ConfigError {
             setting: invalid.setting,
@@ -220,6 +235,7 @@ impl Config {
             snapshot_log_entries: self.snapshot_entries,
             snapshot_log_bytes: self.snapshot_bytes,
             log_bytes_max: self.log_bytes_max,
+            entry_bytes_max: raft::RaftSettings::ENTRY_BYTES_MAX + store::CALLER_BYTES_MAX,
             ..raft::RaftSettings::default()
         };
         let semantics = self.format_version.min(store::SEMANTICS);

@@ -1,20 +1,26 @@
 //! The driver: passes inputs to the replica and performs the effects that the replica asks for, in order.
 
 mod asks;
+mod callers;
 mod closing;
 mod forming;
+mod report;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, PoisonError, mpsc};
+use std::time::Duration;
 use tokio::task::yield_now;
 
+use self::callers::HeldRequests;
 use self::closing::ClosingStage;
+use self::report::Observations;
 use super::clients::ServedConnection;
 use super::clock::{self, ThreadAlarm};
 use super::folder::{DataFolder, MemberIdentity};
 use super::inbox::{Inbox, MemberInput, RequestSource};
+use super::log::LogLevel;
 use super::network::MemberNetwork;
 use super::requests::RequestTable;
 use super::shared::{MemberPart, PublishedStatusHandle};
@@ -33,7 +39,7 @@ use crate::cluster::replica::asks::{MemberResult, ReplicaError};
 use crate::cluster::replica::{
     Machine, Replica, ReplicaEvent, ReplicaMessage, ReplicaRequest, SnapshotWriting,
 };
-use crate::cluster::store::Store;
+use crate::cluster::store::{Caller, Store};
 
 /// The state of a member's thread.
 pub(super) struct Driver {
@@ -79,6 +85,16 @@ pub(super) struct MemberWork {
     is_disk_full: bool,
     killed: bool,
     syncs: u64,
+    /// The semantics of the store; 0: it has applied nothing yet.
+    semantics: u16,
+    /// Who the callers in this process are.
+    own_caller: Caller,
+    held: HeldRequests,
+    observations: Observations,
+    /// When the new lines of the audit trail are written.
+    audit_at: Option<Instant>,
+    /// The leader that was logged last, with its term.
+    leader: Option<(u64, NodeId)>,
 }
 
 /// The id of all requests that the driver makes itself. Their answers are dropped.
@@ -89,6 +105,8 @@ const SHRUNK_MIN: u64 = 16 << 20;
 const PIECE_BYTES: usize = 256 << 10;
 /// The greatest number of pieces that wait to be written to disk.
 const PIECES_MAX: usize = 16;
+/// The time for which lines of the audit trail are collected, so that another thread is not woken for each write.
+const AUDIT_EVERY: Duration = Duration::from_millis(50);
 
 impl Driver {
     /// Runs the member until it is closed, is killed or fails. `meddle` is called before each batch of
@@ -108,6 +126,8 @@ impl Driver {
         while !self.has_ended() {
             let next = self.executor.next_alarm();
             let next = self.work.closing.as_ref().map_or(next, |closing| closing.next().min(next));
+            let next =
+                [self.work.held.until, self.work.audit_at].into_iter().flatten().fold(next, Instant::min);
             alarm.wait(next, &self.inbox).await;
             meddle();
             self.inbox.take(&mut batch);
@@ -118,6 +138,12 @@ impl Driver {
             }
             self.executor.expire(now);
             self.run_effects(now);
+            if self.release_held(now) {
+                self.run_effects(now);
+            }
+            if self.work.audit_at.is_some_and(|at| at <= now) {
+                self.write_audit();
+            }
             self.write_snapshot();
             self.check_disk_space(now);
             self.go_on_closing(now);
@@ -133,6 +159,10 @@ impl Driver {
 
     fn begin(&mut self, random: Random, records: Vec<RaftRecord>) {
         let now = clock::now();
+        self.work.observations.started = now;
+        self.work.own_caller = Caller { name: self.config.name.clone(), is_trusted: true };
+        let (address, folder) = (self.network.own().address, self.folder.path().display());
+        self.log(LogLevel::Info, format!("starts at {address}, with the data in {folder}"));
         self.executor.start(now, random, records);
         self.run_effects(now);
         self.begin_forming(now);
@@ -141,6 +171,9 @@ impl Driver {
     }
 
     fn take(&mut self, now: Instant, input: MemberInput) {
+        if let MemberInput::Message(peer, _) | MemberInput::Heard(peer) = input {
+            self.work.observations.heard.insert(peer, now);
+        }
         match input {
             MemberInput::Message(from, _) if self.work.foreign.contains(&from) => {}
             MemberInput::Message(from, message) => self.executor.receive(now, from, message),
@@ -154,7 +187,7 @@ impl Driver {
             MemberInput::Met(agreement) => self.handle_handshake(now, agreement),
             MemberInput::Told(members) => self.learn(members),
             MemberInput::Refused(refusal) => self.be_refused(refusal),
-            MemberInput::Synced(outcome) => self.synced(outcome),
+            MemberInput::Synced(outcome) => self.synced(now, outcome),
             MemberInput::Ask(asker, timeout, ask) => self.take_ask(now, asker, timeout, ask),
             MemberInput::Change(asker, deadline, changes) => self.take_change(now, asker, deadline, changes),
             MemberInput::Snapshots(Ok(request)) => self.ask([request]),
@@ -200,6 +233,7 @@ impl Driver {
             // The journal's thread ends early only after it has reported its error, so this result can be
             // ignored.
             let _ = self.syncs.send(sync);
+            self.work.observations.syncing = Some(clock::now());
         }
     }
 
@@ -222,15 +256,17 @@ impl Driver {
         for request in requests {
             if let ReplicaRequest::WorksBy(semantics) = request {
                 self.network.require(semantics);
+                self.work.semantics = semantics;
             }
             self.executor.request_later(RequestId(INTERNAL_REQUEST), request);
         }
     }
 
-    fn synced(&mut self, outcome: Result<(), wal::FileError>) {
+    fn synced(&mut self, now: Instant, outcome: Result<(), wal::FileError>) {
         match self.executor.journal.end_sync(outcome) {
             Ok(_) => {
                 self.work.syncs += 1;
+                self.work.observations.note_sync(now);
                 self.executor.synced();
             }
             Err(error) => self.fail(MemberFailure::journal(&self.folder.wal(), &error)),
@@ -242,6 +278,7 @@ impl Driver {
     }
 
     fn reply(&mut self, asker: RequestSource, reply: MemberResult) {
+        let reply = self.report_denial(&asker, reply);
         match asker {
             RequestSource::Local(respond) => respond(reply),
             RequestSource::Client(connection, id) => {
@@ -266,15 +303,19 @@ impl Driver {
 
     /// Asks the store for the next events of a watch.
     fn watch(&mut self, connection: &Arc<ServedConnection>, number: u64, subscription: Box<Subscription>) {
-        let request = subscription.request();
+        let request = subscription.request(&connection.caller);
         let id = self.work.requests.add(RequestSource::Watcher(Arc::clone(connection), number, subscription));
         connection.watches(number, Some(id));
         self.executor.request_later(id, request);
     }
 
+    fn log(&self, level: LogLevel, text: String) {
+        self.network.log.write(level, text);
+    }
+
     /// Records why the member cannot go on. The driver performs no more effects after this.
     fn fail(&mut self, failure: MemberFailure) {
-        tracing::error!(member = self.config.name, %failure, "stopped");
+        self.log(LogLevel::Error, format!("stops: {failure}"));
         self.work.failure.get_or_insert(failure);
     }
 
@@ -296,7 +337,12 @@ impl Driver {
                 self.reply(asker, Err(ReplicaError::Unknown));
             }
         }
-        for input in self.inbox.close() {
+        if !self.work.killed {
+            self.write_audit();
+        }
+        let held = std::mem::take(&mut self.work.held).requests.into_iter();
+        let held = held.map(|(asker, _, ask)| MemberInput::Ask(asker, Duration::ZERO, ask));
+        for input in held.chain(self.inbox.close()) {
             if let MemberInput::Ask(asker, ..) | MemberInput::Change(asker, ..) = input {
                 let why = self.work.failure.as_ref().map_or("closed".to_owned(), ToString::to_string);
                 self.reply(asker, Err(ReplicaError::Stopped(why.into())));
@@ -331,15 +377,13 @@ impl Driver {
             }
             ReplicaEvent::Raft(raft::RaftEvent::Discard(snapshot)) => self.send_snapshot_job(SnapshotJob::Discard(snapshot)),
             ReplicaEvent::Raft(raft::RaftEvent::Role { role, term, leader }) => {
-                let revision = self.with_machine(|machine| machine.state().revision());
-                let leader = leader.map(|leader| self.name_of(leader));
-                tracing::info!(member = self.config.name, ?role, term, leader, revision, "role");
+                self.log_election(role, term, leader);
             }
             ReplicaEvent::Raft(raft::RaftEvent::Membership(index, membership)) => {
                 self.network.set_members(&membership);
                 self.work.membership = membership;
                 let members: Vec<String> = self.work.membership.each().map(|id| self.name_of(id)).collect();
-                tracing::info!(member = self.config.name, index, members = members.join(" "), "membership");
+                self.log(LogLevel::Info, format!("the members are {}, since entry {index}", members.join(", ")));
                 self.shared.update(|status| status.awaited.clear());
                 self.write_identity();
             }
@@ -354,14 +398,50 @@ impl Driver {
             event => {
                 let asked = self.with_machine(|machine| machine.hear(event));
                 self.ask(asked);
-                self.return_memory();
+                self.follow_store();
             }
         }
     }
 
-    /// Returns memory to the system once the store has shrunk by a quarter, after a deletion or a compaction.
-    fn return_memory(&mut self) {
-        let bytes = self.with_machine(|machine| machine.state().bytes());
+    fn log_election(&mut self, role: raft::RaftRole, term: u64, leader: Option<NodeId>) {
+        let before = std::mem::replace(&mut self.work.leader, leader.map(|leader| (term, leader)));
+        let text = match (leader, before) {
+            (Some(_), _) if before == self.work.leader => return,
+            (Some(_), _) if role == raft::RaftRole::Leader => {
+                format!("was elected the leader of term {term}")
+            }
+            (Some(leader), _) => format!("follows the leader {} in term {term}", self.name_of(leader)),
+            (None, _) if role == raft::RaftRole::Candidate => format!("asks for votes in term {term}"),
+            (None, Some((_, leader))) if leader == self.replica().id() => {
+                "is no longer the leader".to_owned()
+            }
+            (None, Some((_, leader))) => format!("no longer follows the leader {}", self.name_of(leader)),
+            (None, None) => return,
+        };
+        self.log(LogLevel::Info, text);
+    }
+
+    /// Passes the new lines of the audit trail to the thread that writes them.
+    fn write_audit(&mut self) {
+        if self.work.audit_at.take().is_some() {
+            let lines = self.with_machine(|machine| machine.state_mut().take_audit_lines());
+            self.send_snapshot_job(SnapshotJob::Audit(lines));
+        }
+    }
+
+    /// Does what follows from changes of the store, for the network, the audit file and the memory.
+    fn follow_store(&mut self) {
+        let (bytes, has_roles, has_lines) = self.with_machine(|machine| {
+            let store = machine.state();
+            (store.bytes(), store.has_roles(), store.has_audit_lines())
+        });
+        if self.network.has_roles.replace(has_roles) != has_roles {
+            self.log(LogLevel::Info, format!("roles are {}", if has_roles { "on" } else { "off" }));
+        }
+        if has_lines && self.work.audit_at.is_none() {
+            self.work.audit_at = Some(clock::now() + AUDIT_EVERY);
+        }
+        // Memory is returned to the system once the store has shrunk by a quarter, after a deletion or a compaction.
         self.work.largest = self.work.largest.max(bytes);
         if self.work.largest - bytes > SHRUNK_MIN.max(self.work.largest / 4) {
             self.work.largest = bytes;
@@ -382,9 +462,16 @@ impl Driver {
     fn install(&mut self, snapshot: &Snapshot) {
         match snapshots::load(&self.folder.snapshots(), snapshot) {
             Ok(bytes) => {
+                self.write_audit();
                 let asked = self.with_machine(|machine| machine.install(snapshot, bytes));
                 self.ask(asked);
-                self.return_memory();
+                self.follow_store();
+                // The file says at once which lines the snapshot stands for.
+                self.work.audit_at = self.config.audit.as_ref().map(|_| Instant::ZERO);
+                self.log(
+                    LogLevel::Info,
+                    format!("has loaded a snapshot up to entry {}", snapshot.id.last.index),
+                );
             }
             Err(failure) => self.fail(failure),
         }
@@ -400,6 +487,7 @@ impl Driver {
     fn begin_snapshot(&mut self) {
         // A second snapshot would wait behind the first and replace it at once.
         if self.work.writing.is_none() && self.pieces.load(Relaxed) == 0 {
+            self.write_audit();
             let version = self.network.version_of_all(self.work.membership.each());
             let writing = self.with_machine(|machine| machine.begin_snapshot(version));
             self.work.writing = Some(writing);
@@ -411,14 +499,12 @@ impl Driver {
     /// were applied since the last one.
     fn rewrite_snapshot(&mut self, snapshot: SnapshotId, to: NodeId) {
         if self.work.too_new.insert(to, snapshot) != Some(snapshot) {
-            let peer = self.network.find(to).map(|known| known.name);
-            tracing::warn!(
-                member = self.config.name,
-                peer,
-                index = snapshot.last.index,
-                "a snapshot was not sent, because the peer has an older version: upgrade the peer, or wait \
-                 for a new snapshot after the next write"
+            let peer = self.name_of(to);
+            let text = format!(
+                "a snapshot was not sent, because {peer} has an older version: upgrade it, or wait for a new \
+                 snapshot after the next write"
             );
+            self.log(LogLevel::Warning, text);
         }
     }
 

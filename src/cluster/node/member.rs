@@ -9,6 +9,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use super::audit_file::AuditFile;
 use super::config::{Checked, cluster_id};
 use super::driver::{Driver, MemberWork};
 use super::files::FolderFiles;
@@ -112,7 +113,7 @@ impl Member {
         listener: StdListener,
         address: SocketAddr,
     ) -> Result<Self, StartError> {
-        let OpenedFolder { mut files, wal, records, card, mut random } = opened;
+        let OpenedFolder { mut files, wal, records, card, mut random, audit } = opened;
         let config = checked.config;
         let (id, name) = (card.id, config.name.clone());
         let replica = Replica::new(id, checked.replica).map_err(|invalid| ConfigError {
@@ -120,7 +121,11 @@ impl Member {
             complaint: invalid.complaint.to_owned(),
         })?;
         let limits = StoreLimits { quota: config.quota, ..StoreLimits::default() };
-        let machine = Machine::open(id, Store::new(limits), SessionLimits::default(), SnapshotStore::new());
+        let mut store = Store::new(limits);
+        if audit.is_some() {
+            store.keep_audit_lines();
+        }
+        let machine = Machine::open(id, store, SessionLimits::default(), SnapshotStore::new());
         let shared = Arc::new(PublishedStatus::new(machine, first_status(&config, id, &address)));
         let inbox = Arc::new(Inbox::new());
         let end = Arc::new(MemberEnd::default());
@@ -152,7 +157,7 @@ impl Member {
         let pieces = Arc::new(AtomicUsize::new(0));
         threads.push(spawn(&name, "snapshots", {
             let (inbox, pieces) = (Arc::clone(&inbox), Arc::clone(&pieces));
-            move || snapshots::run(snap, reserve, &to_do, &pieces, &inbox)
+            move || snapshots::run(snap, (reserve, audit), &to_do, &pieces, &inbox)
         })?);
         let secrets = (checked.secret, checked.tls);
         threads.push(spawn(&name, "member", {
@@ -355,6 +360,7 @@ struct OpenedFolder {
     records: Vec<RaftRecord>,
     card: MemberIdentity,
     random: Random,
+    audit: Option<AuditFile>,
 }
 
 impl OpenedFolder {
@@ -364,6 +370,12 @@ impl OpenedFolder {
         if let Some(card) = &card {
             card.check(config)?;
         }
+        let open_audit = |path: &PathBuf| {
+            let complain =
+                |error| ConfigError { setting: "audit", complaint: format!("{}: {error}", path.display()) };
+            AuditFile::open(path).map_err(complain)
+        };
+        let audit = config.audit.as_ref().map(open_audit).transpose()?;
         let journal = |error| MemberFailure::journal(&folder.wal(), &error);
         let mut files = FolderFiles::new(folder.wal(), Arc::clone(folder.reserve()));
         let (mut wal, recovery) = Wal::open(&mut files, checked.wal).map_err(journal)?;
@@ -421,7 +433,7 @@ impl OpenedFolder {
         ) {
             snapshots::tidy(&folder.snapshots(), None)?;
         }
-        Ok(Self { files, wal, records, card, random })
+        Ok(Self { files, wal, records, card, random, audit })
     }
 
     /// Listens at the address in the settings. If their port is 0, uses the port of the first start.

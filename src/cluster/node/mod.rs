@@ -17,6 +17,7 @@
 //!   connection.
 //! - `files`, `folder`, `snapshots`: the disk. A write or a sync that fails ends the member and is never
 //!   retried.
+//! - `log`, `audit_file`: what the member tells its operators.
 //! - `member`: the handle. Everything else is private.
 //!
 //! **Identity.** A member chooses a random id at its first start, and makes it durable in the journal before
@@ -24,6 +25,7 @@
 //! and forms the cluster with them, unless one of them belongs to a cluster already. From then on the log
 //! determines the members; names and addresses are hints that members exchange.
 
+mod audit_file;
 mod backup;
 mod clients;
 mod clock;
@@ -33,6 +35,7 @@ mod failure;
 mod files;
 mod folder;
 mod inbox;
+mod log;
 mod member;
 mod network;
 mod requests;

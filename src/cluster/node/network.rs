@@ -6,6 +6,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, RawFd};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -18,9 +19,11 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 use super::clients::{self, ServedConnection};
 use super::inbox::{Inbox, MemberInput};
+use super::log::{LogLevel, MemberLog};
 use crate::base::id::NodeId;
 use crate::base::protocol::PeerLink;
 use crate::base::random::Random;
+use crate::base::time::Instant;
 use crate::base::wire::frame::{self, Frame};
 use crate::base::wire::{Decode, Encode, VERSION_MIN};
 use crate::cluster::net::{
@@ -31,15 +34,21 @@ use crate::cluster::net::{
 };
 use crate::cluster::raft::Membership;
 use crate::cluster::replica::ReplicaMessage;
+use crate::cluster::store::Caller;
 
 /// All connections of a member.
 pub(super) struct MemberNetwork {
+    pub(super) log: MemberLog,
+    /// Whether roles are on, as far as this member has applied its log.
+    pub(super) has_roles: Cell<bool>,
+    /// The names in the certificates of the members that this one has dialled.
+    certified: RefCell<BTreeSet<String>>,
     own: RefCell<Hello>,
     life: u64,
     /// The newest protocol version that this member speaks.
     version: u16,
-    /// The version that was agreed on with each member in their last handshake.
-    versions: RefCell<BTreeMap<NodeId, u16>>,
+    /// The version that was agreed on with each member in their last handshake, and since when it is that one.
+    versions: RefCell<BTreeMap<NodeId, (u16, Instant)>>,
     /// The oldest version that a peer may speak. The semantics of the log raise it.
     version_min: Cell<u16>,
     secret: Option<Secret>,
@@ -77,6 +86,8 @@ struct DialledPeer {
     id: Cell<Option<NodeId>>,
     out: OutgoingBytes,
     up: Cell<bool>,
+    /// Why the last attempt to connect has failed.
+    trouble: RefCell<Option<String>>,
     /// The version that was agreed on for this connection.
     version: Cell<u16>,
     /// Whether a test has cut the peer off: messages in both directions are dropped silently.
@@ -123,6 +134,9 @@ impl MemberNetwork {
     ) -> Rc<Self> {
         let directory = own.members.iter().map(|known| (known.id, known.clone())).collect();
         Rc::new(Self {
+            log: MemberLog::new(own.name.clone()),
+            has_roles: Cell::new(false),
+            certified: RefCell::default(),
             own: RefCell::new(own),
             life,
             version,
@@ -168,17 +182,43 @@ impl MemberNetwork {
         let own = self.own.borrow().id;
         let versions = self.versions.borrow();
         let others = members.into_iter().filter(|id| *id != own);
-        let spoken = others.map(|id| versions.get(&id).copied().unwrap_or(VERSION_MIN));
+        let spoken = others.map(|id| versions.get(&id).map_or(VERSION_MIN, |(version, _)| *version));
         spoken.min().unwrap_or(self.version).min(self.version)
     }
 
     /// Records the version that was agreed on with a member.
     fn note_version(&self, agreement: &Agreement) {
         let Agreement { hello, version, .. } = agreement;
-        let before = self.versions.borrow_mut().insert(hello.id, *version);
-        if before != Some(*version) {
-            tracing::info!(peer = hello.name, version, newest = self.version, "version agreed on");
+        let mut versions = self.versions.borrow_mut();
+        if versions.get(&hello.id).is_none_or(|(before, _)| before != version) {
+            versions.insert(hello.id, (*version, super::clock::now()));
+            if *version < self.version {
+                let (peer, own) = (&hello.name, self.version);
+                self.log.write(
+                    LogLevel::Info,
+                    format!("{peer} uses format {version}, and this member format {own}"),
+                );
+            }
         }
+    }
+
+    /// Returns the version that a member speaks, with the time since when, and why it cannot be dialled.
+    pub(super) fn state_of(&self, id: NodeId) -> (Option<(u16, Instant)>, Option<String>) {
+        let peer = self.find(id).and_then(|known| self.peers.borrow().get(&known.name).cloned());
+        (self.versions.borrow().get(&id).copied(), peer.and_then(|peer| peer.trouble.borrow().clone()))
+    }
+
+    /// Loads the files of the certificates if they have changed. Returns why they cannot be used.
+    pub(super) fn certificate_trouble(&self) -> Option<String> {
+        let reloaded = self.tls.as_ref()?.reload();
+        match &reloaded {
+            Ok(true) => self.log.write(LogLevel::Info, "uses new certificates".to_owned()),
+            Ok(false) => {}
+            Err(error) => {
+                self.log.once(LogLevel::Warning, format!("keeps its earlier certificates: {error}"));
+            }
+        }
+        reloaded.err().map(|error| error.to_string())
     }
 
     /// Returns the peers to which this member has a connection.
@@ -307,6 +347,7 @@ impl MemberNetwork {
             id: Cell::new(id),
             out: OutgoingBytes::new(PEER_BYTES_MAX),
             up: Cell::new(false),
+            trouble: RefCell::default(),
             version: Cell::new(VERSION_MIN),
             cut: Cell::new(false),
             redial: Notify::new(),
@@ -328,6 +369,8 @@ impl MemberNetwork {
             match self.introduce(&address, ConnectionParty::Peer).await {
                 Ok((stream, agreement, socket)) if agreement.hello.name == peer.name => {
                     (pause, refused) = (PAUSE_MIN, false);
+                    peer.trouble.take();
+                    self.certified.borrow_mut().extend(stream.certified_name());
                     self.send_to_peer(&peer, stream, agreement, socket).await;
                     if peer.out.is_closed() {
                         return; // this member ends
@@ -336,12 +379,8 @@ impl MemberNetwork {
                 Ok((stream, agreement, socket)) => {
                     drop(socket);
                     drop(stream);
-                    tracing::warn!(
-                        address,
-                        found = agreement.hello.name,
-                        wanted = peer.name,
-                        "another member answers at this address"
-                    );
+                    let why = format!("the member {:?} answers there", agreement.hello.name);
+                    self.note_trouble(&peer, LogLevel::Warning, &address, &why);
                 }
                 Err(HandshakeError::Network(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
                     // No process listens there, so the peer's process has ended. Reported once, this lets the
@@ -350,19 +389,28 @@ impl MemberNetwork {
                         self.inbox.push(MemberInput::Link(id, PeerLink::Refused));
                     }
                     refused = true;
+                    self.note_trouble(&peer, LogLevel::Info, &address, &"nothing listens there");
                 }
                 // The peer will be back, or is dialled again in vain: no reason to worry the user.
                 Err(HandshakeError::ByPeer(HandshakeRefusal::Stopping)) => {}
                 Err(HandshakeError::ByPeer(refusal)) => {
-                    tracing::warn!(peer = peer.name, %refusal, "refused");
+                    self.note_trouble(&peer, LogLevel::Warning, &address, &format!("it refuses: {refusal}"));
                     self.inbox.push(MemberInput::Refused(refusal));
                 }
-                Err(error) => tracing::debug!(peer = peer.name, %error, "no connection"),
+                Err(error) => self.note_trouble(&peer, LogLevel::Info, &address, &error),
             }
             let drawn = self.random.borrow_mut().below(pause.as_nanos() as u64);
             let wait = pause / 2 + Duration::from_nanos(drawn);
             let _ = timeout(wait, peer.redial.notified()).await;
             pause = (pause * 2).min(PAUSE_MAX);
+        }
+    }
+
+    /// Notes why a peer cannot be dialled, and logs it unless the last attempt has failed for the same reason.
+    fn note_trouble(&self, peer: &DialledPeer, level: LogLevel, address: &str, why: &dyn std::fmt::Display) {
+        let why = why.to_string();
+        if peer.trouble.replace(Some(why.clone())).as_ref() != Some(&why) {
+            self.log.once(level, format!("cannot connect to {} ({address}): {why}", peer.name));
         }
     }
 
@@ -372,6 +420,7 @@ impl MemberNetwork {
         address: &str,
         party: ConnectionParty,
     ) -> Result<(NetworkStream, Agreement, KnownSocket), HandshakeError> {
+        self.certificate_trouble();
         let connected = timeout(HANDSHAKE_TIMEOUT, connect(address, self.tls.as_ref())).await;
         let mut stream = connected.map_err(|_| HandshakeError::TooSlow)??;
         let socket = self.register(stream.tcp());
@@ -400,7 +449,7 @@ impl MemberNetwork {
         peer.up.set(true);
         self.by_id.borrow_mut().insert(id, Rc::clone(peer));
         Counters::count(&self.counters.connected);
-        tracing::info!(peer = peer.name, "connected to a member");
+        self.log.write(LogLevel::Info, format!("connected to {}", peer.name));
         self.inbox.push(MemberInput::Met(agreement));
         self.inbox.push(MemberInput::Link(id, PeerLink::Up));
         let (receiving, mut sending) = stream.split();
@@ -415,7 +464,9 @@ impl MemberNetwork {
         peer.up.set(false);
         drop(socket);
         drop(sending);
-        tracing::info!(peer = peer.name, "lost the connection to a member");
+        if !peer.out.is_closed() {
+            self.log.write(LogLevel::Info, format!("lost the connection to {}", peer.name));
+        }
         self.inbox.push(MemberInput::Link(id, PeerLink::Down));
     }
 
@@ -459,20 +510,20 @@ impl MemberNetwork {
                     Counters::count(&self.counters.too_many);
                     drop(stream);
                 }
-                Ok((stream, _)) => {
+                Ok((stream, from)) => {
                     Counters::count(&self.counters.accepted);
-                    tokio::task::spawn_local(Rc::clone(&self).serve(stream));
+                    tokio::task::spawn_local(Rc::clone(&self).serve(stream, from));
                 }
                 // For example, the process has no free descriptors. The open connections are not affected.
                 Err(error) => {
-                    tracing::warn!(%error, "could not accept a connection");
+                    self.log.once(LogLevel::Warning, format!("cannot accept connections: {error}"));
                     sleep(Duration::from_millis(50)).await;
                 }
             }
         }
     }
 
-    async fn serve(self: Rc<Self>, stream: TcpStream) {
+    async fn serve(self: Rc<Self>, stream: TcpStream, from: SocketAddr) {
         let socket = self.register(&stream);
         self.handshakes.set(self.handshakes.get() + 1);
         let outcome = self.shake_hands(stream, socket).await;
@@ -480,9 +531,27 @@ impl MemberNetwork {
         match outcome {
             Ok((stream, agreement, socket)) => match agreement.hello.party {
                 ConnectionParty::Peer => self.receive_from_peer(stream, agreement, socket).await,
-                ConnectionParty::Client => self.serve_client(stream, &agreement, socket).await,
+                ConnectionParty::Client => self.serve_client(stream, &agreement, socket, from).await,
             },
-            Err(refused) => self.count(&refused),
+            Err(refused) => {
+                self.count(&refused);
+                let level = match refused {
+                    // Checks of the port and clients that have found another member end in this way.
+                    HandshakeError::Network(error) if error.kind() != io::ErrorKind::InvalidData => return,
+                    HandshakeError::Here(HandshakeRefusal::Stopping) => return,
+                    HandshakeError::TooSlow | HandshakeError::Garbage(_) => LogLevel::Info,
+                    _ => LogLevel::Warning,
+                };
+                let why = match refused {
+                    HandshakeError::Here(HandshakeRefusal::Secret) => {
+                        "its secret is not that of the cluster".to_owned()
+                    }
+                    HandshakeError::Here(refusal) => refusal.to_string(),
+                    HandshakeError::Network(_) => format!("TLS has failed: {refused}"),
+                    _ => refused.to_string(),
+                };
+                self.log.once(level, format!("refused a connection from {}, because {why}", from.ip()));
+            }
         }
     }
 
@@ -492,14 +561,11 @@ impl MemberNetwork {
         socket: KnownSocket,
     ) -> Result<(NetworkStream, Agreement, KnownSocket), HandshakeError> {
         prepare(&stream)?;
+        self.certificate_trouble();
         let mut stream = match &self.tls {
             None => NetworkStream::Plain(stream),
             Some(tls) => match timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await {
                 Ok(Ok(stream)) => NetworkStream::Tls(Box::new(stream)),
-                // The other end has no certificate from this cluster's authority.
-                Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
-                    return Err(HandshakeError::Here(HandshakeRefusal::Secret));
-                }
                 Ok(Err(error)) => return Err(error.into()),
                 Err(_) => return Err(HandshakeError::TooSlow),
             },
@@ -509,11 +575,37 @@ impl MemberNetwork {
         let socket = socket;
         let own = self.own.borrow().clone();
         let secret = self.secret.as_ref();
+        let may_be_member = !self.has_roles.get() || self.is_of_a_member(stream.certified_name().as_ref());
         let agreement = accept(&mut stream, &own, self.version, secret, |hello, version| {
-            self.refusal_for(hello, version)
+            let is_impostor = hello.party == ConnectionParty::Peer && !may_be_member;
+            is_impostor.then_some(HandshakeRefusal::NoMember).or_else(|| self.refusal_for(hello, version))
         })
         .await?;
         Ok((stream, agreement, socket))
+    }
+
+    /// Returns whether the name in a certificate is one that members have; true without TLS. A member's certificate need not
+    /// have the member's name, and members may share one.
+    fn is_of_a_member(&self, certified: Option<&String>) -> bool {
+        certified.zip(self.tls.as_ref()).is_none_or(|(name, tls)| {
+            *name == tls.name()
+                || self.certified.borrow().contains(name)
+                || self.directory.borrow().values().any(|known| known.name == *name)
+        })
+    }
+
+    /// Returns who a client is.
+    fn identify(&self, stream: &NetworkStream, hello: &Hello) -> Caller {
+        let certified = stream.certified_name();
+        let is_of_a_member = self.is_of_a_member(certified.as_ref());
+        let certified = certified.unwrap_or_default();
+        match hello.user().filter(|_| self.secret.is_some()) {
+            // A client's own certificate comes first: with the cluster's secret, it could make any named one.
+            Some(user) if is_of_a_member || certified.is_empty() => {
+                Caller { name: user.to_owned(), is_trusted: false }
+            }
+            _ => Caller { name: certified, is_trusted: is_of_a_member },
+        }
     }
 
     /// Returns the refusal for a peer of an earlier release, which would execute commands differently.
@@ -556,7 +648,12 @@ impl MemberNetwork {
             HandshakeError::Here(HandshakeRefusal::Version { .. }) => &counters.other_versions,
             HandshakeError::Here(HandshakeRefusal::NameTaken { .. }) => &counters.names_taken,
             HandshakeError::Here(HandshakeRefusal::Full | HandshakeRefusal::Stopping) => &counters.too_many,
-            HandshakeError::Here(HandshakeRefusal::Secret) | HandshakeError::ByPeer(_) => &counters.strangers,
+            HandshakeError::Here(HandshakeRefusal::Secret | HandshakeRefusal::NoMember)
+            | HandshakeError::ByPeer(_) => &counters.strangers,
+            // The other end has no certificate from this cluster's authority.
+            HandshakeError::Network(error) if error.kind() == io::ErrorKind::InvalidData => {
+                &counters.strangers
+            }
             HandshakeError::Network(_) => &counters.half_open,
         };
         Counters::count(counter);
@@ -655,14 +752,24 @@ impl MemberNetwork {
         }
     }
 
-    async fn serve_client(self: &Rc<Self>, stream: NetworkStream, agreed: &Agreement, socket: KnownSocket) {
-        let connection = clients::connection(agreed);
+    async fn serve_client(
+        self: &Rc<Self>,
+        stream: NetworkStream,
+        agreed: &Agreement,
+        socket: KnownSocket,
+        from: SocketAddr,
+    ) {
+        let caller = self.identify(&stream, &agreed.hello);
+        let client = format!("{} at {from}", caller.described());
+        self.log.write(LogLevel::Debug, format!("{client} has connected"));
+        let connection = Arc::new(ServedConnection::new(agreed, caller));
         let number = self.next_client.get();
         self.next_client.set(number + 1);
         self.clients.borrow_mut().insert(number, Arc::clone(&connection));
         clients::serve(connection, stream.split(), &self.inbox, &self.counters).await;
         drop(socket);
         self.clients.borrow_mut().remove(&number);
+        self.log.write(LogLevel::Debug, format!("{client} has left"));
     }
 
     /// Returns the connections of all clients.

@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, mpsc};
 
 use super::MemberFailure;
+use super::audit_file::AuditFile;
 use super::folder::sync_folder;
 use super::inbox::{Inbox, MemberInput};
 use super::reserve::Reserve;
@@ -22,6 +23,7 @@ use crate::base::id::NodeId;
 use crate::cluster::net::OwnedSocket;
 use crate::cluster::raft::{self, Snapshot, SnapshotId};
 use crate::cluster::replica::ReplicaRequest;
+use crate::cluster::store::AuditLines;
 
 /// A job of the thread for snapshots.
 #[derive(Debug)]
@@ -39,18 +41,20 @@ pub(super) enum SnapshotJob {
     Remove(PathBuf),
     /// Returns free memory to the system. This is done here because it takes milliseconds, too.
     TrimMemory,
+    /// Appends to the audit file. This is done here because the file must be synced before a snapshot is complete.
+    Audit(AuditLines),
 }
 
 /// Runs the jobs in order until the member closes their channel. `pieces` counts the parts of this member's
 /// own snapshot that wait to be written.
 pub(super) fn run(
     path: PathBuf,
-    reserve: Arc<Reserve>,
+    (reserve, audit): (Arc<Reserve>, Option<AuditFile>),
     jobs: &mpsc::Receiver<SnapshotJob>,
     pieces: &AtomicUsize,
     inbox: &Inbox,
 ) {
-    let mut snapshots = SnapshotFiles { path, reserve, parts: BTreeMap::new() };
+    let mut snapshots = SnapshotFiles { path, reserve, audit, parts: BTreeMap::new() };
     for job in jobs {
         let piece = matches!(job, SnapshotJob::Append { .. });
         let result = snapshots.take(job);
@@ -74,6 +78,8 @@ pub(super) fn run(
             }
         }
     }
+    // The member has ended. After a failure, its next start writes the lines again.
+    let _ = snapshots.audit.as_ref().map(AuditFile::sync);
 }
 
 /// Returns free memory to the system. By itself glibc does so only at the end of its heap, where something nearly always
@@ -153,25 +159,32 @@ enum SnapshotJobResult {
 struct SnapshotFiles {
     path: PathBuf,
     reserve: Arc<Reserve>,
+    audit: Option<AuditFile>,
     /// The incomplete snapshots, with the number of bytes that each has so far.
     parts: BTreeMap<SnapshotId, (OwnedSocket<File>, u64)>,
 }
 
 impl SnapshotFiles {
     fn take(&mut self, job: SnapshotJob) -> Result<SnapshotJobResult, MemberFailure> {
+        match (&job, &mut self.audit) {
+            (SnapshotJob::Audit(lines), Some(audit)) => audit.append(lines)?,
+            (SnapshotJob::Append { last: true, .. }, Some(audit)) => audit.sync()?,
+            _ => {}
+        }
         let (path, complaint) = match &job {
             SnapshotJob::Write { id, .. }
             | SnapshotJob::Append { id, .. }
             | SnapshotJob::Read { id, .. }
             | SnapshotJob::Discard(id) => (self.path.join(name(*id, FINISHED)), "could not be written"),
             SnapshotJob::Remove(path) => (path.clone(), "could not be removed"),
-            SnapshotJob::TrimMemory => (self.path.clone(), "could not be used"),
+            SnapshotJob::TrimMemory | SnapshotJob::Audit(_) => (self.path.clone(), "could not be used"),
         };
         self.perform(job).map_err(|error| MemberFailure::storage(path, complaint, &error))
     }
 
     fn perform(&mut self, job: SnapshotJob) -> io::Result<SnapshotJobResult> {
         match job {
+            SnapshotJob::Audit(_) => Ok(SnapshotJobResult::Nothing),
             SnapshotJob::Write { id, length, offset, data } => {
                 let there = self.write(id, length, offset, &data)?;
                 Ok(SnapshotJobResult::Ask(ReplicaRequest::Raft(raft::RaftRequest::Written {

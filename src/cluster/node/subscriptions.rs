@@ -7,7 +7,7 @@ use crate::base::time::Instant;
 use crate::base::wire::{Decode, Encode};
 use crate::cluster::replica::asks::{MemberAnswer, MemberResult};
 use crate::cluster::replica::{Consistency, ReplicaRequest};
-use crate::cluster::store::{self, StoreQuery, WatchQuery};
+use crate::cluster::store::{self, Caller, StoreQuery, WatchQuery};
 
 /// A watch that a client has subscribed to.
 #[derive(Clone, Debug, PartialEq)]
@@ -24,8 +24,9 @@ impl Subscription {
 
     /// Returns the next request to the replica. A stale read is enough, because the revision in the query
     /// ensures that no event is repeated or left out.
-    pub(super) fn request(&self) -> ReplicaRequest {
+    pub(super) fn request(&self, caller: &Caller) -> ReplicaRequest {
         let query = StoreQuery::Watch(WatchQuery { wait: true, ..self.watch.clone() }).to_bytes();
+        let query = if caller.is_trusted { query } else { caller.sign(&query, 0) };
         ReplicaRequest::Query { query, consistency: Consistency::Stale, deadline: Instant::NEVER }
     }
 

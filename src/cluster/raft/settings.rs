@@ -83,7 +83,7 @@ impl Default for RaftSettings {
             pre_vote: true,
             check_quorum: true,
             lease: None,
-            entry_bytes_max: MEBIBYTE + MEBIBYTE / 2,
+            entry_bytes_max: Self::ENTRY_BYTES_MAX,
             message_bytes_max: MEBIBYTE,
             in_flight_messages_max: 256,
             in_flight_bytes_max: 16 * MEBIBYTE,
@@ -113,6 +113,9 @@ pub struct InvalidSetting {
 pub(super) const GIBIBYTE: usize = 1 << 30;
 
 impl RaftSettings {
+    /// The default of [`RaftSettings::entry_bytes_max`].
+    pub const ENTRY_BYTES_MAX: usize = 3 << 19;
+
     /// Returns an error if a setting is invalid.
     pub fn check(&self) -> Result<(), InvalidSetting> {
         let complain = |setting, complaint| Err(InvalidSetting { setting, complaint });

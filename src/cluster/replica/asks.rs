@@ -129,6 +129,10 @@ pub enum MemberRequest {
     /// [`MemberAnswer::Done`], at once.
     #[tag(13)]
     Unwatch(u64),
+    /// Ask what the member knows about its own health, and for its log from the record with this number on. Answered at
+    /// once with [`MemberAnswer::Report`]. Known from version 4 of the frames on.
+    #[tag(14)]
+    Report(u64),
 }
 
 /// A change of one member.
@@ -210,6 +214,9 @@ pub enum MemberAnswer {
         /// All members, ordered by id.
         members: Vec<MemberInfo>,
     },
+    /// An object of JSON, so that releases can add to it.
+    #[tag(10)]
+    Report(String),
 }
 
 /// The status of a member, as far as it knows.
@@ -304,7 +311,7 @@ pub enum ReplicaError {
     #[error("stopped: {0}")]
     #[tag(9)]
     Stopped(Cow<'static, str>),
-    /// The client could not prove that it belongs to the cluster.
+    /// The client could not prove that it belongs to the cluster, or the roles do not allow the request to it.
     #[error("{0}")]
     #[tag(11)]
     Unauthorized(String),
@@ -335,6 +342,7 @@ impl MemberRequest {
             | Self::Members
             | Self::Change(_)
             | Self::Watch { .. }
+            | Self::Report(_)
             | Self::Unwatch(_) => return Err(self),
         })
     }
@@ -349,6 +357,7 @@ impl MemberRequest {
                 | Self::Lease { renew: false, .. }
                 | Self::Watch { .. }
                 | Self::Unwatch(_)
+                | Self::Report(_)
         )
     }
 

@@ -36,6 +36,12 @@ pub trait StateMachine {
     /// keeps of them must be copied, or the whole snapshot stays in memory.
     fn restore(&mut self, bytes: &Bytes) -> Result<(), Malformed>;
 
+    /// Returns a number for the user who has sent a command; 0 if the command does not say. A session serves one user only.
+    fn sender(&self, command: &[u8]) -> u64 {
+        let _ = command;
+        0
+    }
+
     /// Ends a lease that is over by the leader's clock, unless the lease has a different attachment by now.
     /// Called for a log entry, like a command.
     fn expire(&mut self, lease: LeaseId, attachment: u64) {
@@ -153,6 +159,11 @@ impl<S: StateMachine> Machine<S> {
     /// The user's state machine.
     pub const fn state(&self) -> &S {
         &self.state
+    }
+
+    /// The user's state machine, to take what it has collected. Its replicated state must not be changed.
+    pub const fn state_mut(&mut self) -> &mut S {
+        &mut self.state
     }
 
     /// Ends this run of the machine. Returns the user's state machine.
@@ -279,6 +290,12 @@ impl<S: StateMachine> Machine<S> {
                 Response::Now(result) => EntryAnswer::Result { index, result },
                 Response::Later => EntryAnswer::Waiting { ticket: index },
             },
+            // The ids of sessions are easy to guess, and a session keeps results that others may not read.
+            Some(LogCommand::Stamped(stamp, command))
+                if !self.sessions.claim(stamp.session, self.state.sender(command)) =>
+            {
+                EntryAnswer::SessionExpired
+            }
             Some(LogCommand::Stamped(stamp, command)) => match self.sessions.admit(index, stamp) {
                 // The outcome is known without applying the command, for example because it is a duplicate.
                 StampVerdict::Known(outcome) => outcome,
@@ -483,7 +500,7 @@ impl<S: SnapshotPieces> Machine<S> {
         let version = version.max(self.state.version_min());
         let id = SnapshotId { last: self.applied, by: self.id };
         let mut head = Vec::new();
-        self.sessions.encode(&mut head);
+        self.sessions.encode_in(version, &mut head);
         SnapshotWriting { id, version, head, pinned: self.state.pin(version), sum: Xxh3::new() }
     }
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 
 use super::{EntryAnswer, SessionId, SessionStamp};
-use crate::base::wire::{Decode, Encode, Malformed, WireReader, write_count};
+use crate::base::wire::{Decode, Encode, Malformed, VERSION, WireReader, write_count};
 use crate::cluster::raft::Index;
 
 /// The limits of the session table. All members of a cluster must have the same limits, because they decide
@@ -53,6 +53,8 @@ struct ClientSession {
     /// The session's key in `SessionTable::uses`.
     queued_at: Index,
     answered_below: u64,
+    /// The user whose commands the session has had; 0: none has named its sender.
+    owner: u64,
     /// The results of applied commands that the client may ask for again, in the order of the sequence
     /// numbers.
     results: VecDeque<KeptResult>,
@@ -68,6 +70,9 @@ struct KeptResult {
 
 /// Marks the index of a command whose result is still to come. No log is long enough to need this bit.
 const WAITING: Index = 1 << 63;
+
+/// The first version of the formats in which sessions have owners.
+const OWNERS_FROM: u16 = 4;
 
 /// What to do with a stamped command.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -111,8 +116,13 @@ impl SessionTable {
     /// Opens the session that the entry at `index` asks for.
     pub fn open(&mut self, index: Index) -> EntryAnswer {
         while self.open.len() >= self.limits.sessions_max.max(1) && self.expire_oldest_but(index) {}
-        let session =
-            ClientSession { last_used: index, queued_at: index, answered_below: 0, results: VecDeque::new() };
+        let session = ClientSession {
+            last_used: index,
+            queued_at: index,
+            answered_below: 0,
+            owner: 0,
+            results: VecDeque::new(),
+        };
         self.open.insert(index, session);
         self.uses.insert(index, index);
         EntryAnswer::Opened(index)
@@ -128,6 +138,16 @@ impl SessionTable {
             }
         }
         EntryAnswer::Closed
+    }
+
+    /// Gives a session to the first user who sends a command in it. Returns false if it belongs to another user.
+    #[inline]
+    pub fn claim(&mut self, session: SessionId, user: u64) -> bool {
+        let Some(session) = (user != 0).then(|| self.open.get_mut(&session)).flatten() else { return true };
+        if session.owner == 0 {
+            session.owner = user;
+        }
+        session.owner == user
     }
 
     /// Decides what to do with the command at `index`, by its stamp. Drops the results that the client has
@@ -283,12 +303,19 @@ impl PartialEq for SessionTable {
 impl PartialEq for ClientSession {
     fn eq(&self, other: &Self) -> bool {
         let uses = (self.last_used, self.answered_below) == (other.last_used, other.answered_below);
-        uses && self.results == other.results
+        uses && self.owner == other.owner && self.results == other.results
     }
 }
 
 impl Encode for SessionTable {
     fn encode(&self, out: &mut Vec<u8>) {
+        self.encode_in(VERSION, out);
+    }
+}
+
+impl SessionTable {
+    /// Appends the table in this version of the formats.
+    pub(super) fn encode_in(&self, version: u16, out: &mut Vec<u8>) {
         // The limits are part of the snapshot, because they decide which commands are applied.
         for limit in [self.limits.sessions_max, self.limits.results_max, self.limits.result_bytes_max] {
             (limit as u64).encode(out);
@@ -297,6 +324,9 @@ impl Encode for SessionTable {
         for (id, session) in &self.open {
             for word in [*id, session.last_used, session.answered_below] {
                 word.encode(out);
+            }
+            if version >= OWNERS_FROM {
+                session.owner.encode(out);
             }
             write_count(session.results.len(), out);
             for kept in &session.results {
@@ -342,6 +372,7 @@ impl ClientSession {
 
     fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
         let (last_used, answered_below) = (input.u64()?, input.u64()?);
+        let owner = if input.version() >= OWNERS_FROM { input.u64()? } else { 0 };
         let mut results: VecDeque<KeptResult> = VecDeque::new();
         for _ in 0..input.count(2 * u64::SIZE_MIN + Bytes::SIZE_MIN)? {
             let (sequence, index, result) = (input.u64()?, input.u64()?, input.range()?);
@@ -352,7 +383,7 @@ impl ClientSession {
             }
             results.push_back(kept);
         }
-        Ok(Self { last_used, queued_at: last_used, answered_below, results })
+        Ok(Self { last_used, queued_at: last_used, answered_below, owner, results })
     }
 }
 

@@ -5,18 +5,26 @@
 //! ```
 //!
 //! From the header on, a backup is a [snapshot](Store::snapshot) of a store that contains only these keys.
-//! The checksum covers the header and everything after it.
+//! The checksum covers the header and everything after it. A differential backup has what differs from a full one:
+//!
+//! ```text
+//!   "coterdif" │ sum u64 │ sum of the full backup u64 │ revision │ the deleted keys │ the changed entries
+//! ```
 
 use bytes::Bytes;
+use coterie_macros::Wire;
+use std::collections::BTreeMap;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::history::fold;
 use super::locks::LockQueues;
 use super::versions::{KeyOrigin, KeyVersion};
 use super::{KeyEntry, Revision, SEMANTICS, Store, StoreLimits};
-use crate::base::wire::{Encode, Malformed, VERSION, WireReader, write_count};
+use crate::base::wire::{Decode, Encode, Malformed, VERSION, WireReader, write_count};
 
 const MAGIC: &[u8; 8] = b"coterbak";
+const DIFFERENTIAL: &[u8; 8] = b"coterdif";
+const DAMAGED: &str = "it is damaged, or not all of it is there";
 
 /// The distance between the revision of a backup and that of the store restored from it. A backup cannot know
 /// which revisions and fencing tokens were given out after it was made; this distance covers four months at
@@ -48,7 +56,7 @@ impl BackupPages {
         self.keys
     }
 
-    /// Appends entries, which must come in the order of their keys. Leaves out keys that have a lease.
+    /// Appends entries, each key once. Leaves out keys that have a lease.
     pub fn add(&mut self, entries: Vec<KeyEntry>, out: &mut Vec<u8>) {
         let start = out.len();
         for entry in entries.into_iter().filter(|entry| entry.lease == 0) {
@@ -93,27 +101,90 @@ impl Store {
     /// [increased](RESTORED_BY), so that a client which knows the old store is told that the history was
     /// compacted. An error says what is wrong with the file.
     pub fn from_backup(backup: &Bytes, quota: u64) -> Result<Self, &'static str> {
-        let rest = backup.strip_prefix(MAGIC).ok_or("it is no backup")?;
-        let mut input = WireReader::new(backup.slice_ref(rest), VERSION);
-        let damaged = "it is damaged, or not all of it is there";
-        let (sum, length) = (input.u64(), input.u32());
-        let (Ok(sum), Ok(length)) = (sum, length) else { return Err(damaged) };
-        let snapshot = backup.slice(MAGIC.len() + size_of::<u64>() + size_of::<u32>()..);
-        let (header, pages) = snapshot.split_at_checked(length as usize).ok_or(damaged)?;
-        if fold(xxh3_64(header), xxh3_64(pages)) != sum {
-            return Err(damaged);
-        }
-        let mut store = Self::new(StoreLimits::default());
-        store.restore(snapshot).map_err(|malformed| match malformed.what {
-            Malformed::UNKNOWN_VERSION => "it is of a later release than this one",
-            _ => damaged,
-        })?;
+        let mut store = Self::read_backup(backup)?;
         store.limits = StoreLimits { quota, revisions_max: 0, ..store.limits };
         let revision = store.history.revision + RESTORED_BY;
         (store.history.revision, store.history.compacted) = (revision, revision);
         store.history.restore_log();
         Ok(store)
     }
+
+    fn read_backup(backup: &Bytes) -> Result<Self, &'static str> {
+        if backup.starts_with(DIFFERENTIAL) {
+            return Err(
+                "it is a differential backup, which is restored together with its full one: give --base FILE",
+            );
+        }
+        let rest = backup.strip_prefix(MAGIC).ok_or("it is no backup")?;
+        let mut input = WireReader::new(backup.slice_ref(rest), VERSION);
+        let (sum, length) = (input.u64(), input.u32());
+        let (Ok(sum), Ok(length)) = (sum, length) else { return Err(DAMAGED) };
+        let snapshot = backup.slice(MAGIC.len() + size_of::<u64>() + size_of::<u32>()..);
+        let (header, pages) = snapshot.split_at_checked(length as usize).ok_or(DAMAGED)?;
+        if fold(xxh3_64(header), xxh3_64(pages)) != sum {
+            return Err(DAMAGED);
+        }
+        let mut store = Self::new(StoreLimits::default());
+        store.restore(snapshot).map_err(|malformed| match malformed.what {
+            Malformed::UNKNOWN_VERSION => "it is of a later release than this one",
+            _ => DAMAGED,
+        })?;
+        Ok(store)
+    }
+}
+
+/// The content of a differential backup.
+#[derive(Wire)]
+struct BackupDifference {
+    base: u64,
+    revision: Revision,
+    deleted: Vec<Bytes>,
+    changed: Vec<KeyEntry>,
+}
+
+/// What is wrong with one of two backups: whether it is the base, and the complaint.
+type BackupComplaint = (bool, &'static str);
+
+/// Returns the differential backup that leads from the backup `base` to the backup `full`.
+pub fn differential_backup(base: &Bytes, full: &Bytes) -> Result<Vec<u8>, BackupComplaint> {
+    if base.starts_with(DIFFERENTIAL) {
+        return Err((true, "it is a differential backup: give the full one"));
+    }
+    let before = Store::read_backup(base).map_err(|what| (true, what))?;
+    let after = Store::read_backup(full).map_err(|what| (false, what))?;
+    let deleted = before.history.after(None).filter(|slot| after.history.get(&slot.key).is_none());
+    let entries = after.history.after(None).map(|slot| slot.latest.entry(&slot.key));
+    let difference = BackupDifference {
+        base: xxh3_64(base),
+        revision: after.revision(),
+        deleted: deleted.map(super::versions::KeyHistory::read_key).collect(),
+        changed: entries.filter(|entry| before.get(&entry.key).as_ref() != Some(entry)).collect(),
+    };
+    let content = difference.to_bytes();
+    Ok([DIFFERENTIAL, &xxh3_64(&content).to_le_bytes(), &content[..]].concat())
+}
+
+/// Returns the full backup that the backup `base` and a differential backup since it make together.
+pub fn combine_backups(base: &Bytes, differential: &Bytes) -> Result<Vec<u8>, BackupComplaint> {
+    let rest = differential.strip_prefix(DIFFERENTIAL).ok_or((false, "it is no differential backup"))?;
+    let content =
+        rest.split_first_chunk().filter(|(sum, content)| u64::from_le_bytes(**sum) == xxh3_64(content));
+    let read =
+        |(_, content)| BackupDifference::from_bytes(differential.slice_ref(content), super::VERSION).ok();
+    let difference = content.and_then(read).ok_or((false, DAMAGED))?;
+    let before = Store::read_backup(base).map_err(|what| (true, what))?.contents().versions;
+    if difference.base != xxh3_64(base) {
+        return Err((true, "the differential backup was made since another full backup"));
+    }
+    let all = before.into_iter().chain(difference.changed);
+    let mut entries: BTreeMap<Bytes, KeyEntry> = all.map(|entry| (entry.key.clone(), entry)).collect();
+    for key in &difference.deleted {
+        entries.remove(key);
+    }
+    let (mut backup, mut pages) = (BackupPages::new(difference.revision), Vec::new());
+    backup.add(entries.into_values().collect(), &mut pages);
+    backup.end(&mut pages);
+    Ok([backup.head(), pages].concat())
 }
 
 #[cfg(test)]
@@ -178,6 +249,24 @@ mod tests {
         }
         let again = Store::from_backup(&backup(&after), 1 << 20).expect("a backup");
         assert_eq!(again.revision(), after.revision() + RESTORED_BY);
+    }
+
+    #[test]
+    fn a_differential_backup_and_its_base_give_the_later_backup() {
+        let mut store = store();
+        let base = backup(&store);
+        store.operate(20, StoreCommand::Put(Put::new(text("k1"), text("new"))));
+        store.operate(21, StoreCommand::Put(Put::new(text("more"), text("new"))));
+        store.operate(22, StoreCommand::Delete { keys: KeyRange::One(text("k2")), previous: false });
+        let full = backup(&store);
+        let differential = Bytes::from(differential_backup(&base, &full).expect("backups"));
+        assert_eq!(combine_backups(&base, &differential).as_deref(), Ok(&full[..]));
+        assert!(matches!(combine_backups(&full, &differential), Err((true, _))));
+        for at in 0..differential.len() {
+            let mut damaged = differential.to_vec();
+            damaged[at] ^= 1;
+            assert!(matches!(combine_backups(&base, &damaged.into()), Err((false, _))), "byte {at}");
+        }
     }
 
     #[test]

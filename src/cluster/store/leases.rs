@@ -4,6 +4,7 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::callers::UserId;
 use super::history::fold;
 use super::{CommandTicket, LeaseId, LeaseTerms};
 
@@ -18,6 +19,8 @@ pub(super) const LEASE_WEIGHT: u64 = 128;
 pub(super) struct StoreLease {
     pub(super) terms: LeaseTerms,
     pub(super) keys: BTreeSet<Bytes>,
+    /// The user who has created the lease.
+    pub(super) owner: UserId,
 }
 
 /// All leases that have not ended.
@@ -58,7 +61,7 @@ impl StoreLeases {
     pub(super) fn digest(&self) -> u64 {
         self.all.iter().fold(0, |sum, (id, lease)| {
             let LeaseTerms { ttl, home, attachment } = lease.terms;
-            [*id, ttl.as_nanos() as u64, home, attachment].into_iter().fold(sum, fold)
+            [*id ^ lease.owner.0, ttl.as_nanos() as u64, home, attachment].into_iter().fold(sum, fold)
         })
     }
 }

@@ -2,6 +2,8 @@
 
 use bytes::Bytes;
 
+use super::audit::AuditTrail;
+use super::callers::{CallerHeader, ServedUser};
 use super::history::{StoreHistory, fold};
 use super::leases::{LEASE_WEIGHT, StoreLease, StoreLeases, TTL_MAX};
 use super::locks::{EndedWait, LockQueues};
@@ -9,13 +11,15 @@ use super::order::KeyPlace;
 use super::places::{
     QueuePlace, asks_for_places, is_place, permits, place_of_version_1, places_of, purpose_of_version_1,
 };
+use super::roles::Roles;
 use super::versions::{KeyHistory, KeyVersion};
 use super::watches::WaitingWatches;
 use super::{
-    CommandAnswer, CommandTicket, Compare, ComparedValue, Comparison, Contents, EntryField, KeyEntry,
-    KeyEvent, KeyRange, LeaseChange, LeaseId, LeaseTerms, OperationResult, Put, PutLease, QueuePurpose,
-    RangeQuery, ReadAt, Response, Revision, SEMANTICS, SortDirection, StoreAnswer, StoreCommand, StoreLimits,
-    StoreOperation, StoreQuery, StoreRefusal, StoreStatus, WatchQuery, WatchToken,
+    AuditLines, CALLERS_FROM, CommandAnswer, CommandTicket, Compare, ComparedValue, Comparison, Contents,
+    EntryField, KeyEntry, KeyEvent, KeyRange, LeaseChange, LeaseId, LeaseTerms, OperationResult, Put,
+    PutLease, QueuePurpose, ROLES_KEY, RangeQuery, ReadAt, Response, Revision, SEMANTICS, SortDirection,
+    StoreAnswer, StoreCommand, StoreLimits, StoreOperation, StoreQuery, StoreRefusal, StoreStatus,
+    WatchQuery, WatchToken,
 };
 use crate::base::wire::{Decode, Encode};
 use std::collections::BTreeSet;
@@ -38,6 +42,11 @@ pub struct Store {
     pub(super) leases: StoreLeases,
     pub(super) locks: LockQueues,
     pub(super) alarm: bool,
+    /// What the key with the roles says.
+    pub(super) roles: Roles,
+    /// The caller of the present request.
+    pub(super) served: ServedUser,
+    pub(super) audit: AuditTrail,
     watches: WaitingWatches,
     lease_changes: Vec<LeaseChange>,
     woken: Vec<(CommandTicket, StoreAnswer)>,
@@ -68,6 +77,9 @@ impl Store {
             leases: StoreLeases::default(),
             locks: LockQueues::new(1),
             alarm: false,
+            roles: Roles::default(),
+            served: ServedUser::default(),
+            audit: AuditTrail::default(),
             watches: WaitingWatches::default(),
             lease_changes: Vec::new(),
             woken: Vec::new(),
@@ -146,7 +158,8 @@ impl Store {
         let StoreHistory { revision, compacted, digest, .. } = self.history;
         let words =
             [revision, compacted, u64::from(self.alarm), digest, self.leases.digest(), self.locks.digest()];
-        let sum = words.into_iter().fold(0, fold);
+        let trail = self.audit.head.hash.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
+        let sum = words.into_iter().fold(trail, fold);
         // Members of the first release know version 1 only and leave the version out of their digest.
         if self.semantics() == 1 { sum } else { fold(sum, u64::from(self.semantics())) }
     }
@@ -181,19 +194,41 @@ impl Store {
     /// Executes the encoded command at `index` of the log. Malformed and oversized commands are refused, on
     /// every member alike.
     pub fn execute(&mut self, index: CommandTicket, command: &Bytes) -> Response {
-        let bytes = command.len() as u64;
-        let response = if bytes > self.limits.request_bytes_max {
-            self.refuse(StoreRefusal::TooLarge { bytes, limit: self.limits.request_bytes_max })
-        } else {
-            match StoreCommand::from_bytes(command.clone(), super::VERSION) {
-                Ok(command) => self.operate(index, command),
-                Err(_) => self.refuse(StoreRefusal::Malformed),
-            }
+        let (caller, rest) = self.header_of(command).unzip();
+        let command = rest.map_or_else(|| command.clone(), |rest| command.slice_ref(rest));
+        // Once members name callers, a command without one has no rights: its member had not learnt of that yet. `memory:`
+        // and simulations never name any.
+        let is_named = caller.is_some() || self.audit.head.line > 0;
+        let nobody = ServedUser { is_limited: is_named, ..ServedUser::default() };
+        (self.served, self.audit.is_recording) = (caller.map_or(nobody, |caller| caller.served()), is_named);
+        let decode = || StoreCommand::from_bytes(command.clone(), super::VERSION).ok();
+        let (bytes, limit) = (command.len() as u64, self.limits.request_bytes_max);
+        let response = match decode() {
+            _ if bytes > limit => self.refuse(StoreRefusal::TooLarge { bytes, limit }),
+            None => self.refuse(StoreRefusal::Malformed),
+            Some(command) => match self.deny_command(&command) {
+                Some(reply) => Response::Now(StoreAnswer { revision: self.revision(), reply }),
+                None => self.operate(index, command),
+            },
         };
+        self.served = ServedUser::default();
+        if is_named {
+            if let Response::Now(answer) = &response {
+                self.audit.note_answer(&answer.reply, decode);
+            }
+            self.audit.finish(self.revision(), caller.as_ref());
+        }
         match response {
             Response::Now(answer) => Response::Now(answer.to_bytes()),
             Response::Later => Response::Later,
         }
+    }
+
+    /// Returns the header that names the caller of a command, and the command behind it. Under earlier semantics, such a
+    /// command is malformed, as it is for the members of earlier releases.
+    #[inline]
+    pub(super) fn header_of<'a>(&self, command: &'a [u8]) -> Option<(CallerHeader<'a>, &'a [u8])> {
+        CallerHeader::split(command).filter(|_| self.semantics() >= CALLERS_FROM)
     }
 
     /// Executes the command at `index` of the log.
@@ -271,7 +306,10 @@ impl Store {
         if self.lease(lease).is_some_and(|terms| terms.attachment == attachment || ignores) {
             // A revocation is refused only if the lease does not exist, and this one does.
             let _ = self.revoke(lease);
+            self.audit.is_recording = self.audit.head.line > 0;
             self.commit();
+            self.audit.note_expiry(lease);
+            self.audit.finish(self.revision(), None);
         }
     }
 
@@ -283,7 +321,11 @@ impl Store {
 
     /// Answers an encoded query.
     pub fn ask(&mut self, token: WatchToken, query: &Bytes) -> Response {
-        let response = match StoreQuery::from_bytes(query.clone(), super::VERSION) {
+        // A query is answered by this member alone, so its header does not depend on the semantics.
+        let (user, rest) = CallerHeader::split(query)
+            .map_or((self.served, &query[..]), |(caller, rest)| (caller.served(), rest));
+        self.served = user;
+        let response = match StoreQuery::from_bytes(query.slice_ref(rest), super::VERSION) {
             // Members of the first release cannot decode this query.
             Ok(StoreQuery::Watch(watch)) if !watch.places && self.known == 1 => {
                 self.refuse(StoreRefusal::Malformed)
@@ -292,6 +334,7 @@ impl Store {
             Ok(query) => Response::Now(self.query(&query)),
             Err(_) => self.refuse(StoreRefusal::Malformed),
         };
+        self.served = ServedUser::default();
         match response {
             Response::Now(answer) => Response::Now(answer.to_bytes()),
             Response::Later => Response::Later,
@@ -300,6 +343,9 @@ impl Store {
 
     /// Answers a query at once. Unlike [`Store::watch`], it never waits for events.
     pub fn query(&self, query: &StoreQuery) -> StoreAnswer {
+        if let Some(reply) = self.deny_query(query) {
+            return StoreAnswer { revision: self.revision(), reply };
+        }
         let reply = match query {
             StoreQuery::Range(range) => self.range(range).map(CommandAnswer::Done),
             StoreQuery::Holder(name) => {
@@ -339,7 +385,7 @@ impl Store {
         }
         let answer = self.query(&StoreQuery::Watch(watch.clone()));
         if watch.wait && matches!(&answer.reply, CommandAnswer::Events { events, .. } if events.is_empty()) {
-            self.watches.add(token, watch);
+            self.watches.add(token, watch, self.served);
             return Response::Later;
         }
         Response::Now(answer)
@@ -363,18 +409,20 @@ impl Store {
     /// Takes the answers of the watches that have events. A late call loses nothing: the answers then have
     /// more events.
     pub fn take_watched(&mut self) -> Vec<(WatchToken, StoreAnswer)> {
-        for (token, watch, from) in self.watches.take_ready() {
-            let reply = self.read_events(&watch, from).unwrap_or_else(CommandAnswer::Refused);
-            if let CommandAnswer::Events { events, next } = &reply
+        for (token, (watch, user), from) in self.watches.take_ready() {
+            // By the roles of now, which may have changed while the watch waited.
+            self.served = user;
+            let answer = self.query(&StoreQuery::Watch(WatchQuery { from, ..watch.clone() }));
+            if let CommandAnswer::Events { events, next } = &answer.reply
                 && events.is_empty()
             {
-                // The changed key was a place in a queue, which this watch leaves out.
-                self.watches.add(token, WatchQuery { from: *next, ..watch });
+                // The changed key was a place in a queue, which this watch leaves out, or one that its caller may not see.
+                self.watches.add(token, WatchQuery { from: *next, ..watch }, user);
                 continue;
             }
-            let answer = StoreAnswer { revision: self.revision(), reply };
             self.watched.push((token, answer));
         }
+        self.served = ServedUser::default();
         std::mem::take(&mut self.watched)
     }
 
@@ -387,12 +435,38 @@ impl Store {
     pub(super) fn adopt(&mut self, mut other: Self) {
         let watches = self.watches.take_all();
         other.watched = std::mem::take(&mut self.watched);
+        (other.audit.keeps, other.audit.lines.after) = (self.audit.keeps, other.audit.head);
         *self = other;
-        for (token, watch) in watches {
+        for (token, (watch, user)) in watches {
+            self.served = user;
             if let Response::Now(answer) = self.watch(token, watch) {
                 self.watched.push((token, answer));
             }
         }
+        self.served = ServedUser::default();
+    }
+
+    /// Keeps the lines of the audit trail until they are taken. Otherwise only the hash of the last one is kept.
+    pub fn keep_audit_lines(&mut self) {
+        self.audit.keeps = true;
+        self.take_audit_lines();
+    }
+
+    /// Returns whether there are lines of the audit trail to take.
+    pub const fn has_audit_lines(&self) -> bool {
+        self.audit.keeps && !self.audit.lines.text.is_empty()
+    }
+
+    /// Takes the new lines of the audit trail. Loading a snapshot drops those that were not taken.
+    pub fn take_audit_lines(&mut self) -> AuditLines {
+        let text = Vec::with_capacity(self.audit.lines.text.len());
+        std::mem::replace(&mut self.audit.lines, AuditLines { after: self.audit.head, text })
+    }
+
+    /// Reads the roles from their key, which `admit` lets have no malformed value.
+    pub(super) fn read_roles(&mut self) {
+        let value = self.history.get(ROLES_KEY).map(|slot| slot.latest.value());
+        self.roles = value.and_then(Roles::parse).unwrap_or_default();
     }
 }
 
@@ -481,7 +555,7 @@ impl Store {
                     return Err(StoreRefusal::EmptyKey);
                 }
                 if self.semantics() > 1 && is_place(&put.key) {
-                    return Err(StoreRefusal::ReservedKey);
+                    return self.admit_roles(put);
                 }
                 if let PutLease::With(lease) = put.lease
                     && lease != 0
@@ -504,6 +578,16 @@ impl Store {
             }
             StoreOperation::Range(range) => self.resolve_revision(range.past).map(|_| ()),
         }
+    }
+
+    /// Refuses to set a reserved key, unless it gets valid roles.
+    fn admit_roles(&self, put: &Put) -> Result<(), StoreRefusal> {
+        if self.semantics() < CALLERS_FROM || put.key != ROLES_KEY || put.lease != PutLease::None {
+            return Err(StoreRefusal::ReservedKey);
+        }
+        let roles = put.value.as_deref().and_then(Roles::parse).ok_or(StoreRefusal::Malformed)?;
+        let is_locked_out = self.served.is_limited && roles.limits(self.served.id).is_some();
+        if is_locked_out { Err(StoreRefusal::LockedOut) } else { Ok(()) }
     }
 
     /// Refuses steps that would exceed the quota, and sets the alarm.
@@ -595,7 +679,14 @@ impl Store {
         let revision = self.revision() + 1;
         self.history.commit(revision, &mut self.changed_places);
         let slots = self.changed_places.iter().map(|place| self.history.slot(*place));
+        if self.audit.is_recording {
+            self.audit.note_changes(&slots);
+        }
+        let changes_roles = slots.clone().any(|slot| *slot.key == *ROLES_KEY);
         let turns = self.locks.changed(slots, mutant!(self, UnfairQueue));
+        if changes_roles {
+            self.read_roles();
+        }
         if !self.watches.is_empty() {
             for &place in &self.changed_places {
                 let key = &self.history.slot(place).key;
@@ -653,6 +744,12 @@ impl Store {
         move |slot| all || !is_place(&slot.key)
     }
 
+    /// Returns a filter for the slots that the present caller may read.
+    fn readable(&self) -> impl Fn(&KeyHistory) -> bool {
+        let user = self.limits_of(self.served);
+        move |slot| user.is_none_or(|user| user.sees(&slot.key))
+    }
+
     /// Returns the existing keys of a range, in order.
     fn present(&self, keys: &KeyRange) -> impl DoubleEndedIterator<Item = &KeyHistory> {
         self.present_places(keys).map(|place| self.history.slot(place))
@@ -692,7 +789,9 @@ impl Store {
                 let found = self.history.get(key).map(|slot| (slot, &slot.latest));
                 return Ok(self.gather(range, found.into_iter().filter(|found| fits(found.1))));
             }
-            let all = self.present(&range.keys).map(|slot| (slot, &slot.latest));
+            let readable = self.readable();
+            let all =
+                self.present(&range.keys).filter(|slot| readable(slot)).map(|slot| (slot, &slot.latest));
             return Ok(self.gather_sorted(range, all.filter(|found| fits(found.1))));
         };
         if let KeyRange::One(key) = &range.keys {
@@ -701,8 +800,8 @@ impl Store {
             let found = found.filter(|(_, version)| !version.is_deletion() && fits(version));
             return Ok(self.gather(range, found.into_iter()));
         }
-        let shown = self.shows(&range.keys);
-        let all = self.history.past(&range.keys, revision).filter(move |(slot, _)| shown(slot));
+        let (shown, readable) = (self.shows(&range.keys), self.readable());
+        let all = self.history.past(&range.keys, revision).filter(|(slot, _)| shown(slot) && readable(slot));
         Ok(self.gather_sorted(range, all.filter(|found| fits(found.1))))
     }
 
@@ -773,10 +872,12 @@ impl Store {
         }
         let splits = mutant!(self, EventsSplitARevision);
         let fit = self.limits.answer_bytes_max;
+        let (shown, readable) = (self.shows(&watch.keys), self.readable());
+        let is_seen = |slot: &KeyHistory| shown(slot) && readable(slot);
         let (mut events, mut next) =
-            self.history.events((&watch.keys, self.shows(&watch.keys)), from, watch.previous, fit, splits);
+            self.history.events((&watch.keys, is_seen), from, watch.previous, fit, splits);
         for keys in self.places_watched(watch) {
-            let (places, told) = self.history.events((&keys, |_| true), from, watch.previous, fit, splits);
+            let (places, told) = self.history.events((&keys, &readable), from, watch.previous, fit, splits);
             events.extend(places.into_iter().map(as_ordinary_key));
             next = next.min(told);
         }
@@ -819,7 +920,7 @@ impl Store {
         self.reserve_quota(LEASE_WEIGHT)?;
         let lease = if lease == 0 { self.leases.free_name(index) } else { lease };
         let terms = LeaseTerms { ttl, home, attachment: index };
-        self.leases.all.insert(lease, StoreLease { terms, keys: BTreeSet::new() });
+        self.leases.all.insert(lease, StoreLease { terms, keys: BTreeSet::new(), owner: self.served.id });
         self.lease_changes.push(LeaseChange { lease, terms: Some(terms) });
         Ok(CommandAnswer::Granted { lease, attachment: index })
     }

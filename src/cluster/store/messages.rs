@@ -4,6 +4,8 @@ use bytes::Bytes;
 use coterie_macros::Wire;
 use std::time::Duration;
 
+use super::Right;
+use crate::base::wire::Decode as _;
 use crate::cluster::state::{LeaseId, LeaseTerms, Revision};
 
 /// The index in the log of a command that waits.
@@ -599,6 +601,15 @@ pub enum CommandAnswer {
     /// The command or query was refused, and nothing changed.
     #[tag(16)]
     Refused(StoreRefusal),
+    /// The roles do not allow the command or query to its caller, and nothing changed. Members turn this into an error
+    /// that clients of all releases know.
+    #[tag(17)]
+    Denied {
+        /// The right that the caller lacks.
+        right: Right,
+        /// The key, the beginning of the range or the name of the lock; empty if the request has none.
+        key: Bytes,
+    },
 }
 
 /// Why the store refuses a command or a query. Nothing changed.
@@ -686,6 +697,10 @@ pub enum StoreRefusal {
     #[error("a lease's time to live must be positive, and below a hundred years")]
     #[tag(12)]
     BadTtl,
+    /// The new roles would not let the caller change them again.
+    #[error("these roles would lock this client out: grant its name the right to administer first")]
+    #[tag(15)]
+    LockedOut,
 }
 
 impl KeyRange {
@@ -706,6 +721,12 @@ impl KeyRange {
             // The prefix is empty or has only bytes of 255: no key sorts after the keys that begin with it.
             None => Self::From(prefix),
         }
+    }
+
+    /// Returns the first key of the range.
+    pub const fn start(&self) -> &Bytes {
+        let (Self::One(start) | Self::Between(start, _) | Self::From(start)) = self;
+        start
     }
 
     /// Returns whether the range contains a key.
@@ -761,6 +782,16 @@ impl Put {
 }
 
 impl StoreAnswer {
+    /// Returns the missing right and its key, if an encoded answer is [`CommandAnswer::Denied`]. Decodes no other answer.
+    #[inline]
+    pub fn denial(answer: &Bytes) -> Option<(Right, Bytes)> {
+        answer.get(size_of::<Revision>()).filter(|tag| **tag == 17)?;
+        match Self::from_bytes(answer.clone(), super::VERSION).ok()?.reply {
+            CommandAnswer::Denied { right, key } => Some((right, key)),
+            _ => None,
+        }
+    }
+
     /// Returns the refusal, if the store has refused.
     pub const fn refusal(&self) -> Option<StoreRefusal> {
         match self.reply {

@@ -21,7 +21,8 @@
 //! A release that changes the effect of commands therefore switches to its new semantics by an entry of the
 //! log, [`Store::upgrade`], which the leader proposes once all members know the new semantics; snapshots
 //! carry the version. In version 1 the places of locks and elections lie among the ordinary keys; in version
-//! 2 keys, locks and elections have separate namespaces.
+//! 2 keys, locks and elections have separate namespaces. Version 3 adds read-write locks and semaphores. From version 4 on,
+//! commands name their [`Caller`], whom roles may limit and an audit trail records.
 //!
 //! **Bounds.** [`StoreLimits`] bound the size of one command, of one answer and of the whole store, and the
 //! number of revisions of history that are kept.
@@ -40,7 +41,9 @@ macro_rules! mutant {
     }};
 }
 
+mod audit;
 mod backup;
+mod callers;
 mod codec;
 mod history;
 mod leases;
@@ -51,6 +54,7 @@ mod messages;
 mod order;
 mod places;
 mod replicated;
+mod roles;
 mod snapshot;
 mod versions;
 mod watches;
@@ -61,7 +65,9 @@ mod watches;
 pub const VERSION: u16 = 1;
 
 pub use crate::cluster::state::{LeaseChange, LeaseId, LeaseTerms, Response, Revision, SEMANTICS};
-pub use backup::{BackupPages, RESTORED_BY};
+pub use audit::{AuditHead, AuditLines, write_json_text};
+pub use backup::{BackupPages, RESTORED_BY, combine_backups, differential_backup};
+pub use callers::{CALLER_BYTES_MAX, CALLERS_FROM, Caller};
 pub use limits::StoreLimits;
 #[cfg(feature = "mutants")]
 pub use limits::StoreMutant;
@@ -73,4 +79,5 @@ pub use messages::{
     WatchQuery, WatchToken, lock_key,
 };
 pub use places::place_key;
+pub use roles::{ROLES_KEY, Right};
 pub use snapshot::PinnedSnapshot;

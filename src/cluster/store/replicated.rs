@@ -12,6 +12,10 @@ impl StateMachine for Store {
         self.execute(index, command)
     }
 
+    fn sender(&self, command: &[u8]) -> u64 {
+        self.header_of(command).map_or(0, |(caller, _)| caller.served().id.0)
+    }
+
     fn query(&mut self, token: RequestToken, query: &Bytes) -> Response {
         self.ask(token, query)
     }

@@ -5,7 +5,8 @@
 //! are kept for the snapshot.
 //!
 //! ```text
-//!   header:  the version of wire, from 2 on that of the semantics, revision, compacted, alarm, limits, leases, who waits for locks, what history's digest must be
+//!   header:  the version of wire, from 2 on that of the semantics, revision, compacted, alarm, limits, leases, who waits for locks, what history's digest must be;
+//!            from semantics 4 on, the end of the audit trail and the owners of leases
 //!   1, key, versions …     for each key, in order, the oldest first
 //!   2, key, version        what a compaction took
 //!   0                      the end
@@ -13,11 +14,12 @@
 
 use bytes::Bytes;
 
+use super::callers::UserId;
 use super::history::{HistoryPin, StoreHistory};
 use super::leases::StoreLease;
 use super::locks::LockQueues;
 use super::versions::{KeyHistory, KeyVersion};
-use super::{LeaseTerms, Revision, SEMANTICS, Store, StoreLimits};
+use super::{AuditHead, CALLERS_FROM, LeaseTerms, Revision, SEMANTICS, Store, StoreLimits};
 use crate::base::wire::{Decode, Encode, Malformed, VERSION, WireReader, write_count, write_range};
 use std::collections::BTreeSet;
 
@@ -148,6 +150,12 @@ impl Store {
         for (id, lease) in &self.leases.all {
             id.encode(out);
             lease.terms.encode(out);
+            if self.semantics() >= CALLERS_FROM {
+                lease.owner.0.encode(out);
+            }
+        }
+        if self.semantics() >= CALLERS_FROM {
+            self.audit.head.encode(out);
         }
         let waits = || {
             let queues = self.locks.queues.iter();
@@ -186,9 +194,14 @@ impl Store {
         (store.history.revision, store.history.compacted) = (revision, compacted);
         for _ in 0..input.count(u64::SIZE_MIN + LeaseTerms::SIZE_MIN)? {
             let (id, terms) = (input.u64()?, LeaseTerms::decode(input)?);
-            if id == 0 || store.leases.all.insert(id, StoreLease { terms, keys: BTreeSet::new() }).is_some() {
+            let owner = UserId(if semantics >= CALLERS_FROM { input.u64()? } else { 0 });
+            let lease = StoreLease { terms, keys: BTreeSet::new(), owner };
+            if id == 0 || store.leases.all.insert(id, lease).is_some() {
                 return Err(input.malformed("a lease of its own before this"));
             }
+        }
+        if semantics >= CALLERS_FROM {
+            store.audit.head = AuditHead::decode(input)?;
         }
         // The waiting commands are added last, because the keys of their places come with the history.
         let mut waits = Vec::new();
@@ -200,6 +213,7 @@ impl Store {
         if store.history.digest != digest {
             return Err(input.malformed("the history that was summed before this"));
         }
+        store.read_roles();
         store.link_leases(input)?;
         if !mutant!(store, RestartForgetsTheQueue) {
             store.link_waits(waits, input)?;

@@ -6,12 +6,13 @@
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::callers::ServedUser;
 use super::{KeyRange, Revision, WatchQuery, WatchToken};
 
 /// All watches that wait for an event.
 #[derive(Clone, Debug, Default)]
 pub(super) struct WaitingWatches {
-    waiting: BTreeMap<WatchToken, WatchQuery>,
+    waiting: BTreeMap<WatchToken, (WatchQuery, ServedUser)>,
     /// Watches of a single key.
     single: BTreeMap<Bytes, BTreeSet<WatchToken>>,
     /// Watches of a prefix, and the number of watches by the length of the prefix. With the lengths, the
@@ -33,7 +34,7 @@ enum WatchPlace<'a> {
 
 impl WaitingWatches {
     /// Adds a watch, which waits for events from its revision on.
-    pub(super) fn add(&mut self, token: WatchToken, watch: WatchQuery) {
+    pub(super) fn add(&mut self, token: WatchToken, watch: WatchQuery, user: ServedUser) {
         match place(&watch.keys) {
             WatchPlace::Single(key) => {
                 self.single.entry(key.clone()).or_default().insert(token);
@@ -46,12 +47,12 @@ impl WaitingWatches {
                 self.ranges.insert((start.clone(), token));
             }
         }
-        self.waiting.insert(token, watch);
+        self.waiting.insert(token, (watch, user));
     }
 
-    /// Removes a watch and returns its query.
-    pub(super) fn remove(&mut self, token: WatchToken) -> Option<WatchQuery> {
-        let watch = self.waiting.remove(&token)?;
+    /// Removes a watch and returns its query and its caller.
+    pub(super) fn remove(&mut self, token: WatchToken) -> Option<(WatchQuery, ServedUser)> {
+        let (watch, user) = self.waiting.remove(&token)?;
         self.ready.remove(&token);
         match place(&watch.keys) {
             WatchPlace::Single(key) => forget(&mut self.single, key, token),
@@ -68,7 +69,7 @@ impl WaitingWatches {
                 self.ranges.remove(&(start.clone(), token));
             }
         }
-        Some(watch)
+        Some((watch, user))
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -91,7 +92,7 @@ impl WaitingWatches {
         let before = self.ranges.iter().take_while(|(start, _)| start[..] <= *key);
         concerned.extend(before.map(|(_, token)| *token));
         for token in concerned {
-            let Some(watch) = self.waiting.get(&token) else { continue };
+            let Some((watch, _)) = self.waiting.get(&token) else { continue };
             if watch.from <= revision && watch.keys.contains(key) {
                 self.ready.entry(token).or_insert(revision);
             }
@@ -99,7 +100,7 @@ impl WaitingWatches {
     }
 
     /// Takes all watches that have events, with the revision of their first event.
-    pub(super) fn take_ready(&mut self) -> Vec<(WatchToken, WatchQuery, Revision)> {
+    pub(super) fn take_ready(&mut self) -> Vec<(WatchToken, (WatchQuery, ServedUser), Revision)> {
         let ready = std::mem::take(&mut self.ready);
         let taken = |(token, revision)| self.remove(token).map(|watch| (token, watch, revision));
         ready.into_iter().filter_map(taken).collect()
@@ -113,7 +114,7 @@ impl WaitingWatches {
         let tokens: Vec<WatchToken> = self
             .waiting
             .iter()
-            .filter(|(token, watch)| quiet((token, watch)))
+            .filter(|(token, (watch, _))| quiet((token, watch)))
             .map(|(token, _)| *token)
             .collect();
         for token in &tokens {
@@ -123,7 +124,7 @@ impl WaitingWatches {
     }
 
     /// Takes all watches, because a snapshot replaces the state that they watch.
-    pub(super) fn take_all(&mut self) -> Vec<(WatchToken, WatchQuery)> {
+    pub(super) fn take_all(&mut self) -> Vec<(WatchToken, (WatchQuery, ServedUser))> {
         let all = std::mem::take(self);
         all.waiting.into_iter().collect()
     }

@@ -11,6 +11,7 @@ from coterie._client.asynchronous.members import Members
 from coterie._client.asynchronous.mirrors import Mirror
 from coterie._client.asynchronous.objects import SharedObject
 from coterie._client.asynchronous.queues import WorkItem, WorkQueue
+from coterie._client.asynchronous.roles import Roles
 from coterie._client.asynchronous.services import Service
 from coterie._client.asynchronous.transactions import Transaction
 from coterie._client.asynchronous.watches import Watch
@@ -28,6 +29,7 @@ __all__ = [
     "Mirror",
     "RLock",
     "RWLock",
+    "Roles",
     "Semaphore",
     "Service",
     "SharedObject",

@@ -20,6 +20,7 @@ from coterie._client.asynchronous.members import Members
 from coterie._client.asynchronous.mirrors import Mirror
 from coterie._client.asynchronous.objects import open_object
 from coterie._client.asynchronous.queues import WorkQueue
+from coterie._client.asynchronous.roles import Roles
 from coterie._client.asynchronous.services import Service
 from coterie._client.asynchronous.watches import Watch
 from coterie._client.keys import watched_keys
@@ -69,7 +70,8 @@ def connect(
         The cluster's name.
     secret
         The shared secret with which members and clients authenticate, or the path of a file that contains it,
-        as for `Member`; False: no secret. By default, on loopback, the secret file of this user.
+        as for `Member`; False: no secret. By default, on loopback, the secret file of this user. A named secret
+        from ``coterie roles secret NAME`` gives the client that name.
     tls
         Certificate, private key, and certificate of the authority that signed all certificates, in PEM: paths
         or bytes.
@@ -109,6 +111,8 @@ class Client:
         Keys and values.
     members : Members
         The members of the cluster, and changes of the membership.
+    roles : Roles
+        Who may read, write, lock and administer.
 
     Examples
     --------
@@ -131,6 +135,7 @@ class Client:
         self._queues: dict[tuple[str, int, float], WorkQueue] = {}
         self.kv = KeyValue(self._core, timeout)
         self.members = Members(self._core, timeout)
+        self.roles = Roles(self._core, self.kv, str(url))
 
     def lock(self, name: Key, *, ttl: float = 10.0, timeout: float | None = None) -> Lock:
         """Return a cluster-wide lock.

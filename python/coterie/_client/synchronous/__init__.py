@@ -11,6 +11,7 @@ from coterie._client.synchronous.members import Members
 from coterie._client.synchronous.mirrors import Mirror
 from coterie._client.synchronous.objects import SharedObject
 from coterie._client.synchronous.queues import WorkItem, WorkQueue
+from coterie._client.synchronous.roles import Roles
 from coterie._client.synchronous.services import Service
 from coterie._client.synchronous.transactions import Transaction
 from coterie._client.synchronous.watches import Watch
@@ -28,6 +29,7 @@ __all__ = [
     "Mirror",
     "RLock",
     "RWLock",
+    "Roles",
     "Semaphore",
     "Service",
     "SharedObject",

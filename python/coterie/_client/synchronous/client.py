@@ -22,6 +22,7 @@ from coterie._client.synchronous.members import Members
 from coterie._client.synchronous.mirrors import Mirror
 from coterie._client.synchronous.objects import open_object
 from coterie._client.synchronous.queues import WorkQueue
+from coterie._client.synchronous.roles import Roles
 from coterie._client.synchronous.services import Service
 from coterie._client.synchronous.watches import Watch
 from coterie._client.threads import ClientCore, first_revision, open_core
@@ -69,7 +70,8 @@ def connect(
         The cluster's name.
     secret
         The shared secret with which members and clients authenticate, or the path of a file that contains it,
-        as for `Member`; False: no secret. By default, on loopback, the secret file of this user.
+        as for `Member`; False: no secret. By default, on loopback, the secret file of this user. A named secret
+        from ``coterie roles secret NAME`` gives the client that name.
     tls
         Certificate, private key, and certificate of the authority that signed all certificates, in PEM: paths
         or bytes.
@@ -106,6 +108,8 @@ class Client:
         Keys and values.
     members : Members
         The members of the cluster, and changes of the membership.
+    roles : Roles
+        Who may read, write, lock and administer.
 
     Examples
     --------
@@ -125,6 +129,7 @@ class Client:
         self._queues: dict[tuple[str, int, float], WorkQueue] = {}
         self.kv = KeyValue(self._core, timeout)
         self.members = Members(self._core, timeout)
+        self.roles = Roles(self._core, self.kv, str(url))
 
     def lock(self, name: Key, *, ttl: float = 10.0, timeout: float | None = None) -> Lock:
         """Return a cluster-wide lock.

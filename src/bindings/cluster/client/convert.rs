@@ -235,6 +235,7 @@ pub(super) fn member(py: Python<'_>, outcome: CallAnswer) -> PyResult<Py<PyAny>>
                 members.into_iter().map(|member| (member.id.0, member.name, member.address, member.vote));
             object(py, (term, leader.map(|leader| leader.0), members.collect::<Vec<_>>()))
         }
+        CallAnswer::Member(asks::MemberAnswer::Report(report)) => object(py, report),
         CallAnswer::Member(asks::MemberAnswer::Changed(index)) => object(py, index),
         CallAnswer::Member(asks::MemberAnswer::Transferred { leader, term }) => object(py, (leader.0, term)),
         CallAnswer::Member(asks::MemberAnswer::Done) => Ok(py.None()),

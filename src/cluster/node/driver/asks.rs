@@ -11,6 +11,7 @@ use crate::base::time::Instant;
 use crate::cluster::net::{Agreement, ConnectionParty};
 use crate::cluster::node::clients::{ServedConnection, is_immediate};
 use crate::cluster::node::inbox::{MemberInput, RequestSource};
+use crate::cluster::node::log::LogLevel;
 use crate::cluster::node::network::MemberNetwork;
 use crate::cluster::node::subscriptions::Subscription;
 use crate::cluster::raft::{self, MembershipChange, RaftRole};
@@ -37,6 +38,9 @@ impl Driver {
         {
             self.work.unwatched.extend(connection.watches(watch, None));
         }
+        if let Some(denial) = self.deny(&asker, &ask) {
+            return self.reply(asker, Err(denial));
+        }
         if is_immediate(&ask) {
             let reply = self.answer_at_once(&asker, &ask);
             self.reply(asker, Ok(reply));
@@ -46,8 +50,14 @@ impl Driver {
             self.reply(asker, Err(ReplicaError::Stopped("the member is closing".into())));
             return;
         }
+        if self.must_hold(&ask) {
+            return self.hold(asker, deadline, ask);
+        }
         match ask.into_request(deadline) {
-            Ok(request) => self.request(now, asker, request),
+            Ok(mut request) => match self.sign(&asker, &mut request) {
+                Ok(()) => self.request(now, asker, request),
+                Err(error) => self.reply(asker, Err(error)),
+            },
             Err(MemberRequest::Change(changes)) => self.find_members(now, asker, deadline, changes),
             Err(MemberRequest::Watch { watch }) => match (asker, Subscription::read(watch)) {
                 (RequestSource::Client(connection, number), Some(watch)) => {
@@ -68,6 +78,7 @@ impl Driver {
         match ask {
             MemberRequest::Status => MemberAnswer::Status(self.replica().status(&self.config.name)),
             MemberRequest::Members => self.members(),
+            MemberRequest::Report(first) => MemberAnswer::Report(self.report(self.caller_of(asker), *first)),
             MemberRequest::Hold { lease, attachment } => {
                 // A caller inside this process ends together with the member, so its connection needs no
                 // watching.
@@ -111,6 +122,16 @@ impl Driver {
             self.reply(asker, Err(error));
             return;
         }
+        let caller = self.caller_of(&asker).described();
+        for change in &changes {
+            let what = match change {
+                MemberChange::Add { name, address } => format!("add {name} ({address})"),
+                MemberChange::Promote { id, .. } => format!("promote {}", self.name_of(*id)),
+                MemberChange::Demote(id) => format!("demote {}", self.name_of(*id)),
+                MemberChange::Remove(id) => format!("remove {}", self.name_of(*id)),
+            };
+            self.network.log.once(LogLevel::Info, format!("{caller} asks to {what}"));
+        }
         let (network, inbox) = (Rc::clone(&self.network), Arc::clone(&self.inbox));
         tokio::task::spawn_local(async move {
             let found = timeout(deadline.since(now), find_all(&network, changes)).await;
@@ -147,6 +168,7 @@ impl Driver {
         leases: Vec<(LeaseId, u64)>,
     ) {
         let theirs = |asker: &RequestSource| matches!(asker, RequestSource::Client(whose, _) | RequestSource::Watcher(whose, ..) if Arc::ptr_eq(whose, connection));
+        self.work.held.requests.retain(|(asker, ..)| !theirs(asker));
         let asked = self.work.requests.of(theirs);
         if !asked.is_empty() {
             self.request(now, RequestSource::Nobody, ReplicaRequest::Abandon(asked));

@@ -10,6 +10,7 @@ use crate::base::time::Instant;
 use crate::cluster::node::MemberFailure;
 use crate::cluster::node::clients::ServedConnection;
 use crate::cluster::node::inbox::RequestSource;
+use crate::cluster::node::log::LogLevel;
 use crate::cluster::raft::{self, RaftRole};
 use crate::cluster::replica::ReplicaRequest;
 use crate::cluster::replica::asks::{MEMBERS_REQUEST_ID, ReplicaError};
@@ -64,6 +65,7 @@ impl Driver {
         if self.work.closing.is_some() {
             return;
         }
+        self.log(LogLevel::Info, "closes".to_owned());
         let own = self.replica().id();
         let connected = self.network.connected();
         let leads = self.replica().raft().role() == RaftRole::Leader;
@@ -86,7 +88,7 @@ impl Driver {
     /// requests in progress and for the transfer of the leadership.
     pub(super) fn check_disk_space(&mut self, now: Instant) {
         if self.work.closing.is_none() && self.folder.reserve().is_given_up() {
-            tracing::error!(member = self.config.name, "the disk is full: handing over, then stopping");
+            self.log(LogLevel::Error, "the disk is full: handing over, then stopping".to_owned());
             self.work.is_disk_full = true;
             self.begin_closing(now);
         }

@@ -10,6 +10,7 @@ use crate::base::time::Instant;
 use crate::cluster::net::{Agreement, ConnectionParty, HandshakeRefusal, Hello, KnownMember};
 use crate::cluster::node::MemberFailure;
 use crate::cluster::node::inbox::RequestSource;
+use crate::cluster::node::log::LogLevel;
 use crate::cluster::raft::{self, Membership, WEIGHT};
 use crate::cluster::replica::ReplicaRequest;
 use crate::cluster::store::SEMANTICS;
@@ -36,9 +37,8 @@ impl Driver {
         let (name, own) = (&self.config.name, self.network.own().address);
         let port = |address: &str| address.rsplit_once(':').map(|(_, port)| port.to_owned());
         if let Some(given) = self.config.peers.get(name).filter(|given| port(given) != port(&own)) {
-            tracing::warn!(
-                "{name} is reached at {own}, but `peers` says {given}: the other members look there"
-            );
+            let text = format!("is reached at {own}, but `peers` says {given}: the other members look there");
+            self.log(LogLevel::Warning, text);
         }
     }
 
@@ -49,8 +49,8 @@ impl Driver {
         let awaited = self.config.peers.iter().filter(|(name, _)| waits(name));
         let awaited: Vec<String> = awaited.map(|(name, address)| format!("{name} ({address})")).collect();
         if !awaited.is_empty() {
-            let (name, list) = (&self.config.name, awaited.join(" and "));
-            tracing::info!("{name} waits for {list}: at the first start all members must run");
+            let list = awaited.join(" and ");
+            self.log(LogLevel::Info, format!("waits for {list}: at the first start all members must run"));
         }
         self.shared.update(|status| status.awaited = awaited);
     }
@@ -106,13 +106,9 @@ impl Driver {
         if self.is_of_another_cluster(&hello) {
             // An old member could depose the leader of a cluster that was restored from a backup.
             self.work.foreign.insert(hello.id);
-            let (member, peer, address) = (&self.config.name, &hello.name, &hello.address);
-            tracing::error!(
-                member,
-                peer,
-                address,
-                "the peer belongs to a cluster that does not include this member"
-            );
+            let Hello { name, address, .. } = hello;
+            let text = format!("{name} ({address}) belongs to a cluster that does not include this member");
+            self.network.log.once(LogLevel::Error, text);
             return;
         }
         self.work.foreign.remove(&hello.id);
@@ -122,12 +118,8 @@ impl Driver {
             // Warn once for each peer, not for each of its connections.
             && !self.work.met.get(&hello.name).is_some_and(|before| before.formed)
         {
-            let (member, peer) = (&self.config.name, &hello.name);
-            tracing::warn!(
-                member,
-                peer,
-                "this member waits until client.members.add adds it to the peer's cluster"
-            );
+            let text = format!("waits until client.members.add adds it to the cluster of {}", hello.name);
+            self.log(LogLevel::Warning, text);
         }
         // The leader proposes the new semantics once the replica has seen that all members know them.
         let known = ReplicaRequest::Met { member: hello.id, semantics: version.min(SEMANTICS) };
@@ -169,7 +161,7 @@ impl Driver {
             });
             return;
         }
-        tracing::info!(member = self.config.name, "forms the cluster");
+        self.log(LogLevel::Info, "forms the cluster".to_owned());
         for request in [
             ReplicaRequest::Raft(raft::RaftRequest::Bootstrap(membership)),
             // No other member can lead yet, so there is no reason to wait for an election time-out.

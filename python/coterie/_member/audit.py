@@ -1,0 +1,155 @@
+"""`coterie audit verify`: checks the files of the audit trail, each alone and against each other.
+
+Each line has its number and the SHA-256 of the line before. A line with ``missing_lines`` stands for lines that the
+member has never seen or that are in an earlier file; it has the hash of the last of them.
+"""
+
+from __future__ import annotations
+
+import gzip
+import hashlib
+import heapq
+import itertools
+import json
+import zlib
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NamedTuple
+
+__all__ = ["Verdict", "verify"]
+
+# A damaged file may have a problem in each line.
+_PROBLEMS_MAX = 100
+
+
+class _Head(NamedTuple):
+    """The state of the trail after a line."""
+
+    line: int
+    revision: int
+    hash: str
+
+
+_BEGINNING = _Head(0, 0, "0" * 64)
+
+
+@dataclass
+class _File:
+    """A file that is read line by line."""
+
+    path: str
+    head: _Head = _BEGINNING
+    # The last of the lines that are missing at its beginning.
+    begins_after: int = 0
+
+
+@dataclass
+class Verdict:
+    """What `verify` has found."""
+
+    problems: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+    summary: str = ""
+
+    def complain(self, problem: str) -> None:
+        """Add a problem, unless there are too many to read."""
+        if len(self.problems) <= _PROBLEMS_MAX:
+            self.problems.append(problem if len(self.problems) < _PROBLEMS_MAX else "and more")
+
+
+def verify(paths: list[str]) -> Verdict:
+    """Check files of one cluster. They are read side by side, so memory does not grow with their size."""
+    verdict, files = Verdict(), [_File(path) for path in dict.fromkeys(paths)]
+    lines = heapq.merge(*(_read(file, verdict) for file in files), key=lambda found: found[0].line)
+    last, count = _BEGINNING, 0
+    parted: set[tuple[str, str]] = set()
+    for number, group in itertools.groupby(lines, lambda found: found[0].line):
+        found = list(group)
+        head, file, _ = found[0]
+        for other_head, other, _ in found:
+            # Behind a difference, all hashes differ.
+            if other_head != head and (file.path, other.path) not in parted:
+                parted.add((file.path, other.path))
+                verdict.complain(f"{file.path} and {other.path} differ in line {number} of the trail")
+        is_there = any(is_line for *_, is_line in found)
+        if number - last.line > is_there:
+            verdict.notes.append(f"no file has the lines {last.line + 1} to {number - is_there} of the trail")
+        last, count = head, count + is_there
+    continued = {file.begins_after for file in files} - {0}
+    for file in files:
+        if file.head.line < last.line and file.head.line not in continued:
+            verdict.complain(
+                f"{file.path} ends with line {file.head.line} of the trail, but another file goes on to line {last.line}: its end "
+                "was cut off, unless its member was stopped or behind"
+            )
+    if len(files) == 1:
+        verdict.notes.append("a changed last line or a cut end shows only beside the file of another member")
+    verdict.summary = (
+        f"{count:,} lines up to revision {last.revision}; line {last.line} has the hash {last.hash}"
+    )
+    return verdict
+
+
+def _read(file: _File, verdict: Verdict) -> Iterator[tuple[_Head, _File, bool]]:
+    """Check the chain of a file. Yield the head after each line that advances it, and whether that is a line of the trail."""
+    for row, text in enumerate(_rows(file.path, verdict), 1):
+        place, before = f"{file.path}:{row}", file.head
+        try:
+            told = json.loads(text)
+            is_gap = "missing_lines" in told
+            hash = told["hash"] if is_gap else hashlib.sha256(text.removesuffix(b"\n")).hexdigest()
+            head = _Head(told["line"], told["revision"], hash)
+            previous = before.hash if is_gap else told["previous"]
+        except (ValueError, KeyError, TypeError, RecursionError):
+            head = None
+        if head is None or [type(part) for part in head] != [int, int, str]:
+            verdict.complain(f"{place} is no line of an audit trail")
+            continue
+        if not text.endswith(b"\n"):
+            verdict.complain(f"{place} is incomplete")
+        if head.line <= before.line:
+            verdict.complain(
+                f"{place} was added or moved: it is line {head.line} of the trail, after line {before.line}"
+            )
+            continue
+        if is_gap:
+            _check_gap(place, text, before, head, verdict)
+            file.begins_after = file.begins_after if row > 1 else head.line
+        elif head.line > before.line + 1:
+            verdict.complain(
+                f"{place}: the lines {before.line + 1} to {head.line - 1} of the trail are missing before it"
+            )
+        elif previous != before.hash:
+            verdict.complain(
+                f"{place} does not have the hash of the line before it: one of the two was changed"
+            )
+        file.head = head
+        yield head, file, not is_gap
+
+
+def _check_gap(place: str, text: bytes, before: _Head, head: _Head, verdict: Verdict) -> None:
+    """No hash covers such a line, but all of it follows from the lines around it."""
+    lines, revisions = [before.line + 1, head.line], [before.revision + 1, head.revision]
+    expected = (
+        f'{{"line":{head.line},"revision":{head.revision},"missing_lines":{lines},"missing_revisions":{revisions},'
+        f'"hash":"{head.hash}"}}'
+    )
+    if text.removesuffix(b"\n") != expected.encode(errors="replace"):
+        verdict.complain(
+            f"{place} was changed, or lines before it are missing: the one before is line {before.line}"
+        )
+    else:
+        verdict.notes.append(
+            f"{place} stands for the lines {lines[0]} to {lines[1]}, up to revision {head.revision}: the member has caught up "
+            "by a snapshot, or has begun this file later"
+        )
+
+
+def _rows(path: str, verdict: Verdict) -> Iterator[bytes]:
+    """Yield the lines of a file, which logrotate may have compressed."""
+    with Path(path).open("rb") as file:
+        try:
+            yield from gzip.GzipFile(fileobj=file) if file.peek(2).startswith(b"\x1f\x8b") else file
+        except (gzip.BadGzipFile, EOFError, zlib.error) as error:
+            verdict.complain(f"{path} is damaged: {error}")

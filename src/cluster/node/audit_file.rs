@@ -1,0 +1,145 @@
+//! The file to which a member appends the lines of the audit trail.
+//!
+//! A member that starts applies entries again whose lines the file has already, and one that loads a snapshot never sees
+//! some lines. The numbers of the lines tell both. The file is synced before a snapshot is, so whatever a crash takes from
+//! its end is written again from the journal.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, BufRead as _, BufReader, Seek as _, SeekFrom, Write as _};
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use super::MemberFailure;
+use super::folder::sync_parent;
+use crate::cluster::net::OwnedSocket;
+use crate::cluster::store::{AuditHead, AuditLines};
+
+pub(super) struct AuditFile {
+    path: PathBuf,
+    file: OwnedSocket<File>,
+    /// The end of the trail after the last line of the file.
+    head: AuditHead,
+}
+
+/// A line of the file, without its line break, and the offset behind it.
+type FoundLine = (Vec<u8>, u64);
+
+impl AuditFile {
+    /// Opens or creates the file, and removes an incomplete line from its end.
+    pub(super) fn open(path: &Path) -> io::Result<Self> {
+        let path = std::path::absolute(path)?;
+        let file = OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(&path)?;
+        if !file.metadata()?.is_file() {
+            return Err(io::Error::other(
+                "it must be an ordinary file, because the member reads where it ends",
+            ));
+        }
+        // SAFETY: the descriptor is open, and flock does not access this process's memory.
+        if unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } != 0 {
+            return Err(io::Error::other("another member writes it: each needs a file of its own"));
+        }
+        sync_parent(&path)?;
+        let mut opened = Self { path, file: OwnedSocket::new(file), head: AuditHead::default() };
+        let (line, end) = opened.last_line(|_| true)?.unwrap_or_default();
+        let mut rest = Vec::new();
+        opened.reader(end)?.read_until(b'\n', &mut rest)?;
+        // After a loss of power, the end of a file may be zeros.
+        let is_torn = rest.iter().zip(br#"{"line":"#).all(|(byte, wanted)| byte == wanted || *byte == 0);
+        let head = if end == 0 { Some(opened.head) } else { AuditHead::after(&line) };
+        let foreign = || io::Error::other("it does not end with a line of an audit trail: move it away");
+        opened.head = head.filter(|_| is_torn).ok_or_else(foreign)?;
+        opened.file.set_len(end)?;
+        Ok(opened)
+    }
+
+    /// Appends those of the lines that the file does not have yet.
+    pub(super) fn append(&mut self, lines: &AuditLines) -> Result<(), MemberFailure> {
+        self.try_append(lines).map_err(|error| self.failure(&error))
+    }
+
+    pub(super) fn sync(&self) -> Result<(), MemberFailure> {
+        self.file.sync_data().map_err(|error| self.failure(&error))
+    }
+
+    fn failure(&self, error: &io::Error) -> MemberFailure {
+        MemberFailure::storage(&self.path, "cannot take the audit trail", error)
+    }
+
+    fn try_append(&mut self, AuditLines { after, text }: &AuditLines) -> io::Result<()> {
+        // The file may have been moved away, as logrotate does, or emptied.
+        let open = self.file.metadata()?;
+        if !fs::metadata(&self.path).is_ok_and(|named| (named.dev(), named.ino()) == (open.dev(), open.ino()))
+        {
+            self.file.sync_data()?;
+            *self = Self::open(&self.path)?;
+        } else if open.len() == 0 {
+            self.head = AuditHead::default();
+        }
+        let (mut head, mut text) = (*after, &text[..]);
+        let mut skipped = text
+            .split_inclusive(|byte| *byte == b'\n')
+            .take(self.head.line.saturating_sub(head.line) as usize);
+        if let Some(first) = skipped.next() {
+            let (bytes, last) =
+                skipped.fold((first.len(), first), |(bytes, _), line| (bytes + line.len(), line));
+            (head, text) = (AuditHead::after(last.trim_ascii_end()).unwrap_or(head), &text[bytes..]);
+        }
+        if head.line > self.head.line {
+            self.file.write_all(&head.gap_after(&self.head))?;
+            self.head = head;
+        } else if !self.agrees_with(head)? {
+            return Err(io::Error::other(format!(
+                "its line {} is not that of this cluster. It was changed, or is of another cluster, or of this one \
+                 before it was restored: move it away",
+                head.line
+            )));
+        }
+        self.file.write_all(text)?;
+        let last = text.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
+        self.head = last.and_then(AuditHead::after).unwrap_or(self.head);
+        Ok(())
+    }
+
+    /// Returns false if the file has another line with the number of `head`.
+    fn agrees_with(&self, head: AuditHead) -> io::Result<bool> {
+        if head.line == self.head.line {
+            return Ok(head == self.head);
+        }
+        let found =
+            self.last_line(|line| AuditHead::after(line).is_none_or(|other| other.line <= head.line))?;
+        let found = found.and_then(|(line, _)| AuditHead::after(&line));
+        Ok(found.is_none_or(|found| found.line != head.line || found == head))
+    }
+
+    /// Returns the last complete line for which `is_early` holds, by bisection: it must hold for all lines before.
+    fn last_line(&self, is_early: impl Fn(&[u8]) -> bool) -> io::Result<Option<FoundLine>> {
+        let (mut found, mut low, mut high) = (None, 0, self.file.metadata()?.len());
+        while low < high {
+            let middle = low.midpoint(high);
+            match self.line_from(middle)?.filter(|(line, _)| is_early(line)) {
+                Some((line, end)) => (found, low) = (Some((line, end)), end),
+                None => high = middle,
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns the first complete line that begins at `offset` or later.
+    fn line_from(&self, offset: u64) -> io::Result<Option<FoundLine>> {
+        let mut reader = self.reader(offset.saturating_sub(1))?;
+        if offset > 0 {
+            reader.skip_until(b'\n')?;
+        }
+        let mut line = Vec::new();
+        reader.read_until(b'\n', &mut line)?;
+        let end = reader.stream_position()?;
+        Ok((line.pop() == Some(b'\n')).then_some((line, end)))
+    }
+
+    fn reader(&self, offset: u64) -> io::Result<BufReader<&File>> {
+        let mut reader = BufReader::new(&*self.file);
+        reader.seek(SeekFrom::Start(offset))?;
+        Ok(reader)
+    }
+}

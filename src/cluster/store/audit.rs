@@ -1,0 +1,332 @@
+//! The audit trail: a line of JSON for each command that changes something or is refused, with the SHA-256 of the line
+//! before it.
+//!
+//! ```text
+//!   {"line":7,"revision":9,"time":"2030-12-31T23:59:00.000Z","user":"ann","put":["jobs/1"],"previous":"5f2c…"}
+//! ```
+//!
+//! The lines follow from the log alone, and the hash of the last one is replicated state. So no byte of their format may
+//! change without a new version of the [semantics](super::SEMANTICS). The trail begins with the first command that names its
+//! caller.
+
+use sha2::{Digest as _, Sha256};
+
+use super::callers::CallerHeader;
+use super::places::QueuePlace;
+use super::roles::ROLES_KEY;
+use super::versions::KeyHistory;
+use super::{CommandAnswer, Revision, StoreCommand, StoreOperation, StoreRefusal};
+use crate::base::wire::{Decode, Encode, Malformed, WireReader};
+
+/// The end of an audit trail.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct AuditHead {
+    /// The number of the last line; 0: there is none.
+    pub line: u64,
+    /// The revision in the last line.
+    pub revision: Revision,
+    /// The SHA-256 of the last line, without its line break.
+    pub hash: [u8; 32],
+}
+
+/// Lines of the audit trail, each with its line break.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AuditLines {
+    /// The end of the trail before these lines.
+    pub after: AuditHead,
+    /// The lines.
+    pub text: Vec<u8>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct AuditTrail {
+    pub(super) head: AuditHead,
+    /// Whether the present command gets a line.
+    pub(super) is_recording: bool,
+    /// The fields that say what the present command has done.
+    fields: Vec<u8>,
+    /// The lines that were not taken yet. Without `keeps`, only the buffer for the latest one.
+    pub(super) lines: AuditLines,
+    pub(super) keeps: bool,
+}
+
+impl AuditTrail {
+    /// Notes the keys that the present command has changed, which come in order.
+    #[inline]
+    pub(super) fn note_changes<'a>(&mut self, slots: &(impl Iterator<Item = &'a KeyHistory> + Clone)) {
+        let out = &mut self.fields;
+        for field in ["put", "delete", "acquire", "release", "roles"] {
+            let mut is_first = true;
+            for (_, text) in slots.clone().map(change_of).filter(|(its, _)| *its == field) {
+                if std::mem::take(&mut is_first) {
+                    write_name(field, out);
+                    out.push(b'[');
+                } else {
+                    // In place of the bracket that ended the list.
+                    out.pop();
+                    out.push(b',');
+                }
+                write_json_text(text, out);
+                out.push(b']');
+            }
+        }
+    }
+
+    /// Notes what a command has done besides changing keys, or why it was refused.
+    #[inline]
+    pub(super) fn note_answer(
+        &mut self,
+        answer: &CommandAnswer,
+        command: impl FnOnce() -> Option<StoreCommand>,
+    ) {
+        let (reason, key) = match answer {
+            CommandAnswer::Compacted { revision } => return self.note_number("compact", *revision),
+            CommandAnswer::Disarmed => return self.fields.extend_from_slice(br#","disarm":true"#),
+            CommandAnswer::Denied { right, key } => (right.word(), Some(key.clone())),
+            // Clients find out in this way that a lease has ended.
+            CommandAnswer::Refused(StoreRefusal::LeaseNotFound) => return,
+            CommandAnswer::Refused(refusal) => {
+                let reason = if matches!(refusal, StoreRefusal::Quota { .. }) { "quota" } else { "invalid" };
+                (reason, command().and_then(first_key))
+            }
+            _ => return,
+        };
+        write_name("refused", &mut self.fields);
+        write_json_text(reason.as_bytes(), &mut self.fields);
+        if let Some(key) = key.filter(|key| !key.is_empty()) {
+            write_name("key", &mut self.fields);
+            write_json_text(&key, &mut self.fields);
+        }
+    }
+
+    /// Notes that the keys of the present entry have vanished with their lease.
+    pub(super) fn note_expiry(&mut self, lease: u64) {
+        if !self.fields.is_empty() {
+            self.note_number("expired", lease);
+        }
+    }
+
+    fn note_number(&mut self, field: &str, number: u64) {
+        write_name(field, &mut self.fields);
+        write_number(number, &mut self.fields);
+    }
+
+    /// Ends the present command, and adds its line if there is something to say.
+    #[inline]
+    pub(super) fn finish(&mut self, revision: Revision, caller: Option<&CallerHeader<'_>>) {
+        self.is_recording = false;
+        if self.fields.is_empty() {
+            return;
+        }
+        let out = &mut self.lines.text;
+        if !self.keeps {
+            out.clear();
+        }
+        let (start, line) = (out.len(), self.head.line + 1);
+        AuditHead::begin_line(line, revision, out);
+        if let Some(caller) = caller {
+            write_name("time", out);
+            write_time(caller.milliseconds, out);
+            write_name("user", out);
+            write_json_text(caller.name, out);
+        }
+        out.append(&mut self.fields);
+        self.head.end_line("previous", out);
+        self.head = AuditHead { line, revision, hash: AuditHead::hash_of(&out[start..out.len() - 1]) };
+    }
+}
+
+impl AuditHead {
+    /// Returns the hash of a line without its line break.
+    pub fn hash_of(line: &[u8]) -> [u8; 32] {
+        Sha256::digest(line).into()
+    }
+
+    /// Returns the line that stands in a file in place of the lines after `before`, up to this end. It is no part of the
+    /// chain, which goes on from its `hash`.
+    pub fn gap_after(&self, before: &Self) -> Vec<u8> {
+        let mut out = Vec::new();
+        Self::begin_line(self.line, self.revision, &mut out);
+        let (lines, revisions) = ([before.line + 1, self.line], [before.revision + 1, self.revision]);
+        out.extend(format!(r#","missing_lines":{lines:?},"missing_revisions":{revisions:?}"#).bytes());
+        self.end_line("hash", &mut out);
+        out
+    }
+
+    /// Returns the end of the trail after a line of a file; `None` if it is no such line.
+    pub fn after(line: &[u8]) -> Option<Self> {
+        let text = std::str::from_utf8(line).ok()?;
+        let (number, rest) = text.strip_prefix(r#"{"line":"#)?.split_once(r#","revision":"#)?;
+        let (revision, rest) = rest.split_once(',')?;
+        let mut hash = Self::hash_of(line);
+        if rest.starts_with(r#""missing_lines""#) {
+            let (_, digits) = rest.split_once(r#""hash":""#)?;
+            for (at, byte) in hash.iter_mut().enumerate() {
+                *byte = u8::from_str_radix(digits.get(2 * at..2 * at + 2)?, 16).ok()?;
+            }
+        }
+        Some(Self { line: number.parse().ok()?, revision: revision.parse().ok()?, hash })
+    }
+
+    fn begin_line(line: u64, revision: Revision, out: &mut Vec<u8>) {
+        out.extend_from_slice(br#"{"line":"#);
+        write_number(line, out);
+        write_name("revision", out);
+        write_number(revision, out);
+    }
+
+    fn end_line(&self, field: &str, out: &mut Vec<u8>) {
+        write_name(field, out);
+        out.push(b'"');
+        out.extend_from_slice(self.hash.map(hexadecimal).as_flattened());
+        out.extend_from_slice(b"\"}\n");
+    }
+}
+
+impl Encode for AuditHead {
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.line.encode(out);
+        self.revision.encode(out);
+        out.extend_from_slice(&self.hash);
+    }
+}
+
+impl Decode for AuditHead {
+    const SIZE_MIN: usize = 2 * u64::SIZE_MIN + 32;
+
+    fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
+        let mut head = Self { line: input.u64()?, revision: input.u64()?, hash: [0; 32] };
+        head.hash.copy_from_slice(&input.take(32)?);
+        if head.line > u64::MAX / 2 { Err(input.malformed("an audit trail that can be")) } else { Ok(head) }
+    }
+}
+
+/// Returns the field that lists the latest change of a key, and what stands there. Values may be secret, so they do not.
+#[inline]
+fn change_of(slot: &KeyHistory) -> (&'static str, &[u8]) {
+    let is_deleted = slot.latest.is_deletion();
+    match QueuePlace::read(&slot.key) {
+        Some(place) => (if is_deleted { "release" } else { "acquire" }, place.name),
+        None if *slot.key == *ROLES_KEY => ("roles", slot.latest.value()),
+        None => (if is_deleted { "delete" } else { "put" }, &slot.key),
+    }
+}
+
+/// Returns the first key, or the name of the lock, that a command would change.
+fn first_key(command: StoreCommand) -> Option<bytes::Bytes> {
+    match command {
+        StoreCommand::Put(put) => Some(put.key),
+        StoreCommand::Delete { keys, .. } => Some(keys.start().clone()),
+        StoreCommand::CompareAndSwap { key, .. }
+        | StoreCommand::Acquire { name: key, .. }
+        | StoreCommand::AcquireFor { name: key, .. } => Some(key),
+        StoreCommand::Transaction { success, failure, .. } => {
+            success.into_iter().chain(failure).find_map(|step| match step {
+                StoreOperation::Put(put) => Some(put.key),
+                StoreOperation::Delete { keys, .. } => Some(keys.start().clone()),
+                StoreOperation::Range(_) => None,
+            })
+        }
+        _ => None,
+    }
+}
+
+/// Appends a string of JSON. A byte that is no UTF-8 becomes a lone surrogate, as with Python's `surrogateescape`.
+pub fn write_json_text(text: &[u8], out: &mut Vec<u8>) {
+    out.push(b'"');
+    if text.iter().all(|byte| (b' '..127).contains(byte) && !b"\"\\".contains(byte)) {
+        out.extend_from_slice(text);
+    } else {
+        for chunk in text.utf8_chunks() {
+            for byte in chunk.valid().bytes() {
+                match byte {
+                    b'"' | b'\\' => out.extend([b'\\', byte]),
+                    ..b' ' | 127 => out.extend(b"\\u00".iter().chain(&hexadecimal(byte))),
+                    _ => out.push(byte),
+                }
+            }
+            for &byte in chunk.invalid() {
+                out.extend(b"\\udc".iter().chain(&hexadecimal(byte)));
+            }
+        }
+    }
+    out.push(b'"');
+}
+
+#[inline]
+fn write_name(field: &str, out: &mut Vec<u8>) {
+    out.extend_from_slice(b",\"");
+    out.extend_from_slice(field.as_bytes());
+    out.extend_from_slice(b"\":");
+}
+
+fn write_number(number: u64, out: &mut Vec<u8>) {
+    out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
+}
+
+#[inline]
+const fn hexadecimal(byte: u8) -> [u8; 2] {
+    const DIGITS: &[u8; 16] = b"0123456789abcdef";
+    [DIGITS[(byte >> 4) as usize], DIGITS[(byte & 15) as usize]]
+}
+
+/// Appends a time as in RFC 3339.
+fn write_time(milliseconds: u64, out: &mut Vec<u8>) {
+    // Years begin in March here, so that a leap day is the last one. The calendar repeats after 146,097 days.
+    let (days, rest) = (milliseconds / 86_400_000 + 719_468, milliseconds % 86_400_000);
+    let of_era = days % 146_097;
+    let years = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
+    let of_year = of_era - (365 * years + years / 4 - years / 100);
+    let months = (5 * of_year + 2) / 153;
+    let (day, month) = (of_year - (153 * months + 2) / 5 + 1, (months + 2) % 12 + 1);
+    let year = days / 146_097 * 400 + years + u64::from(month <= 2);
+    let mut text = *b"\"0000-00-00T00:00:00.000Z\"";
+    let (hour, minute, second) = (rest / 3_600_000, rest / 60_000 % 60, rest / 1000 % 60);
+    for (at, number) in
+        [(1, year / 100), (3, year), (6, month), (9, day), (12, hour), (15, minute), (18, second)]
+    {
+        text[at] += (number / 10 % 10) as u8;
+        text[at + 1] += (number % 10) as u8;
+    }
+    for (at, digit) in [(21, rest / 100), (22, rest / 10), (23, rest)] {
+        text[at] += (digit % 10) as u8;
+    }
+    out.extend_from_slice(&text);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn written(write: impl FnOnce(&mut Vec<u8>)) -> String {
+        let mut out = Vec::new();
+        write(&mut out);
+        String::from_utf8(out).expect("text")
+    }
+
+    #[test]
+    fn times_are_those_of_the_calendar() {
+        // From Python's `datetime`.
+        for (milliseconds, time) in [
+            (0, "1970-01-01T00:00:00.000Z"),
+            (951_868_799_999, "2000-02-29T23:59:59.999Z"),
+            (1_924_991_940_120, "2030-12-31T23:59:00.120Z"),
+            (4_107_542_400_000, "2100-03-01T00:00:00.000Z"),
+        ] {
+            assert_eq!(written(|out| write_time(milliseconds, out)), format!("\"{time}\""));
+        }
+    }
+
+    #[test]
+    fn any_key_stays_one_string_on_one_line() {
+        let key = b"a\"b\\c\nd\xffe\xc3\xa4";
+        assert_eq!(written(|out| write_json_text(key, out)), r#""a\"b\\c\u000ad\udcffeä""#);
+    }
+
+    #[test]
+    fn a_gap_leads_to_the_head_that_it_names() {
+        let head = AuditHead { line: 9, revision: 12, hash: AuditHead::hash_of(b"any") };
+        let gap = head.gap_after(&AuditHead::default());
+        assert_eq!(AuditHead::after(gap.trim_ascii_end()), Some(head));
+    }
+}

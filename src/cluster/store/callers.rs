@@ -1,0 +1,246 @@
+//! Who sends a request, and whether the [roles](super::roles) allow it.
+//!
+//! The member to which a client is connected knows who the client is, and puts a header with that before the client's
+//! command. So the log has the caller, and every member decides alike when it applies the command.
+//!
+//! ```text
+//!   255 │ is trusted u8 │ milliseconds since 1970 u64 │ length u8 │ name │ command or query
+//! ```
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::places::is_place;
+use super::roles::{Right, UserRights};
+use super::{
+    CommandAnswer, KeyRange, LeaseId, Put, PutLease, RangeQuery, Store, StoreCommand, StoreOperation,
+    StoreQuery, WatchQuery,
+};
+
+/// The first version of the [semantics](super::SEMANTICS) whose commands may name their caller.
+pub const CALLERS_FROM: u16 = 4;
+/// The greatest size of the header that names a caller, in bytes.
+pub const CALLER_BYTES_MAX: usize = FIXED + NAME_BYTES_MAX;
+
+/// The first byte of the header, which is the tag of no command and of no query.
+const MARK: u8 = 255;
+const FIXED: usize = 11;
+const NAME_BYTES_MAX: usize = 255;
+
+/// A client, as its member knows it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Caller {
+    /// The name in its certificate or its secret; empty if it has none.
+    pub name: String,
+    /// Whether it has what members authenticate by. Then it could act as a member, so roles do not limit it.
+    pub is_trusted: bool,
+}
+
+/// The hash of a user's name. The default, 0, is nobody's.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub(super) struct UserId(pub(super) u64);
+
+/// The header before a request.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CallerHeader<'a> {
+    pub(super) name: &'a [u8],
+    is_trusted: bool,
+    /// When the member received the request, by its own clock.
+    pub(super) milliseconds: u64,
+}
+
+/// The caller for whom the store works at the moment. The default is the member itself.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ServedUser {
+    pub(super) id: UserId,
+    /// Whether roles apply.
+    pub(super) is_limited: bool,
+}
+
+/// The right that a caller lacks, and the key or name for which.
+type Denial = (Right, Bytes);
+
+impl UserId {
+    #[inline]
+    pub(super) fn of(name: &[u8]) -> Self {
+        Self(xxh3_64(name) | 1)
+    }
+}
+
+impl Caller {
+    /// Returns a command or a query behind the header that names this caller.
+    pub fn sign(&self, request: &[u8], milliseconds: u64) -> Bytes {
+        let name = self.short_name();
+        let head = [MARK, u8::from(self.is_trusted)];
+        [&head[..], &milliseconds.to_le_bytes(), &[name.len() as u8], name, request].concat().into()
+    }
+
+    /// Returns whether a request begins with such a header, which only members may write.
+    pub fn is_in(request: &[u8]) -> bool {
+        request.first() == Some(&MARK)
+    }
+
+    /// Returns the caller in words.
+    pub fn described(&self) -> String {
+        if self.name.is_empty() {
+            "a client without a name".to_owned()
+        } else {
+            format!("the client {:?}", self.name)
+        }
+    }
+
+    fn short_name(&self) -> &[u8] {
+        &self.name.as_bytes()[..self.name.len().min(NAME_BYTES_MAX)]
+    }
+
+    fn served(&self) -> ServedUser {
+        ServedUser { id: UserId::of(self.short_name()), is_limited: !self.is_trusted }
+    }
+}
+
+impl<'a> CallerHeader<'a> {
+    /// Returns the header of a request, if it has one, and the request behind it.
+    #[inline]
+    pub(super) fn split(request: &'a [u8]) -> Option<(Self, &'a [u8])> {
+        let (&[MARK, is_trusted, time @ .., length], rest) = request.split_first_chunk::<FIXED>()? else {
+            return None;
+        };
+        let (name, rest) = rest.split_at_checked(usize::from(length))?;
+        Some((Self { name, is_trusted: is_trusted == 1, milliseconds: u64::from_le_bytes(time) }, rest))
+    }
+
+    #[inline]
+    pub(super) fn served(&self) -> ServedUser {
+        ServedUser { id: UserId::of(self.name), is_limited: !self.is_trusted }
+    }
+}
+
+impl Store {
+    /// Returns whether roles are switched on.
+    pub const fn has_roles(&self) -> bool {
+        self.roles.is_on
+    }
+
+    /// Returns whether a caller may do everything.
+    pub fn may_administer(&self, caller: &Caller) -> bool {
+        self.limits_of(caller.served()).is_none()
+    }
+
+    /// Returns whether a caller may renew or end a lease.
+    pub fn may_use_lease(&self, caller: &Caller, lease: LeaseId) -> bool {
+        self.may_administer(caller) || self.check_lease(caller.served().id, lease).is_ok()
+    }
+
+    /// Returns what a user is limited to; `None` if the user may do everything.
+    #[inline]
+    pub(super) fn limits_of(&self, user: ServedUser) -> Option<&UserRights> {
+        if user.is_limited { self.roles.limits(user.id) } else { None }
+    }
+
+    /// Returns the answer that denies a command to the present caller, if the roles do.
+    #[inline]
+    pub(super) fn deny_command(&self, command: &StoreCommand) -> Option<CommandAnswer> {
+        let (right, key) = self.check_command(self.limits_of(self.served)?, command).err()?;
+        Some(CommandAnswer::Denied { right, key })
+    }
+
+    /// Returns the answer that denies a query to the present caller, if the roles do.
+    #[inline]
+    pub(super) fn deny_query(&self, query: &StoreQuery) -> Option<CommandAnswer> {
+        let user = self.limits_of(self.served)?;
+        let checked = match query {
+            StoreQuery::Range(range) => check_range(user, range),
+            StoreQuery::Holder(name) => require(user.sees_queue(name), Right::Read, name),
+            StoreQuery::Lease(lease) => self.check_lease(self.served.id, *lease),
+            StoreQuery::Leases => require(false, Right::Administer, &Bytes::new()),
+            StoreQuery::Status => Ok(()),
+            StoreQuery::Watch(watch) => check_watch(user, watch),
+        };
+        checked.err().map(|(right, key)| CommandAnswer::Denied { right, key })
+    }
+
+    fn check_command(&self, user: &UserRights, command: &StoreCommand) -> Result<(), Denial> {
+        let nothing = &Bytes::new();
+        match command {
+            StoreCommand::Put(put) => self.check_put(user, put),
+            StoreCommand::Delete { keys, previous } => check_change(user, keys, *previous),
+            StoreCommand::Transaction { compares, success, failure } => {
+                // A condition tells something about all its keys, so it cannot be limited to those that may be seen.
+                for keys in compares.iter().map(|compare| &compare.keys) {
+                    let is_seen = matches!(keys, KeyRange::One(key) if user.sees(key));
+                    require(is_seen || user.read.cover(keys), Right::Read, keys.start())?;
+                }
+                success.iter().chain(failure).try_for_each(|step| match step {
+                    StoreOperation::Put(put) => self.check_put(user, put),
+                    StoreOperation::Delete { keys, previous } => check_change(user, keys, *previous),
+                    StoreOperation::Range(range) => check_range(user, range),
+                })
+            }
+            StoreCommand::CompareAndSwap { key, lease, .. } => {
+                self.check_put(user, &Put { key: key.clone(), value: None, lease: *lease, previous: true })
+            }
+            // A lease takes room, and is of use only for keys and locks.
+            StoreCommand::Grant { .. } => {
+                require(!user.write.is_empty() || !user.lock.is_empty(), Right::Lock, nothing)
+            }
+            // Who has lost the right to a lock can still give it back.
+            StoreCommand::Revoke { lease }
+            | StoreCommand::Attach { lease, .. }
+            | StoreCommand::Release { lease, .. } => self.check_lease(self.served.id, *lease),
+            StoreCommand::Acquire { name, lease, .. } | StoreCommand::AcquireFor { name, lease, .. } => {
+                require(user.lock.contain(name), Right::Lock, name)?;
+                self.check_lease(self.served.id, *lease)
+            }
+            StoreCommand::Compact { .. } | StoreCommand::Disarm => require(false, Right::Administer, nothing),
+        }
+    }
+
+    fn check_put(&self, user: &UserRights, put: &Put) -> Result<(), Denial> {
+        require(!is_place(&put.key), Right::Administer, &put.key)?;
+        require(user.write.contain(&put.key), Right::Write, &put.key)?;
+        require(!put.previous || user.read.contain(&put.key), Right::Read, &put.key)?;
+        match put.lease {
+            PutLease::With(lease) => self.check_lease(self.served.id, lease),
+            PutLease::None | PutLease::Keep => Ok(()),
+        }
+    }
+
+    /// Leases from before the members knew of callers have no owner.
+    fn check_lease(&self, user: UserId, lease: LeaseId) -> Result<(), Denial> {
+        let owner = self.leases.all.get(&lease).map_or(user, |lease| lease.owner);
+        require(owner == user || owner == UserId::default(), Right::Lease, &Bytes::new())
+    }
+}
+
+#[inline]
+fn require(is_allowed: bool, right: Right, key: &Bytes) -> Result<(), Denial> {
+    if is_allowed { Ok(()) } else { Err((right, key.clone())) }
+}
+
+fn check_change(user: &UserRights, keys: &KeyRange, previous: bool) -> Result<(), Denial> {
+    require(!is_place(keys.start()), Right::Administer, keys.start())?;
+    require(user.write.cover(keys), Right::Write, keys.start())?;
+    require(!previous || user.read.cover(keys), Right::Read, keys.start())
+}
+
+fn check_range(user: &UserRights, range: &RangeQuery) -> Result<(), Denial> {
+    // Each client counts this key when it connects again, to learn the revision.
+    if range.count_only && matches!(&range.keys, KeyRange::One(key) if key[..] == [0]) {
+        return Ok(());
+    }
+    check_reading(user, &range.keys)
+}
+
+fn check_watch(user: &UserRights, watch: &WatchQuery) -> Result<(), Denial> {
+    let queue = watch.keys.start().strip_suffix(b"/").filter(|_| watch.places);
+    if queue.is_some_and(|name| user.sees_queue(name)) { Ok(()) } else { check_reading(user, &watch.keys) }
+}
+
+/// An answer leaves out the keys that the user may not see. If that is all of them, an empty answer would be misleading.
+fn check_reading(user: &UserRights, keys: &KeyRange) -> Result<(), Denial> {
+    let start = keys.start();
+    if is_place(start) {
+        return require(!matches!(keys, KeyRange::One(_)) || user.sees(start), Right::Administer, start);
+    }
+    require(user.read.overlap(keys), Right::Read, start)
+}
