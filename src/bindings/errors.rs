@@ -86,7 +86,9 @@ pub(super) fn failure(py: Python<'_>, failure: &ClientFailure) -> PyErr {
             filled.and_then(|()| fields.set_item("leader", leader.map(|leader| leader.0)))
         }
         ClientFailure::Overloaded { limit } => fields.set_item("limit", limit),
-        ClientFailure::Refused(StoreRefusal::Compacted { revision }) => fields.set_item("revision", revision),
+        ClientFailure::Refused(
+            StoreRefusal::Compacted { revision } | StoreRefusal::RightsChanged { revision },
+        ) => fields.set_item("revision", revision),
         ClientFailure::Rejected(_) | ClientFailure::Refused(_) => return RequestError::new_err(message),
     };
     if let Err(error) = filled {

@@ -183,6 +183,40 @@ def test_whatever_is_missing_damaged_or_exchanged_is_found(
     capsys.readouterr()
 
 
+def test_a_missing_full_copy_is_found_although_a_later_one_is_there(archived: Archive) -> None:
+    archived.start()
+    archived.catch_up()
+    archived.catch_up()
+    archived.stop()
+    first, *later = sorted(Path(archived.place).glob("full-*"))
+    assert later
+    first.unlink()
+    assert "the full copy of revision" in archive.verify(str(archived.place))[0][0]
+
+
+def test_the_last_changes_are_archived_at_the_end(archived: Archive, tmp_path: Path) -> None:
+    archived.start()
+    archived.catch_up()
+    archived.member.kv["last"] = "1"
+    assert archived.stop() == 0
+    assert b"last" in archived.restored(tmp_path / "new")
+
+
+def test_an_archive_outlasts_the_deletion_of_all_keys_and_ends_when_its_files_are_gone(
+    archived: Archive, capsys: pytest.CaptureFixture[str]
+) -> None:
+    archived.start()
+    archived.catch_up()
+    archived.catch_up()
+    archived.member.kv.delete(prefix="")
+    eventually(lambda: "coterie/archive/place" in archived.member.kv)
+    archived.catch_up()
+    Path(archived.place).rename(f"{archived.place} moved")
+    archived.member.kv["key"] = "1"
+    eventually(lambda: archived.trouble(capsys)[0] == ["archive stopped"])
+    assert archived.stop(signal.SIGCONT) == 1
+
+
 def test_an_archive_belongs_to_one_cluster(archived: Archive, tmp_path: Path) -> None:
     archived.start()
     archived.catch_up()
@@ -209,6 +243,7 @@ def test_changes_that_the_cluster_has_discarded_are_a_gap_that_is_told(
     assert archived.trouble(capsys) == (["archive gap"], {"runs": 1, "has_gap": 1})
     [problem], _ = archive.verify(str(archived.place))
     assert problem.startswith(f"the changes after revision {before}, up to revision ")
+    assert main(["archive", "verify", str(archived.place), "--accept-gaps"]) == 0
     assert archived.restored(tmp_path / "after")[b"key"] == b"2"
     assert archived.restored(tmp_path / "before", str(before))[b"key"] == b"1"
     words = ["restore", str(archived.place), "--data-dir", str(tmp_path / "gap"), "--name", "new"]

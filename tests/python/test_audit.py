@@ -116,8 +116,13 @@ def test_a_file_goes_on_after_a_torn_line_and_after_it_was_moved_away(tmp_path: 
         file.rename(moved)
         again.kv["after"] = "1"
     assert [line["line"] for line in lines_of(file)] == [51, 52]
+    # Also if the member starts again before it notices.
+    file.rename(tmp_path / "audit.2")
+    with member(tmp_path) as again:
+        again.kv["last"] = "1"
+    assert [line["line"] for line in lines_of(file)] == [52, 53]
     moved.write_bytes(gzip.compress(moved.read_bytes()))
-    assert verify([str(moved), str(file)]).problems == []
+    assert verify([str(moved), str(tmp_path / "audit.2"), str(file)]).problems == []
 
 
 def test_keys_that_vanish_with_their_lease_are_in_the_trail(tmp_path: Path) -> None:

@@ -21,6 +21,7 @@ from typing import Any
 import pytest
 
 import coterie
+from coterie import _coterie
 from coterie.__main__ import main
 from coterie._member import certificates
 from coterie._member.ports import free_ports
@@ -32,6 +33,9 @@ from faults import small_disk
 from proxy import CLIENT, Link, Proxy
 
 PATIENCE = 60.0
+# `make test-doctor` is for a quiet machine: it takes the default timeout, and 100 healthy clusters.
+IS_THOROUGH = "COTERIE_DOCTOR_THOROUGH" in os.environ
+TIMEOUT = "1" if IS_THOROUGH else "4"
 
 
 class Members:
@@ -143,8 +147,7 @@ def shared() -> Iterator[Members]:
 
 def ask(members: Members, *options: str, url: str = "", text: bool = False) -> dict[str, Any]:
     """Run the doctor, and return what it says as JSON; with `text`, also what it prints for people."""
-    # Longer than the default, because the tests' machine may be busy.
-    words = ["doctor", url or members.url, "--timeout", "4", *options]
+    words = ["doctor", url or members.url, "--timeout", TIMEOUT, *options]
     if "--secret-file" not in options:
         words += ["--secret-file", str(members.secret)]
     told = run([*words, "--json"])
@@ -163,7 +166,7 @@ def run(words: list[str]) -> dict[str, Any]:
     told: dict[str, Any] = json.loads(text) if "--json" in words else {}
     assert status == (0 if told.get("healthy", "healthy" in text) else 1)
     if told.get("findings"):
-        # For `pytest -s`.
+        # For `make test-doctor`.
         sys.stderr.write(f"{time.monotonic() - begun:5.2f} s: {faults(told)}\n")
     return told | {"text": text}
 
@@ -272,6 +275,10 @@ def test_the_doctor_names_the_clock_that_is_wrong(shared: Members) -> None:
             told = ask(shared)
         assert faults(told) == [("wrong clock", "c")]
         assert f" s {word}" in told["text"]
+    # The times of a member's earlier records do not jump with its clock.
+    with shared.faulty("c", "clock", 100_000), contextlib.redirect_stdout(io.StringIO()) as printed:
+        assert main(["logs", shared.url, "--since", "1d", "--secret-file", str(shared.secret)]) == 0
+    assert "c: starts at" in printed.getvalue()
 
 
 def test_the_doctor_names_the_member_that_was_started_with_other_options(
@@ -280,7 +287,9 @@ def test_the_doctor_names_the_member_that_was_started_with_other_options(
     (tmp_path / "secret").write_bytes(b"t" * 32)
     await_health(shared)
     with shared.restarted("c", "--secret-file", str(tmp_path / "secret")):
-        assert first(ask(shared)) == ("wrong secret", "c")
+        told = ask(shared)
+        assert first(told) == ("wrong secret", "c")
+        assert told["findings"][0]["command"].startswith("coterie member c … --secret-file")
     with shared.restarted("c", "--read-lease", "0.1"):
         assert ("different settings", "c") in faults(ask(shared))
 
@@ -298,7 +307,7 @@ def test_the_doctor_names_the_member_that_stays_with_an_earlier_format(tmp_path:
         ),
     ):
         new.kv.put("x", "1", timeout=PATIENCE)
-        words = ["doctor", new.url, "--json", "--timeout", "4", "--secret-file", str(secret)]
+        words = ["doctor", new.url, "--json", "--timeout", TIMEOUT, "--secret-file", str(secret)]
         told = run(words)
         assert (faults(told), told["unchecked_disks"]) == ([], ["b"])
         assert faults(run([*words, "--upgrade-time", "0.001"])) == [("mixed versions", "b")]
@@ -331,7 +340,7 @@ def test_the_doctor_names_the_member_that_the_others_do_not_accept(tmp_path: Pat
                 "--tls-authority",
                 str(both),
             ]
-            assert first(run(["doctor", a.url, "--json", "--timeout", "4", *trust])) == (
+            assert first(run(["doctor", a.url, "--json", "--timeout", TIMEOUT, *trust])) == (
                 "member refused",
                 "c",
             )
@@ -346,7 +355,7 @@ def test_the_doctor_names_the_member_that_has_moved(tmp_path: Path) -> None:
 
 
 def test_the_doctor_has_nothing_to_say_about_healthy_clusters(tmp_path: Path) -> None:
-    for number in range(int(os.environ.get("COTERIE_HEALTHY_CLUSTERS", "3"))):
+    for number in range(100 if IS_THOROUGH else 3):
         folder = tmp_path / str(number)
         with (
             coterie.Cluster(1 + number % 5, folder, segment_bytes=1 << 20) as cluster,
@@ -445,7 +454,15 @@ def test_the_doctor_names_a_member_that_was_removed_and_still_runs(tmp_path: Pat
     with coterie.Cluster(3) as cluster, cluster.connect(timeout=PATIENCE) as client:
         (tmp_path / "secret").write_bytes(cluster.secret)
         client.members.remove("n2")
-        words = ["doctor", cluster.url, "--json", "--timeout", "4", "--secret-file", str(tmp_path / "secret")]
+        words = [
+            "doctor",
+            cluster.url,
+            "--json",
+            "--timeout",
+            TIMEOUT,
+            "--secret-file",
+            str(tmp_path / "secret"),
+        ]
         assert faults(run(words)) == [("removed", "n2")]
 
 
@@ -456,7 +473,7 @@ def test_the_doctor_says_that_a_new_cluster_waits_for_its_members(tmp_path: Path
     words = ["doctor", f"coterie://{peers['a']}", "--json", "--secret-file", str(secret)]
     assert faults(run(words)) == [("stopped", peers["a"])]
     with coterie.Member("a", listen=peers["a"], peers=peers, data_dir=tmp_path / "a", secret=secret):
-        assert faults(run([*words, "--timeout", "4"])) == [("not formed", "a")]
+        assert faults(run([*words, "--timeout", TIMEOUT])) == [("not formed", "a")]
 
 
 def test_the_doctor_finds_members_that_were_started_as_separate_clusters(tmp_path: Path) -> None:
@@ -469,6 +486,23 @@ def test_the_doctor_finds_members_that_were_started_as_separate_clusters(tmp_pat
         url = f"coterie://{one.address},{other.address}"
         told = run(["doctor", url, "--json", "--secret-file", str(secret)])
         assert first(told)[0] == "separate clusters"
+
+
+def test_the_doctor_finds_members_that_were_restored_from_different_backups(tmp_path: Path) -> None:
+    secret, peers = (
+        tmp_path / "secret",
+        dict(zip("ab", (f"127.0.0.1:{port}" for port in free_ports(2)), strict=True)),
+    )
+    secret.write_bytes(b"s" * 32)
+    with coterie.Member("old", listen="127.0.0.1:0", data_dir=tmp_path / "old") as old, ExitStack() as stack:
+        for name, address in peers.items():
+            old.kv[name] = "1"
+            old._core.backup(tmp_path / "backup", PATIENCE)
+            _coterie.restore(tmp_path / "backup", tmp_path / name, "coterie", name, peers, 1 << 30)
+            stack.enter_context(coterie.Member(name, listen=address, data_dir=tmp_path / name, secret=secret))
+        told = run(["doctor", f"coterie://{peers['a']}", "--json", "--secret-file", str(secret)])
+    assert first(told)[0] == "separate clusters"
+    assert told["findings"][0]["command"].startswith("coterie restore")
 
 
 def test_the_doctor_names_certificates_that_expire_soon_or_are_not_accepted(tmp_path: Path) -> None:

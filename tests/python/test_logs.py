@@ -53,10 +53,11 @@ def test_records_of_all_members_come_in_order_and_a_member_that_is_down_says_so(
     later = logs("--since", lost[0]["time"], "--grep", "was elected")[0]
     assert later[-1]["member"] == f"n{cluster.leader}"
     assert len(logs("--since", "1h")[0]) >= len(records) > len(logs("--since", "0s")[0])
+    assert len(logs("--since", time.strftime("%H:%M", time.localtime(time.time() + 3600)))[0]) >= len(records)
     assert logs("--count", "--grep", "starts at")[0] == [
         {"member": name, "level": "info", "count": 1} for name in ("n0", "n1")
     ]
-    for option, value in (("--since", "yesterday"), ("--grep", "(")):
+    for option, value in (("--since", "yesterday"), ("--since", "2999-01-01"), ("--grep", "(")):
         assert f"{option} is {value!r}" in logs(option, value, status=1)[1]
 
 

@@ -86,7 +86,9 @@ DENIED: dict[str, Callable[[Client], Any]] = {
     "administer the": lambda ann: ann.kv.delete(ROLES_KEY),
     "administer the cluster": lambda ann: ann.compact(1),
     "administer the cluster:": lambda ann: ann.members.remove("n0"),
-    "administer the cluster: an": lambda ann: ann.members.transfer(min(each.name for each in ann.members if not each.leads)),
+    "administer the cluster: an": lambda ann: ann.members.transfer(
+        min(each.name for each in ann.members if not each.leads)
+    ),
 }
 
 
@@ -109,14 +111,33 @@ def test_ranges_and_watches_show_only_what_may_be_seen(admin: Client, ann: Clien
         for key in ("bob/2", "news/2"):
             admin.kv[key] = "x"
         assert [event.key for event in watch.next_batch(PATIENCE)] == [b"news/2"]
-        admin.roles.revoke("ann", read="news/")
-        for key in ("news/3", "ann/3"):
-            admin.kv[key] = "x"
+        # Rights to other things leave the watch alone.
+        admin.roles.grant("ann", write="more/")
+        admin.kv["ann/3"] = "x"
         assert [event.key for event in watch.next_batch(PATIENCE)] == [b"ann/3"]
+        admin.roles.revoke("ann", read="news/")
+        with pytest.raises(coterie.CompactedError, match="may read have changed"):
+            watch.next_batch(PATIENCE)
+    with ann.watch("ann/") as watch:
         admin.roles.revoke("ann")
-        admin.kv["ann/4"] = "x"
         with pytest.raises(coterie.AuthError):
             watch.next_batch(PATIENCE)
+
+
+def test_a_mirror_follows_changes_of_the_rights(admin: Client, ann: Client) -> None:
+    mirror = ann.mirror("")
+    for change, prefix, expected in [
+        (admin.roles.revoke, "news/", {b"ann/1", b"ann/2"}),
+        (admin.roles.grant, "bob/", {b"ann/1", b"ann/2", b"bob/1"}),
+    ]:
+        change("ann", read=prefix)
+        mirror.wait(admin.kv.put("ann/1", prefix))
+        assert set(mirror) == expected
+    # Also a watch that was not connected at that moment.
+    start = admin.status().revision + 1
+    admin.roles.disable()
+    with pytest.raises(coterie.CompactedError), ann.watch(start_revision=start) as watch:
+        watch.next_batch(PATIENCE)
 
 
 def test_a_lease_is_its_owners_and_a_lock_outlasts_the_right_to_it(admin: Client, ann: Client) -> None:
@@ -217,6 +238,13 @@ def test_certificates_name_users_and_only_those_of_members_make_members(tmp_path
         stack.enter_context(start("c", "ann", peers))
         while "not that of a member" not in a._core.report(0, PATIENCE):
             a.kv["x"] = "2"
+        with pytest.raises(coterie.RequestError, match='has the name "ann"'):
+            a.members.add("c", peers["c"], timeout=2)
+        # The certificate of a member that was removed is that of a user.
+        a.members.remove("b", timeout=PATIENCE)
+        a.kv.put("x", "3", timeout=PATIENCE)
+        with coterie.connect(a.url, tls=tls["host-b"]) as removed, pytest.raises(coterie.AuthError):
+            removed.kv["x"] = "4"
 
 
 def test_a_named_secret_proves_only_its_own_name(cluster: coterie.Cluster, tmp_path: Path) -> None:
@@ -249,13 +277,14 @@ def test_a_right_that_would_remain_is_not_called_revoked() -> None:
             for arguments, complaint in [
                 ({"read": "ab"}, "would still read"),
                 ({"write": "a"}, "was not granted"),
-                ({"read": None}, "a prefix or a list"),
+                ({"read": 7}, "a prefix or a list"),
                 ({"administer": "no"}, "True or False"),
             ]:
                 with pytest.raises(coterie.ConfigError, match=complaint):
                     await client.roles.revoke("ann b", **arguments)
             with pytest.raises(coterie.ConfigError, match="control characters"):
                 await client.roles.grant("ann\na  bob", read="")
+            await client.roles.revoke("ann b", write=[], administer=False)
             await client.roles.revoke("ann b", read="a")
             assert (await client.roles.rights())["ann b"].read == (b"ab", b"\xff")
 

@@ -6,6 +6,7 @@ mod array;
 mod asks;
 mod balance;
 mod bytes;
+mod callers;
 mod check;
 #[cfg(feature = "member")]
 mod client;

@@ -133,7 +133,7 @@ fn purpose() -> impl Strategy<Value = QueuePurpose> {
     prop::sample::select(vec![Any, Lock, Election, Reader, Writer, Permit])
 }
 
-fn command() -> impl Strategy<Value = StoreCommand> {
+pub(crate) fn command() -> impl Strategy<Value = StoreCommand> {
     let ttl = prop_oneof![9 => (1u64..9).prop_map(Duration::from_secs), 1 => Just(Duration::ZERO)];
     prop_oneof![
         8 => put().prop_map(StoreCommand::Put),
@@ -169,7 +169,7 @@ fn watch() -> impl Strategy<Value = WatchQuery> {
         .prop_map(|(keys, from, previous, wait, places)| WatchQuery { keys, from, previous, wait, places })
 }
 
-fn query() -> impl Strategy<Value = StoreQuery> {
+pub(crate) fn query() -> impl Strategy<Value = StoreQuery> {
     prop_oneof![
         4 => range().prop_map(StoreQuery::Range),
         2 => name().prop_map(StoreQuery::Holder),

@@ -98,11 +98,12 @@ class Rules:
             for user, each in found.items()
         }
 
-    def remove(self, user: str, rules: set[Rule]) -> None:
-        """Remove these rules of a user, or all if there are none. Refuse if the user would keep such a right."""
+    def remove(self, user: str, rules: set[Rule] | None) -> None:
+        """Remove these rules of a user, or all for None. Refuse if the user would keep such a right."""
         own = {rule for rule in self.rules if rule[0] == user}
         if not own:
             raise ConfigError(f"{user!r} has no rights: the users are {sorted(self.by_user())}")
+        rules = own if rules is None else rules
         for _, right, prefix in sorted(rules):
             kept = [other for _, its, other in own - rules if its == right and prefix.startswith(other)]
             if kept:
@@ -113,7 +114,7 @@ class Rules:
                 raise ConfigError(
                     f"{user!r} was not granted to {right} {prefix!r}, but has {self.by_user()[user]}"
                 )
-        self.rules -= rules or own
+        self.rules -= rules
 
 
 def user_name(user: str) -> str:
@@ -123,13 +124,16 @@ def user_name(user: str) -> str:
     return user
 
 
-def rules_for(user: str, *, administer: bool, **prefixes: Prefixes) -> set[Rule]:
-    """Return the rules for the arguments of `Roles.grant`."""
+def rules_for(user: str, *, administer: bool | None, **prefixes: Prefixes | None) -> set[Rule] | None:
+    """Return the rules for the arguments of `Roles.grant`; None if none of them is given."""
     user = user_name(user)
-    if not isinstance(administer, bool):
+    named = {right: given for right, given in prefixes.items() if given is not None}
+    if administer is None and not named:
+        return None
+    if not isinstance(administer, bool | None):
         raise refused("administer", administer, "True or False")
     rules = {(user, "administer", b"")} if administer else set()
-    for right, given in prefixes.items():
+    for right, given in named.items():
         is_one = isinstance(given, (str, bytes)) or not isinstance(given, Iterable)
         for prefix in [given] if is_one else given:
             if not isinstance(prefix, (str, bytes)):

@@ -40,8 +40,8 @@ def add(commands: Any) -> None:
     )
     for right, what in _RIGHTS.items():
         told = f"{what}; '' stands for all; may be given several times"
-        roles.add_argument(f"--{right}", action="append", default=[], metavar="PREFIX", help=told)
-    roles.add_argument("--administer", action="store_true", help="everything")
+        roles.add_argument(f"--{right}", action="append", metavar="PREFIX", help=told)
+    roles.add_argument("--administer", action="store_true", default=None, help="everything")
     roles.add_argument("--cluster", default="coterie", help="the cluster's name (default %(default)s)")
     roles.add_argument("--json", action="store_true", help="print the rights as JSON")
     roles.add_argument("--timeout", type=positive, default=5.0, help="seconds (default %(default)s)")
@@ -109,7 +109,7 @@ def _show_caller(core: _coterie.ClientCore, chosen: argparse.Namespace) -> None:
 
 def _show(client: Client, *, as_json: bool) -> None:
     is_on = client.roles.is_enabled()
-    users = {
+    users: dict[str, dict[str, Any]] = {
         user: {right: [os.fsdecode(each) for each in getattr(rights, right)] for right in _RIGHTS}
         | {"administer": rights.administer}
         for user, rights in client.roles.rights().items()

@@ -2,7 +2,7 @@
 
 ::
 
-    identity                              which cluster this is, and how far the archive goes
+    identity                              which cluster this is, how far the archive goes, its full copies, and its gaps
     full-0-REVISION-TIME-SUM              a backup, as `coterie backup` writes it
     changes-AFTER-REVISION-TIME-SUM       the changes after one revision, up to another one: compressed lines of JSON, each
                                           with the revision, the key, and the value or null
@@ -40,6 +40,7 @@ from coterie._member.reports import ARCHIVE
 from coterie.exceptions import (
     CompactedError,
     ConfigError,
+    CoterieError,
     LockLostError,
     UnavailableError,
     UnknownOutcomeError,
@@ -55,6 +56,9 @@ _log = logging.getLogger("coterie.archive")
 
 # The key by which an archive knows its cluster. A restored cluster does not have it, and needs another archive.
 _IDENTITY = "coterie/archive"
+_OWN_KEYS = (_IDENTITY, f"{ARCHIVE}place")
+# Seconds for each step after SIGTERM or Ctrl-C.
+_FINISHING = 2.0
 # Seconds for which changes are collected before they are written.
 _COLLECTING = 0.5
 # Seconds between two notes of how far an idle archive goes.
@@ -131,6 +135,12 @@ class _Place:
             return []
         return [file.rpartition("/")[2] for file in self._files.ls(self._path, detail=False)]
 
+    def has(self, name: str) -> bool:
+        if self._files is None:
+            return Path(self._path, name).exists()
+        self._files.invalidate_cache()
+        return bool(self._files.exists(f"{self._path}/{name}"))
+
     def read(self, name: str) -> bytes:
         if self._files is None:
             return Path(self._path, name).read_bytes()
@@ -176,7 +186,11 @@ class _Place:
 
     def identity(self) -> dict[str, Any]:
         """Return which cluster the archive belongs to, and how far it goes."""
-        if "identity" not in self.names():
+        if not self.has("identity"):
+            if self.pieces("full"):
+                raise ConfigError(
+                    f"{self.address}/identity is missing: copy it from another copy of the archive"
+                )
             raise ConfigError(
                 f"{self.address} is no archive: `coterie archive URL {self.address}` begins one"
             )
@@ -213,7 +227,7 @@ def follow(url: str, address: str, every: float, keep: float | None, **trust: An
                 lock = client.lock(f"{ARCHIVE}{identity}")
                 if not lock.acquire(timeout=_PAUSE):
                     _log.info(
-                        "another process archives this cluster; this one goes on when that one has ended"
+                        "waits for the archive's lock, which another process has, or an earlier connection for some seconds"
                     )
                     lock.acquire()
                 with contextlib.ExitStack() as held:
@@ -226,9 +240,10 @@ def follow(url: str, address: str, every: float, keep: float | None, **trust: An
 
 def _identify(client: Client, place: _Place) -> str:
     """Return the identity of the cluster, which must be that of the archive."""
+    client.kv.get(ROLES_KEY)  # which only administrators may, so that others learn at once what they lack
     while (found := client.kv.get(_IDENTITY)) is None:
         client.kv.compare_and_swap(_IDENTITY, None, uuid.uuid4().hex)
-    if "identity" in place.names() and place.identity()["cluster"] != found.decode():
+    if place.has("identity") and place.identity()["cluster"] != found.decode():
         raise ConfigError(
             f"{place.address} has the archive of another cluster, or of this one before it was restored: use a new place"
         )
@@ -244,20 +259,24 @@ class _Archiver:
         self._client, self._place, self._identity = client, place, identity
         self._every, self._keep = every, keep
         self._copied = -math.inf
+        noted = place.identity() if place.has("identity") else {}
         # The changes up to this revision are in the archive.
-        self._revision = place.identity()["revision"] if "identity" in place.names() else 0
+        self._revision: int = noted.get("revision", 0)
+        # The revisions of the full copies, and those between which nothing was archived.
+        self._copies: list[int] = noted.get("copies", [])
+        self._gaps: list[list[int]] = noted.get("gaps", [])
 
     def run(self, lock: Lock) -> None:
         """Archive changes until the lock is lost."""
         if not self._revision:
             self._note(self._copy())
-        # Without the user's name and password.
-        self._client.kv.put(
-            f"{ARCHIVE}place", re.sub(r"//[^/@]*@", "//", self._place.address).encode(errors="replace")
-        )
+        self._announce()
         while not lock.lost.is_set():
             try:
                 self._follow(lock)
+            except KeyboardInterrupt:
+                self._finish()
+                raise
             except CompactedError:
                 _log.error(
                     "the changes after revision %d are lost, because the cluster has discarded them while nothing was "
@@ -269,16 +288,47 @@ class _Archiver:
                 self._client.kv.put(
                     f"{ARCHIVE}gap", f"after revision {self._revision}, up to revision {revision}"
                 )
+                self._gaps.append([self._revision, revision])
                 self._note(revision)
+
+    def _announce(self) -> None:
+        """Set the keys by which the doctor knows of the archive, and the archive its cluster."""
+        address = re.sub(r"//[^/@]*@", "//", self._place.address)  # without the user's name and password
+        self._client.kv.put_many(
+            {f"{ARCHIVE}place": address.encode(errors="replace"), _IDENTITY: self._identity}
+        )
+
+    def _finish(self) -> None:
+        """Archive what has happened until now, if the cluster answers."""
+        events: list[Event] = []
+        with (
+            contextlib.suppress(CoterieError),
+            self._client.watch(start_revision=self._revision + 1) as watch,
+        ):
+            last = self._client.kv.put(_IDENTITY, self._identity, timeout=_FINISHING)
+            while (not events or events[-1].revision < last) and (more := watch.next_batch(_FINISHING)):
+                events += more
+            if events:
+                self._add(events)
+        _log.info("%s ends with revision %d", self._place.address, self._revision)
+
+    def _check_place(self) -> None:
+        """Refuse to go on if the archive has vanished: changes alone restore nothing."""
+        if self._revision and not self._place.has("identity"):
+            raise ConfigError(
+                f"the archive at {self._place.address} is gone: bring it back, or start this command again to begin a new one"
+            )
 
     def _copy(self) -> int:
         """Add a full copy, and return its revision."""
+        self._check_place()
         with tempfile.TemporaryDirectory() as folder:
             file = Path(folder, "copy")
             revision: int = self._client._core.backup(str(file), _TIMEOUT)[0]
             content = file.read_bytes()
         self._place.add("full", 0, revision, content)
         self._copied = time.monotonic()
+        self._copies.append(revision)
         _log.info(
             "%s has a full copy of revision %d, of %d bytes", self._place.address, revision, len(content)
         )
@@ -286,8 +336,15 @@ class _Archiver:
 
     def _note(self, revision: int) -> None:
         """Write down how far the archive goes."""
-        self._revision = revision
-        told = {"cluster": self._identity, "revision": revision, "time": int(time.time() * 1000)}
+        self._check_place()
+        self._revision, now = revision, int(time.time() * 1000)
+        told = {
+            "cluster": self._identity,
+            "revision": revision,
+            "time": now,
+            "copies": self._copies,
+            "gaps": self._gaps,
+        }
         self._place.write("identity", json.dumps(told).encode())
 
     def _follow(self, lock: Lock) -> None:
@@ -302,6 +359,12 @@ class _Archiver:
                 is_due = time.monotonic() - noted > _NOTING
                 if events:
                     self._add(events)
+                    # Somebody may have deleted all keys.
+                    if any(
+                        each.value is None and each.key.decode(errors="replace") in _OWN_KEYS
+                        for each in events
+                    ):
+                        self._announce()
                 elif is_due and self._client.status().revision == self._revision:
                     self._note(self._revision)  # there was nothing to archive until now
                 elif is_due or self._changed_roles(None):
@@ -347,6 +410,10 @@ class _Archiver:
             return
         limit = (time.time() - self._keep) * 1000
         copies = [piece for piece in self._place.pieces("full") if piece.time <= limit]
+        self._copies = [
+            revision for revision in self._copies if not copies or revision >= copies[-1].revision
+        ]
+        self._note(self._revision)
         for piece in [*copies[:-1], *self._place.pieces("changes")] if copies else ():
             if piece.revision <= copies[-1].revision:
                 self._place.delete(piece.name)
@@ -375,7 +442,9 @@ def _last_revision(place: _Place, at: str | None) -> int:
             f"--at is {at!r}; it must be a revision or a time, such as 2030-12-31T23:59"
         ) from None
     if limit > end["time"]:
-        raise ConfigError(f"--at is {at}, but the archive ends at {_date(end['time'])}")
+        raise ConfigError(
+            f"--at is {at}, but the archive ends at {_date(end['time'])}. Without --at, that state comes back"
+        )
     pieces = [*place.pieces("full"), *place.pieces("changes")]
     revision = max((piece.revision for piece in pieces if piece.time <= limit), default=0)
     if revision < end["revision"] and not any(
@@ -419,7 +488,7 @@ def extract(address: str, at: str | None, folder: Path) -> tuple[Path, int]:
             if copy.revision < changed <= revision:
                 changes[base64.b64decode(key)] = None if value is None else base64.b64decode(value)
     # The new cluster is another one, and gets an archive of its own.
-    changes |= {key.encode(): None for key in (_IDENTITY, f"{ARCHIVE}place", f"{ARCHIVE}gap")}
+    changes |= {key.encode(): None for key in (*_OWN_KEYS, f"{ARCHIVE}gap")}
     (folder / "copy").write_bytes(place.content(copy))
     _coterie.restore(str(folder / "copy"), str(folder / "member"), "coterie", "restoring", {}, _QUOTA)
     with Member(
@@ -445,7 +514,7 @@ def extract(address: str, at: str | None, folder: Path) -> tuple[Path, int]:
     return folder / "backup", revision
 
 
-def verify(address: str) -> tuple[list[str], str]:
+def verify(address: str, *, accepts_gaps: bool = False) -> tuple[list[str], str]:
     """Check all files of an archive. Return what is missing or damaged, and what can be restored."""
     place = _Place(address)
     end, problems = place.identity(), []
@@ -455,16 +524,25 @@ def verify(address: str) -> tuple[list[str], str]:
             place.content(piece)
         except ConfigError as damage:
             problems.append(str(damage))
-    reached = copies[0].revision if copies else 0
+    lost = sorted({*end.get("copies", ())} - {copy.revision for copy in copies})
+    problems += [f"the full copy of revision {revision} is missing" for revision in lost]
+    reached, accepted = copies[0].revision if copies else 0, ""
     for after, revision in [*((piece.after, piece.revision) for piece in changes), (end["revision"], 0)]:
         if after > reached:
-            problems.append(f"the changes after revision {reached}, up to revision {after}, are missing")
-            reached = after
-        reached = max(reached, revision)
+            gap, is_known = (
+                f"after revision {reached}, up to revision {after}",
+                [reached, after] in end.get("gaps", ()),
+            )
+            if is_known and accepts_gaps:
+                accepted += f", but not {gap}"
+            else:
+                why = ": they were never archived, which --accept-gaps accepts" if is_known else ""
+                problems.append(f"the changes {gap}, are missing{why}")
+        reached = max(reached, after, revision)
     if not copies:
         return problems, "nothing can be restored"
     first = f"revision {copies[0].revision} ({_date(copies[0].time)})"
-    return problems, f"{address}: {first} to {reached} ({_date(end['time'])})"
+    return problems, f"{address}: {first} to {reached} ({_date(end['time'])}){accepted}"
 
 
 def _date(milliseconds: int) -> str:

@@ -83,6 +83,10 @@ def verify(paths: list[str]) -> Verdict:
                 f"{file.path} ends with line {file.head.line} of the trail, but another file goes on to line {last.line}: its end "
                 "was cut off, unless its member was stopped or behind"
             )
+    if not last.line:
+        verdict.complain(
+            "there is no line: the files were emptied, or nothing was written to the cluster yet"
+        )
     if len(files) == 1:
         verdict.notes.append("a changed last line or a cut end shows only beside the file of another member")
     verdict.summary = (
@@ -95,15 +99,9 @@ def _read(file: _File, verdict: Verdict) -> Iterator[tuple[_Head, _File, bool]]:
     """Check the chain of a file. Yield the head after each line that advances it, and whether that is a line of the trail."""
     for row, text in enumerate(_rows(file.path, verdict), 1):
         place, before = f"{file.path}:{row}", file.head
-        try:
-            told = json.loads(text)
-            is_gap = "missing_lines" in told
-            hash = told["hash"] if is_gap else hashlib.sha256(text.removesuffix(b"\n")).hexdigest()
-            head = _Head(told["line"], told["revision"], hash)
-            previous = before.hash if is_gap else told["previous"]
-        except (ValueError, KeyError, TypeError, RecursionError):
-            head = None
-        if head is None or [type(part) for part in head] != [int, int, str]:
+        head, previous = _parse(text)
+        is_gap = previous is None
+        if head is None:
             verdict.complain(f"{place} is no line of an audit trail")
             continue
         if not text.endswith(b"\n"):
@@ -126,6 +124,18 @@ def _read(file: _File, verdict: Verdict) -> Iterator[tuple[_Head, _File, bool]]:
             )
         file.head = head
         yield head, file, not is_gap
+
+
+def _parse(text: bytes) -> tuple[_Head | None, str | None]:
+    """Return the head after a line, or None if it is no line; and the hash of the line before, or None for a gap."""
+    try:
+        told = json.loads(text)
+        previous = None if "missing_lines" in told else str(told["previous"])
+        hash = told["hash"] if previous is None else hashlib.sha256(text.removesuffix(b"\n")).hexdigest()
+        head = _Head(told["line"], told["revision"], hash)
+    except (ValueError, KeyError, TypeError, RecursionError):
+        return None, None
+    return head if [type(part) for part in head] == [int, int, str] else None, previous
 
 
 def _check_gap(place: str, text: bytes, before: _Head, head: _Head, verdict: Verdict) -> None:

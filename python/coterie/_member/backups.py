@@ -87,16 +87,20 @@ def add(commands: Any) -> None:
     follow.add_argument("place", help="a folder, or an address such as s3://bucket/folder")
     follow.add_argument(
         "--every",
-        type=positive,
-        default=24.0,
+        type=lambda text: positive(text, "hours"),
         metavar="HOURS",
-        help="time between full copies (default %(default)s)",
+        help="time between full copies (default 24)",
     )
     follow.add_argument(
         "--keep",
-        type=positive,
+        type=lambda text: positive(text, "days"),
         metavar="DAYS",
         help="delete what only restoring an earlier time needs (default: keep all)",
+    )
+    follow.add_argument(
+        "--accept-gaps",
+        action="store_true",
+        help="for verify: do not fail for changes that were never archived",
     )
     follow.add_argument("--cluster", default="coterie", help="the cluster's name (default %(default)s)")
     add_trust(follow)
@@ -176,13 +180,22 @@ def _back_up_folder(chosen: argparse.Namespace, file: str) -> tuple[int, int, in
 def run_archive(chosen: argparse.Namespace) -> int:
     """Run `coterie archive`: archive all changes until SIGTERM or Ctrl-C, or verify an archive."""
     if chosen.source != "verify":
+        if chosen.accept_gaps:
+            raise ConfigError("--accept-gaps is for `coterie archive verify`")
         logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
         keep = chosen.keep and chosen.keep * 86_400
         archive.follow(
-            chosen.source, chosen.place, chosen.every * 3600, keep, cluster=chosen.cluster, **trust(chosen)
+            chosen.source,
+            chosen.place,
+            (chosen.every or 24) * 3600,
+            keep,
+            cluster=chosen.cluster,
+            **trust(chosen),
         )
         return 0
-    problems, restorable = archive.verify(chosen.place)
+    if chosen.every or chosen.keep:
+        raise ConfigError("--every and --keep are for archiving: verify changes nothing")
+    problems, restorable = archive.verify(chosen.place, accepts_gaps=chosen.accept_gaps)
     for problem in problems:
         print(f"coterie archive: {problem}", file=sys.stderr)
     print(restorable + (", except for what is missing or damaged" if problems else ""))

@@ -89,7 +89,7 @@ def add(commands: Any) -> None:
         "It needs no majority, and says which members do not answer.",
     )
     _add_cluster(logs)
-    logs.add_argument("--since", metavar="SPAN|TIME", help="90s, 10m, 2h, 1d; or 23:59, 2030-12-31T23:59")
+    logs.add_argument("--since", metavar="SPAN|TIME", help="90s, 10m, 2h, 1d; or 23:59, 2020-12-31T23:59")
     logs.add_argument(
         "--level",
         type=str.lower,
@@ -207,14 +207,14 @@ def run_member(chosen: argparse.Namespace) -> int:
     return 0
 
 
-def positive(text: str) -> float:
-    """Return a positive number of seconds, for an option."""
+def positive(text: str, unit: str = "seconds") -> float:
+    """Return a positive number, for an option."""
     try:
         value = float(text)
     except ValueError:
         value = 0.0
     if not 0 < value < math.inf:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a positive number of seconds")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a positive number of {unit}")
     return value
 
 
@@ -302,6 +302,9 @@ def run_doctor(chosen: argparse.Namespace) -> int:
     """Run `coterie doctor`: print what is wrong with a cluster, and what to do."""
     from coterie._member import doctor  # noqa: PLC0415 - see above
 
+    for folder in chosen.data_dir:
+        if not Path(folder, "member.json").is_file():
+            raise ConfigError(f"--data-dir is {folder!r}, which is no folder of a member")
     found, summary = doctor.examine(
         chosen.url, chosen.timeout, chosen.cluster, trust(chosen), chosen.data_dir, chosen.upgrade_time
     )
@@ -313,6 +316,10 @@ def run_doctor(chosen: argparse.Namespace) -> int:
         )
     for number, finding in enumerate(() if chosen.json else found, 1):
         print(f"{number}. {finding.text}.\n     {finding.command}")
+    if summary["other_addresses"] and not chosen.json:
+        print(
+            f"The URL also names {', '.join(summary['other_addresses'])}, where no member of this cluster answers."
+        )
     if summary["unchecked_disks"] and not chosen.json:
         print(
             f"Not checked: the disks, clocks and connections of {', '.join(summary['unchecked_disks'])}, which use an earlier format."

@@ -87,7 +87,9 @@ def examine(
         found = [
             Finding("no majority", None, "no majority has confirmed the leader in time", "coterie status")
         ]
+    known = {member.address for member in facts.members}
     summary = {
+        "other_addresses": sorted(set(facts.silences) - known) if facts.answers else [],
         "members": [member.name for member in facts.members],
         "leader": leader and leader.name,
         "unchecked_disks": [
@@ -103,13 +105,21 @@ def examine(
 def _access(facts: Facts) -> Iterator[Finding]:
     """Members that refuse this client, or that it refuses."""
     for address, silence in facts.silences.items():
-        if silence.fault in REFUSALS:
-            text = f"{_at(facts, address)} and this client do not trust each other: {silence.why}"
-            if facts.answers:
-                text += ". Other members accept this client, so this one was started with other settings"
-            option = REFUSALS[silence.fault][1]
-            command = f"coterie doctor … {option}" if option else _RENEW
-            yield Finding(silence.fault, _name_at(facts, address), text, command)
+        if silence.fault not in REFUSALS:
+            continue
+        member, name, option = _at(facts, address), _name_at(facts, address), REFUSALS[silence.fault][1]
+        why = "their secrets differ" if silence.fault == "wrong secret" else silence.why
+        text, command = (
+            f"{member} and this client do not trust each other: {why}",
+            f"coterie doctor … {option}",
+        )
+        if silence.fault == "certificate expired":
+            whose = member if "other end's" in why else "this client"
+            text, command = f"the certificate of {whose} has expired, by the clock of the other end", _RENEW
+        elif facts.answers:
+            text += ". Other members accept this client, so this one was started with other settings"
+            command = f"coterie member {name} … {option}  # restart it with what the other members have"
+        yield Finding(silence.fault, name, text, command)
 
 
 def _nobody(facts: Facts) -> Iterator[Finding]:
@@ -246,7 +256,20 @@ def _strangers(facts: Facts) -> Iterator[Finding]:
     for address, answer in facts.answers.items():
         if not answer.members or answer.id in members:
             continue
-        if members.isdisjoint(member.id for member in answer.members):
+        is_apart = members.isdisjoint(member.id for member in answer.members)
+        if (
+            is_apart
+            and len(answer.members) > 1
+            and {each.name for each in answer.members} == {each.name for each in facts.members}
+        ):
+            yield Finding(
+                "separate clusters",
+                answer.name,
+                f"{answer.name} ({address}) has members of the same names as the others have, but belongs to another cluster: it was "
+                "restored from another backup or another --at, or has the folder from before a restore",
+                f"coterie restore FILE --name {answer.name} --data-dir NEW_FOLDER --peers …  # with the same file and --at as the others",
+            )
+        elif is_apart:
             yield Finding(
                 "separate clusters",
                 answer.name,
@@ -426,14 +449,6 @@ def _files(facts: Facts) -> Iterator[Finding]:
                 f"{name} has {files:,} open files and connections, and its process may have {limit:,}: "
                 "soon it refuses clients. LimitNOFILE= of systemd or `ulimit -n` set this for the next start",
                 f"prlimit --pid {told['process']} --nofile={max(16384, 2 * limit)}  # on the machine of {name}",
-            )
-        if told["clients"] > _NEARLY * told["clients_max"]:
-            yield Finding(
-                "many clients",
-                name,
-                f"{name} has {told['clients']:,} clients, and takes {told['clients_max']:,}. One client serves all threads of a "
-                "process: a program may open clients without closing them",
-                "coterie logs --level debug --grep 'has connected'  # to see where they come from",
             )
 
 

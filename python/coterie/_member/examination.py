@@ -41,7 +41,7 @@ REFUSALS = {
     "wrong cluster": ("different clusters", "--cluster NAME"),
     "wrong secret": ("secret", "--secret-file FILE"),
     "wrong version": ("protocol versions", "# with the release of the members"),
-    "certificate expired": ("Expired", ""),
+    "certificate expired": ("has expired", ""),
     "wrong certificate": ("", "--tls-certificate FILE --tls-key FILE --tls-authority FILE"),
 }
 # The end of a certificate's validity: two times, each of 13 or 15 characters.

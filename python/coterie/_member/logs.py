@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import math
 import re
@@ -11,7 +12,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
 from coterie._client.urls import member_addresses, open_core
@@ -171,13 +172,15 @@ def _since(text: str | None) -> float:
         return -math.inf
     if ago := re.fullmatch(r"(\d+(?:\.\d+)?) ?([smhd]?)", text):
         return time.time() - float(ago[1]) * _UNITS[ago[2]]
-    today = datetime.now().astimezone().date()
-    try:
-        return datetime.fromisoformat(f"{today}T{text}" if re.match(r"\d\d:", text) else text).timestamp()
-    except ValueError:
-        raise ConfigError(
-            f"--since is {text!r}; it must be a span such as 90s, 10m, 2h or 1d, or a time such as 23:59 or 2030-12-31T23:59"
-        ) from None
+    # A time without a day is the last one that has passed.
+    days = [datetime.now().astimezone().date() - timedelta(days) for days in (0, 1)]
+    with contextlib.suppress(ValueError):
+        for written in [f"{day}T{text}" for day in days] if re.match(r"\d\d:", text) else [text]:
+            if (since := datetime.fromisoformat(written).timestamp()) <= time.time():
+                return since
+    raise ConfigError(
+        f"--since is {text!r}; it must be a span such as 90s, 10m, 2h or 1d, or a past time such as 23:59 or 2020-12-31T23:59"
+    )
 
 
 def _print(records: list[_Record], chosen: argparse.Namespace) -> None:

@@ -1,9 +1,10 @@
 //! Mutual TLS 1.3: both ends need a certificate from the cluster's authority.
 
+use rustls::CertificateError::{Expired, ExpiredContext};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::WebPkiClientVerifier;
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::{AlertDescription, ClientConfig, RootCertStore, ServerConfig};
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -186,6 +187,12 @@ fn unreadable(what: &str, why: &dyn std::fmt::Display) -> TlsError {
 /// Says what to do if one end has refused the other's certificate.
 pub(super) fn explained(error: &io::Error) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(rustls::Error::InvalidCertificate(Expired | ExpiredContext { .. })) => {
+            "the other end's certificate has expired: renew it, or set the clock of this machine".to_owned()
+        }
+        Some(rustls::Error::AlertReceived(AlertDescription::CertificateExpired)) => {
+            "the certificate of this end has expired or is not valid yet: renew it, or set the clock of the other machine".to_owned()
+        }
         Some(rustls::Error::InvalidCertificate(why)) => format!(
             "the other end's certificate was refused ({why:?}): it must name its host, and be signed by the authority in \
              `tls`"

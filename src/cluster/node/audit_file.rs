@@ -7,7 +7,7 @@
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead as _, BufReader, Seek as _, SeekFrom, Write as _};
 use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use super::MemberFailure;
@@ -20,6 +20,11 @@ pub(super) struct AuditFile {
     file: OwnedSocket<File>,
     /// The end of the trail after the last line of the file.
     head: AuditHead,
+    /// The member's folder, and the file in it that has the number of the last line that was written. A new audit file goes
+    /// on from there, because the lines before are in one that was moved away.
+    folder: PathBuf,
+    written: File,
+    begins_after: u64,
 }
 
 /// A line of the file, without its line break, and the offset behind it.
@@ -27,7 +32,7 @@ type FoundLine = (Vec<u8>, u64);
 
 impl AuditFile {
     /// Opens or creates the file, and removes an incomplete line from its end.
-    pub(super) fn open(path: &Path) -> io::Result<Self> {
+    pub(super) fn open(path: &Path, folder: &Path) -> io::Result<Self> {
         let path = std::path::absolute(path)?;
         let file = OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(&path)?;
         if !file.metadata()?.is_file() {
@@ -40,7 +45,13 @@ impl AuditFile {
             return Err(io::Error::other("another member writes it: each needs a file of its own"));
         }
         sync_parent(&path)?;
-        let mut opened = Self { path, file: OwnedSocket::new(file), head: AuditHead::default() };
+        let mut options = OpenOptions::new();
+        let written = options.read(true).write(true).create(true).mode(0o600).open(folder.join("audited"))?;
+        let mut number = [0; 8];
+        let is_new = file.metadata()?.len() == 0 && written.read_exact_at(&mut number, 0).is_ok();
+        let begins_after = if is_new { u64::from_le_bytes(number) } else { 0 };
+        let (file, head, folder) = (OwnedSocket::new(file), AuditHead::default(), folder.to_owned());
+        let mut opened = Self { path, file, head, folder, written, begins_after };
         let (line, end) = opened.last_line(|_| true)?.unwrap_or_default();
         let mut rest = Vec::new();
         opened.reader(end)?.read_until(b'\n', &mut rest)?;
@@ -72,20 +83,21 @@ impl AuditFile {
         if !fs::metadata(&self.path).is_ok_and(|named| (named.dev(), named.ino()) == (open.dev(), open.ino()))
         {
             self.file.sync_data()?;
-            *self = Self::open(&self.path)?;
+            *self = Self::open(&self.path, &self.folder)?;
         } else if open.len() == 0 {
             self.head = AuditHead::default();
         }
-        let (mut head, mut text) = (*after, &text[..]);
-        let mut skipped = text
-            .split_inclusive(|byte| *byte == b'\n')
-            .take(self.head.line.saturating_sub(head.line) as usize);
+        let (mut head, mut text, known) = (*after, &text[..], self.head.line.max(self.begins_after));
+        let mut skipped =
+            text.split_inclusive(|byte| *byte == b'\n').take(known.saturating_sub(head.line) as usize);
         if let Some(first) = skipped.next() {
             let (bytes, last) =
                 skipped.fold((first.len(), first), |(bytes, _), line| (bytes + line.len(), line));
             (head, text) = (AuditHead::after(last.trim_ascii_end()).unwrap_or(head), &text[bytes..]);
         }
-        if head.line > self.head.line {
+        if head.line < self.begins_after {
+            return Ok(());
+        } else if head.line > self.head.line {
             self.file.write_all(&head.gap_after(&self.head))?;
             self.head = head;
         } else if !self.agrees_with(head)? {
@@ -98,6 +110,8 @@ impl AuditFile {
         self.file.write_all(text)?;
         let last = text.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
         self.head = last.and_then(AuditHead::after).unwrap_or(self.head);
+        // Without this number, a new file repeats some lines, which is no reason to stop.
+        let _ = self.written.write_all_at(&self.head.line.to_le_bytes(), 0);
         Ok(())
     }
 

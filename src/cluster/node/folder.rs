@@ -6,6 +6,7 @@
 //!   member.json     the same for people; nobody reads it back
 //!   wal/            the journal, which rules
 //!   snap/           snapshots
+//!   audited         the number of the last line in the audit file, if there is one
 //!   reserve         room for the end, should the disk be full
 //! ```
 

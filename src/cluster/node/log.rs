@@ -20,8 +20,8 @@ pub(super) enum LogLevel {
 pub(super) struct MemberRecord {
     /// Counts from 0 at each start of the member.
     pub(super) number: u64,
-    /// Since 1970.
-    pub(super) time: Duration,
+    /// Not the time of day, which may be set later.
+    pub(super) time: Instant,
     pub(super) level: LogLevel,
     pub(super) text: String,
 }
@@ -61,7 +61,7 @@ impl MemberLog {
             records.pop_front();
         }
         let number = self.next.replace(self.next.get() + 1);
-        records.push_back(MemberRecord { number, time: clock::since_1970(), level, text });
+        records.push_back(MemberRecord { number, time: clock::now(), level, text });
     }
 
     /// Logs what happens again with each attempt, at most once a minute.

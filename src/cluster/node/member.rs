@@ -373,7 +373,7 @@ impl OpenedFolder {
         let open_audit = |path: &PathBuf| {
             let complain =
                 |error| ConfigError { setting: "audit", complaint: format!("{}: {error}", path.display()) };
-            AuditFile::open(path).map_err(complain)
+            AuditFile::open(path, folder.path()).map_err(complain)
         };
         let audit = config.audit.as_ref().map(open_audit).transpose()?;
         let journal = |error| MemberFailure::journal(&folder.wal(), &error);

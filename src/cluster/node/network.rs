@@ -42,7 +42,7 @@ pub(super) struct MemberNetwork {
     /// Whether roles are on, as far as this member has applied its log.
     pub(super) has_roles: Cell<bool>,
     /// The names in the certificates of the members that this one has dialled.
-    certified: RefCell<BTreeSet<String>>,
+    certified: RefCell<BTreeMap<NodeId, String>>,
     own: RefCell<Hello>,
     life: u64,
     /// The newest protocol version that this member speaks.
@@ -370,7 +370,9 @@ impl MemberNetwork {
                 Ok((stream, agreement, socket)) if agreement.hello.name == peer.name => {
                     (pause, refused) = (PAUSE_MIN, false);
                     peer.trouble.take();
-                    self.certified.borrow_mut().extend(stream.certified_name());
+                    self.certified
+                        .borrow_mut()
+                        .extend(stream.certified_name().map(|name| (agreement.hello.id, name)));
                     self.send_to_peer(&peer, stream, agreement, socket).await;
                     if peer.out.is_closed() {
                         return; // this member ends
@@ -575,7 +577,10 @@ impl MemberNetwork {
         let socket = socket;
         let own = self.own.borrow().clone();
         let secret = self.secret.as_ref();
-        let may_be_member = !self.has_roles.get() || self.is_of_a_member(stream.certified_name().as_ref());
+        let certified = stream.certified_name();
+        // The leader may have been added while this member was away, which then knows it only from the other members.
+        let is_known = self.directory.borrow().values().any(|known| Some(&known.name) == certified.as_ref());
+        let may_be_member = !self.has_roles.get() || is_known || self.is_of_a_member(certified.as_ref());
         let agreement = accept(&mut stream, &own, self.version, secret, |hello, version| {
             let is_impostor = hello.party == ConnectionParty::Peer && !may_be_member;
             is_impostor.then_some(HandshakeRefusal::NoMember).or_else(|| self.refusal_for(hello, version))
@@ -586,11 +591,13 @@ impl MemberNetwork {
 
     /// Returns whether the name in a certificate is one that members have; true without TLS. A member's certificate need not
     /// have the member's name, and members may share one.
-    fn is_of_a_member(&self, certified: Option<&String>) -> bool {
+    pub(super) fn is_of_a_member(&self, certified: Option<&String>) -> bool {
+        let (dialled, directory) = (self.certified.borrow(), self.directory.borrow());
         certified.zip(self.tls.as_ref()).is_none_or(|(name, tls)| {
-            *name == tls.name()
-                || self.certified.borrow().contains(name)
-                || self.directory.borrow().values().any(|known| known.name == *name)
+            let has_it = |id| {
+                dialled.get(&id) == Some(name) || directory.get(&id).is_some_and(|known| known.name == *name)
+            };
+            *name == tls.name() || self.members.borrow().each().any(has_it)
         })
     }
 

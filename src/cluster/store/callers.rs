@@ -11,10 +11,10 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::places::is_place;
-use super::roles::{Right, UserRights};
+use super::roles::{ROLES_KEY, Right, Roles, UserRights};
 use super::{
     CommandAnswer, KeyRange, LeaseId, Put, PutLease, RangeQuery, Store, StoreCommand, StoreOperation,
-    StoreQuery, WatchQuery,
+    StoreQuery, StoreRefusal, WatchQuery,
 };
 
 /// The first version of the [semantics](super::SEMANTICS) whose commands may name their caller.
@@ -159,6 +159,28 @@ impl Store {
         checked.err().map(|(right, key)| CommandAnswer::Denied { right, key })
     }
 
+    /// Refuses a watch if the present caller sees other keys of its range than before its first revision. A copy that the
+    /// client keeps of these keys would be wrong from then on, without any sign.
+    pub(super) fn check_continuity(&self, watch: &WatchQuery) -> Result<(), StoreRefusal> {
+        let is_of_keys = self.served.is_limited && watch.from > 0 && !matches!(watch.keys, KeyRange::One(_));
+        let Some(slot) = is_of_keys.then(|| self.history.find(ROLES_KEY)).flatten() else { return Ok(()) };
+        let slot = self.history.slot(slot);
+        let now = self.limits_of(self.served);
+        if slot.latest.mod_revision < watch.from
+            || (watch.places && now.is_none_or(|user| sees_queue(user, watch)))
+        {
+            return Ok(());
+        }
+        let earlier =
+            slot.at(watch.from - 1).and_then(|version| Roles::parse(version.value())).unwrap_or_default();
+        let [before, now] = [earlier.limits(self.served.id), now].map(|user| user?.read.within(&watch.keys));
+        // Who could read nothing has no copy.
+        if before == now || before.is_some_and(|prefixes| prefixes.is_empty()) {
+            return Ok(());
+        }
+        Err(StoreRefusal::RightsChanged { revision: slot.latest.mod_revision + 1 })
+    }
+
     fn check_command(&self, user: &UserRights, command: &StoreCommand) -> Result<(), Denial> {
         let nothing = &Bytes::new();
         match command {
@@ -232,8 +254,12 @@ fn check_range(user: &UserRights, range: &RangeQuery) -> Result<(), Denial> {
 }
 
 fn check_watch(user: &UserRights, watch: &WatchQuery) -> Result<(), Denial> {
-    let queue = watch.keys.start().strip_suffix(b"/").filter(|_| watch.places);
-    if queue.is_some_and(|name| user.sees_queue(name)) { Ok(()) } else { check_reading(user, &watch.keys) }
+    if sees_queue(user, watch) { Ok(()) } else { check_reading(user, &watch.keys) }
+}
+
+/// Returns whether a watch is that of a lock or an election which the user may see.
+fn sees_queue(user: &UserRights, watch: &WatchQuery) -> bool {
+    watch.places && watch.keys.start().strip_suffix(b"/").is_some_and(|name| user.sees_queue(name))
 }
 
 /// An answer leaves out the keys that the user may not see. If that is all of them, an empty answer would be misleading.

@@ -360,7 +360,7 @@ impl Store {
                 Ok(CommandAnswer::Leases(self.leases.all.keys().take(fit).copied().collect()))
             }
             StoreQuery::Status => Ok(CommandAnswer::Status(self.status())),
-            StoreQuery::Watch(watch) => self.read_events(watch, watch.from),
+            StoreQuery::Watch(watch) => self.check_continuity(watch).and_then(|()| self.read_events(watch)),
         };
         StoreAnswer { revision: self.revision(), reply: reply.unwrap_or_else(CommandAnswer::Refused) }
     }
@@ -686,6 +686,7 @@ impl Store {
         let turns = self.locks.changed(slots, mutant!(self, UnfairQueue));
         if changes_roles {
             self.read_roles();
+            self.watches.roles_changed(revision);
         }
         if !self.watches.is_empty() {
             for &place in &self.changed_places {
@@ -864,9 +865,9 @@ impl Store {
         there.all(holds)
     }
 
-    /// Returns the events of the watched keys from a revision on.
-    fn read_events(&self, watch: &WatchQuery, from: Revision) -> Result<CommandAnswer, StoreRefusal> {
-        let from = if from == 0 { self.revision() + 1 } else { from };
+    /// Returns the events of the watched keys from the watch's revision on.
+    fn read_events(&self, watch: &WatchQuery) -> Result<CommandAnswer, StoreRefusal> {
+        let from = if watch.from == 0 { self.revision() + 1 } else { watch.from };
         if from < self.compacted() {
             return Err(StoreRefusal::Compacted { revision: self.compacted() });
         }

@@ -701,6 +701,16 @@ pub enum StoreRefusal {
     #[error("these roles would lock this client out: grant its name the right to administer first")]
     #[tag(15)]
     LockedOut,
+    /// The watch would show other keys than it has shown so far.
+    #[error(
+        "the keys that this client may read have changed before revision {revision}: read them anew, and watch from \
+         there"
+    )]
+    #[tag(16)]
+    RightsChanged {
+        /// The earliest revision from which the client can watch.
+        revision: Revision,
+    },
 }
 
 impl KeyRange {

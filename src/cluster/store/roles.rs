@@ -160,6 +160,12 @@ impl Prefixes {
         self.contain(keys.start()) || next.is_some_and(|prefix| keys.contains(prefix))
     }
 
+    /// Returns the prefixes that have keys of a range; `None` if one of them has all.
+    pub(super) fn within(&self, keys: &KeyRange) -> Option<Vec<&Bytes>> {
+        let has_any = |prefix: &&Bytes| keys.start().starts_with(prefix) || keys.contains(prefix);
+        (!self.cover(keys)).then(|| self.0.iter().filter(has_any).collect())
+    }
+
     fn prefix_of(&self, key: &[u8]) -> Option<&Bytes> {
         self.0[..self.after(key)].last().filter(|prefix| key.starts_with(prefix))
     }

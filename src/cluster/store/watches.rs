@@ -99,6 +99,15 @@ impl WaitingWatches {
         }
     }
 
+    /// Marks the watches that roles may limit as ready, so that they are checked again.
+    pub(super) fn roles_changed(&mut self, revision: Revision) {
+        for (token, (watch, user)) in &self.waiting {
+            if user.is_limited && watch.from <= revision {
+                self.ready.entry(*token).or_insert(revision);
+            }
+        }
+    }
+
     /// Takes all watches that have events, with the revision of their first event.
     pub(super) fn take_ready(&mut self) -> Vec<(WatchToken, (WatchQuery, ServedUser), Revision)> {
         let ready = std::mem::take(&mut self.ready);

@@ -51,10 +51,10 @@ class Roles:
         self,
         user: str,
         *,
-        read: Prefixes = (),
-        write: Prefixes = (),
-        lock: Prefixes = (),
-        administer: bool = False,
+        read: Prefixes | None = None,
+        write: Prefixes | None = None,
+        lock: Prefixes | None = None,
+        administer: bool | None = None,
     ) -> None:
         """Add to the rights of a user. No right includes another, except that of an administrator.
 
@@ -70,7 +70,7 @@ class Roles:
             Allow everything: all keys and locks, backups, logs, and changes of the members and the roles.
         """
         rules = rules_for(user, read=read, write=write, lock=lock, administer=administer)
-        if not rules:
+        if rules is None:
             raise ConfigError("there is nothing to grant: give `read`, `write`, `lock` or `administer`")
         await self._change(lambda present: present.rules.update(rules))
 
@@ -78,10 +78,10 @@ class Roles:
         self,
         user: str,
         *,
-        read: Prefixes = (),
-        write: Prefixes = (),
-        lock: Prefixes = (),
-        administer: bool = False,
+        read: Prefixes | None = None,
+        write: Prefixes | None = None,
+        lock: Prefixes | None = None,
+        administer: bool | None = None,
     ) -> None:
         """Take back what `grant` has given with the same arguments; without any, all rights of the user.
 

@@ -229,10 +229,22 @@ async fn find(network: &Rc<MemberNetwork>, name: &str, address: &str) -> Result<
         .introduce(address, ConnectionParty::Peer)
         .await
         .map_err(|error| format!("{address}: {error}"))?;
+    let certified = stream.certified_name();
     drop(socket);
     drop(stream);
     if hello.name != name {
         return Err(format!("{address} is {:?} and not {name:?}", hello.name));
+    }
+    // Roles would no longer limit the clients that have this certificate.
+    if network.has_roles.get()
+        && certified.as_deref() != Some(name)
+        && !network.is_of_a_member(certified.as_ref())
+    {
+        let certified = certified.unwrap_or_default();
+        return Err(format!(
+            "roles are on, and the certificate of {name:?} has the name {certified:?}: give it one with its own name, or \
+             that of the other members"
+        ));
     }
     network.learn(hello.members.into_iter().filter(|known| known.id == hello.id));
     Ok(hello.id)

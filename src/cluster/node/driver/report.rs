@@ -53,7 +53,7 @@ impl Driver {
     pub(super) fn report(&self, caller: &Caller, first: u64) -> String {
         let (now, seen, config) = (clock::now(), &self.work.observations, &self.config);
         let age = |then: Instant| now.since(then).as_secs_f64();
-        let own = self.replica().id();
+        let (own, time) = (self.replica().id(), clock::since_1970().as_secs_f64());
         let peer = |id: NodeId| {
             let (version, trouble) = self.network.state_of(id);
             object([
@@ -66,13 +66,13 @@ impl Driver {
             ])
         };
         let records = self.network.log.since(first).into_iter().map(|record| {
-            let (time, level) = (record.time.as_secs_f64(), format!("{:?}", record.level).to_lowercase());
+            let (time, level) = (time - age(record.time), format!("{:?}", record.level).to_lowercase());
             list([record.number.to_string(), time.to_string(), text(level), text(record.text)])
         });
         let administers = self.may_administer(caller);
-        let (bytes, quota, semantics, has_roles) = self.with_machine(|machine| {
+        let (bytes, quota, semantics) = self.with_machine(|machine| {
             let store = machine.state();
-            (store.bytes(), store.limits().quota, store.semantics(), store.has_roles())
+            (store.bytes(), store.limits().quota, store.semantics())
         });
         let (files, files_max) = open_files();
         object([
@@ -80,8 +80,7 @@ impl Driver {
             ("name", text(&config.name)),
             ("start", self.card.life.to_string()),
             ("process", std::process::id().to_string()),
-            ("time", clock::since_1970().as_secs_f64().to_string()),
-            ("up_for", age(seen.started).to_string()),
+            ("time", time.to_string()),
             ("format", config.format_version.to_string()),
             ("semantics", semantics.to_string()),
             ("folder", text(self.folder.path().as_os_str().as_bytes())),
@@ -92,14 +91,11 @@ impl Driver {
             ("syncing_for", optional(seen.syncing.map(age))),
             ("files", optional(files)),
             ("files_max", optional(files_max)),
-            ("clients", self.network.clients().len().to_string()),
-            ("clients_max", config.clients_max.to_string()),
             ("quota", quota.to_string()),
             ("read_lease", optional(config.read_lease.map(|lease| lease.as_secs_f64()))),
             ("election_timeout", config.election_timeout.as_secs_f64().to_string()),
             ("certificate_trouble", optional(self.network.certificate_trouble().map(text))),
             ("peers", list(self.work.membership.each().filter(|id| *id != own).map(peer))),
-            ("has_roles", has_roles.to_string()),
             ("caller", text(&caller.name)),
             ("caller_is_trusted", caller.is_trusted.to_string()),
             ("records", optional(administers.then(|| list(records)))),

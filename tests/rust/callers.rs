@@ -1,0 +1,144 @@
+//! Roles and the audit trail, on random commands and queries of a limited user and an administrator.
+
+use crate::store::{command, query};
+use bytes::Bytes;
+use coterie::base::wire::{Decode, Encode, VERSION};
+use coterie::cluster::replica::{EntryAnswer, SessionLimits, SessionTable};
+use coterie::cluster::store::{
+    AuditHead, Caller, CommandAnswer, KeyEntry, OperationResult, Put, ROLES_KEY, Response, Right, SEMANTICS,
+    Store, StoreAnswer, StoreCommand, StoreRefusal,
+};
+use proptest::collection::vec;
+use proptest::prelude::*;
+
+/// Ann may read and write the keys that begin with `k1`, and lock `l0`.
+const ROLES: &str = "on\nrw 6b31 ann\nl 6c30 ann";
+
+fn caller(is_trusted: bool) -> Caller {
+    Caller { name: if is_trusted { "a member" } else { "ann" }.to_owned(), is_trusted }
+}
+
+fn put(key: &'static [u8], value: &'static str) -> Bytes {
+    StoreCommand::Put(Put::new(Bytes::from_static(key), value.into())).to_bytes()
+}
+
+fn reply(response: Response) -> Option<CommandAnswer> {
+    let Response::Now(answer) = response else { return None };
+    Some(StoreAnswer::from_bytes(answer, VERSION).expect("an answer").reply)
+}
+
+fn store() -> Store {
+    let mut store = Store::default();
+    store.upgrade(SEMANTICS);
+    store.keep_audit_lines();
+    store.execute(1, &caller(true).sign(&put(ROLES_KEY, ROLES), 0));
+    store
+}
+
+fn is_anns(key: &[u8]) -> bool {
+    key.starts_with(b"k1") || key.windows(3).any(|part| part == b"l0\0" || part == b"l0/")
+}
+
+fn entries_in(answer: Option<CommandAnswer>) -> Vec<KeyEntry> {
+    let of_step = |result| match result {
+        OperationResult::Put { previous } => previous.into_iter().collect(),
+        OperationResult::Deleted { previous: entries, .. } | OperationResult::Range { entries, .. } => {
+            entries
+        }
+    };
+    match answer {
+        Some(CommandAnswer::Done(result)) => of_step(result),
+        Some(CommandAnswer::Transaction { results, .. }) => results.into_iter().flat_map(of_step).collect(),
+        Some(CommandAnswer::Swapped { previous, .. }) => previous.into_iter().collect(),
+        Some(CommandAnswer::Events { events, .. }) => events.into_iter().map(|event| event.entry).collect(),
+        _ => Vec::new(),
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn a_user_sees_and_changes_only_what_the_roles_allow(steps in vec((any::<bool>(), command(), query()), 0..60)) {
+        let mut store = store();
+        for (index, (is_trusted, command, query)) in (2..).zip(steps) {
+            let (before, mut seen) = (store.revision(), Vec::new());
+            let answer = reply(store.execute(index, &caller(is_trusted).sign(&command.to_bytes(), 0)));
+            if !is_trusted {
+                seen = entries_in(answer);
+                // Her lease takes along whatever an administrator has attached to it.
+                if !matches!(command, StoreCommand::Revoke { .. } | StoreCommand::Release { .. }) {
+                    seen.extend(store.contents().versions.into_iter().filter(|entry| entry.mod_revision > before));
+                }
+            }
+            seen.extend(entries_in(reply(store.ask(index, &caller(false).sign(&query.to_bytes(), 0)))));
+            seen.extend(store.take_watched().into_iter().flat_map(|(_, answer)| entries_in(Some(answer.reply))));
+            prop_assert!(seen.iter().all(|entry| is_anns(&entry.key)), "{command:?} and {query:?}: {seen:?}");
+        }
+    }
+
+    #[test]
+    fn a_store_that_restarts_from_snapshots_answers_and_records_alike(
+        steps in vec((any::<bool>(), command(), any::<bool>()), 0..60),
+    ) {
+        let (mut steady, mut restarted) = (store(), store());
+        let mut head = AuditHead::default();
+        for (index, (is_trusted, command, expires)) in (2..).zip(steps) {
+            let command = caller(is_trusted).sign(&command.to_bytes(), index);
+            prop_assert_eq!(steady.execute(index, &command), restarted.execute(index, &command));
+            let lease = steady.leases().next().filter(|_| expires && index % 4 == 0);
+            if let Some((lease, terms)) = lease {
+                steady.expire(lease, terms.attachment);
+                restarted.expire(lease, terms.attachment);
+            }
+            let lines = steady.take_audit_lines();
+            prop_assert_eq!(&lines, &restarted.take_audit_lines());
+            prop_assert_eq!(lines.after, head);
+            for line in lines.text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
+                let next = AuditHead::after(line).expect("a line");
+                prop_assert!(next.line == head.line + 1 && next.revision <= head.revision.max(1) + 1);
+                head = next;
+            }
+            prop_assert_eq!(head.revision, steady.revision(), "each revision has a line");
+            restarted.restore(restarted.snapshot().into()).expect("a snapshot");
+            prop_assert_eq!(steady.digest(), restarted.digest());
+        }
+    }
+}
+
+#[test]
+fn only_the_outermost_header_counts_and_none_gives_no_rights() {
+    let mut store = store();
+    let forged = caller(false).sign(&caller(true).sign(&put(b"k0", ""), 0), 0);
+    assert_eq!(reply(store.execute(2, &forged)), Some(CommandAnswer::Refused(StoreRefusal::Malformed)));
+    let Response::Now(answer) = store.execute(3, &put(b"k1", "")) else { panic!("an answer") };
+    assert_eq!(StoreAnswer::denial(&answer), Some((Right::Write, "k1".into())));
+}
+
+#[test]
+fn under_earlier_semantics_a_header_is_malformed_as_for_earlier_releases() {
+    let mut store = Store::default();
+    store.upgrade(3);
+    let answer = reply(store.execute(1, &caller(true).sign(&put(b"k1", ""), 0)));
+    assert_eq!(answer, Some(CommandAnswer::Refused(StoreRefusal::Malformed)));
+}
+
+#[test]
+fn the_lines_of_the_trail_are_written_as_they_always_were() {
+    let mut store = store();
+    store.execute(2, &caller(false).sign(&put(b"k0", ""), 1_924_991_940_120));
+    let text = String::from_utf8(store.take_audit_lines().text).expect("text");
+    let second = r#"{"line":2,"revision":2,"time":"2030-12-31T23:59:00.120Z","user":"ann","refused":"write","key":"k0","previous":"5bac118292338111ea86766f0545d2f6077e620ca02b54adb496549182d2e0fe"}"#;
+    // The hash, by `sha256sum`, covers the first line.
+    assert_eq!(text.lines().nth(1), Some(second));
+}
+
+#[test]
+fn a_session_serves_only_its_first_user_also_after_a_snapshot() {
+    let mut sessions = SessionTable::new(SessionLimits::default());
+    assert_eq!(sessions.open(5), EntryAnswer::Opened(5));
+    assert!(sessions.claim(5, 71));
+    let mut sessions = SessionTable::from_bytes(sessions.to_bytes(), VERSION).expect("a table");
+    assert!(!sessions.claim(5, 73));
+    assert!(sessions.claim(5, 71));
+}
