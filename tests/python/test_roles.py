@@ -202,6 +202,7 @@ def test_roles_are_kept_by_restarts_snapshots_and_backups(tmp_path: Path) -> Non
                 connected.kv["ann/1"] = "after"
             check(cluster.url, ann)
         assert admin.kv.delete(prefix="") == 301
+        assert admin.kv.delete(prefix="\0queue/") == 0
         assert main(["backup", cluster.url, str(tmp_path / "backup"), "--secret-file", str(secret)]) == 0
     assert (
         main(["restore", str(tmp_path / "backup"), "--data-dir", str(tmp_path / "new"), "--name", "a"]) == 0

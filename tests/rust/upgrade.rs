@@ -88,9 +88,9 @@ fn messages_of_version_1_are_read_from_their_frames() {
     assert!(matches!(frame::take_shared(&mut pinned, 100), Ok(Some(frame)) if frame.version == FIRST));
 }
 
-/// Except for the version, this build writes what version 1 wrote, with two additions: a mark at the end of
-/// each file of the journal, and the semantics by which the store works. Therefore the tests below, in which
-/// this build refuses a later version, also show how a build of version 1 refuses data of this build.
+/// Except for the version, this build writes what version 1 wrote, with three additions: a mark at the end of
+/// each file of the journal, the owners of sessions, and the semantics by which the store works. Therefore the tests
+/// below, in which this build refuses a later version, also show how a build of version 1 refuses data of this build.
 #[test]
 fn what_this_build_writes_is_what_version_1_wrote_but_for_the_version() {
     let mut files = journal(VERSION);
@@ -105,6 +105,10 @@ fn what_this_build_writes_is_what_version_1_wrote_but_for_the_version() {
     let semantics = start_of_the_store() + 2;
     assert_eq!(snapshot.drain(semantics..semantics + 2).collect::<Vec<_>>(), [1, 0]);
     snapshot_says(&mut snapshot, FIRST);
+    // Behind the version, the three limits, the count, and three words of the only session.
+    let owner = 2 + 24 + 4 + 24;
+    assert_eq!(snapshot.drain(owner..owner + 8).collect::<Vec<_>>(), [0; 8]);
+    sum_again(&mut snapshot);
     assert_eq!(snapshot, bytes_of(&pinned("member")["snapshot"]));
     let (mut ours, mut first) = (Vec::new(), Vec::new());
     frame::write(1, 0, &mut ours, |out| out.push(7));
@@ -264,10 +268,14 @@ fn start_of_the_store() -> usize {
 
 /// Changes both versions in a snapshot, that of the machine and that of the store, and the checksum.
 fn snapshot_says(snapshot: &mut [u8], version: u16) {
-    let whole = snapshot.len();
     for at in [0, start_of_the_store()] {
         snapshot[at..at + 2].copy_from_slice(&version.to_le_bytes());
     }
+    sum_again(snapshot);
+}
+
+fn sum_again(snapshot: &mut [u8]) {
+    let whole = snapshot.len();
     let sum = xxhash_rust::xxh3::xxh3_64(&snapshot[2..whole - 8]);
     snapshot[whole - 8..].copy_from_slice(&sum.to_le_bytes());
 }

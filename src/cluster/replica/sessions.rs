@@ -530,7 +530,7 @@ mod tests {
             if random.below(20) == 0 {
                 let mut bytes = Vec::new();
                 twin.encode(&mut bytes);
-                let mut input = WireReader::new(bytes.into(), 1);
+                let mut input = WireReader::new(bytes.into(), VERSION);
                 twin = SessionTable::decode(&mut input).expect("what was just written");
                 input.finish().expect("all of it");
             }

@@ -652,7 +652,8 @@ impl Store {
             let place = self.history.find(key);
             place.into_iter().filter(|place| !self.history.slot(*place).latest.is_deletion()).collect()
         } else {
-            self.present_places(keys).collect()
+            // To delete the places of all locks must not switch the roles off.
+            self.present_places(keys).filter(|place| *self.history.slot(*place).key != *ROLES_KEY).collect()
         };
         for &place in &places {
             let slot = self.history.slot(place);
