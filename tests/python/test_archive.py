@@ -184,13 +184,17 @@ def test_whatever_is_missing_damaged_or_exchanged_is_found(
 
 
 def test_a_missing_full_copy_is_found_although_a_later_one_is_there(archived: Archive) -> None:
-    archived.start()
-    archived.catch_up()
-    archived.catch_up()
+    archived.start("--every", "0.0001")
+    eventually(
+        lambda: (
+            archived.catch_up()
+            and len({each.revision for each in archive._Place(str(archived.place)).pieces("full")}) > 1
+        )
+    )
     archived.stop()
-    first, *later = sorted(Path(archived.place).glob("full-*"))
-    assert later
-    first.unlink()
+    first = min(Path(archived.place).glob("full-*"))
+    for file in Path(archived.place).glob(f"{first.name[:38]}-*"):  # all of that revision
+        file.unlink()
     assert "the full copy of revision" in archive.verify(str(archived.place))[0][0]
 
 

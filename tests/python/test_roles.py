@@ -127,8 +127,8 @@ def test_ranges_and_watches_show_only_what_may_be_seen(admin: Client, ann: Clien
 def test_a_mirror_follows_changes_of_the_rights(admin: Client, ann: Client) -> None:
     mirror = ann.mirror("")
     for change, prefix, expected in [
-        (admin.roles.revoke, "news/", {b"ann/1", b"ann/2"}),
-        (admin.roles.grant, "bob/", {b"ann/1", b"ann/2", b"bob/1"}),
+        (admin.roles.revoke, "news/", {"ann/1", "ann/2"}),
+        (admin.roles.grant, "bob/", {"ann/1", "ann/2", "bob/1"}),
     ]:
         change("ann", read=prefix)
         mirror.wait(admin.kv.put("ann/1", prefix))
