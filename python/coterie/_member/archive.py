@@ -295,7 +295,7 @@ class _Archiver:
         """Set the keys by which the doctor knows of the archive, and the archive its cluster."""
         address = re.sub(r"//[^/@]*@", "//", self._place.address)  # without the user's name and password
         self._client.kv.put_many(
-            {f"{ARCHIVE}place": address.encode(errors="replace"), _IDENTITY: self._identity}
+            {f"{ARCHIVE}place": address.encode(errors="replace"), _IDENTITY: self._identity.encode()}
         )
 
     def _finish(self) -> None:
