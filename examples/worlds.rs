@@ -166,7 +166,7 @@ fn one_world(options: &Options, seed: u64, sum: &Mutex<Sum>) {
         }
         (Kindred::Store, false) => store(stored::Scenario::new(seed).build(), sum),
         (Kindred::Store, true) => {
-            store(stored::Scenario::through_bytes(seed).build_over::<ByteMedium, 0>(), sum);
+            store(stored::Scenario::through_bytes(seed).build_over::<ByteMedium>(), sum);
         }
     }
 }

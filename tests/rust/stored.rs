@@ -83,7 +83,7 @@ fn a_world_of_a_store_is_the_same_twice() {
 fn a_renewal_is_worth_what_it_was_when_it_was_asked() {
     let mut scenario = Scenario::through_bytes(21_801);
     scenario.clients.deeds.retain(|deed| *deed != stored::Deed::Share);
-    let mut world = scenario.build_over::<coterie::verification::sim::ByteMedium, 0>();
+    let mut world = scenario.build_over::<coterie::verification::sim::ByteMedium>();
     stored::finish_within(&mut world, Duration::from_secs(20)).unwrap_or_else(|failure| panic!("{failure}"));
 }
 

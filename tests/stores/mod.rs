@@ -12,6 +12,8 @@ use coterie::base::id::NodeId;
 use coterie::base::protocol::{Application, Protocol};
 use coterie::base::random::{Random, mix};
 use coterie::cluster::replica::{self, Machine, Replica, ReplicaEvent, ReplicaRequest, SnapshotStore};
+#[cfg(feature = "mutants")]
+use coterie::cluster::store::StoreMutant;
 use coterie::cluster::store::{SEMANTICS, Store, StoreLimits};
 use coterie::verification::sim::Fingerprint;
 use coterie::verification::sim::SimulatedHost;
@@ -27,9 +29,8 @@ pub use clients::{Deed, Patrons};
 pub use judge::Judge;
 pub use plain::Plain;
 
-/// The world of a replicated store. `MUTANT` is the number of the bug that is planted in the stores; 0: none.
-pub type Stored<M = ValueMedium, const MUTANT: usize = 0> =
-    World<Replica, StoreHost<MUTANT>, Judge, Patrons, M>;
+/// The world of a replicated store.
+pub type Stored<M = ValueMedium> = World<Replica, StoreHost, Judge, Patrons, M>;
 
 /// The settings that are drawn from a seed. A test may change them before it builds the world.
 #[derive(Clone, Debug, PartialEq)]
@@ -144,12 +145,12 @@ impl Scenario {
         self.build_over()
     }
 
-    /// Builds the world over a medium, with bug number `MUTANT` planted in its stores.
+    /// Builds the world over a medium.
     ///
     /// # Panics
     ///
     /// When the settings cannot work.
-    pub fn build_over<M: Medium<Replica>, const MUTANT: usize>(self) -> Stored<M, MUTANT> {
+    pub fn build_over<M: Medium<Replica>>(self) -> Stored<M> {
         self.build_of()
     }
 
@@ -213,21 +214,22 @@ where
 /// If there is no bug of that number.
 #[cfg(feature = "mutants")]
 pub fn run_mutant(scenario: Scenario, mutant: usize, length: Duration) -> Result<(), WorldFailure> {
-    macro_rules! one_of {
-        ($($number:literal)*) => {
-            match mutant {
-                $($number => finish_within(&mut scenario.build_over::<ValueMedium, $number>(), length),)*
-                other => panic!("there is no bug of the number {other}"),
-            }
-        };
-    }
-    one_of!(0 1 2 3 4 5 6 7 8 9 10 11 12)
+    MUTANT.set(mutant.checked_sub(1).map(|place| StoreMutant::ALL[place]));
+    let verdict = finish_within(&mut scenario.build(), length);
+    MUTANT.set(None);
+    verdict
+}
+
+#[cfg(feature = "mutants")]
+thread_local! {
+    /// The bug in the stores of this thread. As a parameter of the type, each bug would compile all of a world once more.
+    static MUTANT: std::cell::Cell<Option<StoreMutant>> = const { std::cell::Cell::new(None) };
 }
 
 /// The application of the members in these worlds: a store. It begins as a store of the first release. After
 /// a crash, the member comes back with the present release.
 #[derive(Clone, Debug)]
-pub struct StoreHost<const MUTANT: usize = 0>(Machine<Store>);
+pub struct StoreHost(Machine<Store>);
 
 /// What survives a crash: the snapshots, and whether the next start is of the present release.
 #[derive(Clone, Debug, Default)]
@@ -237,23 +239,19 @@ pub struct Disk {
     is_upgraded: bool,
 }
 
-impl<const MUTANT: usize> AsRef<Machine<Store>> for StoreHost<MUTANT> {
+impl AsRef<Machine<Store>> for StoreHost {
     fn as_ref(&self) -> &Machine<Store> {
         &self.0
     }
 }
 
-impl<const MUTANT: usize, P: Protocol<Event = ReplicaEvent, Request = ReplicaRequest>> Application<P>
-    for StoreHost<MUTANT>
-{
+impl<P: Protocol<Event = ReplicaEvent, Request = ReplicaRequest>> Application<P> for StoreHost {
     fn hear(&mut self, event: ReplicaEvent) -> Vec<ReplicaRequest> {
         self.0.hear(event)
     }
 }
 
-impl<const MUTANT: usize, P: Protocol<Event = ReplicaEvent, Request = ReplicaRequest>> SimulatedHost<P>
-    for StoreHost<MUTANT>
-{
+impl<P: Protocol<Event = ReplicaEvent, Request = ReplicaRequest>> SimulatedHost<P> for StoreHost {
     type Disk = Disk;
 
     fn open(id: NodeId, disk: Disk) -> Self {
@@ -261,8 +259,7 @@ impl<const MUTANT: usize, P: Protocol<Event = ReplicaEvent, Request = ReplicaReq
         let mut limits = limits();
         #[cfg(feature = "mutants")]
         {
-            limits.mutant =
-                MUTANT.checked_sub(1).map(|place| coterie::cluster::store::StoreMutant::ALL[place]);
+            limits.mutant = MUTANT.get();
         }
         let known = if disk.is_upgraded { SEMANTICS } else { 1 };
         Self(Machine::open(id, Store::knowing(limits, known), LIMITS, disk.snapshots))
