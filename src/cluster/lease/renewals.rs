@@ -106,6 +106,10 @@ impl<A: Copy> Renewals<A> {
 
     /// Takes the requests that only a leader can answer, because this member no longer leads.
     pub(crate) fn take_led(&mut self) -> Vec<Renewal<A>> {
+        // A follower asks in every flush.
+        if self.barriers.is_empty() {
+            return std::mem::take(&mut self.undecided);
+        }
         let barriers = std::mem::take(&mut self.barriers);
         let mut all: Vec<Renewal<A>> = barriers.into_values().flatten().collect();
         all.append(&mut self.undecided);

@@ -857,6 +857,9 @@ impl Replica {
     /// Passes on the effects of the inner Raft machine, in order. Raft gets no requests in the meantime,
     /// because their effects would break that order.
     fn relay(&mut self, out: &mut Outbox<Self>) {
+        if self.inner.0.is_empty() {
+            return;
+        }
         let mut inner = std::mem::take(&mut self.inner);
         for effect in inner.0.drain() {
             match effect {

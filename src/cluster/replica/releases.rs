@@ -34,10 +34,10 @@ impl MemberReleases {
     /// that has reported nothing may run the first release.
     pub(super) fn next(&self, (own, known): (NodeId, u16), membership: &Membership) -> Option<u16> {
         let known = self.later(known)?;
-        let others = membership.each().filter(|id| *id != own);
-        let all =
-            others.map(|id| self.known.get(&id).copied().unwrap_or(1)).min().unwrap_or(known).min(known);
-        (all > self.present && !membership.is_empty()).then_some(all)
+        let all = membership.each().filter(|id| *id != own).try_fold(known, |all, id| {
+            Some(all.min(self.known.get(&id).copied().unwrap_or(1))).filter(|all| *all > self.present)
+        })?;
+        (!membership.is_empty()).then_some(all)
     }
 
     /// Returns the semantics that this member knows, if they are later than the present ones.
