@@ -661,7 +661,7 @@ mod tests {
     struct ScriptedMember(Mutex<VecDeque<ReplicaError>>);
 
     impl Transport for ScriptedMember {
-        fn submit(&self, _patience: Duration, ask: MemberRequest, respond: ReplyHandler) {
+        fn submit(&self, _timeout: Duration, ask: MemberRequest, respond: ReplyHandler) {
             respond(match ask {
                 MemberRequest::OpenSession => Ok(asks::MemberAnswer::Session(7)),
                 MemberRequest::Command { .. } => {
@@ -697,7 +697,7 @@ mod tests {
     }
 
     impl Transport for SlowMember {
-        fn submit(&self, _patience: Duration, ask: MemberRequest, respond: ReplyHandler) {
+        fn submit(&self, _timeout: Duration, ask: MemberRequest, respond: ReplyHandler) {
             match ask {
                 MemberRequest::OpenSession => locked(&self.openings).push_back(respond),
                 MemberRequest::Command { stamp: Some(stamp), command } => {

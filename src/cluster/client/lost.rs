@@ -17,7 +17,7 @@ use crate::cluster::store::{
 };
 
 /// The timeout for asking a member whether a key exists.
-const PATIENCE: Duration = Duration::from_secs(1);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reports that a lock is lost: with its lease, or because its key was deleted.
 pub struct Lost {
@@ -97,6 +97,6 @@ impl Lost {
             }
         };
         let query = StoreQuery::Range(RangeQuery { keys_only: true, ..RangeQuery::one(self.key.clone()) });
-        inner.query(&query, Consistency::Lease, now() + PATIENCE, Box::new(answered));
+        inner.query(&query, Consistency::Lease, now() + QUERY_TIMEOUT, Box::new(answered));
     }
 }

@@ -12,7 +12,7 @@ use super::calls::{ClientInner, locked};
 use super::{Client, ClientFailure, now};
 use crate::base::time::Instant;
 use crate::cluster::replica::Consistency;
-use crate::cluster::replica::asks::MemberResult as Told;
+use crate::cluster::replica::asks::MemberResult;
 use crate::cluster::store::{
     CommandAnswer, KeyEvent, KeyRange, Revision, StoreAnswer, StoreQuery, StoreRefusal, WatchQuery,
 };
@@ -245,7 +245,7 @@ impl Watcher {
     /// does not support subscriptions.
     fn subscribe(self: &Arc<Self>, watch: &WatchQuery) -> bool {
         let this: Weak<Self> = Arc::downgrade(self);
-        let hear = move |reply: Told| {
+        let hear = move |reply: MemberResult| {
             let Some(this) = this.upgrade() else { return false };
             let answer = this.inner.queried(reply);
             if is_unknown(&answer) {

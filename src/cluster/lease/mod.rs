@@ -294,7 +294,7 @@ mod tests {
 
     const TTL: Duration = Duration::from_secs(10);
     const GRACE: Option<Duration> = Some(Duration::from_millis(30));
-    const PATIENCE: Duration = Duration::from_millis(300);
+    const AGAIN_AFTER: Duration = Duration::from_millis(300);
     const HOME: NodeId = NodeId(2);
 
     fn at(milliseconds: u64) -> Instant {
@@ -316,12 +316,12 @@ mod tests {
     fn a_lease_is_over_when_it_was_not_renewed_for_its_time_to_live() {
         let mut leases = leading();
         leases.renew(at(9_000), 7);
-        assert_eq!(leases.take_due(at(10_000), PATIENCE), []);
+        assert_eq!(leases.take_due(at(10_000), AGAIN_AFTER), []);
         assert_eq!(leases.next_due(), Some(at(19_000)));
-        assert_eq!(leases.take_due(at(19_000), PATIENCE), [(7, 3)]);
+        assert_eq!(leases.take_due(at(19_000), AGAIN_AFTER), [(7, 3)]);
         assert_eq!(leases.standing(7), Some(LeaseStatus::Ending));
         leases.renew(at(19_100), 7);
-        assert_eq!(leases.take_due(at(19_300), PATIENCE), [(7, 3)], "the proposal may be lost");
+        assert_eq!(leases.take_due(at(19_300), AGAIN_AFTER), [(7, 3)], "the proposal may be lost");
         leases.note(at(19_400), false, vec![LeaseChange { lease: 7, terms: None }], GRACE);
         assert_eq!(leases.standing(7), Some(LeaseStatus::Over));
         assert_eq!(leases.next_due(), None);
@@ -360,7 +360,7 @@ mod tests {
         assert!(leases.unreported);
         assert_eq!(leases.ended_here(), [(7, 3)]);
         leases.lead(at(10), Some(4), GRACE, false);
-        assert_eq!(leases.take_due(at(40), PATIENCE), [(7, 3)]);
+        assert_eq!(leases.take_due(at(40), AGAIN_AFTER), [(7, 3)]);
         leases.note(at(50), true, vec![granted(8, 4)], GRACE);
         assert_eq!(leases.ended_here(), []);
     }
@@ -375,7 +375,7 @@ mod tests {
         leases.link(at(2_000), HOME, PeerLink::Refused, GRACE);
         leases.lead(at(2_010), Some(2), GRACE, false);
         assert_eq!(leases.next_due(), Some(at(2_040)), "a new leader knows it, too, and waits as long");
-        assert_eq!(leases.take_due(at(2_040), PATIENCE), [(7, 3)]);
+        assert_eq!(leases.take_due(at(2_040), AGAIN_AFTER), [(7, 3)]);
     }
 
     #[test]

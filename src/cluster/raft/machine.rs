@@ -28,7 +28,7 @@ use crate::base::time::Instant;
 const INDEX_LIMIT: u64 = 1 << 62;
 
 /// How long the application has to make a snapshot before it is asked again.
-const SNAPSHOT_PATIENCE: Duration = Duration::from_secs(30);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A member of a Raft group.
 #[derive(Clone, Debug, PartialEq)]
@@ -804,7 +804,7 @@ impl Raft {
             || self.handed_bytes >= self.scaled(settings.snapshot_log_bytes)
             || self.last_applied - snapshotted >= self.scaled(settings.snapshot_log_entries as usize) as u64;
         // An application cannot report that a snapshot failed, so the request is repeated after a while.
-        let asked = self.snapshot_asked.is_some_and(|(asked, _)| self.now < asked + SNAPSHOT_PATIENCE);
+        let asked = self.snapshot_asked.is_some_and(|(asked, _)| self.now < asked + SNAPSHOT_TIMEOUT);
         if due && !asked {
             let first = self.snapshot_asked.map_or(self.last_applied, |(_, first)| first);
             self.snapshot_asked = Some((self.now, first));

@@ -32,12 +32,12 @@ class Election:
     None
     """
 
-    def __init__(self, core: ClientCore, name: Key, ttl: float, patience: float) -> None:
-        self._core, self._name, self._ttl, self._patience = (
+    def __init__(self, core: ClientCore, name: Key, ttl: float, request_seconds: float) -> None:
+        self._core, self._name, self._ttl, self._request_seconds = (
             core,
             checked_name(name),
             checked_ttl(ttl),
-            patience,
+            request_seconds,
         )
         self._holds: Holds[ClientHold] = Holds()
 
@@ -82,7 +82,7 @@ class Election:
         if self._holds.is_held():
             raise RuntimeError(f"this object is already the leader of {shown(self._name)}")
         hold = self._core.acquire(
-            self._name, value, self._ttl, wait_timeout(timeout), self._patience, purpose="election"
+            self._name, value, self._ttl, wait_timeout(timeout), self._request_seconds, purpose="election"
         )
         if hold is None:
             return None
@@ -100,12 +100,12 @@ class Election:
         """
         hold = self._leading()
         self._holds.take(owner())
-        if hold.release(self._patience) is False:
+        if hold.release(self._request_seconds) is False:
             raise lost_error(self._name, hold.token)
 
     def leader(self, *, timeout: float | None = None) -> Leader | None:
         """Return the present leader; None when there is none."""
-        return leader_of(self._core.holder(self._name, request_timeout(timeout, self._patience)))
+        return leader_of(self._core.holder(self._name, request_timeout(timeout, self._request_seconds)))
 
     def observe(self) -> Iterator[Leader | None]:
         """Yield the present leader, and then the new leader after each change; None while there is none.
@@ -113,7 +113,7 @@ class Election:
         Leaders of very short terms may be skipped. An outage is waited out. The watch ends when the iterator is
         closed or discarded.
         """
-        start = first_revision(self._core, None, self._patience)
+        start = first_revision(self._core, None, self._request_seconds)
         with Watch(self._core.watch_queue(self._name, start)) as watch:
             known = self.leader()
             yield known

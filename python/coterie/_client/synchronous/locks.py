@@ -78,11 +78,11 @@ class Lock:
     _purpose, _value = "lock", b""
 
     def __init__(
-        self, core: ClientCore, name: Key, ttl: float, timeout: float | None, patience: float
+        self, core: ClientCore, name: Key, ttl: float, timeout: float | None, request_seconds: float
     ) -> None:
         self._core, self._name, self._ttl = core, checked_name(name), checked_ttl(ttl)
         # Seconds that `with` waits for the lock, and seconds that a request to the cluster may take.
-        self._timeout, self._patience = lock_timeout(timeout, blocking=True), patience
+        self._timeout, self._request_seconds = lock_timeout(timeout, blocking=True), request_seconds
         self._holds: Holds[ClientHold] = Holds()
         self._was_refused = False
         self._scopes = Scopes()
@@ -154,7 +154,7 @@ class Lock:
         """
         wait = lock_timeout(timeout, blocking=blocking)
         hold = self._core.acquire(
-            self._name, self._value, self._ttl, wait, self._patience, purpose=self._purpose
+            self._name, self._value, self._ttl, wait, self._request_seconds, purpose=self._purpose
         )
         if hold is None:
             self._was_refused = True
@@ -177,7 +177,7 @@ class Lock:
         hold = self._holds.take(owner())
         if hold is None:
             raise RuntimeError("release unlocked lock")
-        if hold.release(self._patience) is False:
+        if hold.release(self._request_seconds) is False:
             raise lost_error(self._name, hold.token)
 
     def locked(self) -> bool:
@@ -232,9 +232,15 @@ class Semaphore(Lock):
     _purpose = "permit"
 
     def __init__(
-        self, core: ClientCore, name: Key, permits: int, ttl: float, timeout: float | None, patience: float
+        self,
+        core: ClientCore,
+        name: Key,
+        permits: int,
+        ttl: float,
+        timeout: float | None,
+        request_seconds: float,
     ) -> None:
-        super().__init__(core, name, ttl, timeout, patience)
+        super().__init__(core, name, ttl, timeout, request_seconds)
         self._permits = whole_number("permits", permits, least=1)
         self._value = str(self._permits).encode()
 
@@ -289,9 +295,9 @@ class RWLock:
     """
 
     def __init__(
-        self, core: ClientCore, name: Key, ttl: float, timeout: float | None, patience: float
+        self, core: ClientCore, name: Key, ttl: float, timeout: float | None, request_seconds: float
     ) -> None:
-        self._arguments = core, checked_name(name), checked_ttl(ttl), timeout, patience
+        self._arguments = core, checked_name(name), checked_ttl(ttl), timeout, request_seconds
 
     @property
     def name(self) -> Key:
