@@ -766,3 +766,72 @@ def test_stop_iteration_is_an_error_wherever_it_is_raised(scheduler: str) -> Non
     ):
         with pytest.raises(RuntimeError, match="StopIteration"):
             wrong.compute(scheduler=scheduler)
+
+
+@pytest.mark.parametrize("element", [{"user": "ann", "ms": 3}, {"ann", "bob"}, "ab", b"ab"])
+def test_what_merely_has_two_parts_is_no_pair(element: Any) -> None:
+    elements = bag.from_sequence([element])
+    for wrong in (
+        elements.reduce_by_key(operator.add),
+        elements.reduce_by_key(max),
+        elements.map_values(str),
+    ):
+        with pytest.raises(TypeError, match="pairs of a key and a value are needed"):
+            wrong.compute(scheduler="sync")
+    reducers: list[Any] = [sum, max, sorted]
+    for reduce in reducers:
+        with pytest.raises(TypeError, match="pairs of a key and a value are needed"):
+            coterie.mapreduce(lambda each: [each], reduce, elements, scheduler="sync")
+    assert bag.from_sequence([["a", 1]]).reduce_by_key(max).compute(scheduler="sync") == [("a", 1)]
+
+
+def test_the_error_for_a_nan_key_names_no_innocent_line(tmp_path: Path) -> None:
+    good = '{"k": "a"}\n' * 100
+    (tmp_path / "a").write_text(good + '{"k": NaN}\n' + good)
+    records = bag.read_json(tmp_path / "a")
+    for wrong, notes in (
+        (records.groupby("k"), []),
+        (records.pluck("k").frequencies(npartitions=2), []),
+        (records.join([{"k": "a"}], "k", how="outer"), []),
+        (records.join([{"k": "a"}], "k"), [f"The last line read was line 101 of {tmp_path / 'a'}."]),
+    ):
+        with pytest.raises(ValueError, match="not equal to itself") as caught:
+            wrong.compute(scheduler="sync")
+        assert getattr(caught.value, "__notes__", []) == notes
+
+
+@pytest.mark.parametrize("blocksize", [None, 5])
+@pytest.mark.parametrize("delimiter", ["\x1e", "\0", "<>", "\r\n"])
+def test_json_values_end_at_any_delimiter(tmp_path: Path, delimiter: str, blocksize: int | None) -> None:
+    (tmp_path / "a").write_bytes(delimiter.join(["", '{"v":\n1}', " ", '{"v": 2}', ""]).encode())
+    records = bag.read_json(tmp_path / "a", linedelimiter=delimiter, blocksize=blocksize)
+    assert records.pluck("v").compute(scheduler="sync") == [1, 2]
+
+
+@pytest.mark.parametrize(
+    ("data", "settings"),
+    [
+        (b'1\n"J\xc3\n4\n', {}),
+        (b'1\n"J\xc3\n4\n', {"blocksize": 3}),
+        (b'1;"J\xff";4', {"linedelimiter": ";"}),
+        ('1\n"\ud800"\n4\n'.encode("utf-16", "surrogatepass"), {}),
+    ],
+)
+def test_lines_that_cannot_be_decoded_are_skipped(tmp_path: Path, data: bytes, settings: Any) -> None:
+    (tmp_path / "a").write_bytes(data)
+    values = bag.read_json(tmp_path / "a", **settings)
+    with pytest.warns(UserWarning, match=r"1 element was skipped:\n.*encoding.* line 2 of"):
+        assert values.skip_errors(ValueError).compute() == [1, 4]
+    with pytest.raises(UnicodeDecodeError):
+        values.skip_errors(KeyError).compute(scheduler="sync")
+    lines = bag.read_text(tmp_path / "a", include_path=True, **settings)
+    with pytest.warns(UserWarning, match="1 element was skipped"):
+        assert lines.skip_errors().count().compute(scheduler="sync") == 2
+    replaced = bag.read_text(tmp_path / "a", errors="replace", **settings)
+    assert replaced.skip_errors().count().compute(scheduler="sync") == 3
+
+
+def test_foldby_calls_initial_values_that_are_functions() -> None:
+    pairs = bag.from_sequence([("a", 1), ("b", 3), ("a", 2)], npartitions=2)
+    lists = pairs.foldby(0, lambda found, pair: [*found, pair[1]], list, operator.iadd, list)
+    assert lists.compute(scheduler="sync") == [("a", [1, 2]), ("b", [3])]

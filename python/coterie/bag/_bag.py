@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 import itertools
 import math
@@ -13,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 from coterie._sizes import parse_bytes
 from coterie.bag import _elements as each, _files, _keys as keys
 from coterie.bag._explained import explained
+from coterie.bag._known import Lines
 from coterie.bag._running import Settings, running
 from coterie.bag._sharing import shared
 from coterie.bag._tasks import Call, Piece, Task, alone, call, concrete, joined
@@ -240,6 +242,7 @@ class Bag(Lazy):
         """Leave out elements for which `map`, `starmap`, `filter`, `pluck` or `flatten` raise one of these errors.
 
         It applies to those up to here, and after the last grouping or sorting. A warning says how many they were, why, and in which line of which file they are.
+        If the errors include `UnicodeDecodeError`, as `ValueError` does, `read_text` and `read_json` leave out lines that cannot be decoded.
 
         Examples
         --------
@@ -507,7 +510,8 @@ class Bag(Lazy):
         """Group elements by a key, and reduce each group with a function of two arguments; return pairs.
 
         The groups need not fit into memory, so this is faster than `groupby`. `combine` merges the results of partitions; by
-        default `binop` does. Both may have an initial value, which should change nothing, like 0 in a sum.
+        default `binop` does. Both may have an initial value, which should change nothing, like 0 in a sum, or a function
+        that returns one, like `list`.
 
         Examples
         --------
@@ -516,9 +520,9 @@ class Bag(Lazy):
         >>> orders.foldby(0, lambda total, order: total + order[1], 0, lambda x, y: x + y).compute()
         [('ann', 7), ('bob', 1)]
         """
-        start, again = (() if value is MISSING else (value,) for value in (initial, combine_initial))
+        start, again = _maker(initial), _maker(combine_initial)
         add = functools.partial(keys.add_folded, each.key_function(key), binop, start)
-        merge = functools.partial(each.folded, combine or binop, again)
+        merge = functools.partial(keys.folded, combine or binop, again)
         return self._chained(keys.combined, add)._by_key(merge, split_every, npartitions)
 
     def reduce_by_key(self, func: Function, npartitions: int = 1) -> Bag:
@@ -532,9 +536,11 @@ class Bag(Lazy):
         [('a', 4), ('b', 2)]
         """
         if func is operator.add:
-            return self._chained(keys.combined, keys.add_up)._by_key(keys.total, None, npartitions)
+            return self._chained(keys.combined, keys.add_up, are_pairs=True)._by_key(
+                keys.total, None, npartitions
+            )
         add, merge = functools.partial(keys.add_values, func), functools.partial(each.folded, func, ())
-        return self._chained(keys.combined, add)._by_key(merge, None, npartitions)
+        return self._chained(keys.combined, add, are_pairs=True)._by_key(merge, None, npartitions)
 
     def groupby(
         self,
@@ -719,11 +725,21 @@ def _tree(
 _numbers = itertools.count(1)
 
 
+def _maker(initial: Any) -> Function | None:
+    """Return the function that gives each key its own initial value, which a fold may change."""
+    if initial is MISSING:
+        return None
+    maker: Function = initial if callable(initial) else functools.partial(copy.deepcopy, initial)
+    return maker
+
+
 def _skipping(expression: Any, skips: each.Skips) -> Any:
     """Let the functions of an expression leave out the elements for which they raise some errors."""
     if type(expression) is not Call:
         return expression
     found = expression.changed(lambda part: _skipping(part, skips))
+    if found.function is Lines and issubclass(UnicodeDecodeError, skips.errors):
+        found = found._replace(function=each.decoded)
     if found.function not in each.SKIPPING:
         return found
     before = found.kwds.get("skips", each.NONE).errors
@@ -733,7 +749,7 @@ def _skipping(expression: Any, skips: each.Skips) -> Any:
 def _can_skip(expression: Any) -> bool:
     """Return whether `skip_errors` changes an expression."""
     return type(expression) is Call and (
-        expression.function in each.SKIPPING or any(map(_can_skip, expression.args))
+        expression.function in (*each.SKIPPING, Lines) or any(map(_can_skip, expression.args))
     )
 
 

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import codecs
 import copy
 import functools
 import heapq
 import inspect
 import itertools
 import random
+import reprlib
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set as AbstractSet
 from operator import itemgetter
 from typing import Any, NamedTuple
 
+from coterie.bag._files import Text, lines
 from coterie.bag._known import FLAT, Lines, not_blank
 from coterie.bag._tasks import skip
 
@@ -133,8 +136,26 @@ def flattened(elements: Iterable[Iterable[Any]], skips: Skips = NONE) -> Iterabl
     return itertools.chain.from_iterable(_loop(list, elements, skips))
 
 
+# Stands for bytes that cannot be decoded. It is half of a surrogate pair, which no valid text has.
+_UNDECODED = "\udcff"
+codecs.register_error("coterie.mark", lambda error: (_UNDECODED, error.end))
+
+
+def decoded(*texts: Text, skips: Skips) -> Iterator[Any]:
+    """Yield the lines of files, without those that cannot be decoded."""
+    for text in texts:
+        if text.errors != "strict":
+            yield from lines(text)
+            continue
+        for line in lines(text._replace(errors="coterie.mark")):
+            if _UNDECODED in (line[0] if text.with_path else line):
+                skip(UnicodeError("the line has bytes that are not in the file's encoding"), skips.number)
+            else:
+                yield line
+
+
 #: The functions that take `skips`.
-SKIPPING = (mapped, mapped_together, starmapped, filtered, flattened)
+SKIPPING = (mapped, mapped_together, starmapped, filtered, flattened, decoded)
 
 
 def getter(key: Any, *default: Any) -> Function:
@@ -177,8 +198,28 @@ def unpacked(function: Function, element: Any) -> Any:
     return function(*element)
 
 
+def check_pair(element: Any) -> None:
+    """Refuse what Python would unpack like a pair, although it is none."""
+    if type(element) is not list and isinstance(element, (Mapping, AbstractSet, str, bytes)):
+        raise TypeError(
+            f"pairs of a key and a value are needed, not a {type(element).__name__} such as {reprlib.repr(element)}: "
+            "make them first, as pluck([key, value]) does of dicts"
+        )
+
+
+def as_pairs(part: Iterable[Any]) -> Iterator[Any]:
+    """Return elements that have to be pairs. Only the first one is checked, which takes no time."""
+    iterator = iter(part)
+    first = list(itertools.islice(iterator, 1))
+    for element in first:
+        check_pair(element)
+    return itertools.chain(first, iterator)
+
+
 def map_value(function: Function, pair: tuple[Any, Any]) -> tuple[Any, Any]:
     """Apply a function to the value of a pair."""
+    if type(pair) is not tuple:
+        check_pair(pair)
     key, value = pair
     return key, function(value)
 

@@ -6,7 +6,6 @@ a text differs from process to process.
 
 from __future__ import annotations
 
-import copy
 import functools
 import itertools
 import operator
@@ -19,7 +18,7 @@ from numbers import Number
 from typing import Any
 
 from coterie._coterie import bag_packed, bag_sums, bag_unpacked
-from coterie.bag._elements import Function
+from coterie.bag._elements import Function, check_pair
 from coterie.bag._known import Lines, merged_words
 from coterie.bag._tasks import Batched, Spill, Stored, batches, dump, here, keep
 
@@ -40,28 +39,32 @@ _LEVELS = 3
 _PARTS = 256
 
 
-def check(key: Any) -> None:
+def check(key: Any, *, is_last_read: bool = False) -> None:
     """Refuse a key that is not equal to itself: its values would never come together."""
     if key != key or (isinstance(key, tuple) and any(part != part for part in key)):  # noqa: PLR0124 - that is NaN
+        if not is_last_read:  # keys are checked after grouping, when other lines have been read
+            here.place = None
         raise ValueError(
             f"the key {key!r} is not equal to itself: use another one for missing values, such as None"
         )
 
 
-def combined(add: Add, elements: Iterable[Any]) -> Iterable[Pair]:
+def combined(add: Add, elements: Iterable[Any], *, are_pairs: bool = False) -> Iterable[Pair]:
     """Combine the elements of a partition, and return each key with its value."""
     if isinstance(elements, Lines) and add in (count, add_up):
         if add is count and (words := elements.counts()) is not None:
             return Batched(words)
         if (sums := elements.sums(_KEYS, counts=add is count)) is not None:
             return sums
-    return _combined(add, elements)
+    return _combined(add, elements, are_pairs=are_pairs)
 
 
-def _combined(add: Add, elements: Iterable[Any]) -> Iterator[Pair]:
+def _combined(add: Add, elements: Iterable[Any], *, are_pairs: bool) -> Iterator[Pair]:
     iterator = iter(elements)
     groups: dict[Any, Any] = {}
     for first in iterator:
+        if are_pairs:
+            check_pair(first)
         add(groups, itertools.chain((first,), itertools.islice(iterator, _KEYS)))
         if len(groups) > _KEYS:
             yield from groups.items()
@@ -190,7 +193,7 @@ def add_first(key: Function | None, groups: dict[Any, Any], elements: Iterable[A
 def add_folded(
     key: Function,
     function: Function,
-    initial: tuple[Any, ...],
+    initial: Function | None,
     groups: dict[Any, Any],
     elements: Iterable[Any],
 ) -> None:
@@ -200,8 +203,12 @@ def add_folded(
         if name in groups:
             groups[name] = function(groups[name], element)
         else:
-            # A copy, because the function may change its first argument.
-            groups[name] = function(copy.deepcopy(initial[0]), element) if initial else element
+            groups[name] = element if initial is None else function(initial(), element)
+
+
+def folded(function: Function, initial: Function | None, values: list[Any]) -> Any:
+    """Reduce what `add_folded` has made of a key in each partition."""
+    return functools.reduce(function, values, *(() if initial is None else (initial(),)))
 
 
 def add_up(groups: dict[Any, Any], pairs: Iterable[Pair]) -> None:
@@ -253,7 +260,7 @@ def looked_up(
         name = key(element)
         others_found = groups.get(name)
         if others_found is None:
-            check(name)
+            check(name, is_last_read=True)
         for other in nothing if others_found is None else others_found:
             yield other, element
 

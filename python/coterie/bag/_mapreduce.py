@@ -10,6 +10,7 @@ from coterie._coterie import bag_sums
 from coterie._pool import cpus
 from coterie.bag import _files, _keys as keys
 from coterie.bag._bag import Bag, from_sequence
+from coterie.bag._elements import as_pairs
 from coterie.bag._known import Lines
 from coterie.bag._tasks import call
 
@@ -70,11 +71,11 @@ def mapreduce(
     """
     pairs = _bag(inputs).flat_map(map)
     if reduce is sum:
-        grouped = pairs._chained(keys.combined, bag_sums)._by_key(sum, None, 1)
+        grouped = pairs._chained(keys.combined, bag_sums, are_pairs=True)._by_key(sum, None, 1)
     elif reduce in _STEPWISE:
-        grouped = pairs._chained(keys.reduced, reduce)._by_key(_STEPWISE[reduce], None, 1)
+        grouped = pairs._chained(as_pairs)._chained(keys.reduced, reduce)._by_key(_STEPWISE[reduce], None, 1)
     else:
-        grouped = pairs._shuffled(keys.whole, pairs.npartitions).map_values(reduce)
+        grouped = pairs._chained(as_pairs)._shuffled(keys.whole, pairs.npartitions).map_values(reduce)
     return dict(grouped.compute(**settings))
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from operator import methodcaller
 from typing import Any
 
 from coterie._sizes import parse_bytes
@@ -99,6 +100,8 @@ def read_text(
 def read_json(urlpath: _files.Paths, **settings: Any) -> Bag:
     r"""Make a bag of the values in files that have a JSON value in each line; settings are those of `read_text`.
 
+    Blank lines are skipped.
+
     Examples
     --------
     >>> import pathlib, tempfile
@@ -113,6 +116,8 @@ def read_json(urlpath: _files.Paths, **settings: Any) -> Bag:
         if name in settings:
             raise TypeError(f"read_json has no {name}=: use read_text, and map(json.loads)")
     lines: Bag = read_text(urlpath, **settings)
+    if delimiter := settings.get("linedelimiter"):
+        lines = lines.map(methodcaller("removesuffix", delimiter))
     return lines.filter(str.strip).map(json.loads)
 
 
