@@ -316,6 +316,135 @@ def test_a_cancelled_task_leaves_a_database_that_hangs_to_recovery(
     assert [database.amount() for database in databases] == [99, 101]
 
 
+@pytest.mark.parametrize(
+    "statements", [["ROLLBACK"], ["ROLLBACK", "SELECT 1"], ["COMMIT"], ["COMMIT", "BEGIN"]], ids=" ".join
+)
+def test_a_statement_that_ends_a_part_is_noticed_before_the_others_commit(
+    client: coterie.client.Client, databases: tuple[Postgres, Postgres], statements: list[str]
+) -> None:
+    def work(*, fails: bool) -> None:
+        with coterie.transaction(client, one, other):
+            one.execute("UPDATE accounts SET amount = 0")
+            for statement in statements:
+                other.execute(statement)
+            _ = 1 / (not fails)
+
+    with databases[0].connect() as one, databases[1].connect() as other:
+        with pytest.raises(coterie.RequestError, match=r"COMMIT or ROLLBACK .* database 1"):
+            work(fails=False)
+        with pytest.raises(ZeroDivisionError, match=r"COMMIT or ROLLBACK .* database 1"):
+            work(fails=True)
+        with coterie.transaction(client, one, other), other.transaction(force_rollback=True):
+            other.execute("UPDATE accounts SET amount = 0")  # a savepoint does not end the part
+        move(client, one, other)
+    assert [database.amount() for database in databases] == [99, 101]
+
+
+def recover_all(client: coterie.client.Client, databases: tuple[Postgres, Postgres]) -> None:
+    end = time.monotonic() + 8  # less than the ttl of the lock
+    with databases[0].connect() as one, databases[1].connect() as other:
+        while coterie.recover(client, one, other):
+            assert time.monotonic() < end
+
+
+def test_the_timeout_bounds_the_wait_for_a_silent_cluster(databases: tuple[Postgres, Postgres]) -> None:
+    def work() -> None:
+        with coterie.transaction(client, one, other, timeout=0.5):
+            for connection in one, other:
+                connection.execute("UPDATE accounts SET amount = 0")
+            cluster.pause(0)
+
+    with coterie.Cluster(1, processes=True) as cluster, cluster.connect(timeout=20) as client:
+        one, other = (database.connect() for database in databases)
+        start = time.monotonic()
+        with pytest.raises(coterie.UnknownOutcomeError, match="recover"):
+            work()
+        assert time.monotonic() - start < 4
+        cluster.resume(0)
+        recover_all(client, databases)
+    assert databases[0].amount() == databases[1].amount()
+
+
+@pytest.mark.parametrize("delay", [0.3, 1.5], ids=["while it decides", "while it asks what was decided"])
+def test_a_silent_cluster_does_not_swallow_a_cancellation(
+    databases: tuple[Postgres, Postgres], monkeypatch: pytest.MonkeyPatch, delay: float
+) -> None:
+    monkeypatch.setattr("coterie._client.databases._GRACE", 0.2)
+
+    async def work(client: Any, *connections: Any) -> None:
+        async with asyncio.timeout(None) as limit, coterie.aio.transaction(client, *connections):
+            for connection in connections:
+                await connection.execute("UPDATE accounts SET amount = 0")
+            cluster.pause(0)
+            limit.reschedule(asyncio.get_running_loop().time() + delay)
+
+    async def main() -> None:
+        async with coterie.aio.connect(cluster.url, secret=cluster.secret, timeout=1) as client:
+            connections = [await psycopg.AsyncConnection.connect(each.address) for each in databases]
+            start = time.monotonic()
+            with pytest.raises(TimeoutError) as caught:
+                await work(client, *connections)
+            assert time.monotonic() - start < delay + 4
+            cluster.resume(0)
+            assert "recover" in str(getattr(caught.value.__cause__, "__notes__", []))
+            with cluster.connect(timeout=20) as another:
+                recover_all(another, databases)
+
+    with coterie.Cluster(1, processes=True) as cluster:
+        asyncio.run(main())
+    assert databases[0].amount() == databases[1].amount()
+
+
+def test_a_cancelled_task_waits_only_once_for_a_database_that_hangs(
+    cluster: coterie.Cluster,
+    client: coterie.client.Client,
+    databases: tuple[Postgres, Postgres],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("coterie._client.databases._GRACE", 0.2)
+
+    async def main() -> None:
+        async with opened(cluster, databases) as (awaited, one, other):
+            prepare = other.tpc_prepare
+
+            async def hang() -> None:
+                await prepare()
+                task.cancel()
+                await asyncio.sleep(20)
+
+            other.tpc_prepare, other.tpc_rollback = hang, lambda: asyncio.sleep(20)
+            task, start = asyncio.create_task(move_in_a_task(awaited, one, other)), time.monotonic()
+            with pytest.raises(asyncio.CancelledError, match=r"Nothing is committed.*recover"):
+                await task
+            assert time.monotonic() - start < 4
+            assert [database.prepared() for database in databases] == [0, 1]
+            recover_all(client, databases)
+
+    asyncio.run(main())
+    assert [database.amount() for database in databases] == [100, 100]
+
+
+def test_ctrl_c_while_another_thread_commits_says_that_everything_is_committed(
+    client: coterie.client.Client, databases: tuple[Postgres, Postgres]
+) -> None:
+    goes_on = threading.Event()
+
+    def hang() -> None:
+        while databases[0].prepared():
+            pass
+        time.sleep(0.2)  # until the main thread waits for this one
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
+        goes_on.wait(20)
+
+    with databases[0].connect() as one, contextlib.closing(databases[1].connect()) as other:
+        other.tpc_commit = hang
+        with pytest.raises(KeyboardInterrupt, match="everything is committed"):
+            move(client, one, other)
+        goes_on.set()
+    recover_all(client, databases)
+    assert [database.amount() for database in databases] == [99, 101]
+
+
 KILLED = """
 import os, signal, sys
 import coterie, psycopg

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import os
 import pickle
 import random
 import signal
@@ -615,3 +616,82 @@ def test_a_forked_child_does_not_read_a_copy_that_stands_still() -> None:
         [sys.executable, "-uc", program], capture_output=True, text=True, check=False, timeout=60
     )
     assert (done.stdout, done.stderr) == ("stopped\nstopped\nstopped\n1\n", "")
+
+
+class Jobs(set[Any]):
+    """A subclass that has the methods of `set`."""
+
+
+@pytest.mark.parametrize("kind", [set, Jobs])
+def test_pop_takes_the_same_element_from_each_copy_of_a_set(connect: Connect, kind: type) -> None:
+    early = connect().object("jobs", kind)
+    early.update(range(0, 4000, 8))
+    early.difference_update(range(0, 3900, 8))
+    for _ in range(replicas.COMMANDS_MIN):  # the stored set has a smaller table, and so another order
+        early.discard(5)
+    late, items = connect().object("jobs", kind), sorted(early)
+    assert [(early, late)[number % 2].pop() for number in range(len(items))] == items
+    with pytest.raises(KeyError, match="empty set"):
+        late.pop()
+
+
+IN_ANY_PROCESS = """
+import collections, pickle, sys
+from coterie._client.replicas import Replica, digest_of, packed
+
+class Jobs(set):
+    pass
+
+words = {f"job{number}" for number in range(20)}
+pairs = {(word, 1) for word in words}
+mixed = {*words, *pairs, None, 1, 2.5, b"x", (1, None), frozenset(words), frozenset(pairs)}
+calls = [
+    (set, [("update", mixed), *[("pop",)] * len(mixed)]),
+    (Jobs, [("update", words), ("pop",)]),
+    (list, [("extend", words), ("__iadd__", words), ("__setitem__", slice(2), words), ("append", words)]),
+    (collections.deque, [("extendleft", frozenset(words))]),
+    (dict, [("update", pairs), ("clear",), ("__ior__", pairs), ("popitem",), ("__setitem__", 1, words)]),
+    (collections.Counter, [("update", words), ("subtract", pairs)]),
+]
+copies = [Replica("it", kind) for kind, _ in calls]
+if sys.argv[1] == "call":
+    batches = [packed(it.command(name, tuple(args), {}) for name, *args in its) for it, (_, its) in zip(copies, calls)]
+    sys.stdout.buffer.write(pickle.dumps(batches))
+else:
+    for it, batch in zip(copies, pickle.load(sys.stdin.buffer)):
+        outcomes = it.apply(1, batch, is_ours=True)
+        assert not any(outcome.error for outcome in outcomes), outcomes
+        print(digest_of([outcome.value for outcome in outcomes]), digest_of(it.state))
+    assert copies[2].state[-1] == copies[4].state[1] == words
+"""
+
+
+def test_built_in_methods_do_the_same_whatever_the_hashes_of_a_process() -> None:
+    def run(role: str, seed: str, given: bytes = b"") -> bytes:
+        command = [sys.executable, "-c", IN_ANY_PROCESS, role]
+        return subprocess.check_output(command, input=given, env=os.environ | {"PYTHONHASHSEED": seed})
+
+    batches = run("call", "1")
+    assert run("apply", "2", batches) == run("apply", "3", batches)
+
+
+def test_json_refuses_a_subclass_whose_elements_it_would_lose(connect: Connect) -> None:
+    with pytest.raises(coterie.ConfigError, match="JSON has no form for a Jobs"):
+        connect().object("jobs", Jobs, codec="json")
+
+
+def test_a_counter_compares_like_its_number(connect: Connect) -> None:
+    client = connect()
+    hits, other = client.counter("hits"), client.counter("other")
+    assert (bool(hits), hits == 0, hits != 0, hits == other) == (False, True, False, True)
+    hits.add(2)
+    revision = client.kv.range("coterie/").revision
+    assert (bool(hits), int(hits), hits > other, hits >= 3, hits < 3, hits <= 1) == (
+        True,
+        2,
+        True,
+        False,
+        True,
+        False,
+    )
+    assert client.kv.range("coterie/").revision == revision, "these only read"

@@ -6,17 +6,36 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import threading
+import time
 import weakref
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from queue import SimpleQueue
 from typing import Any, Literal, NamedTuple
 
-__all__ = ["Ended", "RecoveredPart", "Tasks", "Threads", "other_kind"]
+__all__ = [
+    "FAILED",
+    "LAST_STEP",
+    "Grace",
+    "RecoveredPart",
+    "Tasks",
+    "Threads",
+    "other_kind",
+    "status_of",
+    "watch_part",
+]
 
-# Seconds for which a cancelled task still waits for its databases.
-_GRACE = 5.0
+# The states of a connection in libpq. In the last one, a statement of its transaction has failed.
+_IDLE, _IN_TRANSACTION, FAILED = 0, 2, 3
+# Seconds for which a cancelled task goes on as usual. With what follows, it waits at most five: one more call of
+# the databases, a write of the cluster, the release of a lock, and twice the end of calls that were cancelled.
+_GRACE = 3.0
+#: Seconds for each step that puts things in order when the time is up.
+LAST_STEP = 0.5
+# Seconds for a call to end after each of its two cancellations.
+_UNWINDING = 0.1
 
 
 class RecoveredPart(NamedTuple):
@@ -51,37 +70,76 @@ def other_kind(connection: Any) -> str:
     return f"{connection!r} does not fit: connections whose methods are awaited need coterie.aio.transaction and coterie.aio.recover, all others coterie.transaction and coterie.recover"
 
 
-class Ended(NamedTuple):
-    """How calls have ended that were made at the same time."""
+def watch_part(connection: Any) -> Callable[[], bool]:
+    """Return a function that tells whether a statement has ended the part that a connection has just begun.
 
-    #: What each has raised.
-    failures: list[BaseException | None]
-    #: A cancellation that has come meanwhile. The caller raises it when the databases are in order.
-    cancellation: BaseException | None = None
+    It costs no round trip, so it knows only what the driver knows, and only drivers of PostgreSQL tell.
+    """
+    if status_of(connection) != _IN_TRANSACTION:
+        return lambda: False
+    # After such a statement psycopg silently begins another transaction. Then it fills its cache of BEGIN again.
+    attributes = getattr(connection, "__dict__", {})
+    if type(attributes.get("_begin_statement")) is not bytes:
+        return lambda: status_of(connection) == _IDLE
+    attributes["_begin_statement"] = b""
+    return lambda: status_of(connection) == _IDLE or bool(attributes["_begin_statement"])
+
+
+def status_of(connection: Any) -> int | None:
+    """Return the state of a connection's transaction, as libpq numbers it; None for other drivers."""
+    # psycopg's `info` gives the same, but makes two objects for it.
+    source = getattr(connection, "pgconn", None) or getattr(connection, "info", None)
+    return getattr(source, "transaction_status", None)
+
+
+class Grace:
+    """The first cancellation or Ctrl-C of a transaction, and the time that is left to put the databases in order."""
+
+    interruption: BaseException | None = None
+    end = math.inf
+
+    def notice(self, *failures: BaseException | None) -> None:
+        """Keep the first failure that is no error, but an interruption."""
+        for failure in failures:
+            if failure is not None and self.interruption is None and not isinstance(failure, Exception):
+                self.interruption, self.end = failure, time.monotonic() + _GRACE
+
+    def left(self) -> float | None:
+        """Return the seconds that the next step may take; None if there was no interruption."""
+        return None if self.interruption is None else max(self.end - time.monotonic(), LAST_STEP)
 
 
 class Tasks:
     """Makes calls at the same time, in tasks."""
 
-    async def together(self, calls: Sequence[Callable[[], Awaitable[object]]]) -> Ended:
-        """Make the calls. A cancellation lets them finish, if they do so soon: a prepared part keeps its locks until it ends."""
+    async def together(
+        self, calls: Sequence[Callable[[], Awaitable[object]]], grace: Grace
+    ) -> list[BaseException | None]:
+        """Make the calls, and return what each has raised.
+
+        A cancellation lets them finish, if they do so soon: a prepared part keeps its locks until it ends.
+        """
         import asyncio  # noqa: PLC0415 - it loads slowly, and threads do not need it
 
-        tasks, cancellation = [asyncio.ensure_future(call()) for call in calls], None
+        tasks = [asyncio.ensure_future(call()) for call in calls]
         try:
-            await asyncio.wait(tasks)
+            await asyncio.wait(tasks, timeout=grace.left())
         except asyncio.CancelledError as error:
-            cancellation = error
+            grace.notice(error)
             with contextlib.suppress(asyncio.CancelledError):
-                await asyncio.wait(tasks, timeout=_GRACE)
-        # `cancel` returns whether a task has not ended yet.
+                await asyncio.wait(tasks, timeout=grace.left())
+        # At the first cancellation psycopg asks its server to stop, and waits for that. A call must not outlive its
+        # connection: the event loop would go on watching the number of a closed socket.
+        for _ in range(2):
+            if late := [task for task in tasks if task.cancel()]:
+                with contextlib.suppress(asyncio.CancelledError):
+                    await asyncio.wait(late, timeout=_UNWINDING)
         failures = [
-            (cancellation or asyncio.CancelledError())
-            if task.cancel() or task.cancelled()
-            else task.exception()
+            task.exception() if task.done() and not task.cancelled() else asyncio.CancelledError()
             for task in tasks
         ]
-        return Ended(failures, cancellation)
+        grace.notice(*failures)
+        return failures
 
 
 class Threads:
@@ -91,10 +149,15 @@ class Threads:
         self._idle, self._all = deque[SimpleQueue[Any]](), list[SimpleQueue[Any]]()
         weakref.finalize(self, _dismiss, self._all).atexit = False
 
-    def together(self, calls: Sequence[Callable[[], object]]) -> Ended:
-        """Make the calls, the first one in this thread."""
+    def together(
+        self, calls: Sequence[Callable[[], object]], grace: Grace | None = None
+    ) -> list[BaseException | None]:
+        """Make the calls, the first one in this thread, and return what each has raised."""
         results = [self._start(call) for call in calls[1:]]
-        return Ended([_raised(calls[0]), *(result() for result in results)])
+        failures = [_raised(calls[0]), *(result() for result in results)]
+        if grace is not None:
+            grace.notice(*failures)
+        return failures
 
     def _start(self, call: Callable[[], object]) -> Callable[[], BaseException | None]:
         """Begin a call, and return the function that waits for its end."""

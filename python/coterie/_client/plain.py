@@ -6,6 +6,7 @@ Reading it runs no code, unlike pickle.
 from __future__ import annotations
 
 import json
+from collections import deque
 from collections.abc import Callable
 from typing import Any
 
@@ -45,7 +46,8 @@ def _shown(value: Any, kind: type) -> Any:
     if its in (list, tuple, set, frozenset):
         parts = [_shown(each, kind) for each in value]
         return parts if its is list else {f"${its.__name__}": parts}
-    if its is kind:
+    # The elements of these are not among their attributes.
+    if its is kind and not isinstance(value, (list, set, deque, bytearray)):
         return {"$object": _shown(dict(value) if isinstance(value, dict) else vars(value), kind)}
     raise TypeError(f"JSON has no form for a {its.__name__}: use codec='pickle'")
 

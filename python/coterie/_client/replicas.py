@@ -8,6 +8,7 @@ import hashlib
 import inspect
 import io
 import json
+import math
 import operator
 import pickle
 import sys
@@ -70,6 +71,7 @@ OPERATORS: Final = [
             "gt",
             "ge",
             "bool",
+            "int",
             "call",
         ]
     ),
@@ -79,6 +81,9 @@ OPERATORS: Final = [
 
 # Values that nobody can change, so that they need no copy.
 _IMMUTABLE = frozenset({bool, bytes, complex, float, int, str, type(None), type(NotImplemented)})
+
+# The methods of built-in containers that go through their argument in its order.
+_ITERATING = frozenset({"extend", "extendleft", "update", "subtract", "__iadd__", "__ior__"})
 
 #: The number of commands between two snapshots, at least. A large state is saved more rarely: when the commands
 #: since the last snapshot are about as large as the state itself.
@@ -164,6 +169,35 @@ def _check_method(kind: type, name: str) -> None:
         raise ConfigError(
             f"{name} is a coroutine function; the methods of a shared object must not wait for anything"
         )
+
+
+def _iterates(kind: type, name: str, first: Any) -> bool:
+    """Return whether a call is one of a built-in method whose effect depends on the order of its last argument."""
+    if issubclass(kind, set) or not (name in _ITERATING or (name == "__setitem__" and type(first) is slice)):
+        return False
+    home = next(base for base in kind.__mro__ if name in vars(base)).__module__
+    return home in ("array", "builtins", "collections", "collections.abc")
+
+
+def _pop(elements: set[Any], home: str) -> Any:
+    """Remove and return the same element in all processes. That of `set.pop` depends on hashes and on the set's past."""
+    least = min(set.__iter__(elements), key=functools.partial(_rank, home))
+    set.remove(elements, least)
+    return least
+
+
+def _rank(home: str, value: Any) -> tuple[str, Any]:
+    """Return a key by which values of any types have the same order in all processes."""
+    kind = type(value)
+    if kind in (str, int, bytes) or (kind is float and not math.isnan(value)):
+        return kind.__name__, value
+    if kind is tuple:
+        return "tuple", [_rank(home, each) for each in value]
+    if digest := digest_of(value, home):
+        return "", digest
+    raise ConfigError(
+        "pop cannot choose the same element in all processes, because an element contains itself: use remove"
+    )
 
 
 #: Stands for the whole state where a method returns it.
@@ -255,6 +289,8 @@ class Replica:
     def command(self, method: str, args: tuple[Any, ...], named: dict[str, Any]) -> bytes:
         """Return a call of a method as bytes."""
         _check_method(self.kind, method)
+        if args and isinstance(args[-1], (set, frozenset)) and _iterates(self.kind, method, args[0]):
+            args = (*args[:-1], list(args[-1]))  # a set has another order in each process
         try:
             return self._dumps((method, args, named), self.kind)
         except Exception as error:
@@ -361,6 +397,13 @@ class Replica:
         return self.outside(self._call(name, args, named))
 
     def _call(self, name: str, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
+        if (
+            name == "pop"
+            and class_attribute(self.kind, name) is set.pop
+            and self.state
+            and not (args or named)
+        ):
+            return _pop(self.state, self.kind.__module__)
         found = getattr(self.state, name)
         return found(*args, **named) if callable(found) and class_attribute(self.kind, name) else found
 
@@ -410,6 +453,10 @@ class _Unpickler(pickle.Unpickler):
         return operator.attrgetter(name)(sys.modules[self._kind.__module__]) if name else self._kind
 
 
+# What a digest does not take as it is pickled.
+_SPECIAL: Final = (type, set, frozenset)
+
+
 class _DigestPickler(pickle.Pickler):
     """Writes equal bytes for equal objects: without references between parts, and without the order of sets."""
 
@@ -418,16 +465,18 @@ class _DigestPickler(pickle.Pickler):
         self.fast, self._home = True, home
 
     def persistent_id(self, value: Any) -> Any:
-        kind = type(value)
-        if kind is set or kind is frozenset:
-            return kind.__name__, sorted(digest_of(each, self._home) for each in value)
+        if not isinstance(value, _SPECIAL):
+            return None
         if isinstance(value, type):
             return (
                 value.__qualname__
                 if value.__module__ == self._home
                 else (value.__module__, value.__qualname__)
             )
-        return None
+        kind, elements = type(value), sorted(digest_of(each, self._home) for each in value)
+        return (
+            (kind.__name__, elements) if kind in (set, frozenset) else (kind, elements, value.__getstate__())
+        )
 
 
 def dumps(value: Any, kind: type) -> bytes:
@@ -468,8 +517,16 @@ def digest_of(value: Any, home: str | None = None) -> str:
     return hashlib.blake2b(stream.getbuffer(), digest_size=16).hexdigest()
 
 
+def _comparing(compare: Callable[[Any, Any], Any]) -> Any:
+    return reads(lambda tally, other: compare(tally.value, other))
+
+
 class Tally:
     """The number that `Client.counter` shares."""
+
+    __eq__, __lt__, __le__, __gt__, __ge__ = map(
+        _comparing, (operator.eq, operator.lt, operator.le, operator.gt, operator.ge)
+    )
 
     def __init__(self) -> None:
         self.value = 0
@@ -477,6 +534,14 @@ class Tally:
     def add(self, number: int = 1) -> int:
         """Add a number, and return the sum."""
         self.value += operator.index(number)
+        return self.value
+
+    @reads
+    def __bool__(self) -> bool:
+        return self.value != 0
+
+    @reads
+    def __int__(self) -> int:
         return self.value
 
     def __repr__(self) -> str:

@@ -25,12 +25,20 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
 from coterie._client.arguments import refused, seconds
-from coterie._client.databases import Ended, RecoveredPart, Threads, other_kind
+from coterie._client.databases import (
+    FAILED,
+    LAST_STEP,
+    Grace,
+    RecoveredPart,
+    Threads,
+    other_kind,
+    status_of,
+    watch_part,
+)
 from coterie._client.mapping import KeyValue
 from coterie._client.threads import OPERATORS_WAIT, Mutex, run_beside, sleep
 from coterie.exceptions import (
     ConfigError,
-    CoterieError,
     LockLostError,
     RequestError,
     UnavailableError,
@@ -38,6 +46,8 @@ from coterie.exceptions import (
 )
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from coterie._client.synchronous import Client, Lock, Transaction
 
 __all__ = ["DatabaseTransaction", "recover", "transaction"]
@@ -48,8 +58,6 @@ _COMMIT, _ROLL_BACK, _LEFT = b"commit", b"roll back", b"commit, left to others"
 # Marks our transactions among those of other programs.
 _FORMAT = 0x636F74
 _HOME = "coterie/transaction/"
-# What libpq calls a transaction in which a statement has failed.
-_FAILED = 3
 # How many old decisions a write deletes. A transaction of the cluster may have 128 steps.
 _DELETIONS = 100
 # Seconds after which old decisions get a write of their own, if no new decision has deleted them.
@@ -135,8 +143,9 @@ def _cluster_of(client: Client) -> str:
 def transaction(client: Client, *connections: Any, timeout: float = 30.0) -> DatabaseTransaction:
     """Change several databases: all of them, or none.
 
-    The connections are used in the ``with`` block as always, but without `commit`. At its end the changes of all
-    databases are committed. If the block or a database fails before that, all are rolled back.
+    The connections are used in the ``with`` block as always, but without `commit`, and without the statements
+    ``COMMIT`` and ``ROLLBACK``. At its end the changes of all databases are committed.
+    If the block or a database fails before that, all are rolled back.
 
     Parameters
     ----------
@@ -146,13 +155,17 @@ def transaction(client: Client, *connections: Any, timeout: float = 30.0) -> Dat
         Connections with the two-phase methods of PEP 249, such as those of psycopg. None may be in a transaction.
         PostgreSQL needs ``max_prepared_transactions`` greater than 0.
     timeout
-        Seconds to find out whether the decision was stored, if the cluster does not answer.
+        Seconds to store the decision, or to find out whether it was stored. Giving up takes half a second more.
 
     Raises
     ------
     UnknownOutcomeError
         At the end of the block: some database has not confirmed the commit, or the cluster did not say what was
         decided. Do not repeat the changes: `recover` completes them.
+    LockLostError, UnavailableError
+        The cluster could not be reached in time. Nothing was changed.
+    RequestError
+        A statement has failed or has ended the transaction of its database, or the cluster has refused the decision.
 
     Notes
     -----
@@ -276,6 +289,11 @@ class DatabaseTransaction:
         _check(client, connections)
         self._client, self._connections, self._timeout = client, connections, seconds("timeout", timeout)
         self.name = ""
+        self._request_timeout = min(self._timeout, client._timeout)
+        self._grace = Grace()
+        # For each part, the function that tells whether a statement has ended it.
+        self._watches: list[Callable[[], bool]] = []
+        self._may_be_prepared = [False] * len(connections)
 
     def __enter__(self) -> Self:
         if self.name:
@@ -287,52 +305,74 @@ class DatabaseTransaction:
                 connection.tpc_begin(connection.xid(_FORMAT, self.name, str(number)))
             except BaseException as error:
                 # A connection that has refused may be in a transaction of the program's; one that was interrupted is in ours.
-                self._roll_back(self._connections[: number if isinstance(error, Exception) else number + 1])
+                self._roll_back(error, number if isinstance(error, Exception) else number + 1)
                 raise
+            self._watches.append(watch_part(connection))
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if error is not None:
-            self._roll_back(self._connections)
+            if ended := self._ended_early():
+                error.add_note(ended)
+            self._roll_back(error)
             return
         try:
             self._prepare()
-        except BaseException:
-            self._roll_back(self._connections)
+        except BaseException as failure:
+            self._roll_back(failure)
             raise
-        interruption = None
+        end, unexpected = time.monotonic() + self._timeout, None
         try:
             is_decided = self._decide()
-        except (RequestError, UnavailableError):  # nothing was stored
-            self._roll_back(self._connections)
+        except (RequestError, UnavailableError) as failure:  # nothing was stored
+            self._roll_back(failure)
             raise
         except BaseException as unknown:  # noqa: BLE001 - raised when all have done what was decided
-            is_decided = self._settle()
-            interruption = None if isinstance(unknown, UnknownOutcomeError) else unknown
-        if is_decided:
-            interruption = self._commit() or interruption
-        else:
-            self._roll_back(self._connections)
-        if interruption is not None:
-            interruption.add_note(f"Everything was {'committed' if is_decided else 'rolled back'}.")
-            raise interruption
+            self._grace.notice(unknown)
+            is_decided = self._settle(end)
+            unexpected = None if isinstance(unknown, UnknownOutcomeError) else unknown
         if not is_decided:
-            raise LockLostError(
-                "everything was rolled back: this process was cut off from the cluster for too long to decide",
-                token=self._coordinator.lock.token,
+            cause = (
+                self._grace.interruption
+                or unexpected
+                or LockLostError(
+                    "everything was rolled back: this process was cut off from the cluster for too long to decide",
+                    token=self._coordinator.lock.token,
+                )
             )
+            self._roll_back(cause)
+            raise cause
+        self._commit()
+        if late := self._grace.interruption or unexpected:
+            late.add_note("Everything was committed.")
+            raise late
+
+    def _ended_early(self) -> str:
+        """Say which parts a statement in the block has ended, if any."""
+        ended = [str(number) for number, has_ended in enumerate(self._watches) if has_ended()]
+        if not ended:
+            return ""
+        return f"a COMMIT or ROLLBACK in the block has ended the transaction of database {' and '.join(ended)}: what is committed there stays, and everything else is rolled back; remove the statement, or use a savepoint"
 
     def _prepare(self) -> None:
+        # PostgreSQL reports no error when it is to prepare a transaction that has ended or failed.
+        if ended := self._ended_early():
+            raise RequestError(ended)
         for number, connection in enumerate(self._connections):
-            # PostgreSQL does not report an error when it is to prepare such a transaction: it rolls back.
-            if getattr(getattr(connection, "info", None), "transaction_status", None) == _FAILED:
+            if status_of(connection) == FAILED:
                 raise RequestError(
                     f"everything was rolled back, because a statement has failed in database {number}"
                 )
-        failures, cancellation = self._together("tpc_prepare", self._connections)
-        for failure in (cancellation, *failures):
+        self._may_be_prepared = [True] * len(self._connections)
+        failures = self._together("tpc_prepare", self._connections)
+        if self._grace.interruption is not None:
+            raise self._grace.interruption
+        for number, (connection, failure) in enumerate(zip(self._connections, failures, strict=True)):
+            if failure is not None:  # over a connection that is still open, the database has refused
+                self._may_be_prepared[number] = bool(getattr(connection, "closed", True))
+        for failure in failures:
             if failure is not None:
                 raise failure
 
@@ -341,76 +381,110 @@ class DatabaseTransaction:
         key, lock = _HOME + self.name, self._coordinator.lock
         decision = self._client.kv.transaction().put(key, _COMMIT).require(key, exists=False)
         decision.require(lock.key, create_revision=lock.token)
-        result = self._coordinator.with_deletions(decision).commit()
+        result = self._coordinator.with_deletions(decision).commit(timeout=self._request_timeout)
         return result.succeeded
 
-    def _settle(self) -> bool:
+    def _settle(self, end: float) -> bool:
         """Find out whether a decision was stored that may still be on its way. It fails if another one is there."""
-        key, end = _HOME + self.name, time.monotonic() + self._timeout
-        try:
-            while time.monotonic() < end:
+        kv, key, grace, cause = self._client.kv, _HOME + self.name, self._grace, None
+
+        def left() -> float:
+            return min(min(end, grace.end) - time.monotonic(), self._request_timeout)
+
+        while (timeout := left()) > 0:
+            try:
                 with contextlib.suppress(UnavailableError, UnknownOutcomeError):
-                    self._client.kv.compare_and_swap(key, None, _ROLL_BACK)
-                    return self._client.kv.get(key) == _COMMIT
-                sleep(_RETRY_INTERVAL)
-        except BaseException:
-            self._leave()
-            raise
-        self._leave()
-        raise UnknownOutcomeError(
-            "the cluster does not answer, so it is unknown whether the databases will commit or roll back: coterie.recover does what was decided"
+                    kv.compare_and_swap(key, None, _ROLL_BACK, timeout=timeout)
+                    return kv.get(key, timeout=max(left(), LAST_STEP)) == _COMMIT
+                sleep(max(min(left(), _RETRY_INTERVAL), 0))
+            except BaseException as error:  # noqa: BLE001 - raised below
+                grace.notice(error)
+                if error is not grace.interruption:  # only the first interruption leaves some time
+                    cause = error
+                    break
+        for connection in self._connections:
+            _close(connection)
+        self._release()
+        raise self._unknown(
+            "the cluster does not answer, so it is unknown whether the databases will commit or roll back; do not repeat the changes: coterie.recover does what was decided",
+            cause,
         )
 
-    def _commit(self) -> BaseException | None:
-        """Commit all parts, and return a cancellation that has come meanwhile."""
-        failures, cancellation = self._together("tpc_commit", self._connections)
+    def _commit(self) -> None:
+        try:
+            failures = self._together("tpc_commit", self._connections)
+        except BaseException as error:  # Ctrl-C, while a helper still uses its connection
+            self._grace.notice(error)
+            self._hand_over(_LEFT)
+            error.add_note(
+                "everything is committed, but not all databases have confirmed it; do not repeat the changes: coterie.recover completes them"
+            )
+            raise
         left = [failure for failure in failures if failure is not None]
         if not left:
             self._coordinator.forget(self._client.kv, self.name)
-            return cancellation
-        with contextlib.suppress(CoterieError):
-            self._client.kv.put(_HOME + self.name, _LEFT)
+            return
+        self._hand_over(_LEFT)
         for connection, failure in zip(self._connections, failures, strict=True):
             if failure is not None:
                 _close(connection)
-        message = f"everything is committed, but {len(left)} of {len(failures)} databases did not confirm it ({left[0]}); do not repeat the changes: coterie.recover completes them"
-        if interruption := _interruption(cancellation, *left):
-            interruption.add_note(message)
-            raise interruption
-        raise UnknownOutcomeError(message) from left[0]
+        raise self._unknown(
+            f"everything is committed, but {len(left)} of {len(failures)} databases did not confirm it ({str(left[0]) or 'interrupted'}); do not repeat the changes: coterie.recover completes them",
+            left[0],
+        )
 
-    def _together(self, method: str, connections: tuple[Any, ...]) -> Ended:
-        """Call a method of connections at the same time."""
-        calls = [getattr(connection, method) for connection in connections]
-        return self._coordinator.helpers.together(calls) if calls else Ended([])
+    def _unknown(self, message: str, cause: BaseException | None) -> BaseException:
+        """Return what to raise when parts are left to `recover`. An interruption stays one, and gets a note."""
+        if self._grace.interruption is not None:
+            self._grace.interruption.add_note(message)
+            return self._grace.interruption
+        error = UnknownOutcomeError(message)
+        error.__cause__ = cause
+        return error
 
-    def _leave(self) -> None:
-        """Leave the prepared parts to `recover`, which takes them when this process holds its lock no more."""
-        for connection in self._connections:
-            _close(connection)
-        with contextlib.suppress(CoterieError, RuntimeError):
-            self._coordinator.lock.release()
-
-    def _roll_back(self, connections: tuple[Any, ...]) -> None:
-        failures, cancellation = self._together("tpc_rollback", connections)
-        may_be_prepared = False
-        for connection, failure in zip(connections, failures, strict=True):
-            if failure is not None:  # the part was not prepared, or `recover` rolls it back
-                may_be_prepared |= bool(getattr(connection, "closed", True)) or not isinstance(
-                    failure, Exception
-                )
+    def _roll_back(self, cause: BaseException, count: int | None = None) -> None:
+        """Roll back the first `count` parts, or all. The caller raises `cause`, unless this raises an interruption."""
+        self._grace.notice(cause)
+        connections, is_left = self._connections[:count], False
+        for number, failure in enumerate(self._together("tpc_rollback", connections)):
+            if failure is not None:
+                is_left |= self._may_be_prepared[number]
                 # psycopg cannot use a connection again after its database has refused to prepare.
-                _close(connection)
-        if may_be_prepared:
-            with contextlib.suppress(CoterieError):
-                self._client.kv.put(_HOME + self.name, _ROLL_BACK)
-        if interruption := _interruption(cancellation, *failures):
-            raise interruption
+                _close(connections[number])
+        if is_left:
+            self._hand_over(_ROLL_BACK)
+        raised = self._grace.interruption or cause
+        if is_left:
+            raised.add_note(
+                "Nothing is committed, but a database may keep its prepared changes and their locks: call coterie.recover."
+            )
+        elif raised is self._grace.interruption and any(self._may_be_prepared):
+            raised.add_note("Everything was rolled back.")
+        if raised is not cause:
+            raise raised
 
+    def _together(self, method: str, connections: tuple[Any, ...]) -> list[BaseException | None]:
+        """Call a method of connections at the same time, and return what each has raised."""
+        calls = [getattr(connection, method) for connection in connections]
+        return self._coordinator.helpers.together(calls, self._grace) if calls else []
 
-def _interruption(*failures: BaseException | None) -> BaseException | None:
-    """Return the first one that is no error, but Ctrl-C or a cancellation."""
-    return next((each for each in failures if each is not None and not isinstance(each, Exception)), None)
+    def _hand_over(self, decision: bytes) -> None:
+        """Let `recover` end the parts that are left, although this process lives."""
+        timeout = min(self._grace.left() or self._request_timeout, self._request_timeout)
+        try:
+            self._client.kv.put(_HOME + self.name, decision, timeout=timeout)
+        except BaseException as error:  # noqa: BLE001 - the caller raises an interruption
+            self._grace.notice(error)
+            self._release()
+
+    def _release(self) -> None:
+        """Give up the coordinator's lock, so that `recover` takes its parts as those of a dead process."""
+        lock = self._coordinator.lock
+        lock._patience = LAST_STEP  # after that, the client keeps trying in the background
+        try:
+            lock.release()
+        except BaseException as error:  # noqa: BLE001 - the caller raises an interruption
+            self._grace.notice(error)
 
 
 def _close(connection: Any) -> None:
