@@ -19,6 +19,9 @@ np.float64(2000000.0)
 
 # ruff: noqa: F403 - each module says in its `__all__` what is public
 
+import importlib as _importlib
+from typing import TYPE_CHECKING
+
 try:
     import numpy as _  # noqa: F401, ICN001 - the first import, so that its absence is explained
 except ModuleNotFoundError as error:
@@ -79,7 +82,6 @@ from coterie.array import (
     overlap as overlap,
     random as random,
     reductions as reductions,
-    standard as standard,
     utils as utils,
 )
 from coterie.array._array import *
@@ -147,3 +149,12 @@ __all__ += _storing.__all__
 __all__ += _ufuncs.__all__
 
 __array_api_version__ = "2024.12"
+
+if TYPE_CHECKING:
+    from coterie.array import standard as standard
+else:
+
+    def __getattr__(name: str) -> object:
+        if name == "standard":  # it is built on this module, so it is imported at its first use
+            return _importlib.import_module(f"{__name__}.standard")
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
