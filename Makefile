@@ -232,6 +232,10 @@ comma := ,
 test-fuzz: ## each fuzz target for a moment, on random input
 	$(CARGO) test --quiet --locked -p fuzz --features coterie/$(subst $(comma),$(comma)coterie/,$(FEATURES))
 
+.PHONY: test-doctor
+test-doctor: set-up wheel ## on a quiet machine: each planted fault with the doctor's seconds, and 100 healthy clusters
+	COTERIE_DOCTOR_THOROUGH=1 $(BIN)/python -m pytest -s tests/python/test_doctor.py
+
 FUZZ_SECONDS ?= 60
 .PHONY: fuzz
 fuzz: ## fuzz targets, guided by coverage (FUZZ_SECONDS=600 each, FUZZ="frames::frames_of_a_stream" for one)
