@@ -13,7 +13,7 @@ use crate::cluster::node::inbox::RequestSource;
 use crate::cluster::node::log::LogLevel;
 use crate::cluster::raft::{self, Membership, WEIGHT};
 use crate::cluster::replica::ReplicaRequest;
-use crate::cluster::store::SEMANTICS;
+use crate::cluster::store::{CALLERS_FROM, SEMANTICS};
 
 /// The time within which a peer that may have a cluster of its own must complete the handshake.
 const GREETING: Duration = Duration::from_millis(500);
@@ -120,6 +120,10 @@ impl Driver {
         {
             let text = format!("waits until client.members.add adds it to the cluster of {}", hello.name);
             self.log(LogLevel::Warning, text);
+        }
+        if self.config.audit.is_some() && version < CALLERS_FROM {
+            let text = format!("writes no audit trail until {} uses format {CALLERS_FROM}", hello.name);
+            self.network.log.once(LogLevel::Warning, text);
         }
         // The leader proposes the new semantics once the replica has seen that all members know them.
         let known = ReplicaRequest::Met { member: hello.id, semantics: version.min(SEMANTICS) };
