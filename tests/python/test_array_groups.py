@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import numpy as np
+import pandas as pd  # type: ignore[import-untyped]
 import pytest
 
 import coterie.array as da
@@ -52,3 +53,50 @@ def test_arrays_larger_than_the_memory_limit_are_grouped_in_pieces(monkeypatch: 
     days = np.arange(2_000_000) % 365
     found, _ = da.groupby_reduce(x, days, "max")
     assert found.compute(memory_limit="30 MB").shape == (4, 365)
+
+
+@pytest.mark.parametrize(
+    "by",
+    [
+        np.ma.masked_array([0, 1, 0], [0, 1, 0]),
+        da.ma.masked_array([0, 0, 0], [0, 1, 0]),
+        ["a", None, "a"],
+        np.array(["a", np.nan, "a"], object),
+        np.array(["a", pd.NA, "a"], object),
+        np.array(["2020", "NaT", "2020"], "M8[Y]"),
+    ],
+)
+def test_elements_whose_label_is_missing_are_left_out(by: Any) -> None:
+    found, groups = da.groupby_reduce([1, 2, 4], by, "sum")
+    assert found.compute().tolist() == [5]
+    assert da.groupby_reduce([1, 2, 4], by, "sum", expected_groups=groups)[0].compute().tolist() == [5]
+
+
+@pytest.mark.parametrize("kind", ["M8[D]", "M8[ns]", "m8[s]"])
+def test_dates_and_durations_are_reduced(kind: str) -> None:
+    first, none = 2**60 + 1, np.iinfo(np.int64).min  # floats would round the former; the latter is NaT
+    x = np.array([first, first + 4, none, 7]).view(kind)
+    wanted = {
+        "min": [first, none, none],
+        "max": [first + 4, none, none],
+        "mean": [first + 2, none, none],
+        "nanmin": [first, 7, none],
+        "nanmax": [first + 4, 7, none],
+        "nanmean": [first + 2, 7, none],
+    }
+    if kind[0] == "m":
+        wanted |= {"sum": [2 * first + 4, none, 0], "nansum": [2 * first + 4, 7, 0]}
+    for name, numbers in wanted.items():
+        found = da.groupby_reduce(x, [0, 0, 1, 1], name, expected_groups=[0, 1, 2])[0].compute()
+        assert (found.dtype, found.view(np.int64).tolist()) == (x.dtype, numbers), name
+    assert da.groupby_reduce(x, [0, 0, 1, 1], "count")[0].compute().tolist() == [2, 1]
+
+
+def test_what_cannot_be_reduced_in_groups_is_refused() -> None:
+    for x, name in [(np.zeros(2, "M8[D]"), "sum"), (["a", "b"], "max"), ([1j, 2j], "min")]:
+        with pytest.raises(TypeError, match="astype"):
+            da.groupby_reduce(x, [0, 0], name)
+    with pytest.raises(TypeError, match="masked"):
+        da.groupby_reduce(da.ma.masked_equal([1, 2], 1), [0, 0], "count")
+    with pytest.raises(ValueError, match="masked"):
+        da.groupby_reduce([1, 2], [0, 0], expected_groups=np.ma.masked_equal([0, 1], 1))

@@ -16,6 +16,7 @@ from coterie.array import (
     _shapes as shapes,
 )
 from coterie.array._base import Array
+from coterie.array._deferred import is_masked, refuse_mask
 
 __all__ = ["groupby_reduce"]
 
@@ -36,6 +37,12 @@ _NAMES = (
     "var",
     *(f"nan{one}" for one in ("max", "mean", "min", "prod", "std", "sum", "var")),
 )
+# What can be found of elements that are not real numbers, besides their count, by the kind of their dtype.
+_POSSIBLE = {
+    "c": ("all", "any", "mean", "prod", "std", "sum", "var"),
+    "m": ("max", "mean", "min", "sum"),
+    "M": ("max", "mean", "min"),
+}
 
 
 def groupby_reduce(
@@ -46,12 +53,13 @@ def groupby_reduce(
     Parameters
     ----------
     array : array_like
-        The elements.
+        The elements: numbers, dates or durations.
     by : array_like
-        A label for each element along the last axis, or the last axes. Elements whose label is missing are left out.
+        A label for each element along the last axis, or the last axes. Elements whose label is masked, None, nan or NaT
+        are left out.
     func : str
         ``"sum"``, ``"mean"``, ``"count"``, ``"min"``, ``"max"``, ``"var"``, ``"std"``, ``"prod"``, ``"any"`` or ``"all"``. With "nan"
-        ahead, they skip nan; "count" always does.
+        ahead, they skip nan and NaT; "count" always does.
     expected_groups : array_like, optional
         The labels to look for; by default all that there are, in order.
     ddof : float, default 0
@@ -71,7 +79,12 @@ def groupby_reduce(
     """
     if func not in _NAMES:
         raise ValueError(f"func={func!r} is not one of {', '.join(_NAMES)}")
-    x, labels = elementwise.asarray(array), np.asarray(by)
+    x, labels = elementwise.asarray(array), np.asanyarray(by)
+    if is_masked(x):
+        raise refuse_mask(groupby_reduce)
+    kind = x.dtype.kind
+    if kind not in "biuf" and func.removeprefix("nan") not in ("count", *_POSSIBLE.get(kind, ())):
+        raise TypeError(f"func={func!r} is not possible for elements of {x.dtype}; convert them by astype()")
     if not labels.ndim or labels.shape != x._known()[-labels.ndim :]:
         raise ValueError(
             f"by= needs a label for each element: its shape is {labels.shape}, that of the array {x.shape}"
@@ -83,16 +96,28 @@ def groupby_reduce(
 
 def _numbered(labels: np.ndarray[Any, Any], expected: Any) -> tuple[Any, np.ndarray[Any, Any]]:
     """Return the labels of groups, and for each element the number of its group, or -1."""
+    known, labels = ~np.ma.getmaskarray(labels), np.asarray(labels)
+    known &= np.fromiter(map(_is_label, labels), bool) if labels.dtype == object else labels == labels  # noqa: PLR0124 - nan and NaT differ from themselves
+    codes = np.full(len(labels), -1)
+    labels = labels[known]
     if expected is None:
-        groups, codes = np.unique(labels, return_inverse=True)
-        known = groups == groups  # noqa: PLR0124 - nan and NaT are no labels: they differ from themselves
-        return groups[known], np.where(known[codes], codes, -1)
+        groups, codes[known] = np.unique(labels, return_inverse=True)
+        return groups, codes
+    if np.ma.is_masked(expected):
+        raise ValueError("expected_groups= must not have masked labels; leave them out")
     groups = np.asarray(expected)
     if len(np.unique(groups)) < len(groups) or not len(groups):
         raise ValueError("expected_groups= must have labels that all differ")
     order = np.argsort(groups)
     places = order[np.minimum(np.searchsorted(groups, labels, sorter=order), len(groups) - 1)]
-    return groups, np.where(groups[places] == labels, places, -1)
+    codes[known] = np.where(groups[places] == labels, places, -1)
+    return groups, codes
+
+
+def _is_label(thing: Any) -> bool:
+    """Whether an object is not None and equals itself, which nan, NaT and pandas' NA do not."""
+    same = thing == thing  # noqa: PLR0124 - as said
+    return thing is not None and (same is True or same is np.True_)
 
 
 class _Groups:
@@ -104,6 +129,8 @@ class _Groups:
     def reduce(self, x: Array, ddof: float) -> Array:
         """Apply the function to each group."""
         name, is_inexact = self._func.removeprefix("nan"), x.dtype.kind in "fc"
+        if x.dtype.kind in "mM":
+            return self._of_times(name, x)
         numbers = None
         if is_inexact and (name != self._func or name == "count"):
             numbers = ~elementwise.apply(np.isnan, x)
@@ -128,6 +155,24 @@ class _Groups:
         ):
             return elementwise.where(sizes > 0, found, math.nan)
         return found
+
+    def _of_times(self, name: str, x: Array) -> Array:
+        """Reduce dates or durations as the integers that they are."""
+        dtype = x.dtype.newbyteorder("=")
+        ticks, known = elementwise.astype(x, np.int64), ~elementwise.apply(np.isnat, x)
+        sizes = self._fold("sum", elementwise.astype(known, np.int64))
+        if name == "count":
+            return sizes
+        found = self._fold("min" if name == "mean" else name, ticks, known)
+        if name == "mean":  # counted from the least, as floats would round the dates themselves
+            off = ticks - indexing.take(found, np.maximum(self._codes, 0), -1)
+            found += elementwise.astype(
+                self._mean(off, elementwise.apply(np.maximum, sizes, 1), known), np.int64
+            )
+        is_time = sizes >= (0 if name == "sum" else 1)
+        if name == self._func:
+            is_time &= self._fold("all", known)
+        return elementwise.view(elementwise.where(is_time, found, np.iinfo(np.int64).min), dtype)
 
     def _mean(self, x: Array, sizes: Array, numbers: Array | None) -> Array:
         wide = np.result_type(x.dtype, float)
