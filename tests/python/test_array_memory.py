@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 import coterie.array as da
+from coterie.array import _calls
 
 # Each with data that are not in memory. The results are small, or are summed up.
 WORK = """
@@ -25,6 +26,10 @@ da.argtopk(x.ravel(), -5)
 da.unique(i)
 da.unique(i, return_counts=True)[1]
 da.unique(i, return_index=True, return_inverse=True)[2]
+da.median(x[x > -3])
+da.nonzero(x)[1].max()
+da.unique(x).max()
+da.unique(x, return_counts=True)[1].max()
 da.linalg.qr(x)[1]
 da.linalg.svd(x)[0]
 da.linalg.lstsq(x, x[:, 0])[0]
@@ -96,3 +101,25 @@ def test_a_result_that_does_not_fit_is_refused_and_an_intermediate_one_lies_in_a
     monkeypatch.setenv("TMPDIR", str(tmp_path / "missing"))
     with pytest.raises(MemoryError, match="TMPDIR names another folder"):
         da.median(x).compute(memory_limit="1 MiB")
+
+
+def test_a_selection_that_does_not_fit_is_refused() -> None:
+    x = da.arange(1_000_000)
+    for found in (x[x > 5], da.unique(x)):
+        with pytest.raises(MemoryError, match="memory limit"):
+            found.compute(memory_limit="1 MiB")
+
+
+def test_many_selected_or_distinct_elements_are_those_that_numpy_finds(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(_calls, "PIECE", 64)
+    a = np.random.default_rng(0).integers(0, 2000, (1000, 3)).astype(float)
+    a[100:400] = np.nan
+    x = da.from_array(a, (70, 2)) + 0
+    np.testing.assert_array_equal(x[x[:, 0] > 9].compute(), a[a[:, 0] > 9])
+    np.testing.assert_array_equal(da.unique(x).compute(memory_limit="100 kB"), np.unique(a))
+    np.testing.assert_array_equal(da.argwhere(x > 9).compute(memory_limit="100 kB"), np.argwhere(a > 9))
+    found = da.compute(*da.unique(x, True, True, True), memory_limit="100 kB")
+    for one, wanted in zip(found, np.unique(a, True, True, True), strict=True):
+        np.testing.assert_array_equal(one, wanted, strict=True)

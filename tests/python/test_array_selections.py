@@ -359,3 +359,13 @@ def test_a_length_is_known_although_that_of_another_axis_is_not() -> None:
     joined = da.concatenate([da.empty((2, 0), chunks=1), pairs], axis=1)
     assert len(joined) == joined.shape[0] == 2
     assert [row.compute().tolist() for row in joined] == [[1, 1], [1, 1]]
+
+
+def test_what_has_a_known_shape_again_is_an_array_like_others() -> None:
+    x = da.arange(-5.0, 5, chunks=3)
+    y = da.nanquantile(x[x > 0], [0.25, 0.5], axis=0)
+    found = y.map_overlap(lambda block: np.roll(block, 1), depth=1, boundary="periodic")
+    assert found.compute().tolist() == [2.5, 1.75]
+    assert da.groupby_reduce(y, [0, 0], "sum")[0].compute().tolist() == [4.25]
+    assert da.sort(-y).compute().tolist() == [-2.5, -1.75]
+    assert da.push(y, 1, 0).compute().tolist() == [1.75, 2.5]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from numbers import Integral
 from typing import Any, TypedDict
 
 import numpy as np
@@ -26,6 +27,13 @@ class Options(TypedDict, total=False):
     """The mean, computed with ``keepdims=True``, if it is known already."""
     split_every: Any
     """How dask combines the results of chunks. It has no effect here."""
+
+
+def check_split(split_every: Any) -> None:
+    """Refuse what dask refuses as `split_every=`, which has no effect here."""
+    counts = split_every.values() if isinstance(split_every, dict) else [split_every]
+    if split_every is not None and not all(isinstance(one, Integral) and int(one) >= 0 for one in counts):
+        raise ValueError(f"split_every= must be a number of chunks, or a dict of them, not {split_every!r}")
 
 
 def write(out: Any, found: Array, casting: Any = "same_kind", stretches: bool = False) -> Any:

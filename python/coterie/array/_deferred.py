@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import collections
 import functools
+import itertools
 import math
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar, cast
@@ -17,6 +18,7 @@ from typing import Any, TypeVar, cast
 import numpy as np
 
 from coterie._coterie import ArrayNode
+from coterie._sizes import parse_bytes
 from coterie.array import _chunks
 from coterie.array._base import Array, from_node, new_array
 
@@ -67,6 +69,8 @@ class Run:
         self._memory: dict[int, tuple[Array, np.ndarray[Any, Any]]] = {}
         self._uses: collections.Counter[Later] = collections.Counter()
         self._largest = 0
+        limit = settings.get("memory_limit")
+        self.limit: float = math.inf if limit is None else parse_bytes(limit)
 
     def expect(self, later: Later) -> None:
         """Count how often each array is used for this one."""
@@ -140,8 +144,11 @@ class Run:
         return array
 
     def take(self, array: Array) -> Any:
-        """Return the elements of an array, for the caller to keep; if they are not computed yet, the array."""
-        if id(array) not in self._memory:
+        """Return the elements of an array, for the caller to keep; if they are not computed yet, the array.
+
+        So it is with a memory limit, too: the engine copies the elements, or refuses to.
+        """
+        if id(array) not in self._memory or (self.limit < math.inf and not array.dtype.hasobject):
             return array
         elements = self._memory[id(array)][1]
         self.keep(array, elements.copy())
@@ -226,13 +233,39 @@ class Filtered(Later):
         self.values, self.mask = self.inputs
 
     def step(self, run: Run) -> Array:
+        from coterie.array import _calls  # noqa: PLC0415 - which needs this module
+
         values, mask = run.known(self.inputs)
         # The mask comes first, so that only the selected elements are computed.
-        places = np.flatnonzero(run.compute(mask))
-        found = values[places]
+        flags = run.compute(mask)
         # A chunk is as long as the number of elements that the mask selects from it.
-        counts = np.diff(np.searchsorted(places, _chunks.cuts(mask.chunks[0])))
-        return _kept(run, run.compute(found), (tuple(counts.tolist()), *found.chunks[1:]))
+        cuts = itertools.pairwise(_chunks.cuts(mask.chunks[0]))
+        counts = tuple(int(np.count_nonzero(flags[start:end])) for start, end in cuts)
+        # The places of many elements would take much memory.
+        is_many = sum(counts) > _calls.PIECE and values.size and values._deferred is None
+        found = _selected(values, flags) if is_many else values[np.flatnonzero(flags)]
+        return _kept(run, run.compute(found), (counts, *values.chunks[1:]))
+
+
+def _selected(values: Array, flags: np.ndarray[Any, Any]) -> Array:
+    """Return the rows of an array whose flags are set, which are picked piece by piece."""
+    from coterie.array import _calls  # noqa: PLC0415 - which needs this module
+
+    rows = max(_calls.PIECE * len(values) // values.size, 1)
+    pieces = [(a, b) for a, b in itertools.pairwise(node(values).cuts(0, rows)) if flags[a:b].any()]
+    cuts = [_chunks.cuts(tuple(int(np.count_nonzero(flags[a:b])) for a, b in pieces))]
+    cuts += [[0, length] for length in values.shape[1:]]
+    shape = [one[-1] for one in cuts]
+    inputs: list[tuple[ArrayNode, list[Any]]] = [
+        (node(values), [(0, pieces), *(None for _ in shape[1:])]),
+        (ArrayNode.memory(flags), [(0, pieces)]),
+    ]
+    kinds = [values.dtype, flags.dtype]
+    pick = _calls.wrap(lambda _block, _region, both: both[0][both[1]], "x[mask]", kinds, values.dtype)
+    found = ArrayNode.call(
+        pick, "x[mask]", inputs, shape, values.dtype.str, cuts, elastic=False, borrows=True
+    )
+    return from_node(found, [(length,) for length in shape], values.dtype)
 
 
 # The fields of a record that stands for an element of a masked array, as functions on chunks return them.
@@ -508,11 +541,17 @@ def like(numpy_function: Any, elementwise: bool = False) -> Callable[[_F], _F]:
 
 def node(array: Array) -> ArrayNode:
     """Return the engine's expression for an array; raise an error if there is none."""
+    if array._node is not None:
+        return array._node
     if is_masked(array):
         raise refuse_mask()
-    if array._node is None:
-        raise ValueError(f"the shape is not known yet: {array.shape}; call x.compute_chunk_sizes() first")
-    return array._node
+    array._known()
+    if array.dtype.hasobject:
+        raise ValueError("this operation does not support arrays of objects; convert them by astype()")
+    from coterie.array import _calls  # noqa: PLC0415 - which needs this module
+
+    # Only the lengths of its inputs are unknown, so it is a computation of its own within this one.
+    return node(_calls.whole(array.copy().compute, "compute", [], array.chunks, array.dtype))
 
 
 def from_objects(array: np.ndarray[Any, Any], chunks: _chunks.Chunks) -> Array:

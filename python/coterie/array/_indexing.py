@@ -26,6 +26,7 @@ from coterie.array._deferred import (
     Later,
     Part,
     Postponed,
+    Run,
     before_mask,
     defer,
     describe,
@@ -35,7 +36,7 @@ from coterie.array._deferred import (
     node,
     promise,
 )
-from coterie.array._shapes import moveaxis
+from coterie.array._shapes import moveaxis, stack
 
 __all__ = [
     "argwhere", "compress", "extract", "flatnonzero", "nonzero", "ravel_multi_index", "shuffle", "take",
@@ -618,6 +619,18 @@ def extract(condition: Any, arr: Any) -> Array:
     return compress(elementwise.astype(elementwise.asarray(condition), bool).ravel(), arr)
 
 
+class _Places(Deferred):
+    """A call of `nonzero` or `argwhere`. If the places may not fit the memory limit, the engine finds them."""
+
+    def step(self, run: Run) -> Any:
+        ((a,), _) = run.known(self.inputs)
+        if a.size <= _calls.PIECE or 32 * a.size * a.ndim <= run.limit or a.dtype.kind not in "biufc":
+            return super().step(run)
+        flat = elementwise.asarray(run.compute(creation.arange(a.size)[(a != 0).ravel()]))
+        found = [flat // math.prod(a.shape[axis + 1 :]) % length for axis, length in enumerate(a.shape)]
+        return found if self._function is np.nonzero else stack(found, 1)
+
+
 @like(np.nonzero)
 def nonzero(a: Any) -> tuple[Array, ...]:
     """Return the indices of the elements that are not zero, as :func:`numpy.nonzero` does.
@@ -628,7 +641,7 @@ def nonzero(a: Any) -> tuple[Array, ...]:
     a = elementwise.asarray(a)
     if not a.ndim:
         raise ValueError("nonzero() needs an array with at least one axis; use atleast_1d() first")
-    found = Deferred(np.nonzero, [a], {})
+    found = _Places(np.nonzero, [a], {})
     return tuple(promise(Part(found, axis), [(np.nan,)], np.int64) for axis in range(a.ndim))
 
 
@@ -651,7 +664,7 @@ def argwhere(a: Any) -> Array:
            [1, 1]])
     """
     a = elementwise.asarray(a)
-    return promise(Deferred(np.argwhere, [a], {}), [(np.nan,), (a.ndim,)], np.int64)
+    return promise(_Places(np.argwhere, [a], {}), [(np.nan,), (a.ndim,)], np.int64)
 
 
 @like(np.tril_indices)

@@ -18,7 +18,7 @@ import numpy as np
 from coterie.array import _calls
 from coterie.array._base import Array
 
-__all__ = ["distinct", "find", "is_for", "sort", "sorts"]
+__all__ = ["TooManyError", "distinct", "find", "first_places", "is_for", "sort", "sorts"]
 
 _Elements = np.ndarray[Any, Any]
 # For methods that look at the neighbours of a place in the sorted array, the one that they choose; None stands for both.
@@ -249,8 +249,23 @@ def sort(array: _Elements) -> _Elements:
 # ── Distinct elements ────────────────────────────────────────────────────────────────────────────────────────────────
 
 
-def distinct(array: _Elements, return_index: bool, return_counts: bool) -> list[_Elements]:
-    """Return what :func:`numpy.unique` returns for all elements."""
+class TooManyError(Exception):
+    """There are more distinct elements than memory has room for."""
+
+
+def first_places(array: _Elements, values: _Elements, places: _Elements) -> _Elements:
+    """Lower the place of each distinct value to that of its first element in an array."""
+    for start, piece in _pieces(array):
+        found, first = np.unique(piece, return_index=True)
+        at = np.searchsorted(values, found)
+        places[at] = np.minimum(places[at], first + start)
+    return places
+
+
+def distinct(
+    array: _Elements, return_index: bool, return_counts: bool, most: float = math.inf
+) -> list[_Elements]:
+    """Return what :func:`numpy.unique` returns for all elements, unless more than `most` come together."""
 
     def find(piece: _Elements, start: int) -> list[_Elements]:
         found: Any = np.unique(piece, return_index=return_index, return_counts=return_counts)  # type: ignore[call-overload]
@@ -260,6 +275,8 @@ def distinct(array: _Elements, return_index: bool, return_counts: bool) -> list[
         return found
 
     def merge(one: list[_Elements], other: list[_Elements]) -> list[_Elements]:
+        if len(one[0]) + len(other[0]) > most:
+            raise TooManyError
         values, first, where = np.unique(
             np.concatenate([one[0], other[0]]), return_index=True, return_inverse=True
         )

@@ -14,6 +14,7 @@ import numpy as np
 
 from coterie._pool import limits
 from coterie.array import _calls, _chunks
+from coterie.array._arguments import check_split
 from coterie.array._base import Array
 from coterie.array._deferred import like, node
 from coterie.array._elementwise import apply, asarray
@@ -191,7 +192,7 @@ def einsum(
     optimize: Any = False,
     order: Any = "K",
     casting: Any = "safe",
-    split_every: Any = None,  # noqa: ARG001 - dask's own
+    split_every: Any = None,
 ) -> Array:
     """Evaluate an expression in Einstein's summation convention, as :func:`numpy.einsum` does.
 
@@ -199,6 +200,7 @@ def einsum(
     array([[3., 3.],
            [3., 3.]])
     """
+    check_split(split_every)
     subscripts, *terms = operands if isinstance(operands[0], str) else _as_letters(operands)
     arrays = [asarray(term) for term in terms]
     terms, output, chunks = _einsum_axes(subscripts.replace(" ", ""), arrays)

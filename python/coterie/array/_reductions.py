@@ -23,7 +23,7 @@ from coterie.array import (
     _elementwise as elementwise,
     _shapes as shapes,
 )
-from coterie.array._arguments import Options, write
+from coterie.array._arguments import Options, check_split, write
 from coterie.array._base import Array, from_node
 from coterie.array._deferred import (
     Deferred,
@@ -101,7 +101,7 @@ def _reduce(
             raise TypeError(
                 f"{numpy_function.__name__}() got an unexpected keyword argument {builtins.min(unknown)!r}"
             )
-        given.pop("split_every", None)
+        check_split(given.pop("split_every", None))
         if given.get("where") is True:
             del given["where"]
     out = given.pop("out", None)
@@ -436,7 +436,7 @@ def moment(
     dtype: Any = None,
     keepdims: bool = False,
     ddof: float = 0,
-    split_every: Any = None,  # noqa: ARG001 - dask's own
+    split_every: Any = None,
     out: Any = None,
 ) -> Array:
     """Return the central moment of an order: the mean of that power of the deviations from the mean.
@@ -444,6 +444,7 @@ def moment(
     >>> da.moment(da.arange(5), 2).compute()
     np.float64(2.0)
     """
+    check_split(split_every)
     if not isinstance(order, int) or order < 0:
         raise ValueError(f"order must be an integer of at least 0, not {order!r}")
     x = asarray(a)
@@ -944,7 +945,7 @@ def reduction(
     axis: Any = None,
     keepdims: bool = False,
     dtype: Any = None,
-    split_every: Any = None,  # noqa: ARG001 - dask's own
+    split_every: Any = None,
     combine: Callable[..., Any] | None = None,  # noqa: ARG001 - what blocks give is aggregated at once
     name: str | None = None,
     out: Any = None,
@@ -980,6 +981,7 @@ def reduction(
     >>> da.reduction(da.ones((4, 4), chunks=2), np.sum, np.sum, dtype=float).compute()
     np.float64(16.0)
     """
+    check_split(split_every)
     x = asarray(x)
     axes = axes_of(axis, x.ndim)
     if dtype is not None:

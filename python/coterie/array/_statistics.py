@@ -13,7 +13,8 @@ from typing import Any, cast
 import numpy as np
 
 from coterie._coterie import ArrayNode, array_bins
-from coterie.array import _calls, _order, _reductions as reductions
+from coterie.array import _calls, _creation as creation, _order, _reductions as reductions
+from coterie.array._arguments import check_split
 from coterie.array._base import Array, from_node, new_array
 from coterie.array._deferred import (
     Deferred,
@@ -29,6 +30,7 @@ from coterie.array._deferred import (
 )
 from coterie.array._elementwise import apply, asarray, astype, broadcast
 from coterie.array._shapes import concatenate, diagonal, expand_dims, moveaxis, squeeze
+from coterie.array._standard import sort
 
 __all__ = [
     "allclose", "argtopk", "bincount", "corrcoef", "cov", "diff", "digitize", "ediff1d", "gradient",
@@ -56,8 +58,8 @@ def _ranked(
     dtype = a.dtype if a.dtype.kind in "SU" else np.asarray(function(np.ones((1,) * a.ndim, a.dtype))).dtype
     ahead = np.shape(q)
     chunks = (*((length,) for length in ahead), *reductions._kept(a, axes, keepdims))
-    if reductions._count(a, axes) == 0:
-        if q is not None and not name.startswith("nan"):
+    if a.size == 0:
+        if q is not None and not name.startswith("nan") and not reductions._count(a, axes):
             raise ValueError(f"{name} of an array without elements")
         with np.errstate(all="ignore"):
             missing = np.array(np.nan).astype(dtype)
@@ -143,13 +145,15 @@ def percentile(
     keepdims: bool = False,
     *,
     weights: Any = None,
-    internal_method: Any = None,  # noqa: ARG001 - dask's own, for its approximation
+    internal_method: Any = None,
 ) -> Array:
     """Return exact percentiles along axes, as :func:`numpy.percentile` does.
 
     >>> da.percentile(da.arange(11), [10, 50]).compute()
     array([1., 5.])
     """
+    if internal_method not in (None, "default", "dask", "tdigest"):  # dask's approximations
+        raise ValueError(f"internal_method= must be 'default', 'dask' or 'tdigest', not {internal_method!r}")
     return _quantile(a, q, axis, method, keepdims, weights, np.percentile)
 
 
@@ -234,7 +238,7 @@ def _along_top(a: Any, k: int, axis: int, function: Callable[..., Any], name: st
 
 
 @like(_top)
-def topk(a: Any, k: int, axis: int = -1, split_every: Any = None) -> Array:  # noqa: ARG001 - dask's own
+def topk(a: Any, k: int, axis: int = -1, split_every: Any = None) -> Array:
     """Return the `k` greatest elements along an axis, in descending order.
 
     With a negative `k`, return the ``-k`` least elements in ascending order.
@@ -242,17 +246,19 @@ def topk(a: Any, k: int, axis: int = -1, split_every: Any = None) -> Array:  # n
     >>> da.topk(da.asarray([5, 1, 3, 6]), 2).compute()
     array([6, 5])
     """
+    check_split(split_every)
     a = asarray(a)
     return _along_top(a, k, axis, _top, "topk", a.dtype)
 
 
 @like(_top_places)
-def argtopk(a: Any, k: int, axis: int = -1, split_every: Any = None) -> Array:  # noqa: ARG001 - dask's own
+def argtopk(a: Any, k: int, axis: int = -1, split_every: Any = None) -> Array:
     """Return the indices of the `k` greatest elements along an axis; with a negative `k`, of the least.
 
     >>> da.argtopk(da.asarray([5, 1, 3, 6]), 2).compute()
     array([3, 0])
     """
+    check_split(split_every)
     return _along_top(asarray(a), k, axis, _top_places, "argtopk", np.int64)
 
 
@@ -276,10 +282,6 @@ def unique(
     ar = asarray(ar)
     place = None if axis is None else reductions.axes_of(axis, ar.ndim)[0]
     wanted = {"return_index": return_index, "return_inverse": return_inverse, "return_counts": return_counts}
-    if _is_large(ar) and place is None and equal_nan and not any(wanted.values()):
-        # Each piece first, so that only distinct elements come together.
-        flat = ar.ravel().rechunk(_calls.PIECE)
-        ar = flat.map_blocks(np.unique, dtype=ar.dtype, chunks=((np.nan,) * flat.npartitions,))
     if (
         place is None
         and ar.size > _calls.PIECE
@@ -287,6 +289,8 @@ def unique(
         and (equal_nan or ar.dtype.kind != "f")
     ):
         return _distinct(ar, **wanted)
+    if _is_large(ar) and place is None and equal_nan and not any(wanted.values()):
+        ar = _distinct_of_pieces(ar)
     call = Deferred(np.unique, [ar], {**wanted, "axis": place, "equal_nan": equal_nan})
     unknown = (np.nan,)
     chunks = (
@@ -312,9 +316,60 @@ def unique(
     )
 
 
+def _distinct_of_pieces(ar: Array, most: float = math.inf) -> Array:
+    """Return the distinct elements of each piece, so that only they come together, and not more than `most`."""
+    counts: list[int] = []
+
+    def find(piece: Any) -> Any:
+        found = np.unique(piece)
+        counts.append(len(found))
+        if sum(counts) > most:
+            raise _order.TooManyError
+        return found
+
+    flat = ar.ravel().rechunk(_calls.PIECE)
+    return flat.map_blocks(find, dtype=ar.dtype, chunks=((np.nan,) * flat.npartitions,))
+
+
+class _Distinct(Later):
+    """The distinct elements of a large array of numbers, and perhaps their first places and their counts."""
+
+    def __init__(self, ar: Array, return_index: bool, return_counts: bool) -> None:
+        super().__init__(ar)
+        self._index, self._counts = return_index, return_counts
+
+    def step(self, run: Run) -> list[Any]:
+        (ar,) = self.inputs
+        most = run.limit / 128  # joining them takes several arrays of eight bytes for each
+        try:
+            if _is_large(ar) and not (self._index or self._counts):
+                return [np.unique(_distinct_of_pieces(ar, most).compute())]
+            return _order.distinct(run.compute(ar), self._index, self._counts, most)
+        except _order.TooManyError:
+            pass  # which frees what was found
+        return self._by_sorting(run, ar.ravel())
+
+    def _by_sorting(self, run: Run, flat: Array) -> list[Any]:
+        """Find them with arrays of the engine alone, which may lie in files."""
+        ordered = asarray(run.compute(sort(flat)))
+        before = ordered[:-1]
+        is_first = concatenate([asarray([True]), (ordered[1:] != before) & ~apply(np.isnan, before)])
+        values = asarray(run.compute(ordered[is_first]))
+        found = [values]
+        if self._index:
+            places = creation.full(values.shape, flat.size, np.int64)
+            arrays = [flat, values, places]
+            found.append(
+                _calls.whole(_order.first_places, "unique", arrays, places.chunks, np.int64, overwrites=True)
+            )
+        if self._counts:
+            found.append(diff(creation.arange(flat.size)[is_first], append=flat.size))
+        return found
+
+
 def _distinct(ar: Array, return_index: bool, return_inverse: bool, return_counts: bool) -> Any:
-    """Return the distinct elements of a large array, for which no more than these are in memory."""
-    call = Deferred(_order.distinct, [ar], {"return_index": return_index, "return_counts": return_counts})
+    """Return the distinct elements of a large array of numbers, within the memory limit."""
+    call = _Distinct(ar, return_index, return_counts)
     places = itertools.count()
     values = promise(Part(call, next(places)), [(np.nan,)], ar.dtype)
     if not (return_index or return_inverse or return_counts):
@@ -398,7 +453,7 @@ def digitize(a: Any, bins: Any, right: bool = False) -> Array:
 
 
 @like(np.bincount)
-def bincount(x: Any, weights: Any = None, minlength: int = 0, split_every: Any = None) -> Array:  # noqa: ARG001 - dask's own
+def bincount(x: Any, weights: Any = None, minlength: int = 0, split_every: Any = None) -> Array:
     """Count the occurrences of each integer, as :func:`numpy.bincount` does.
 
     With `minlength`, that is taken to be the length of the result. If there are greater elements, the result is
@@ -408,6 +463,7 @@ def bincount(x: Any, weights: Any = None, minlength: int = 0, split_every: Any =
     >>> da.bincount(da.asarray([0, 1, 1]), minlength=3).compute()
     array([1, 2, 0])
     """
+    check_split(split_every)
     x = asarray(x)
     weights = None if weights is None else asarray(weights)
     one = np.zeros((1,) * x.ndim, x.dtype)
