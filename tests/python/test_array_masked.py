@@ -114,3 +114,21 @@ def test_masks_are_kept_with_the_elements_and_computed_with_them() -> None:
     assert not hasattr(da.ones(3), "mask")
     with pytest.warns(UserWarning, match="masked element to nan"):
         assert np.isnan(float(da.ma.masked_equal([1.0], 1)[0]))
+
+
+@pytest.mark.parametrize(
+    "call",
+    """
+    ma.masked_less(x, 1) ; ma.masked_greater(x, x / 2 + 0.4) ; ma.masked_where(x > 1, x) ; ma.masked_array(x, x > 1)
+    ma.masked_array(x, True) ; ma.masked_array(x) ; ma.masked_inside(x, 0, 1) ; ma.masked_invalid(x) ; ma.masked_values(x, 0.1)
+    ma.masked_less(ma.masked_greater(x, 1), 0.5) ; ma.where(x > 1, x, np.ma.masked) ; ma.fix_invalid(x)
+    """.strip()
+    .replace("\n", ";")
+    .split(";"),
+)
+def test_arrays_of_unknown_length_are_masked(call: str) -> None:
+    x = da.from_array(A, 4)
+    found = eval(call.strip(), {"np": np, "ma": da.ma, "x": x[x > 0]})
+    wanted = eval(call.strip(), {"np": np, "ma": np.ma, "x": A[A > 0]})
+    assert found.compute().tolist() == wanted.tolist()
+    assert da.ma.count(found).compute() == wanted.count()

@@ -15,6 +15,7 @@ masked_array(data=[--, --, 2, 3, 4],
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import numpy as np
@@ -25,6 +26,7 @@ from coterie.array import (
     _indexing as indexing,
     _masked,
     _reductions as reductions,
+    _shapes as shapes,
 )
 from coterie.array._base import Array
 from coterie.array._deferred import is_masked
@@ -55,10 +57,24 @@ def _fill_value(value: Any, dtype: np.dtype[Any]) -> Any:
     return found.fill_value
 
 
+def _is_alike(one: Array, other: Array) -> bool:
+    """Whether two arrays may have the same shape. Unknown lengths are compared when they are computed."""
+    lengths = zip(one.shape, other.shape, strict=False)
+    return one.ndim == other.ndim and all(a == b or math.isnan(a + b) for a, b in lengths)
+
+
 def masked_array(
-    data: Any, mask: Any = np.ma.nomask, fill_value: Any = None, *, dtype: Any = None, chunks: Any = None
+    data: Any,
+    mask: Any = np.ma.nomask,
+    fill_value: Any = None,
+    *,
+    dtype: Any = None,
+    chunks: Any = None,
+    keep_mask: bool = True,
 ) -> Array:
     """Return an array with a mask, as :class:`numpy.ma.MaskedArray` does.
+
+    With `keep_mask`, elements that are masked already stay so.
 
     >>> da.ma.masked_array([1, 2, 3], mask=[True, False, False]).sum().compute()
     np.int64(5)
@@ -69,9 +85,15 @@ def masked_array(
         mask = mask.reshape((1,) * data.ndim)
     elif mask.size == data.size:
         mask = mask.reshape(data.shape)
-    elif mask.shape != data.shape:
+    elif not _is_alike(mask, data):
         raise np.ma.MaskError(
             f"Mask and data not compatible: the data have the shape {data.shape}, and the mask {mask.shape}"
+        )
+    if not keep_mask:
+        data = _masked.make(
+            _masked.data_of(data),
+            creation.zeros_like(_masked.data_of(data), bool),
+            _masked.fill_of(data, data.dtype),
         )
     return _with_mask(mask, data, fill_value)
 
@@ -91,7 +113,7 @@ def masked_where(condition: Any, a: Any) -> Array:
     np.int64(4)
     """
     a, condition = elementwise.asarray(a), elementwise.asarray(condition)
-    if condition.shape not in ((), a.shape):
+    if condition.ndim and not _is_alike(condition, a):
         raise IndexError(
             f"Inconsistent shape between the condition and the input (got {condition.shape} and {a.shape})"
         )
@@ -104,7 +126,7 @@ def _comparing(ufunc: np.ufunc) -> Any:
     def mask(x: Any, value: Any) -> Array:
         x = elementwise.asarray(x)
         found = elementwise.apply(ufunc, x, value)
-        x = x if x.shape == found.shape else elementwise.broadcast(x, found.shape)
+        x = x if _is_alike(x, found) else shapes.broadcast_arrays(x, found)[0]
         return _with_mask(found, x)
 
     name = f"masked_{ufunc.__name__}"
@@ -242,13 +264,13 @@ def set_fill_value(a: Array, fill_value: Any) -> None:
         a._change(_masked.make(_masked.data_of(a), _masked.mask_of(a), value))
 
 
-def count(a: Any, axis: Any = None, keepdims: bool = False, split_every: Any = None) -> Array:  # noqa: ARG001 - dask's own
+def count(a: Any, axis: Any = None, keepdims: bool = False, split_every: Any = None) -> Array:
     """Count the elements that are not masked along axes, as :func:`numpy.ma.count` does.
 
     >>> da.ma.count(da.ma.masked_equal(da.arange(3), 1)).compute()
     np.int64(2)
     """
-    return reductions.sum(~getmaskarray(a), axis=axis, keepdims=keepdims)
+    return reductions.sum(~getmaskarray(a), axis=axis, keepdims=keepdims, split_every=split_every)
 
 
 def nonzero(a: Any) -> tuple[Array, ...]:
