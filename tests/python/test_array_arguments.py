@@ -395,3 +395,72 @@ def test_messages_about_blocks_name_arguments_that_the_function_has() -> None:
         da.apply_gufunc(np.sum, "i->", x, output_dtypes=float)
     with pytest.raises(np.exceptions.AxisError):
         x.map_overlap(np.copy, depth={5: 1})
+
+
+def test_windows_and_quantiles_may_have_no_elements() -> None:
+    windows = np.lib.stride_tricks.sliding_window_view
+    for shape, axis in [(0, 0), ((2, 0), None), ((0, 0), (1, 1))]:
+        found, wanted = (windows(one, shape, axis) for one in (da.asarray(A), A))  # type: ignore[arg-type]
+        da.assert_eq(found, wanted)
+        da.assert_eq(found.sum(axis=-1), wanted.sum(axis=-1))
+    with pytest.raises(TypeError, match="integer"):
+        da.lib.stride_tricks.sliding_window_view(da.arange(5), 2.5)
+    for function in (da.quantile, da.nanquantile, da.nanpercentile):
+        assert function(da.zeros((0, 3)), [0.25, 0.5], axis=1).compute().shape == (2, 0)
+        assert function(da.zeros((0, 3, 2)), [0.25, 0.5], axis=(1, 2)).compute().shape == (2, 0)
+
+
+@pytest.mark.parametrize(
+    "dates",
+    [
+        np.array(["2020-01-02", "NaT", "2020-01-02T03:04"]),
+        np.array([b"2020", b"2021-03"]),
+        np.array(["NaT"]),
+        np.array([], str),
+        np.array(["2020-01-02"], "M8[h]"),
+        np.array(["2020-01-02"], "M8[D]").astype(object),
+    ],
+)
+def test_dates_without_a_unit_get_the_one_that_numpy_finds(dates: Any) -> None:
+    found, wanted = da.from_array(dates, 1).astype("M8"), dates.astype("M8")
+    assert found.dtype == wanted.dtype
+    np.testing.assert_array_equal(found.compute(), wanted, strict=True)
+
+
+def test_the_kind_of_sorting_the_triangle_and_the_old_mask_can_be_chosen() -> None:
+    da.assert_eq(da.sort(B, kind="heapsort"), np.sort(B))
+    da.assert_eq(da.argsort(B.ravel(), kind="stable", stable=False), np.argsort(B.ravel(), kind="stable"))
+    da.assert_eq(da.linalg.eigvalsh(A[:7], UPLO="U"), np.linalg.eigvalsh(A[:7], UPLO="U"))
+    da.assert_eq(da.linalg.eigh(A[:7], "U")[0], np.linalg.eigh(A[:7], "U")[0])
+    x = da.ma.masked_array(da.ma.masked_less(da.arange(3), 1), [0, 0, 1], keep_mask=False)
+    assert x.compute().tolist() == [0, 1, None]
+
+
+@pytest.mark.parametrize(
+    "call",
+    """
+    x.sum(split_every="a") ; x.moment(2, split_every=-1) ; x.topk(1, split_every=2.5) ; x.argtopk(1, split_every={0: "a"})
+    da.bincount(x, split_every="a") ; da.ma.count(x, split_every="a") ; da.einsum("i->", x, split_every="a")
+    da.reduction(x, np.sum, np.sum, split_every="a") ; da.percentile(x, 5, internal_method="a") ; da.sort(x, kind="a")
+    da.linalg.eigh(da.eye(2), UPLO="a")
+    """.strip()
+    .replace("\n", ";")
+    .split(";"),
+)
+def test_bad_values_are_refused_even_if_good_ones_have_no_effect(call: str) -> None:
+    with pytest.raises(ValueError, match=re.findall(r"(\w+)=", call)[0]):
+        eval(call.strip(), {"da": da, "np": np, "x": da.arange(4)})
+
+
+@pytest.mark.parametrize("shape", [(6,), (6, 4), (6, 4, 5)])
+def test_xarray_finds_the_labels_of_extremes_and_fits_polynomials_with_nan(shape: tuple[int, ...]) -> None:
+    xarray = pytest.importorskip("xarray")
+    times = np.arange(6).astype("M8[D]").astype("M8[ns]")
+    known = xarray.DataArray(np.random.default_rng(0).random(shape), {"t": times}, list("tyx"[: len(shape)]))
+    for _ in range(2):
+        lazy = known.chunk(t=2, chunked_array_type="coterie")
+        xarray.testing.assert_equal(lazy.idxmax("t").compute(), known.idxmax("t"))
+        xarray.testing.assert_equal(lazy.idxmin("t", skipna=False).compute(), known.idxmin("t", skipna=False))
+        xarray.testing.assert_allclose(lazy.polyfit("t", 1).compute(), known.polyfit("t", 1))
+        assert isinstance(lazy.argmax("t").data, da.Array)
+        known.data.flat[3] = np.nan

@@ -268,6 +268,8 @@ def test_functions_that_released_versions_compute_at_once_still_do() -> None:
     x = da.asarray([3.0, 1.0, 2.0])
     for found in (np.sort(x), np.argsort(x), np.take_along_axis(x, np.array([0]), 0)):
         assert type(found) is np.ndarray
+    for found in (*np.linalg.svd(da.eye(2)), *np.linalg.qr(da.eye(2))):
+        assert type(found) is np.ndarray
 
 
 def test_chunks_are_reshaped_one_by_one() -> None:

@@ -214,6 +214,8 @@ def astype(array: Array, dtype: Any, casting: Any = "unsafe") -> Array:
         raise TypeError(
             f"cannot cast array from {array.dtype!r} to {dtype!r} according to the rule {casting!r}"
         )
+    if dtype.kind in "mM" and np.datetime_data(dtype)[0] == "generic" and not is_masked(array):
+        dtype = _with_unit(array, dtype)
     if array._deferred is not None:
         found = None if dtype.hasobject else before_mask(astype, [array, dtype], {})
         return defer(_method("astype"), array, dtype) if found is None else found
@@ -227,6 +229,23 @@ def astype(array: Array, dtype: Any, casting: Any = "unsafe") -> Array:
             lambda block: block.astype(dtype), "astype", [array], array.shape, dtype
         )
     return from_node(converted, array.chunks, dtype)
+
+
+_UNITS = ("generic", "Y", "M", "W", "D", "h", "m", "s", "ms", "us", "ns", "ps", "fs", "as")
+
+
+def _with_unit(array: Array, dtype: np.dtype[Any]) -> np.dtype[Any]:
+    """Return the type that NumPy chooses for times without a unit. Texts and objects are read for it at once."""
+    if array.dtype.kind not in "OSU":
+        return np.empty(0, array.dtype).astype(dtype).dtype
+    if array._deferred is not None:
+        return np.asarray(array).astype(dtype).dtype
+
+    def unit(block: Any) -> int:
+        return _UNITS.index(np.datetime_data(block.astype(dtype).dtype)[0])
+
+    finest = int(_mapped(unit, "unit", array, np.int8).max(initial=0))
+    return np.dtype(f"{dtype.kind}8[{_UNITS[finest]}]")
 
 
 def _method(name: str) -> Any:

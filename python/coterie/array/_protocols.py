@@ -21,6 +21,7 @@ from coterie.array import (
 )
 from coterie.array._arguments import write
 from coterie.array._base import Array
+from coterie.array._dask import is_xarray
 from coterie.array._deferred import _each, counterpart, defer, is_deferred
 
 # ── Ufuncs ───────────────────────────────────────────────────────────────────────────────────────────────────────────
@@ -151,6 +152,12 @@ _CHANGING = frozenset({np.fill_diagonal, np.place, np.put, np.put_along_axis, np
 # Functions that depend on dtypes only.
 _ABOUT_TYPES = frozenset({np.can_cast, np.common_type, np.iscomplexobj, np.isrealobj, np.result_type})
 
+# Functions of xarray's that use what one of NumPy's returns as an index, which only for Dask's arrays may be lazy.
+_INDEXING: dict[Any, str] = {
+    np.any: "least_squares",
+    **dict.fromkeys((np.argmax, np.argmin, np.nanargmax, np.nanargmin), "_calc_idxminmax"),
+}
+
 # Arguments that do not change the values of a result.
 _HINTS = frozenset({"order", "overwrite_input", "subok"})
 
@@ -206,9 +213,17 @@ def function(
     call = None if ours is None else _translated(given, ours)
     found = _computed(function, given.args, given.kwargs) if call is None else call()
     if out is None:
-        return found
+        return found.compute() if function in _INDEXING and _is_within(_INDEXING[function]) else found
     is_reduction = ours is not None and ours.__module__ == reductions.__name__
     return write(out, elementwise.asarray(found), "unsafe" if is_reduction else "same_kind")
+
+
+def _is_within(name: str) -> bool:
+    """Whether xarray's function of this name is among the callers."""
+    frame = inspect.currentframe()
+    while frame is not None and not (frame.f_code.co_name == name and is_xarray(frame)):
+        frame = frame.f_back
+    return frame is not None
 
 
 def _translated(given: inspect.BoundArguments, ours: Callable[..., Any]) -> Callable[..., Any] | None:

@@ -122,22 +122,32 @@ def _ordered(
     return _calls.along(order, function.__name__, x, [one], [x._known()[one]], dtype or x.dtype)
 
 
-def sort(x: Any, /, axis: int | None = -1, *, descending: bool = False, stable: bool = True) -> Array:
+def _is_stable(stable: bool, kind: Any) -> bool:
+    """Whether equal elements keep their order: that is right for each of NumPy's kinds of sorting."""
+    np.empty(0).sort(kind=kind)  # raises NumPy's error for other kinds
+    return stable or kind is not None
+
+
+def sort(
+    x: Any, /, axis: int | None = -1, *, descending: bool = False, stable: bool = True, kind: Any = None
+) -> Array:
     """Sort along an axis, or with None the flattened array. Each line has to fit into memory.
 
     >>> da.sort(da.asarray([3, 1, 2]), descending=True).compute()
     array([3, 2, 1])
     """
-    return _ordered(np.sort, x, axis, descending, stable)
+    return _ordered(np.sort, x, axis, descending, _is_stable(stable, kind))
 
 
-def argsort(x: Any, /, axis: int | None = -1, *, descending: bool = False, stable: bool = True) -> Array:
+def argsort(
+    x: Any, /, axis: int | None = -1, *, descending: bool = False, stable: bool = True, kind: Any = None
+) -> Array:
     """Return the indices that sort an array along an axis. Each line has to fit into memory.
 
     >>> da.argsort(da.asarray([3, 1, 2])).compute()
     array([1, 2, 0])
     """
-    return _ordered(np.argsort, x, axis, descending, stable, np.int64)
+    return _ordered(np.argsort, x, axis, descending, _is_stable(stable, kind), np.int64)
 
 
 def take_along_axis(x: Any, indices: Any, /, axis: int | None = -1) -> Array:

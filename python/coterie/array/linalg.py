@@ -492,7 +492,14 @@ def slogdet(a: Any) -> _SlogdetResult:
     return _SlogdetResult(sign, logarithm.real)
 
 
-def eigh(a: Any) -> _EighResult:
+def _of_triangle(function: Callable[..., Any], triangle: str) -> Callable[..., Any]:
+    """Return a function of NumPy's that reads the lower or the upper triangle of symmetric matrices."""
+    if triangle not in ("L", "U", "l", "u"):
+        raise ValueError(f"UPLO must be 'L' or 'U', not {triangle!r}")
+    return functools.partial(function, UPLO=triangle)
+
+
+def eigh(a: Any, UPLO: str = "L") -> _EighResult:  # noqa: N803 - NumPy's own name
     """Return the eigenvalues and eigenvectors of a symmetric matrix, as :func:`numpy.linalg.eigh` does.
 
     >>> values, vectors = da.linalg.eigh(da.asarray([[2.0, 0.0], [0.0, 1.0]]))
@@ -500,7 +507,7 @@ def eigh(a: Any) -> _EighResult:
     array([1., 2.])
     """
     a = _matrix(a, is_square=True, several=True)
-    values, vectors = _results(np.linalg.eigh, "eigh", [a], [a.shape[-1:], a.shape[-2:]])
+    values, vectors = _results(_of_triangle(np.linalg.eigh, UPLO), "eigh", [a], [a.shape[-1:], a.shape[-2:]])
     return _EighResult(values.real, vectors)
 
 
@@ -571,14 +578,14 @@ def norm(x: Any, ord: Any = None, axis: Any = None, keepdims: bool = False) -> A
 # ── Names of the array API standard ──────────────────────────────────────────────────────────────────────────────────
 
 
-def eigvalsh(a: Any) -> Array:
-    """Return the eigenvalues of a symmetric matrix.
+def eigvalsh(a: Any, UPLO: str = "L") -> Array:  # noqa: N803 - NumPy's own name
+    """Return the eigenvalues of a symmetric matrix, as :func:`numpy.linalg.eigvalsh` does.
 
     >>> da.linalg.eigvalsh(da.asarray([[2.0, 0.0], [0.0, 1.0]])).compute()
     array([1., 2.])
     """
     a = _matrix(a, is_square=True, several=True)
-    return _result(np.linalg.eigvalsh, "eigvalsh", [a], a.shape[-1:]).real
+    return _result(_of_triangle(np.linalg.eigvalsh, UPLO), "eigvalsh", [a], a.shape[-1:]).real
 
 
 def svdvals(a: Any) -> Array:

@@ -10,12 +10,13 @@ array([[0, 1],
 
 from __future__ import annotations
 
+import operator
 from typing import Any
 
 import numpy as np
 
 from coterie._coterie import ArrayNode
-from coterie.array import _chunks, _reductions as reductions
+from coterie.array import _chunks, _creation as creation, _reductions as reductions
 from coterie.array._base import Array, from_node
 from coterie.array._deferred import like, node
 from coterie.array._elementwise import asarray
@@ -45,7 +46,7 @@ def sliding_window_view(
     array([2, 3, 4])
     """
     x = asarray(x)
-    lengths = [int(length) for length in np.atleast_1d(window_shape)]
+    lengths = [operator.index(length) for length in np.atleast_1d(window_shape)]
     axes = (
         range(x.ndim) if axis is None else [reductions.axes_of(one, x.ndim)[0] for one in np.atleast_1d(axis)]
     )
@@ -64,6 +65,8 @@ def sliding_window_view(
         cuts = np.unique(np.minimum(_chunks.cuts(chunks[one]), shape[one]))
         chunks[one] = tuple(np.diff(cuts).tolist())
         windows.append((one, length))
+    if 0 in lengths:
+        return creation.zeros((*shape, *lengths), dtype=x.dtype)
     # The windows are the array, shifted by each of their places. These come first, so that neighbours in memory are
     # neighbours in the array, and last in the result.
     parts = []
