@@ -400,7 +400,7 @@ def test_messages_about_blocks_name_arguments_that_the_function_has() -> None:
 def test_windows_and_quantiles_may_have_no_elements() -> None:
     windows = np.lib.stride_tricks.sliding_window_view
     for shape, axis in [(0, 0), ((2, 0), None), ((0, 0), (1, 1))]:
-        found, wanted = (windows(one, shape, axis) for one in (da.asarray(A), A))  # type: ignore[arg-type]
+        found, wanted = (windows(one, shape, axis) for one in (da.asarray(A), A))
         da.assert_eq(found, wanted)
         da.assert_eq(found.sum(axis=-1), wanted.sum(axis=-1))
     with pytest.raises(TypeError, match="integer"):

@@ -30,7 +30,6 @@ from coterie.array._deferred import (
 )
 from coterie.array._elementwise import apply, asarray, astype, broadcast
 from coterie.array._shapes import concatenate, diagonal, expand_dims, moveaxis, squeeze
-from coterie.array._standard import sort
 
 __all__ = [
     "allclose", "argtopk", "bincount", "corrcoef", "cov", "diff", "digitize", "ediff1d", "gradient",
@@ -340,7 +339,8 @@ class _Distinct(Later):
 
     def step(self, run: Run) -> list[Any]:
         (ar,) = self.inputs
-        most = run.limit / 128  # joining them takes several arrays of eight bytes for each
+        # Joining them takes several arrays of eight bytes for each. The types that are not sorted have few values.
+        most = run.limit / 128 if _order.sorts(ar.dtype) else math.inf
         try:
             if _is_large(ar) and not (self._index or self._counts):
                 return [np.unique(_distinct_of_pieces(ar, most).compute())]
@@ -351,7 +351,9 @@ class _Distinct(Later):
 
     def _by_sorting(self, run: Run, flat: Array) -> list[Any]:
         """Find them with arrays of the engine alone, which may lie in files."""
-        ordered = asarray(run.compute(sort(flat)))
+        ordered = asarray(
+            run.compute(_calls.whole(_order.sort, "sort", [flat], flat.chunks, flat.dtype, overwrites=True))
+        )
         before = ordered[:-1]
         is_first = concatenate([asarray([True]), (ordered[1:] != before) & ~apply(np.isnan, before)])
         values = asarray(run.compute(ordered[is_first]))
