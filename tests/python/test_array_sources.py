@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import weakref
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -16,9 +17,13 @@ import pandas as pd
 import pytest
 import xarray as xr
 import zarr
+from dask.base import compute, optimize, persist
+from dask.delayed import delayed
+from dask.graph_manipulation import bind
 
 import coterie
 import coterie.array as da
+from coterie._coterie import ArrayNode, array_compute
 
 # ── netCDF ───────────────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -530,3 +535,169 @@ def test_an_array_becomes_a_data_frame_of_dask() -> None:
     pytest.importorskip("dask.dataframe")
     series = da.arange(4, chunks=2).to_dask_dataframe("a")
     assert (series.npartitions, series.compute().tolist()) == (2, [0, 1, 2, 3])
+
+
+# ── Text ─────────────────────────────────────────────────────────────────────────────────────────────────────────────
+
+TOWNS = np.array(["Oslo", "Berlin", "x"])
+
+
+@pytest.mark.parametrize("kind", [str, "U", "S", bytes])
+def test_text_without_a_width_gets_that_of_its_elements(kind: Any) -> None:
+    wanted = np.char.multiply(TOWNS, 2).astype(kind)
+    x = da.from_array(TOWNS.astype(kind), chunks=2)
+    for y in (
+        x.map_blocks(np.char.multiply, 2, dtype=kind),
+        da.blockwise(np.char.multiply, "i", x, "i", 2, None, dtype=kind),
+        da.apply_gufunc(lambda b: np.char.multiply(b, 2), "()->()", x, output_dtypes=kind),
+        da.from_delayed(delayed(wanted), (3,), kind),
+    ):
+        for one in (
+            y,
+            y[::-1][::-1],
+            y.map_blocks(np.copy, dtype=kind),
+            y.persist(),
+            y.compute_chunk_sizes(),
+        ):
+            assert one.compute().tolist() == wanted.tolist()
+    assert da.zeros(2, kind).compute().tolist() == np.zeros(2, kind).tolist()
+
+
+def test_times_without_a_unit_get_that_of_their_elements() -> None:
+    days = np.array(["2020-01-02", "2021-03-04"])
+    found = da.from_array(days, 1).map_blocks(lambda b: b.astype("M8"), dtype="M8").compute()
+    np.testing.assert_array_equal(found, days.astype("M8"), strict=True)
+
+
+def test_text_is_never_cut_for_lack_of_a_width() -> None:
+    x = da.from_array(TOWNS, chunks=2)
+    with pytest.raises(TypeError, match="needs the width of its text"):
+        da.ma.masked_array(x, x == "x").map_blocks(np.copy, dtype=str)
+    y = x.map_blocks(np.char.upper, dtype=str)[1:]
+    with pytest.raises(ValueError, match="give it a width first"):
+        da.store(y, np.empty(2, y.dtype))
+
+
+def test_a_single_object_is_an_argument_of_a_function_on_chunks() -> None:
+    one = da.from_array(np.array("ab", object))
+    found = da.map_blocks(lambda b, text: b * len(text.item()), da.arange(4, chunks=2), one, dtype=int)
+    assert found.compute().tolist() == [0, 2, 4, 6]
+    assert np.asarray(one).dtype == object
+
+
+def test_a_panic_on_a_thread_of_the_engine_reaches_the_caller() -> None:
+    # The input has one axis, and the call says that it has none.
+    inputs: Any = [(ArrayNode.count([1]).reshape([1]), [])]
+    broken = ArrayNode.call(lambda *_: np.zeros(2), "broken", inputs, [4], "<f8", [[0, 2, 4]])
+    with pytest.raises(coterie.InternalError):
+        array_compute([broken], 2)
+
+
+# ── Targets ──────────────────────────────────────────────────────────────────────────────────────────────────────────
+
+
+@pytest.mark.parametrize("at_once", [True, False])
+@pytest.mark.parametrize("kind", ["memory", "zarr", "hdf5"])
+@pytest.mark.parametrize(
+    "program", ["x[::-1]", "x.T + x", "np.roll(x, 7, 0)", "x * 2", "x - x.mean(0)", "x[::-1][x[:, 0] > -1]"]
+)
+def test_an_array_is_stored_into_its_own_source(
+    program: str, kind: str, at_once: bool, tmp_path: Path
+) -> None:
+    a = np.arange(1600.0).reshape(40, 40)
+    wanted = eval(program, {"x": a.copy(), "np": np})
+    with h5py.File(tmp_path / "a.h5", "w") as file:
+        file["a"] = a
+        zarr.create_array(tmp_path / "a.zarr", data=a, chunks=(20, 20))
+        opened: Any = {"memory": lambda: a[:], "zarr": lambda: zarr.open_array(tmp_path / "a.zarr")}
+        get = opened.get(kind, lambda: file["a"])
+        y = eval(program, {"x": da.from_array(get(), chunks=20), "np": np})
+        da.compute(da.store(y.compute_chunk_sizes(), get(), compute=at_once))
+        np.testing.assert_array_equal(get()[:], wanted)
+
+
+def test_two_arrays_are_stored_into_the_sources_of_each_other() -> None:
+    a, b = np.zeros(100), np.ones(100)
+    da.store([da.from_array(a, 10), da.from_array(b, 10)], [b, a])
+    assert (a.sum(), b.sum()) == (100, 0)
+
+
+def test_elements_are_changed_in_place_without_a_copy() -> None:
+    a = np.zeros(100)
+    x = da.from_array(a, 10)
+    for y in (x * 2 + 1, x.map_blocks(np.cumsum), np.i0(x)):
+        assert da.store(y, a, compute=False)._deferred is None
+
+
+def test_unlimited_dimensions_grow(file: netCDF4.Dataset) -> None:
+    target = file.createVariable("a", "f8", ("time", "x"))
+    da.store(da.ones((3, 4), chunks=2), target)
+    da.store(da.full((2, 4), 2.0, chunks=1), target, regions=(slice(3, 5),))
+    da.store(da.full((1, 4), 3.0), target, regions=(slice(5, None),))
+    da.store(da.full(4, 4.0), target, regions=(6,))
+    assert target[:, 0].tolist() == [1, 1, 1, 2, 2, 3, 4]
+    with pytest.raises(ValueError, match="and its target"):
+        da.store(da.ones((3, 5)), target)
+
+
+def test_to_zarr_takes_another_dtype(tmp_path: Path) -> None:
+    da.arange(4.0, chunks=2).to_zarr(tmp_path, dtype="f4")
+    np.testing.assert_array_equal(da.from_zarr(tmp_path).compute(), np.arange(4, dtype="f4"), strict=True)
+
+
+# ── Dask ─────────────────────────────────────────────────────────────────────────────────────────────────────────────
+
+
+@pytest.mark.parametrize("scheduler", ["threads", "synchronous"])
+def test_a_task_of_several_delayed_objects_runs_once_in_each_computation(scheduler: str) -> None:
+    made: list[Any] = []
+
+    def draw() -> Any:
+        found = np.random.default_rng().random(5)
+        made.append(weakref.ref(found))
+        return found
+
+    shared = delayed(draw)()
+    first, *others = (da.from_delayed(one, (5,), float) for one in (shared, shared + 0, shared * 1, shared))
+    first.compute()
+    for count, y in enumerate(
+        [first - others[0], da.stack(others) - first.max() + others[1].max() - first], 2
+    ):
+        np.testing.assert_allclose(y.compute(scheduler=scheduler), 0, atol=1e-12)
+        assert len(made) == count
+    assert [one() for one in made] == [None] * 3
+
+
+def test_delayed_objects_may_be_masked_and_lengths_of_dask_unknown() -> None:
+    masked = np.ma.masked_less(np.arange(4.0), 2)
+    assert da.from_delayed(delayed(masked), (4,), meta=np.ma.empty(0)).sum().compute() == 5
+    x = dask.arange(-5.0, 5, chunks=3)
+    assert da.from_dask(x[x > 0]).sum().compute() == 10
+    y = dask.ma.masked_less(x, 3)[x > 0]
+    with pytest.raises(TypeError, match="has masked elements"):
+        da.from_dask(y).compute()
+    y = y.map_blocks(np.ma.asarray, meta=np.ma.empty((0,) * y.ndim, y.dtype))
+    assert da.from_dask(y).compute().tolist() == [None, None, 3, 4]
+
+
+def test_functions_of_dask_take_arrays_together_with_its_own_objects() -> None:
+    x = da.arange(6, chunks=3) + 1
+    things = (x, delayed(sum)([1, 2]), dask.ones(3).sum())
+    for given in (things, persist(*things), optimize(*things), (bind(x, things[1]), *things[1:])):
+        assert given[0].chunks == x.chunks
+        found = compute(*given)
+        assert (found[0].tolist(), *found[1:]) == ([1, 2, 3, 4, 5, 6], 3, 3)
+
+
+def test_delayed_chunks_do_shared_work_once() -> None:
+    calls: list[int] = []
+
+    def noted(block: Any) -> Any:
+        calls.append(1)
+        return block
+
+    x = da.arange(80.0, chunks=10).map_blocks(noted, meta=np.empty(0))
+    assert np.concatenate(compute(*(x - x.mean()).to_delayed())).tolist() == list(np.arange(80) - 39.5)
+    assert len(calls) == 8
+    (x + 1).to_delayed()[2].compute()
+    assert len(calls) == 9

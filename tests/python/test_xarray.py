@@ -113,3 +113,31 @@ def test_files_are_read_and_written_piece_by_piece(engine: str, tmp_path: Path) 
 
 def test_dask_stays_the_default() -> None:
     assert type(weather().chunk({"time": 5}).warm.data).__module__.startswith("dask.")
+
+
+@pytest.mark.filterwarnings("ignore:variable .* dtype=object")
+def test_objects_are_written_as_whole_text(tmp_path: Path) -> None:
+    towns = ["Oslo", "Berlin", "x"]
+    ds = xr.Dataset({"s": ("t", np.array(towns, object))}).chunk(t=2, chunked_array_type="coterie")
+    ds.to_netcdf(tmp_path / "a.nc")
+    ds.to_zarr(tmp_path / "a.zarr", consolidated=False)
+    assert xr.load_dataset(tmp_path / "a.nc").s.to_numpy().tolist() == towns
+    assert xr.open_zarr(tmp_path / "a.zarr", chunks=None, consolidated=False).s.to_numpy().tolist() == towns
+
+
+@pytest.mark.parametrize("kind", [str, object])
+@pytest.mark.parametrize(
+    "program",
+    ["replace('o', 'a')", "upper()", "len()", "contains('l')", "slice(1, 3)", "count('l')", "strip('x')"],
+)
+def test_methods_of_text_give_what_they_give_in_memory(program: str, kind: Any) -> None:
+    plain = xr.DataArray(np.array(["Oslo", "Berlin", "x"], kind), dims="t")
+    lazy = plain.chunk(t=2, chunked_array_type="coterie")
+    wanted, found = (eval(f"a.str.{program}", {"a": a}).to_numpy().tolist() for a in (plain, lazy))
+    assert found == wanted
+
+
+@pytest.mark.parametrize("engine", ["netcdf4", "scipy"])
+def test_unlimited_dimensions_are_written(engine: Any, tmp_path: Path) -> None:
+    chunked("coterie").to_netcdf(tmp_path / "a.nc", engine=engine, unlimited_dims=["time"])
+    xr.testing.assert_equal(xr.load_dataset(tmp_path / "a.nc", engine=engine), weather())

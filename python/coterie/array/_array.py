@@ -217,7 +217,11 @@ class Array:
             raise ValueError(
                 "copy=False is not possible: an array that is not computed yet has no memory to share"
             )
-        found = np.asanyarray(self.compute())
+        found = self.compute()
+        if self.dtype == object and not self.ndim and not is_masked(self):
+            element, found = found, np.empty((), object)  # whatever it is: text, or a list
+            found[()] = element
+        found = np.asanyarray(found)
         return found if dtype is None else found.astype(dtype, copy=False)
 
     @property
@@ -321,6 +325,8 @@ class Array:
         """Take over the elements of an array of the same shape and dtype: all changes in place end here."""
         running.refuse_in_trace()
         self._node, self._deferred = other._node, other._deferred
+        if self.dtype.kind in "SUMm":  # the width of text, or the unit of times, may be known only now
+            self.dtype = other.dtype
         self._token = self._windows = None
 
     def __iter__(self) -> Iterator[Array]:
@@ -659,7 +665,7 @@ class Array:
     __dask_tokenize__ = dask.token
     __dask_postcompute__ = dask.postcompute
     __dask_postpersist__ = dask.postpersist
-    __dask_scheduler__ = staticmethod(dask.scheduler)
+    __dask_scheduler__ = property(dask.scheduler)
     __dask_optimize__ = None  # there is a single task
     dask = property(dask.tasks)  # the last line that needs the module
 

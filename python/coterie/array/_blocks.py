@@ -80,7 +80,10 @@ def infer(
 
 def promised(dtype: Any, things: Sequence[Any]) -> np.dtype[Any]:
     """Return the dtype of a function's blocks: if one of `things` is masked, these are records with a mask."""
-    return with_mask(dtype) if _has_mask(things) else np.dtype(dtype)
+    if not _has_mask(things):
+        return np.dtype(dtype)
+    _calls.check_width(np.dtype(dtype), "a function on masked arrays")
+    return with_mask(dtype)
 
 
 def _has_mask(things: Sequence[Any]) -> bool:
@@ -281,7 +284,11 @@ def call_blocks(
         with running.inside(deep=True):
             return function(block, given, **named)
 
-    if dtype.hasobject or any(math.isnan(length) for parts in chunks for length in parts):
+    if (
+        dtype.hasobject
+        or _calls.is_open(dtype)
+        or any(math.isnan(length) for parts in chunks for length in parts)
+    ):
         return _collected(call, name, dtypes, inputs, chunks, dtype)
 
     def checked(block: tuple[int, ...], region: Any, blocks: list[np.ndarray[Any, Any]]) -> Any:
@@ -322,23 +329,29 @@ def _after_inputs(
         if isinstance(array._deferred, Filtered):
             running.count(counted)
         if is_deferred(counted) or counted.numblocks != array.numblocks:
-            whole = np.ascontiguousarray(counted.compute())
+            whole = np.asarray(counted, order="C")
             parts = tuple(map(_completed, array.chunks, whole.shape))
             if array.dtype.hasobject:
                 # The engine divides the indices of the objects.
                 objects[place] = whole.reshape(-1)
                 counted = from_node(ArrayNode.count([whole.size]).reshape(list(whole.shape)), parts, np.int64)
             else:
-                counted = from_node(ArrayNode.memory(whole), parts, array.dtype)
+                counted = from_node(ArrayNode.memory(whole), parts, whole.dtype)
         known[place] = counted, letters
 
     def call(block: tuple[int, ...], blocks: list[Any], /, **named: Any) -> Any:
         given = [
-            _deep(objects[place].take, one) if place in objects else one for place, one in enumerate(blocks)
+            _deep(functools.partial(_taken, objects[place]), one) if place in objects else one
+            for place, one in enumerate(blocks)
         ]
         return function(block, given, **named)
 
-    return np.asarray(call_blocks(call, name, known, *others).compute())
+    return np.asarray(call_blocks(call, name, known, *others))
+
+
+def _taken(objects: np.ndarray[Any, Any], places: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
+    """Return the objects at some indices; a single one as an array, too."""
+    return objects[places.reshape(-1)].reshape(places.shape)
 
 
 def _completed(parts: tuple[Any, ...], length: int) -> tuple[int, ...]:
@@ -398,7 +411,7 @@ def _collected(
     chunks: Sequence[tuple[Any, ...]],
     dtype: np.dtype[Any],
 ) -> Array:
-    """Return an array whose blocks are joined when all are computed: their shapes are not known before."""
+    """Return an array whose blocks are joined when all are computed: their shapes or sizes are not known before."""
     blocks = tuple(map(len, chunks))
 
     def compute() -> np.ndarray[Any, Any]:
@@ -412,7 +425,10 @@ def _collected(
         cuts = [list(range(count + 1)) for count in blocks]
         made = ArrayNode.call(adapted, name, inputs, list(blocks), "|b1", cuts, elastic=False, borrows=False)
         from_node(made, [(1,) * count for count in blocks], bool).compute()
-        return cast("np.ndarray[Any, Any]", np.block(found.tolist())).astype(dtype, copy=False)
+        joined = cast("np.ndarray[Any, Any]", np.block(found.tolist()))
+        if dtype.hasobject or _calls.is_open(dtype) or dtype.kind not in "SU":
+            return joined.astype(dtype, copy=False)
+        return _calls.exact(joined, dtype, name)
 
     return new_array(None, tuple(chunks), dtype, Deferred(compute, (), {}))
 

@@ -46,6 +46,19 @@ def exact(found: np.ndarray[Any, Any], dtype: np.dtype[Any], name: str) -> np.nd
     return converted
 
 
+def is_open(dtype: np.dtype[Any]) -> bool:
+    """Whether a dtype leaves it to the elements how long text is, or which unit times have."""
+    if dtype.kind in "Mm":
+        return np.datetime_data(dtype)[0] == "generic"
+    return dtype.kind in "SU" and not dtype.itemsize
+
+
+def check_width(dtype: np.dtype[Any], name: str) -> None:
+    """Refuse text without a width where memory is set aside before the elements are known."""
+    if dtype.kind in "SU" and not dtype.itemsize:
+        raise TypeError(f"{name} needs the width of its text; say dtype='{dtype.kind}20', for example")
+
+
 def wrap(
     function: Callable[[Block, Region, list[np.ndarray[Any, Any]]], Any],
     name: str,
@@ -53,6 +66,7 @@ def wrap(
     dtype: np.dtype[Any],
 ) -> Callable[..., Any]:
     """Wrap a function for the engine: it gets NumPy arrays, and its result the promised shape and dtype."""
+    check_width(dtype, name)
 
     def call(block: Block, region: Region, blocks: list[ArrayBlock]) -> np.ndarray[Any, Any]:
         arrays = [as_numpy(block, kind) for block, kind in zip(blocks, inputs, strict=True)]
@@ -78,6 +92,7 @@ def elementwise(
 
     The engine may give it blocks of any shape, as long as all have the same.
     """
+    check_width(dtype, name)
     kinds = [array.dtype for array in arrays]
 
     def call(_block: Block, _region: Region, blocks: list[ArrayBlock]) -> np.ndarray[Any, Any]:

@@ -108,7 +108,7 @@ def zeros(shape: Any, dtype: Any = float, chunks: Any = "auto", **layout: Unpack
     array([0., 0., 0.])
     """
     check("zeros", Named, layout)
-    return full(shape, 0, dtype or float, chunks)
+    return full(shape, np.zeros((), dtype or float), dtype or float, chunks)
 
 
 def empty(shape: Any, dtype: Any = float, chunks: Any = "auto", **layout: Unpack[Named]) -> Array:
@@ -118,7 +118,7 @@ def empty(shape: Any, dtype: Any = float, chunks: Any = "auto", **layout: Unpack
     (2, 3)
     """
     check("empty", Named, layout)
-    return full(shape, 0, dtype or float, chunks)
+    return full(shape, np.zeros((), dtype or float), dtype or float, chunks)
 
 
 def _like(a: Any, value: Any, dtype: Any, chunks: Any, shape: Any) -> Array:
@@ -498,6 +498,7 @@ def _reading(read: Reader, shape: Sequence[int], chunks: _chunks.Chunks) -> Arra
     source = type(read.source)
     name = f"{source.__module__.split('.')[0]}.{source.__name__}"
     call = _calls.wrap(part, name, [], read.dtype)
+    vars(call)["source"] = read.source  # store() looks for its targets among these
     # A read takes libraries a fraction of a millisecond, however short it is: so small chunks are read together.
     joined = _chunks.joined(chunks, _READ // max(read.dtype.itemsize, 1))
     cuts = [_chunks.cuts(parts) for parts in joined]

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import operator
 import sys
+import traceback
 import uuid
 from collections.abc import Callable
 from types import FrameType
@@ -12,15 +14,13 @@ from typing import Any
 
 import numpy as np
 
-from coterie.array import _creation as creation, _indexing as indexing
+from coterie._coterie import array_steps
+from coterie.array import _chunks, _creation as creation, _indexing as indexing, _running as running, _tasks
 from coterie.array._base import Array
-from coterie.array._blocks import blockwise, call_blocks
+from coterie.array._blocks import blockwise, call_blocks, promised
+from coterie.array._deferred import Deferred, is_masked, promise
 
 __all__ = ["PerformanceWarning", "array_expr_enabled", "atop", "from_dask", "from_delayed"]
-
-# Dask's scheduler within one of our blocks: the other processors have blocks of their own.
-_ALONE = "synchronous"
-
 
 atop = blockwise  # its old name
 
@@ -52,15 +52,15 @@ def from_graph(*args: Any) -> Array:
 def from_dask(x: Any) -> Array:
     """Return an array that reads its chunks from an array of Dask, when they are needed.
 
+    If a length is not known, Dask computes all chunks together, so they have to fit into memory.
+
     >>> import dask.array
     >>> da.from_dask(dask.array.ones((4, 4), chunks=2)).sum().compute()
     np.float64(16.0)
     """
-    if any(math.isnan(length) for length in x.shape):
-        raise ValueError(f"the shape is not known yet: {x.shape}; call x.compute_chunk_sizes() first")
 
     def read(source: Any, part: Any) -> Any:
-        return source[part].compute(scheduler=_ALONE)
+        return source[part].compute(scheduler=_tasks.ALONE)
 
     if isinstance(x._meta, np.ma.MaskedArray):
         from dask.array import ma  # noqa: PLC0415 - it is loaded already
@@ -68,11 +68,26 @@ def from_dask(x: Any) -> Array:
         from coterie.array._masked import make  # noqa: PLC0415 - which needs this module
 
         return make(from_dask(ma.getdata(x)), from_dask(ma.getmaskarray(x)))
+    if math.isnan(x.size):
+        return promise(Deferred(functools.partial(_unmasked, x), (), {}), x.chunks, x.dtype)
     return creation.from_array(x, x.chunks, getitem=read)
+
+
+def _unmasked(x: Any) -> Any:
+    """Compute an array of Dask, which may have forgotten that it has a mask."""
+    found = x.compute()
+    if np.ma.is_masked(found):
+        raise TypeError(
+            "the array of Dask has masked elements, but does not say so; pass x.map_blocks(np.ma.asarray, "
+            "meta=np.ma.empty((0,) * x.ndim, x.dtype))"
+        )
+    return found
 
 
 def from_delayed(value: Any, shape: Any, dtype: Any = None, meta: Any = None, name: Any = None) -> Array:  # noqa: ARG001 - dask's own
     """Return an array of a single chunk, which a delayed object of Dask computes. Unknown lengths are nan.
+
+    A task that several such arrays need runs once when they are computed together.
 
     >>> import dask, numpy as np
     >>> da.from_delayed(dask.delayed(np.ones)(5), (5,), float).sum().compute()
@@ -80,22 +95,60 @@ def from_delayed(value: Any, shape: Any, dtype: Any = None, meta: Any = None, na
     """
     if dtype is None and meta is None:
         raise ValueError("from_delayed() needs the argument dtype=, as the object is not computed yet")
-    kind = np.dtype(meta.dtype if dtype is None else dtype)
+    kind = promised(meta.dtype if dtype is None else dtype, [meta])
+    source = _tasks.Source(value) if hasattr(value, "dask") and hasattr(value, "key") else None
 
-    def call(_block: Any, _blocks: Any, /) -> Any:
-        return value.compute(scheduler=_ALONE) if hasattr(value, "compute") else value.result()  # or a future
+    def call(_block: Any, blocks: list[Any], /) -> Any:
+        if source is not None:
+            return source.compute(int(blocks[0]))
+        return (
+            value.compute(scheduler=_tasks.ALONE) if hasattr(value, "compute") else value.result()
+        )  # a future
 
-    return call_blocks(call, "from_delayed", [], range(len(shape)), [(length,) for length in shape], kind)
+    chunks = [(length,) for length in shape]
+    return call_blocks(call, "from_delayed", [(_tasks.computation(), ())], range(len(shape)), chunks, kind)
 
 
 def to_delayed(x: Array, optimize_graph: bool = True) -> Any:  # noqa: ARG001 - dask's own
-    """Return a delayed object of Dask for each chunk, in an array of objects."""
+    """Return a delayed object of Dask for each chunk, in an array of objects.
+
+    If chunks share work, as in ``x - x.mean()``, one task computes them all: in a temporary file if they are large.
+    """
     from dask.delayed import delayed  # noqa: PLC0415 - only this function needs it
 
     found = np.empty(x.numblocks, object)
+    if found.size > 1 and _shares_work(x):
+        whole = delayed(functools.partial(_spilled, x.copy()))()
+        cuts = [_chunks.cuts(parts) for parts in x.chunks]
+        for place in np.ndindex(x.numblocks):
+            found[place] = whole[tuple(slice(*cut[at : at + 2]) for cut, at in zip(cuts, place, strict=True))]
+        return found
     for place in np.ndindex(x.numblocks):
         found[place] = delayed(indexing.Blocks(x)[place].compute)()
     return found
+
+
+def _shares_work(x: Array) -> bool:
+    """Whether several chunks need one reduction, one cumulative sum, or one call on whole arrays."""
+    if math.isnan(x.size):
+        return False
+    later: Any = x._deferred
+    if x._node is None:
+        return not is_masked(x) or _shares_work(later.data) or _shares_work(later.mask)
+    steps = array_steps([x._node])[0]
+    for name, parts in steps:
+        if name == "scan" or (name == "fold" and x.ndim > parts[2].count(False)):
+            return True
+        if name == "call":
+            _, _, inputs, _, _, cuts, is_elastic, _ = parts
+            if not is_elastic and any(spans for _, spans in inputs) and all(len(cut) == 2 for cut in cuts):
+                return True
+    return False
+
+
+def _spilled(x: Array) -> Any:
+    with running.inside(spills=True):
+        return x.compute()
 
 
 def to_dask_array(x: Array) -> Any:
@@ -118,7 +171,8 @@ def to_dask_dataframe(x: Array, columns: Any = None, index: Any = None, meta: An
 def graph(x: Array) -> Any:
     """Return the task that computes an array; None if xarray asks, which then would take it for one of Dask's."""
     # xarray has a chunk manager for Dask's arrays and another one for these, and refuses arrays that both claim.
-    if is_xarray(sys._getframe(2)):
+    # But it finds out what objects are, before it writes them to a file, only in arrays that it takes for Dask's.
+    if is_xarray(sys._getframe(2)) and not (x.dtype.hasobject and _is_within("ensure_dtype_not_object")):
         return None
     return {token(x): (x.copy().compute,)}
 
@@ -133,6 +187,12 @@ def tasks(_: Array) -> Any:
 def is_xarray(caller: FrameType) -> bool:
     """Whether a function that asks what an array can do belongs to xarray."""
     return str(caller.f_globals.get("__name__")).startswith("xarray.")
+
+
+def _is_within(function: str) -> bool:
+    """Whether a function of xarray with this name is running on this thread."""
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+    return any(frame.f_code.co_name == function and is_xarray(frame) for frame in frames)
 
 
 def token(x: Array) -> str:
@@ -156,18 +216,29 @@ def postcompute(_: Array) -> tuple[Callable[..., Any], tuple[()]]:
     return operator.itemgetter(0), ()
 
 
-def postpersist(x: Array) -> tuple[Callable[..., Any], tuple[Any]]:
-    """Return the function that makes an array of the results of the tasks."""
-    return _kept, (-1 if math.isnan(x.size) else x.chunks,)
+def postpersist(x: Array) -> tuple[Callable[..., Any], tuple[()]]:
+    """Return the function that makes an array of the results of the tasks, or of a new graph."""
+    return functools.partial(_rebuilt, x.copy(), token(x)), ()
 
 
-def _kept(results: dict[str, Any], chunks: Any, rename: Any = None) -> Array:  # noqa: ARG001 - Dask's own
-    (found,) = results.values()
-    return creation.from_array(np.asanyarray(found), chunks)
+def _rebuilt(x: Array, key: str, results: Any, rename: Any = None) -> Array:
+    from dask.core import istask  # noqa: PLC0415 - only Dask's functions call this
+    from dask.delayed import Delayed  # noqa: PLC0415 - the same
+
+    key = (rename or {}).get(key, key)
+    found = results[key]
+    is_task = istask(found)  # type: ignore[no-untyped-call]
+    if is_task and not rename:  # dask.optimize() cannot improve a single task
+        return x.copy()
+    if is_task or type(found).__module__.startswith("distributed."):  # or a future
+        later = Delayed(key, results) if is_task else found  # type: ignore[no-untyped-call]
+        whole = from_delayed(later, x.shape, x.dtype, np.ma.empty(0) if is_masked(x) else None)
+        return whole if math.isnan(x.size) else whole.rechunk(x.chunks)
+    return creation.from_array(np.asanyarray(found), -1 if math.isnan(x.size) else x.chunks)
 
 
-def scheduler(*args: Any, **settings: Any) -> Any:
-    """Run tasks on the threads of this process."""
-    from dask.threaded import get  # noqa: PLC0415 - only Dask's functions call this
+def scheduler(_: Array) -> Any:
+    """Dask's function that runs tasks on threads: collections that are computed together must have the same one."""
+    from dask.threaded import get  # noqa: PLC0415 - only Dask's functions ask for this
 
-    return get(*args, **settings)
+    return get

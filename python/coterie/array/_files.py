@@ -88,7 +88,7 @@ def to_zarr(
     mode : {"a", "w", "w-"}, default "a"
         With "w", an array that exists there is replaced; otherwise that is an error.
     **kwargs
-        Other arguments of `zarr.create_array`, such as `chunks`, `shards` and `compressors`.
+        Other arguments of `zarr.create_array`, such as `dtype`, `chunks`, `shards` and `compressors`.
 
     Examples
     --------
@@ -115,9 +115,8 @@ def to_zarr(
             _name(url),
             name=component,
             shape=shape,
-            dtype=arr.dtype,
             storage_options=storage_options,
-            **{**given, **kwargs},
+            **{"dtype": arr.dtype, **given, **kwargs},
         )
     return storing.store(arr, url, lock=False, regions=region, compute=compute, return_stored=return_stored)
 

@@ -66,6 +66,23 @@ def _types(
         ) from error
 
 
+def _vectorized(func: Callable[..., Any], signature: str, dtypes: list[np.dtype[Any]]) -> Callable[..., Any]:
+    """Return a loop over a function of one item. With a signature, NumPy's would cut text to one letter."""
+    loop = np.vectorize(
+        func, signature=signature, otypes=[object if one.kind in "SU" else one for one in dtypes]
+    )
+
+    def call(*blocks: Any) -> Any:
+        found = loop(*blocks)
+        results = tuple(
+            np.asarray(one, dtype.kind) if dtype.kind in "SU" else one
+            for one, dtype in zip(found if len(dtypes) > 1 else [found], dtypes, strict=True)
+        )
+        return results if len(dtypes) > 1 else results[0]
+
+    return call
+
+
 def _places(
     axes: Any, axis: int | None, keepdims: bool, inner: list[tuple[str, ...]], outer: list[tuple[str, ...]]
 ) -> tuple[list[tuple[int, ...]], list[tuple[int, ...]]]:
@@ -185,7 +202,7 @@ def apply_gufunc(
             called: Callable[..., Any] = functools.partial(
                 func, **named
             )  # np.vectorize() has no keyword arguments
-            called = np.vectorize(called, signature=signature, otypes=dtypes) if vectorize else called
+            called = _vectorized(called, signature, dtypes) if vectorize else called
             result = called(*blocks)
             shape = tuple(parts[place] for parts, place in zip(_chunks, block, strict=True))
             return fitting(result[_number] if several else result, shape, name_of(func), _REMEDY)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pickle
 import threading
+from collections.abc import Sequence
 from itertools import pairwise
 from numbers import Integral
 from pathlib import Path
@@ -11,10 +12,11 @@ from typing import Any
 
 import numpy as np
 
+from coterie._coterie import array_steps
 from coterie.array import _chunks, _creation as creation, _running as running, _shapes as shapes
 from coterie.array._base import Array
 from coterie.array._blocks import call_blocks
-from coterie.array._deferred import is_masked, refuse_mask
+from coterie.array._deferred import Deferred, Part, arrays_in, is_masked, node, promise, refuse_mask
 from coterie.array._sources import holding, lock_of
 
 __all__ = ["from_npy_stack", "store", "to_npy_stack"]
@@ -30,6 +32,9 @@ def store(
     **settings: Any,
 ) -> Any:
     """Write arrays chunk by chunk to targets that support assignment: HDF5, Zarr, memory maps.
+
+    If an array reads from a target, and not just the elements that it replaces, all arrays are computed before
+    anything is written: into temporary files if they are large.
 
     Parameters
     ----------
@@ -68,10 +73,22 @@ def store(
     if len(places) != len(sources):
         raise ValueError(f"there are {len(sources)} sources, but {len(places)} regions")
     held = threading.Lock() if lock is True else lock
-    written = tuple(
-        _written(source, target, _region(source, target, region), held, return_stored and not compute)
-        for source, target, region in zip(sources, targets, places, strict=True)
-    )
+    parts = [_region(*one) for one in zip(sources, targets, places, strict=True)]
+    copies = [source.copy() for source in sources]
+
+    def writing(arrays: Sequence[Array]) -> tuple[Array, ...]:
+        reads = return_stored and not compute
+        return tuple(_written(*one, held, reads) for one in zip(arrays, targets, parts, strict=True))
+
+    def in_two_steps() -> tuple[Any, ...]:
+        with running.inside(spills=True):
+            kept = running.persist(*copies, **settings)
+        return running.compute(*writing(kept), **settings)
+
+    written = writing(sources)
+    if _overwrites_input(sources, targets, places):
+        call = Deferred(in_two_steps, (), {})
+        written = tuple(promise(Part(call, at), one.chunks, one.dtype) for at, one in enumerate(written))
     if compute:
         running.compute(*written, **settings)
         if not return_stored:
@@ -81,6 +98,87 @@ def store(
             for source, target, region in zip(sources, targets, places, strict=True)
         )
     return written[0] if len(written) == 1 else written
+
+
+def _overwrites_input(sources: list[Array], targets: list[Any], regions: list[Any]) -> bool:
+    """Whether elements of a target may be read after they were written."""
+    kinds = {_storage(target) for target in targets}
+    for number, source in enumerate(sources):
+        for array in _expressions(source):
+            steps = array_steps([node(array)])[0]
+            for place, (name, parts) in enumerate(steps):
+                read = np.asarray(parts[0]) if name == "memory" else None
+                read = getattr(parts[0], "source", None) if name == "call" else read
+                if read is None or _storage(read) not in kinds:
+                    continue
+                for at, target in enumerate(targets):
+                    is_own = at == number and array is source and regions[at] is None
+                    if _overlaps(read, target) and not (
+                        is_own and _layout(read) == _layout(target) and _stays(steps, place, source.shape)
+                    ):
+                        return True
+    return False
+
+
+def _expressions(source: Array) -> list[Array]:
+    """Return an array of the engine itself; of a deferred one, those that it is made from."""
+    if source._deferred is None:
+        return [source]
+    found, seen, stack = [], {source._deferred}, [source._deferred]
+    while stack:
+        later = stack.pop()
+        found += [one for one in arrays_in(later.inputs) if one._deferred is None]
+        stack += set(later.needs) - seen
+        seen.update(later.needs)
+    return found
+
+
+def _storage(thing: Any) -> Any:
+    """Return what two objects with the same elements have in common; all memory counts as one."""
+    library = type(thing).__module__.partition(".")[0]
+    if isinstance(thing, np.ndarray):
+        return "memory"
+    if library == "zarr" and hasattr(thing, "store_path"):
+        return str(thing.store_path)
+    return thing.id if library == "h5py" and hasattr(thing, "id") else id(thing)
+
+
+def _overlaps(read: Any, target: Any) -> bool:
+    if isinstance(read, np.ndarray) and isinstance(target, np.ndarray):
+        return bool(np.may_share_memory(read, target))
+    return bool(_storage(read) == _storage(target))
+
+
+def _layout(thing: Any) -> Any:
+    return (thing.ctypes.data, thing.shape, thing.strides) if isinstance(thing, np.ndarray) else None
+
+
+def _stays(steps: Sequence[tuple[str, Any]], first: int, shape: tuple[int, ...]) -> bool:
+    """Whether each element of one step is needed only for the same place, or chunk, of the last step."""
+    needing = {first}
+    for place, (name, parts) in enumerate(steps):
+        if name == "map":
+            inputs, stays = parts[1], tuple(parts[2]) == shape
+        elif name == "call":
+            inputs = [one for one, _ in parts[2]]
+            stays = tuple(parts[3]) == shape and all(
+                len(spans) == len(shape)
+                and all(
+                    span in (axis, (axis, list(pairwise(cut)))) or (span is None and len(cut) == 2)
+                    for axis, (span, cut) in enumerate(zip(spans, parts[5], strict=True))
+                )
+                for one, spans in parts[2]
+                if one in needing
+            )
+        elif name == "assemble":
+            inputs, stays = [one for _, one in parts[0]], False
+        else:
+            inputs, stays = [parts[0]] if name in ("view", "reshape", "fold", "scan") else [], False
+        if needing.intersection(inputs):
+            if not stays:
+                return False
+            needing.add(place)
+    return True
 
 
 def _region(source: Array, target: Any, region: Any) -> list[Any]:
@@ -107,11 +205,39 @@ def _region(source: Array, target: Any, region: Any) -> list[Any]:
             for one in parts
         )
     parts += [slice(None)] * (len(shape) - len(parts))
+    if unlimited := _unlimited(target):
+        shape = _grown(shape, unlimited, parts, source.shape)
     found = [_places(one, length) for one, length in zip(parts, shape, strict=True)]
     written = tuple(len(one) for one in found if not isinstance(one, int))
     if written != source.shape:
         raise ValueError(f"the array has the shape {source.shape}, and its target {written}")
     return found
+
+
+def _unlimited(target: Any) -> list[int]:
+    """Return the axes along which a variable of a netCDF file grows when it is written to."""
+    with lock_of(target):
+        if type(target).__module__.startswith("xarray.") and hasattr(target, "get_array"):
+            target = target.get_array()
+        elif type(target).__module__.startswith("xarray.") and hasattr(target, "get_variable"):
+            target = target.get_variable()
+        if hasattr(target, "get_dims"):
+            return [axis for axis, one in enumerate(target.get_dims()) if one.isunlimited()]
+    return [0] if getattr(target, "isrec", False) else []  # SciPy's
+
+
+def _grown(shape: Any, unlimited: list[int], parts: list[Any], written: tuple[int, ...]) -> tuple[int, ...]:
+    """Return a shape whose unlimited axes end where the writing does, unless indices count from their end."""
+    found, lengths = list(shape), iter(written)
+    for axis, part in enumerate(parts):
+        length = 1 if isinstance(part, Integral) else next(lengths, 0)
+        if axis not in unlimited:
+            continue
+        if not isinstance(part, slice):
+            found[axis] = max(found[axis], int(np.max(part, initial=-1)) + 1)
+        elif min(part.start or 0, part.stop or 0, part.step or 1) >= 0:
+            found[axis] = (part.start or 0) + length * (part.step or 1) if part.stop is None else part.stop
+    return tuple(found)
 
 
 def _places(part: Any, length: int) -> Any:
@@ -151,6 +277,12 @@ def _written(source: Array, target: Any, region: list[Any], lock: Any, reads: bo
     def write(block: tuple[int, ...], blocks: list[Any]) -> Any:
         spans = iter([slice(cut[place], cut[place + 1]) for cut, place in zip(cuts, block, strict=True)])
         part = tuple(one if isinstance(one, int) else _slice(one[next(spans)]) for one in region)
+        if blocks[0].dtype != source.dtype and getattr(getattr(target, "dtype", None), "kind", "") in (
+            "S",
+            "U",
+        ):
+            # The target may have been made for a width that was not known yet.
+            _check_fit(blocks[0], target.dtype)
         with holding(lock), lock_of(target):
             target[part] = blocks[0]
             return target[part] if reads else np.zeros((1,) * len(block), bool)
@@ -159,6 +291,14 @@ def _written(source: Array, target: Any, region: list[Any], lock: Any, reads: bo
     chunks = source.chunks if reads else [(1,) * len(parts) for parts in source.chunks]
     dtype = getattr(target, "dtype", source.dtype) if reads else np.dtype(bool)
     return call_blocks(write, "store", [(source, letters)], letters, chunks, dtype)
+
+
+def _check_fit(text: Any, dtype: np.dtype[Any]) -> None:
+    if not np.array_equal(text.astype(dtype), text.astype(dtype.kind)):
+        raise ValueError(
+            f"the text turned out to be {text.dtype}, which does not fit into the target's {dtype}; "
+            "give it a width first, by x.astype('U20') for example"
+        )
 
 
 def _knows_masks(target: Any) -> bool:
