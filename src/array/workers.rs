@@ -3,6 +3,8 @@
 //! Nobody can stop a function, a file read or a matrix product. So the caller only waits, and gives up at
 //! once when the observer says so: after Ctrl-C, for example. The threads then end by themselves.
 
+use std::any::Any;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
@@ -40,8 +42,8 @@ impl Drop for Running {
     }
 }
 
-/// Runs `work` on this many other threads, and returns when all have ended or the observer fails. `share`
-/// returns the finished share of the work.
+/// Runs `work` on this many other threads, and returns when all have ended, one has panicked or the observer
+/// fails. `share` returns the finished share of the work.
 pub(super) fn watched(
     threads: usize,
     watch: &dyn ComputeObserver,
@@ -49,15 +51,17 @@ pub(super) fn watched(
     work: impl Fn() + Send + Sync + 'static,
 ) -> Result<(), ComputeError> {
     let work = Arc::new(work);
-    let (ended, all_ended) = mpsc::channel::<()>();
+    let (ended, all_ended) = mpsc::channel::<FunctionFailure>();
     for number in 0..threads {
         let (work, ended, running) = (Arc::clone(&work), ended.clone(), Running::new());
         let started =
             thread::Builder::new().name("coterie-array".into()).stack_size(STACK).spawn(move || {
                 let _running = running;
-                // The sender is dropped after the work, or by a panic in it.
-                let _ended = ended;
-                work();
+                // A panic leaves a part of the result unwritten, so the caller has to learn of it.
+                if let Err(panic) = catch_unwind(AssertUnwindSafe(|| work())) {
+                    let _ = ended.send(message(&*panic).into());
+                }
+                drop(ended);
             });
         if started.is_err() && number == 0 {
             return Err(ComputeError::NoMemory(ByteCount(0), "a thread".into()));
@@ -66,12 +70,17 @@ pub(super) fn watched(
     drop((work, ended));
     loop {
         match all_ended.recv_timeout(LOOK) {
-            Ok(()) | Err(RecvTimeoutError::Timeout) => {
-                watch.on_progress(share()).map_err(ComputeError::Failed)?;
-            }
+            Ok(panic) => return Err(ComputeError::Failed(panic)),
+            Err(RecvTimeoutError::Timeout) => watch.on_progress(share()).map_err(ComputeError::Failed)?,
             Err(RecvTimeoutError::Disconnected) => return Ok(()),
         }
     }
+}
+
+/// Returns what a panic says.
+fn message(panic: &(dyn Any + Send)) -> &str {
+    let text = panic.downcast_ref::<String>().map(String::as_str);
+    text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("a thread of the engine panicked")
 }
 
 /// Passes on what another thread's observer says.
