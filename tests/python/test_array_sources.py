@@ -23,7 +23,7 @@ from dask.graph_manipulation import bind
 
 import coterie
 import coterie.array as da
-from coterie._coterie import ArrayNode, array_compute
+from coterie._coterie import ArrayNode, array_compute, array_wait
 
 # ── netCDF ───────────────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -591,6 +591,7 @@ def test_a_panic_on_a_thread_of_the_engine_reaches_the_caller() -> None:
     broken = ArrayNode.call(lambda *_: np.zeros(2), "broken", inputs, [4], "<f8", [[0, 2, 4]])
     with pytest.raises(coterie.InternalError):
         array_compute([broken], 2)
+    array_wait()
 
 
 # ── Targets ──────────────────────────────────────────────────────────────────────────────────────────────────────────

@@ -218,8 +218,8 @@ class Array:
                 "copy=False is not possible: an array that is not computed yet has no memory to share"
             )
         found = self.compute()
-        if self.dtype == object and not self.ndim and not is_masked(self):
-            element, found = found, np.empty((), object)  # whatever it is: text, or a list
+        if self.dtype == object and not self.ndim and isinstance(found, (str, bytes)):
+            element, found = found, np.empty((), object)  # else its width would pass for that of a dtype
             found[()] = element
         found = np.asanyarray(found)
         return found if dtype is None else found.astype(dtype, copy=False)

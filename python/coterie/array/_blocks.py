@@ -329,7 +329,7 @@ def _after_inputs(
         if isinstance(array._deferred, Filtered):
             running.count(counted)
         if is_deferred(counted) or counted.numblocks != array.numblocks:
-            whole = np.asarray(counted, order="C")
+            whole = np.asarray(counted, object if array.dtype == object else None, order="C")
             parts = tuple(map(_completed, array.chunks, whole.shape))
             if array.dtype.hasobject:
                 # The engine divides the indices of the objects.
