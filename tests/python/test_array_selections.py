@@ -369,3 +369,8 @@ def test_what_has_a_known_shape_again_is_an_array_like_others() -> None:
     assert da.groupby_reduce(y, [0, 0], "sum")[0].compute().tolist() == [4.25]
     assert da.sort(-y).compute().tolist() == [-2.5, -1.75]
     assert da.push(y, 1, 0).compute().tolist() == [1.75, 2.5]
+
+
+def test_numpy_does_not_take_a_mask_of_one_element_for_a_position() -> None:
+    for chosen in (False, True):
+        assert np.array([7])[da.from_array(np.array([chosen]))].tolist() == [7] * chosen

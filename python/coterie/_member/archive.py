@@ -258,7 +258,9 @@ class _Archiver:
     ) -> None:
         self._client, self._place, self._identity = client, place, identity
         self._every, self._keep = every, keep
-        self._copied = -math.inf
+        # When the last full copy was made, so that not each outage adds one.
+        made = max((copy.time / 1000 for copy in place.pieces("full")), default=-math.inf)
+        self._copied = time.monotonic() - (time.time() - made)
         noted = place.identity() if place.has("identity") else {}
         # The changes up to this revision are in the archive.
         self._revision: int = noted.get("revision", 0)

@@ -267,6 +267,9 @@ class Array:
         return complex(self._scalar(complex))
 
     def __index__(self) -> int:
+        # NumPy would take a mask of one element for a position.
+        if self.dtype == bool:
+            raise TypeError("an array of booleans is no position: compute a mask before NumPy selects by it")
         return int(self._scalar(operator.index))
 
     # ── The array API standard ──────────────────────────────────────────────────────────────────────────────────────

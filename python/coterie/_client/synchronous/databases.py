@@ -480,7 +480,7 @@ class DatabaseTransaction:
     def _release(self) -> None:
         """Give up the coordinator's lock, so that `recover` takes its parts as those of a dead process."""
         lock = self._coordinator.lock
-        lock._patience = LAST_STEP  # after that, the client keeps trying in the background
+        lock._request_seconds = LAST_STEP  # after that, the client keeps trying in the background
         try:
             lock.release()
         except BaseException as error:  # noqa: BLE001 - the caller raises an interruption
