@@ -20,7 +20,7 @@ np.float64(2000000.0)
 # ruff: noqa: F403 - each module says in its `__all__` what is public
 
 import importlib as _importlib
-from typing import TYPE_CHECKING
+import typing as _typing
 
 try:
     import numpy as _  # noqa: F401, ICN001 - the first import, so that its absence is explained
@@ -150,7 +150,7 @@ __all__ += _ufuncs.__all__
 
 __array_api_version__ = "2024.12"
 
-if TYPE_CHECKING:
+if _typing.TYPE_CHECKING:
     from coterie.array import standard as standard
 else:
 
