@@ -20,7 +20,7 @@ np.float64(2000000.0)
 # ruff: noqa: F403 - each module says in its `__all__` what is public
 
 import importlib as _importlib
-import typing as _typing
+from typing import TYPE_CHECKING
 
 try:
     import numpy as _  # noqa: F401, ICN001 - the first import, so that its absence is explained
@@ -150,7 +150,7 @@ __all__ += _ufuncs.__all__
 
 __array_api_version__ = "2024.12"
 
-if _typing.TYPE_CHECKING:
+if TYPE_CHECKING:
     from coterie.array import standard as standard
 else:
 
@@ -158,3 +158,6 @@ else:
         if name == "standard":  # it is built on this module, so it is imported at its first use
             return _importlib.import_module(f"{__name__}.standard")
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+del TYPE_CHECKING  # so that completion does not offer it
