@@ -1,8 +1,9 @@
 """Measures what roles and the audit trail cost: three members in processes on loopback, and a client beside them.
 
-    python benches/bench_operations.py [--puts 200000] [--rounds 7]
+    python benches/bench_operations.py [--puts 10000] [--rounds 150]
 
-The clusters take turns, and the figures are medians of the rounds. Format 3 has neither callers nor a hash of the trail,
+The clusters take short turns in random order, because the machine's speed varies. Ratios and differences are medians of
+those within a round. Format 3 has neither callers nor a hash of the trail,
 so it shows what these cost when nobody uses them. Targets: an audit file costs at most 5 % of the rate of puts, and
 1,000 rules at most a microsecond of a request.
 """
@@ -12,6 +13,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import random
 import tempfile
 import time
 from pathlib import Path
@@ -26,8 +28,8 @@ IN_FLIGHT = 256
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--puts", type=int, default=200_000, help="in each round")
-    parser.add_argument("--rounds", type=int, default=7)
+    parser.add_argument("--puts", type=int, default=10_000, help="in each round")
+    parser.add_argument("--rounds", type=int, default=150)
     chosen = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
         settings = {
@@ -46,18 +48,22 @@ def main() -> None:
             admin.roles.enable()
         secrets["1,000 rules"] = _coterie.named_secret("ann", "coterie", secrets["1,000 rules"]).encode()
         found: dict[str, list[tuple[float, float]]] = {name: [] for name in clusters}
+        order = random.Random(1)
         for _ in range(chosen.rounds):
-            for name, cluster in clusters.items():
+            for name, cluster in order.sample(list(clusters.items()), len(clusters)):
                 before = processor_seconds(cluster)
                 seconds = asyncio.run(put(cluster.url, secrets[name], chosen.puts))
                 found[name].append(
                     (chosen.puts / seconds, (processor_seconds(cluster) - before) / 3 / chosen.puts)
                 )
-    print(f"{'':12} {'puts a second':>14} {'of default':>11} {'µs of a member for each':>24}")
+    print(
+        f"{'':12} {'puts a second':>14} {'of default':>11} {'µs of a member for each':>24} {'above default':>14}"
+    )
     for name, rounds in found.items():
         ratio = median(own[0] / usual[0] for own, usual in zip(rounds, found["default"], strict=True))
+        more = median(own[1] - usual[1] for own, usual in zip(rounds, found["default"], strict=True))
         rate, cost = (median(column) for column in zip(*rounds, strict=True))
-        print(f"{name:12} {rate:14,.0f} {ratio:11.3f} {cost * 1e6:24.2f}")
+        print(f"{name:12} {rate:14,.0f} {ratio:11.3f} {cost * 1e6:24.2f} {more * 1e6:14.2f}")
 
 
 async def put(url: str, secret: bytes, count: int) -> float:
