@@ -3,9 +3,7 @@
 use super::leader::Transfer;
 use super::machine::Raft;
 use super::progress::ProgressState;
-use super::{
-    Membership, MembershipChange, RaftAnswer, RaftError, RaftMessage, RaftRole, RaftTimer, RunPayload,
-};
+use super::{Membership, MembershipChange, RaftAnswer, RaftError, RaftMessage, RaftTimer, RunPayload};
 use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::Outbox;
 use crate::base::time::Instant;
@@ -16,18 +14,41 @@ use std::sync::Arc;
 const BEHIND_MAX: u64 = 4096;
 
 impl Raft {
+    pub(super) fn request_change(
+        &mut self,
+        id: RequestId,
+        changes: &[MembershipChange],
+        deadline: Instant,
+        out: &mut Outbox<Self>,
+    ) {
+        if !self.deferred_changes.is_empty() && !self.gives_up_newcomers(changes) {
+            out.answer(id, Err(RaftError::ChangeInProgress));
+            return;
+        }
+        let why = self.timeout_error();
+        let given_up = std::mem::take(&mut self.deferred_changes);
+        match self.begin_change(changes, out) {
+            Ok(()) => {
+                if let Some((before, _)) = self.change.replace((id, deadline)) {
+                    out.answer(before, Err(why));
+                }
+                self.await_deadline(deadline, out);
+            }
+            // The pending change goes on: a refused request changes nothing.
+            Err(error) => {
+                self.deferred_changes = given_up;
+                out.answer(id, Err(error));
+            }
+        }
+    }
+
     /// Appends the joint membership that begins a change.
-    pub(super) fn begin_change(
+    fn begin_change(
         &mut self,
         changes: &[MembershipChange],
         out: &mut Outbox<Self>,
     ) -> Result<(), RaftError> {
-        if self.role != RaftRole::Leader {
-            return Err(RaftError::NotLeader { term: self.hard.term, leader: self.leader });
-        }
-        if let Some(transfer) = self.transfer {
-            return Err(RaftError::Transferring { to: transfer.to });
-        }
+        self.check_leadership()?;
         let (index, membership) = self.membership_entry().clone();
         // One change at a time, and only once an entry of this term is committed: then no change of an
         // earlier leader can come back (Ongaro's correction of the single-server change, raft-dev 2015).
@@ -87,7 +108,7 @@ impl Raft {
 
     /// Whether these changes remove a member that a pending change was to make a voter, so that the pending
     /// change can be given up.
-    pub(super) fn gives_up_newcomers(&self, changes: &[MembershipChange]) -> bool {
+    fn gives_up_newcomers(&self, changes: &[MembershipChange]) -> bool {
         let is_newcomer = |id| {
             self.deferred_changes
                 .iter()
@@ -104,7 +125,7 @@ impl Raft {
     fn learners_have_caught_up(&self, changes: &[MembershipChange]) -> Result<(), RaftError> {
         for change in changes {
             let MembershipChange::AddVoter(id, _) = *change else { continue };
-            let Some(peer) = self.peers.iter().find(|peer| peer.id == id) else { continue };
+            let Some(peer) = self.peer(id) else { continue };
             let entries = self.log.last().index - peer.matched;
             if peer.stage != ProgressState::Replicate && !self.membership().is_voter(id)
                 || entries > BEHIND_MAX
@@ -146,10 +167,8 @@ impl Raft {
     }
 
     pub(super) fn request_transfer(&mut self, id: RequestId, to: NodeId, out: &mut Outbox<Self>) {
-        if self.role != RaftRole::Leader {
-            self.refuse(id, out);
-        } else if let Some(transfer) = self.transfer {
-            out.answer(id, Err(RaftError::Transferring { to: transfer.to }));
+        if let Err(error) = self.check_leadership() {
+            out.answer(id, Err(error));
         } else if to == self.id || self.membership().weight(to).is_none_or(|weight| weight == 0) {
             out.answer(id, Err(RaftError::NoTarget { to }));
         } else {
@@ -205,10 +224,8 @@ impl Raft {
         if let Some(id) = self.transfer_request.take() {
             out.answer(id, Err(RaftError::Unknown));
         }
-        if let Some(transfer) = self.transfer.take()
-            && let Some(id) = transfer.request
-        {
-            out.answer(id, Err(if transfer.told { RaftError::Unknown } else { RaftError::TimedOut }));
+        if let Some(Transfer { request: Some(id), told, .. }) = self.transfer.take() {
+            out.answer(id, Err(if told { RaftError::Unknown } else { RaftError::TimedOut }));
         }
     }
 

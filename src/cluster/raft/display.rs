@@ -2,10 +2,7 @@
 
 use std::fmt::{Display, Formatter, Result};
 
-use super::{
-    CommandBatch, Entries, Heartbeat, Membership, Position, RaftRole, RaftTimer, Run, RunPayload, Snapshot,
-    SnapshotId,
-};
+use super::{CommandBatch, Entries, Heartbeat, Membership, Position, Run, RunPayload, Snapshot, SnapshotId};
 use crate::base::line::{LineDisplay, LineValue, displayed};
 
 impl Display for Snapshot {
@@ -64,18 +61,6 @@ impl Display for Membership {
     }
 }
 
-impl Display for RaftRole {
-    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        std::fmt::Debug::fmt(self, f)
-    }
-}
-
-impl Display for RaftTimer {
-    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        std::fmt::Debug::fmt(self, f)
-    }
-}
-
 /// A line omits the field if there are no entries.
 impl LineValue for Entries {
     fn line(&self, f: &mut Formatter<'_>) -> Result {
@@ -87,14 +72,14 @@ impl LineValue for Entries {
     }
 }
 
-displayed!(Heartbeat, Membership, Position, RaftRole, Snapshot, SnapshotId);
+displayed!(Heartbeat, Membership, Position, Snapshot, SnapshotId);
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::base::id::NodeId;
     use crate::base::time::Instant;
-    use crate::cluster::raft::{HardState, RaftEvent, RaftMessage, RaftRecord};
+    use crate::cluster::raft::{HardState, RaftEvent, RaftMessage, RaftRecord, RaftRole};
 
     #[test]
     fn an_append_says_what_is_unusual_about_it() {

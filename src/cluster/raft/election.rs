@@ -40,11 +40,9 @@ impl Raft {
     fn election_wait(&mut self) -> Duration {
         let timeout = self.settings.election_timeout.max(self.vote_round()).as_nanos() as u64;
         let drawn = timeout + self.random.below(timeout);
-        let (weight, heaviest) = {
-            let membership = self.membership();
-            (u64::from(membership.weight(self.id).unwrap_or(0)), u64::from(membership.weight_max()))
-        };
-        let lightness = (heaviest - weight.min(heaviest)) * timeout / heaviest.max(1);
+        let weight = u64::from(self.membership().weight(self.id).unwrap_or(0));
+        let heaviest = u64::from(self.membership().weight_max());
+        let lightness = (heaviest - weight) * timeout / heaviest.max(1);
         self.election_wait_min = Duration::from_nanos(timeout + lightness);
         Duration::from_nanos(drawn + lightness)
     }
@@ -54,7 +52,7 @@ impl Raft {
     fn backoff(&mut self) -> Duration {
         let timeout = self.settings.election_timeout.as_nanos() as u64;
         let (least, most) = (timeout / 60, timeout / 15);
-        let drawn = least + self.random.below((most - least).max(1));
+        let drawn = least + self.random.below(most - least);
         Duration::from_nanos((drawn << self.attempts.min(5)).min(timeout * 2)) + self.vote_round()
     }
 
@@ -76,12 +74,12 @@ impl Raft {
         self.set(RaftTimer::Election, self.now + wait, out);
     }
 
-    /// Lets this member campaign soon, after a random pause: other members may have the same evidence at the
-    /// same moment.
-    pub(super) fn campaign_soon(&mut self, out: &mut Outbox<Self>) {
+    /// Lets this member campaign soon after `earliest`. The pause is random, because other members may have the
+    /// same evidence at the same moment, or wait for the end of the same lease.
+    pub(super) fn campaign_after(&mut self, earliest: Instant, out: &mut Outbox<Self>) {
         let window = self.settings.election_timeout.as_nanos() as u64 / 30;
-        let pause = Duration::from_nanos(self.random.below(window.max(1)));
-        self.set(RaftTimer::Election, self.now + pause, out);
+        let pause = Duration::from_nanos(self.random.below(window));
+        self.set(RaftTimer::Election, earliest + pause, out);
     }
 
     /// Lets a deposed leader campaign again soon. It may be the only member that can win at once: its
@@ -92,14 +90,6 @@ impl Raft {
         self.attempts = 0;
         let pause = self.backoff();
         self.set(RaftTimer::Election, self.now + pause, out);
-    }
-
-    /// Lets this member campaign after the lease has run out, plus a random pause: all members that granted
-    /// the lease wait for the same moment.
-    fn campaign_after_the_lease(&mut self, out: &mut Outbox<Self>) {
-        let window = self.settings.election_timeout.as_nanos() as u64 / 30;
-        let pause = Duration::from_nanos(self.random.below(window.max(1)));
-        self.set(RaftTimer::Election, self.lease_promise.end() + pause, out);
     }
 
     /// Whether this member may lead. Learners and voters of weight 0 never campaign. But a voter whose
@@ -123,7 +113,7 @@ impl Raft {
             }
             _ if !self.may_campaign() => self.await_leader(out),
             // A lease forbids any vote, also a candidate's vote for itself.
-            _ if self.is_leased(None) => self.campaign_after_the_lease(out),
+            _ if self.is_leased(None) => self.campaign_after(self.lease_promise.end(), out),
             _ if self.settings.pre_vote => self.ask_for_pre_votes(out),
             _ => self.campaign(None, out),
         }
@@ -148,7 +138,9 @@ impl Raft {
         self.leader = None;
         self.forwarded_reads.forward_again(&mut self.local_reads);
         let message = RaftMessage::RequestPreVote { term: self.hard.term + 1, last: self.log.last() };
-        self.ask_voters(&message, |to, message, out| out.send(to, message), out);
+        for voter in self.other_voters() {
+            out.send(voter, message.clone());
+        }
         let pause = self.backoff();
         self.set(RaftTimer::Election, self.now + pause, out);
         // Answers to earlier requests for pre-votes are out of date (raft-rs#83).
@@ -156,15 +148,8 @@ impl Raft {
         self.count_pre_vote(self.id, true, out);
     }
 
-    fn ask_voters(
-        &self,
-        message: &RaftMessage,
-        mut ask: impl FnMut(NodeId, RaftMessage, &mut Outbox<Self>),
-        out: &mut Outbox<Self>,
-    ) {
-        for voter in self.membership().each_voter().filter(|voter| *voter != self.id) {
-            ask(voter, message.clone(), out);
-        }
+    fn other_voters(&self) -> impl Iterator<Item = NodeId> {
+        self.membership().each_voter().filter(|voter| *voter != self.id)
     }
 
     fn count_pre_vote(&mut self, from: NodeId, granted: bool, out: &mut Outbox<Self>) {
@@ -204,10 +189,9 @@ impl Raft {
         let term = self.hard.term;
         let message = RaftMessage::RequestVote { term, last: self.log.last(), transfer };
         let early = mutant!(self, VoteRequestBeforeItsRecord);
-        let ask = |to, message, out: &mut Outbox<Self>| {
-            if early { out.send(to, message) } else { out.promise(to, message) }
-        };
-        self.ask_voters(&message, ask, out);
+        for voter in self.other_voters() {
+            if early { out.send(voter, message.clone()) } else { out.promise(voter, message.clone()) }
+        }
         // The own vote also counts only once it is durable. In a cluster of one member, this vote alone wins.
         out.promise(self.id, RaftMessage::Vote { term, granted: true });
         if early {
@@ -216,7 +200,7 @@ impl Raft {
         // Waits half an election time-out to a whole one, and longer after each attempt, because disks and
         // links may be slow.
         let half = self.settings.election_timeout.as_nanos() as u64 / 2;
-        let wait = (half + self.random.below(half.max(1))) << self.attempts.min(3);
+        let wait = (half + self.random.below(half)) << self.attempts.min(3);
         self.set(RaftTimer::Election, self.now + Duration::from_nanos(wait), out);
     }
 
@@ -378,11 +362,9 @@ impl Raft {
             out.send(from, RaftMessage::Vote { term, granted });
             return;
         }
-        if self.role != RaftRole::Follower {
-            // Answers to this member's own requests no longer count, because it votes for another candidate.
-            self.role = RaftRole::Follower;
-            self.votes.clear();
-        }
+        // Answers to this member's own requests no longer count, because it votes for another candidate.
+        self.role = RaftRole::Follower;
+        self.votes.clear();
         self.vote_for(from);
         self.persist_hard_state(out);
         if mutant!(self, VoteBeforeItsRecord) {
@@ -439,10 +421,9 @@ impl Raft {
     pub(super) fn answer_beat(&mut self, to: NodeId, beat: Heartbeat, out: &mut Outbox<Self>) {
         let term = self.hard.term;
         if let Some(lease) = self.settings.lease {
-            let until = self.now + lease.length + lease.drift;
-            let given = self.lease_promise.given.max((term, beat.round));
-            let until = self.lease_promise.until.max(until);
-            self.lease_promise = LeasePromise { until, given, ..self.lease_promise };
+            let promise = &mut self.lease_promise;
+            promise.until = promise.until.max(self.now + lease.length + lease.drift);
+            promise.given = promise.given.max((term, beat.round));
         }
         out.send(to, RaftMessage::HeartbeatResponse { term, beat, lease: self.settings.lease.is_some() });
     }
@@ -474,7 +455,7 @@ impl Raft {
                 self.lease_promise = LeasePromise::default();
             }
             if self.may_campaign() {
-                self.campaign_soon(out);
+                self.campaign_after(self.now, out);
             }
         }
     }

@@ -2,10 +2,11 @@
 //! quorum still follows (§6.2).
 
 use std::sync::Arc;
-use std::time::Duration;
 
+use super::log::Log;
 use super::machine::Raft;
 use super::progress::{FollowerProgress, ProgressState};
+use super::reads::ReadOrigin;
 use super::{
     CommandBatch, CommandBatchBuilder, Entries, Heartbeat, Index, Position, RaftAnswer, RaftError,
     RaftMessage, RaftRecord, RaftRole, RaftTimer, Run, RunPayload,
@@ -24,6 +25,18 @@ pub(super) struct PendingProposal {
     pub(super) id: RequestId,
     pub(super) at: Position,
     pub(super) deadline: Instant,
+}
+
+impl PendingProposal {
+    /// Returns the outcome of the proposal, once the entry at its index is committed.
+    fn outcome(&self, log: &Log) -> Result<RaftAnswer, RaftError> {
+        match log.term_at(self.at.index) {
+            Some(term) if term == self.at.term => Ok(RaftAnswer::Committed(self.at)),
+            Some(_) => Err(RaftError::Overwritten),
+            // A snapshot has replaced this part of the log.
+            None => Err(RaftError::Unknown),
+        }
+    }
 }
 
 /// A leadership transfer in progress (§3.10).
@@ -45,8 +58,7 @@ impl Raft {
         self.unset(RaftTimer::Election);
         // The log also decides proposals from an earlier term in which this member led, but not in one order
         // with the new ones.
-        let orphans = self.pending.drain(..);
-        self.earlier_proposals.extend(orphans);
+        self.earlier_proposals.extend(self.pending.drain(..));
         if !mutant!(self, TransferOutlivesItsTerm) {
             self.transfer = None;
         }
@@ -64,12 +76,10 @@ impl Raft {
         // Entries of earlier terms are committed only by an entry of the leader's own term (§3.6.2), so the
         // leader appends one at once.
         self.append_entry(RunPayload::Blank, out);
-        let now = self.now;
-        self.set(RaftTimer::Quorum, now + self.settings.election_timeout, out);
+        self.set(RaftTimer::Quorum, self.now + self.settings.election_timeout, out);
         self.send_heartbeats(out);
-        let local = std::mem::take(&mut self.local_reads);
-        for read in local {
-            self.gather_local_read(read);
+        for read in std::mem::take(&mut self.local_reads) {
+            self.gather_read(ReadOrigin::Local(read));
         }
     }
 
@@ -80,7 +90,7 @@ impl Raft {
         self.peers.retain(|peer| membership.contains(peer.id));
         let next = self.term_start.max(self.log.base().index + 1);
         for member in membership.each() {
-            if member != self.id && self.peers.iter().all(|peer| peer.id != member) {
+            if member != self.id && self.peer(member).is_none() {
                 self.peers.push(FollowerProgress::new(member, joined, next));
             }
         }
@@ -91,7 +101,7 @@ impl Raft {
         // These proposals have not reached the log: they had no effect, and the client may ask the next
         // leader.
         for (id, _, _) in std::mem::take(&mut self.proposal_batch) {
-            self.refuse(id, out);
+            out.answer(id, Err(self.not_leader()));
         }
         self.gathered_bytes = 0;
         self.deferred_changes.clear();
@@ -101,11 +111,9 @@ impl Raft {
         }
         if mutant!(self, TransferOutlivesItsTerm) {
             self.unset(RaftTimer::Transfer);
-        } else if let Some(transfer) = self.transfer.take() {
+        } else if let Some(Transfer { request: Some(id), .. }) = self.transfer.take() {
             // The outcome shows once the next leader is known.
-            if let Some(id) = transfer.request {
-                self.transfer_request = Some(id);
-            }
+            self.transfer_request = Some(id);
         }
         self.reads_to_local();
         self.peers.clear();
@@ -118,6 +126,14 @@ impl Raft {
         self.peers.iter().position(|peer| peer.id == id)
     }
 
+    pub(super) fn peer(&self, id: NodeId) -> Option<&FollowerProgress> {
+        self.peers.iter().find(|peer| peer.id == id)
+    }
+
+    pub(super) fn peer_mut(&mut self, id: NodeId) -> Option<&mut FollowerProgress> {
+        self.peers.iter_mut().find(|peer| peer.id == id)
+    }
+
     pub(super) fn propose(
         &mut self,
         id: RequestId,
@@ -125,10 +141,6 @@ impl Raft {
         deadline: Instant,
         out: &mut Outbox<Self>,
     ) {
-        if self.role != RaftRole::Leader {
-            self.refuse(id, out);
-            return;
-        }
         if let Err(error) = self.may_propose(&commands, deadline) {
             out.answer(id, Err(error));
             return;
@@ -139,11 +151,9 @@ impl Raft {
     }
 
     fn may_propose(&self, commands: &CommandBatch, deadline: Instant) -> Result<(), RaftError> {
+        self.check_leadership()?;
         let settings = &self.settings;
         let bytes = commands.bytes().len();
-        if let Some(transfer) = self.transfer {
-            return Err(RaftError::Transferring { to: transfer.to });
-        }
         let limit = settings.entry_bytes_max;
         let too_large = |size: usize| Err(RaftError::TooLarge { bytes: size, limit });
         if commands.is_empty() {
@@ -236,17 +246,12 @@ impl Raft {
 
     /// Commits the entries that a quorum has stored, if the last of them is of the current term (§3.6.2).
     pub(super) fn try_commit(&mut self, out: &mut Outbox<Self>) {
-        let membership = Arc::clone(self.membership());
-        let (own, stored) = (self.id, self.stored);
-        let matched = |id| {
-            if id == own { stored } else { self.peer_at(id).map_or(0, |at| self.peers[at].matched) }
-        };
-        let reached = membership.reached(matched).unwrap_or(0);
+        let matched = |id| if id == self.id { self.stored } else { self.matched(id) };
+        let reached = self.membership().reached(matched).unwrap_or(0);
         #[cfg(feature = "mutants")]
         let reached = if mutant!(self, MatchAboveTheQuorum) {
-            let above =
-                self.peers.iter().map(|peer| peer.matched).chain([stored]).filter(|&m| m > reached).min();
-            above.unwrap_or(reached)
+            let all = self.peers.iter().map(|peer| peer.matched).chain([self.stored]);
+            all.filter(|&matched| matched > reached).min().unwrap_or(reached)
         } else {
             reached
         };
@@ -270,7 +275,7 @@ impl Raft {
             let has_news = peer.next <= self.log.last().index
                 || peer.told < self.commit
                 || peer.stage == ProgressState::Probe { sent: false };
-            if !has_news || !self.send_append(at, None, true, out) || peer_is_told(&self.peers[at], self) {
+            if !has_news || !self.send_append(at, None, true, out) {
                 return;
             }
         }
@@ -370,18 +375,8 @@ impl Raft {
     fn send_bare_beat(&self, at: usize, beat: Heartbeat, out: &mut Outbox<Self>) {
         let peer = &self.peers[at];
         let (term, matched, joined) = (self.hard.term, peer.matched, peer.joined);
-        let previous = Position::default();
-        let empty = Entries::new();
-        let message = RaftMessage::Append {
-            term,
-            previous,
-            commit: 0,
-            matched,
-            joined,
-            beat: Some(beat),
-            entries: empty,
-        };
-        out.send(peer.id, message);
+        let (previous, beat, entries) = (Position::default(), Some(beat), Entries::new());
+        out.send(peer.id, RaftMessage::Append { term, previous, commit: 0, matched, joined, beat, entries });
     }
 
     pub(super) fn own_disk_has(&mut self, last: Index) {
@@ -400,8 +395,7 @@ impl Raft {
         out: &mut Outbox<Self>,
     ) {
         let last = self.log.last().index;
-        let Some(at) = self.peer_at(from) else { return };
-        let peer = &mut self.peers[at];
+        let Some(peer) = self.peer_mut(from) else { return };
         // The answer is from before the peer was removed and added again; the peer may have started anew with
         // an empty disk.
         if peer.joined != joined || matched > last {
@@ -416,7 +410,7 @@ impl Raft {
 
     pub(super) fn peer_rejected(&mut self, from: NodeId, previous: Index, hint: Position, joined: Index) {
         let Some(at) = self.peer_at(from) else { return };
-        let peer = &self.peers[at];
+        let peer = &mut self.peers[at];
         let stale = match peer.stage {
             ProgressState::Replicate => previous < peer.matched || previous >= peer.next,
             ProgressState::Probe { .. } => previous + 1 != peer.next,
@@ -427,19 +421,17 @@ impl Raft {
         }
         // The peer has lost entries that it had acknowledged (its disk has damaged the last batch): only its
         // present log counts.
-        let peer = &mut self.peers[at];
         peer.matched = peer.matched.min(hint.index);
         // Entries of a later term than the hint's cannot match, so whole terms are skipped at once.
         let agreement = self.log.agreement(hint.index.min(previous.saturating_sub(1)), hint.term);
         let next = agreement.map_or_else(|| self.log.base().index, |position| position.index + 1);
-        self.peers[at].probe(next);
+        peer.probe(next);
     }
 
     pub(super) fn peer_heard(&mut self, from: NodeId, beat: Option<Heartbeat>, lease: bool) {
         let (now, round, floor) = (self.now, self.round, self.lease_floor);
         let late = mutant!(self, LeaseCountsFromTheAnswer);
-        let Some(at) = self.peer_at(from) else { return };
-        let peer = &mut self.peers[at];
+        let Some(peer) = self.peer_mut(from) else { return };
         peer.active = true;
         let Some(beat) = beat.filter(|beat| beat.round <= round && beat.sent <= now) else { return };
         peer.round = peer.round.max(beat.round);
@@ -455,18 +447,14 @@ impl Raft {
 
     pub(super) fn peer_is_gone(&mut self, peer: NodeId) {
         // Entries on their way to the peer may be lost.
-        if let Some(peer) = self.peers.iter_mut().find(|progress| progress.id == peer)
-            && peer.stage == ProgressState::Replicate
-        {
+        if let Some(peer) = self.peer_mut(peer).filter(|peer| peer.stage == ProgressState::Replicate) {
             peer.probe(peer.matched + 1);
             peer.stage = ProgressState::Probe { sent: true };
         }
     }
 
     pub(super) fn peer_is_back(&mut self, peer: NodeId) {
-        if let Some(peer) = self.peers.iter_mut().find(|progress| progress.id == peer)
-            && let ProgressState::Probe { sent } = &mut peer.stage
-        {
+        if let Some(ProgressState::Probe { sent }) = self.peer_mut(peer).map(|peer| &mut peer.stage) {
             *sent = false;
         }
     }
@@ -477,8 +465,7 @@ impl Raft {
         if self.role != RaftRole::Leader {
             return;
         }
-        let own = self.id;
-        let active = |id| Some(id == own || self.peer_at(id).is_some_and(|at| self.peers[at].active));
+        let active = |id| Some(id == self.id || self.peer(id).is_some_and(|peer| peer.active));
         let followed = self.membership().vote(active) == VoteResult::Won;
         self.peers.iter_mut().for_each(|peer| peer.active = false);
         if self.settings.check_quorum && !followed {
@@ -489,11 +476,6 @@ impl Raft {
         self.hand_over_if_the_disk_stalls(out);
     }
 
-    /// Whether the promises of a quorum to vote for nobody are still in force.
-    pub(super) fn lease_valid(&self) -> bool {
-        self.lease_end().is_some_and(|end| self.now < end)
-    }
-
     /// Returns until when a quorum has promised to vote for nobody. `None` without such promises, and during
     /// a transfer.
     pub(super) fn lease_end(&self) -> Option<Instant> {
@@ -501,55 +483,36 @@ impl Raft {
         if self.role != RaftRole::Leader || self.transfer.is_some() {
             return None;
         }
-        let (own, now) = (self.id, self.now);
-        let leased = |id| {
-            if id == own { now } else { self.peer_at(id).map_or(Instant::ZERO, |at| self.peers[at].leased) }
-        };
+        let leased_by = |id| self.peer(id).map_or(Instant::ZERO, |peer| peer.leased);
+        let leased = |id| if id == self.id { self.now } else { leased_by(id) };
         let since = self.membership().reached(leased).filter(|since| *since > Instant::ZERO)?;
         Some(since + lease.length)
     }
 
     /// Answers the proposals whose outcome the log now decides.
     pub(super) fn answer_decided(&mut self, out: &mut Outbox<Self>) {
-        while let Some(waiting) = self.pending.front().copied() {
-            if waiting.at.index > self.last_applied {
-                break;
-            }
+        let applied = self.last_applied;
+        while let Some(waiting) = self.pending.front().filter(|waiting| waiting.at.index <= applied) {
+            out.answer(waiting.id, waiting.outcome(&self.log));
             self.pending.pop_front();
-            self.answer_one_decided(waiting, out);
         }
-        let orphans = std::mem::take(&mut self.earlier_proposals);
-        for waiting in orphans {
-            if waiting.at.index > self.last_applied {
-                self.earlier_proposals.push(waiting);
-            } else {
-                self.answer_one_decided(waiting, out);
-            }
+        for waiting in self.earlier_proposals.extract_if(.., |waiting| waiting.at.index <= applied) {
+            out.answer(waiting.id, waiting.outcome(&self.log));
         }
-    }
-
-    fn answer_one_decided(&self, waiting: PendingProposal, out: &mut Outbox<Self>) {
-        let outcome = match self.log.term_at(waiting.at.index) {
-            Some(term) if term == waiting.at.term => Ok(RaftAnswer::Committed(waiting.at)),
-            Some(_) => Err(RaftError::Overwritten),
-            // A snapshot has replaced this part of the log.
-            None => Err(RaftError::Unknown),
-        };
-        out.answer(waiting.id, outcome);
     }
 
     /// Hands leadership over if the own disk has not answered for an election time-out, although a majority
     /// has stored the same entries without it. Where all disks are as slow, another leader would fare no
     /// better.
     fn hand_over_if_the_disk_stalls(&mut self, out: &mut Outbox<Self>) {
-        let timeout: Duration = self.settings.election_timeout;
+        let timeout = self.settings.election_timeout;
         let stalled = self
             .storing_since
             .is_some_and(|(since, index)| self.now >= since + timeout && self.commit >= index);
-        if !stalled || self.transfer.is_some() {
-            return;
-        }
-        if let Some(to) = self.best_successor() {
+        if stalled
+            && self.transfer.is_none()
+            && let Some(to) = self.best_successor()
+        {
             self.begin_transfer(to, None, out);
         }
     }
@@ -563,9 +526,4 @@ impl Raft {
             .max_by_key(|peer| (peer.active, peer.matched, std::cmp::Reverse(peer.id)))
             .map(|peer| peer.id)
     }
-}
-
-/// Whether the peer has been sent all entries and the latest commit index.
-const fn peer_is_told(peer: &FollowerProgress, leader: &Raft) -> bool {
-    peer.next > leader.log.last().index && peer.told >= leader.commit
 }

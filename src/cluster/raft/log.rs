@@ -176,15 +176,9 @@ impl Log {
             return None;
         }
         let index = index.min(self.last.index);
-        let Some(at) = self.run_at(index) else {
-            return (self.base.term <= term).then_some(self.base);
-        };
-        if self.runs[at].term <= term {
-            return self.position(index);
-        }
-        let before = self.runs.range(..at).rev().find(|run| run.term <= term);
-        match before {
-            Some(run) => Some(Position { term: run.term, index: run.last() }),
+        let run = self.run_at(index).and_then(|at| self.runs.range(..=at).rfind(|run| run.term <= term));
+        match run {
+            Some(run) => Some(Position { term: run.term, index: run.last().min(index) }),
             None => (self.base.term <= term).then_some(self.base),
         }
     }

@@ -294,7 +294,7 @@ impl Raft {
 
     /// Whether this member leads and may serve reads alone under a lease, at the time of its latest input.
     pub fn holds_lease(&self) -> bool {
-        self.lease_valid()
+        self.lease_left().is_some()
     }
 
     /// How much longer a lease lets this member serve reads alone, at the time of its latest input.
@@ -310,7 +310,7 @@ impl Raft {
 
     /// Returns the index up to which a peer's disk is known to hold this leader's log; 0 if nothing is known.
     pub fn matched(&self, peer: NodeId) -> Index {
-        self.peer_at(peer).map_or(0, |at| self.peers[at].matched)
+        self.peer(peer).map_or(0, |peer| peer.matched)
     }
 
     /// Returns a summary of the member's state.
@@ -359,9 +359,8 @@ impl Protocol for Raft {
         if let Some(snapshot) = &self.snapshot {
             out.notify(RaftEvent::Restore(Arc::clone(snapshot)));
         }
-        let (index, membership) = self.membership_entry().clone();
-        if !membership.is_empty() {
-            out.notify(RaftEvent::Membership(index, membership));
+        if !self.membership().is_empty() {
+            self.tell_membership(out);
         }
         self.wait_out_the_lease();
         self.await_leader(out);
@@ -395,8 +394,7 @@ impl Protocol for Raft {
 
     fn request(&mut self, now: Instant, id: RequestId, request: RaftRequest, out: &mut Outbox<Self>) {
         if !self.begin_input(now) {
-            let complaint = self.halted.unwrap_or_default();
-            out.answer(id, Err(RaftError::Halted(complaint)));
+            out.answer(id, Err(RaftError::Halted(self.halted.unwrap_or_default())));
             return;
         }
         match request {
@@ -433,8 +431,8 @@ impl Protocol for Raft {
         if !self.begin_input(now) {
             return;
         }
-        if let Some(at) = self.peer_at(peer) {
-            self.peers[at].active = true;
+        if let Some(peer) = self.peer_mut(peer) {
+            peer.active = true;
         } else if self.role == RaftRole::Follower && self.leader == Some(peer) {
             self.hear_leader(out);
         }
@@ -482,10 +480,8 @@ impl PartialOrd for Promised {
             unequal => unequal,
         };
         match (hard, self.last.cmp(&other.last)) {
-            (one, two) if one == two => Some(one),
-            (one, Equal) => Some(one),
-            (Equal, two) => Some(two),
-            _ => None,
+            (Less, Greater) | (Greater, Less) => None,
+            (hard, last) => Some(hard.then(last)),
         }
     }
 }
@@ -759,7 +755,7 @@ impl Raft {
         out.persist(RaftRecord::Append(Entries::one(run)));
         self.tell_membership(out);
         out.answer(id, Ok(RaftAnswer::Done));
-        self.campaign_soon(out);
+        self.campaign_after(self.now, out);
     }
 
     /// Hands newly committed entries to the application, and asks for a snapshot when the log has grown long.
@@ -848,9 +844,7 @@ impl Raft {
         self.alarm[place] = Instant::NEVER;
         let due = self.due[place];
         if due > self.now {
-            if due != Instant::NEVER {
-                self.set(timer, due, out);
-            }
+            self.set(timer, due, out);
             return false;
         }
         self.due[place] = Instant::NEVER;
@@ -885,15 +879,12 @@ impl Raft {
             self.change = None;
             self.deferred_changes.clear();
         }
-        self.reads.retain(|read| {
-            read.local().is_none_or(|(id, deadline)| keep(id, deadline, &RaftError::TimedOut))
-        });
-        self.local_reads.retain(|read| keep(read.id, read.deadline, &RaftError::TimedOut));
-        self.forwarded_reads.retain(|read| keep(read.id, read.deadline, &RaftError::TimedOut));
+        let mut keep_read = |read: &LocalRead| keep(read.id, read.deadline, &RaftError::TimedOut);
+        self.reads.retain(|read| read.local().as_ref().is_none_or(&mut keep_read));
+        self.local_reads.retain(&mut keep_read);
+        self.forwarded_reads.retain(keep_read);
         self.gathered_bytes = self.proposal_batch.iter().map(|(_, commands, _)| commands.bytes().len()).sum();
-        if next != Instant::NEVER {
-            self.set(RaftTimer::Deadline, next, out);
-        }
+        self.await_deadline(next, out);
     }
 
     /// The number of pending requests.
@@ -906,35 +897,16 @@ impl Raft {
             + self.forwarded_reads.len()
     }
 
-    pub(super) fn refuse(&self, id: RequestId, out: &mut Outbox<Self>) {
-        out.answer(id, Err(RaftError::NotLeader { term: self.hard.term, leader: self.leader }));
+    pub(super) const fn not_leader(&self) -> RaftError {
+        RaftError::NotLeader { term: self.hard.term, leader: self.leader }
     }
 
-    fn request_change(
-        &mut self,
-        id: RequestId,
-        changes: &[MembershipChange],
-        deadline: Instant,
-        out: &mut Outbox<Self>,
-    ) {
-        if !self.deferred_changes.is_empty() && !self.gives_up_newcomers(changes) {
-            out.answer(id, Err(RaftError::ChangeInProgress));
-            return;
+    /// Refuses proposals, changes and transfers unless this member leads and is not handing over.
+    #[inline]
+    pub(super) fn check_leadership(&self) -> Result<(), RaftError> {
+        if self.role != RaftRole::Leader {
+            return Err(self.not_leader());
         }
-        let why = self.timeout_error();
-        let given_up = std::mem::take(&mut self.deferred_changes);
-        match self.begin_change(changes, out) {
-            Ok(()) => {
-                if let Some((before, _)) = self.change.replace((id, deadline)) {
-                    out.answer(before, Err(why));
-                }
-                self.await_deadline(deadline, out);
-            }
-            // The pending change goes on: a refused request changes nothing.
-            Err(error) => {
-                self.deferred_changes = given_up;
-                out.answer(id, Err(error));
-            }
-        }
+        self.transfer.map_or(Ok(()), |transfer| Err(RaftError::Transferring { to: transfer.to }))
     }
 }

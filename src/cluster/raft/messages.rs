@@ -367,7 +367,7 @@ pub struct Snapshot {
 }
 
 /// The timers of a member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Line)]
 pub enum RaftTimer {
     /// Fires when a follower has not heard from a leader and campaigns, or when a candidate asks for votes
     /// again.
@@ -383,7 +383,7 @@ pub enum RaftTimer {
 }
 
 /// The role of a member.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Wire)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Wire, Line)]
 pub enum RaftRole {
     /// Accepts the leader's entries.
     #[default]

@@ -3,16 +3,9 @@
 
 /// Whether this machine has the given bug planted. Always false without the feature `mutants`.
 macro_rules! mutant {
-    ($raft:expr, $name:ident) => {{
-        #[cfg(feature = "mutants")]
-        {
-            $raft.settings.mutant == Some(super::RaftMutant::$name)
-        }
-        #[cfg(not(feature = "mutants"))]
-        {
-            false
-        }
-    }};
+    ($raft:expr, $name:ident) => {
+        crate::base::protocol::planted!($raft.settings, super::RaftMutant::$name)
+    };
 }
 
 mod changes;

@@ -103,10 +103,7 @@ impl FollowerProgress {
     /// Notes that the member's disk holds the log up to `matched`. Returns whether that is new.
     #[inline]
     pub(super) fn stored(&mut self, matched: Index) -> bool {
-        while let Some(&(last, bytes)) = self.in_flight.front() {
-            if last > matched {
-                break;
-            }
+        while let Some(&(_, bytes)) = self.in_flight.front().filter(|(last, _)| *last <= matched) {
             self.in_flight.pop_front();
             self.in_flight_bytes -= bytes;
         }

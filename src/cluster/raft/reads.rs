@@ -31,16 +31,16 @@ pub(super) struct LeaderRead {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum ReadOrigin {
+pub(super) enum ReadOrigin {
     Local(LocalRead),
     Peer(NodeId, ReadToken),
 }
 
 impl LeaderRead {
-    /// The request and its deadline, if this member's own client asked.
-    pub(super) const fn local(&self) -> Option<(RequestId, Instant)> {
+    /// The read, if this member's own client asked.
+    pub(super) const fn local(&self) -> Option<LocalRead> {
         match self.asker {
-            ReadOrigin::Local(read) => Some((read.id, read.deadline)),
+            ReadOrigin::Local(read) => Some(read),
             ReadOrigin::Peer(..) => None,
         }
     }
@@ -73,9 +73,7 @@ impl FollowerReads {
 
     /// Moves all forwarded reads back to `local`, because a new leader must be asked.
     pub(super) fn forward_again(&mut self, local: &mut Vec<LocalRead>) {
-        for group in self.groups.drain(..) {
-            local.extend(group.reads);
-        }
+        local.extend(self.groups.drain(..).flat_map(|group| group.reads));
     }
 
     /// Lets groups be forwarded again after `timeout`, because the message or its answer may be lost.
@@ -106,21 +104,17 @@ impl Raft {
             out.answer(id, Err(RaftError::Overloaded { limit: "pending_max" }));
             return;
         }
-        if lease && self.commit >= self.term_start && self.lease_valid() {
+        if lease && self.commit >= self.term_start && self.holds_lease() {
             out.answer(id, Ok(RaftAnswer::Read(self.commit)));
             return;
         }
         let read = LocalRead { id, deadline };
         if self.role == RaftRole::Leader {
-            self.gather_local_read(read);
+            self.gather_read(ReadOrigin::Local(read));
         } else {
             self.local_reads.push(read);
         }
         self.await_deadline(deadline, out);
-    }
-
-    pub(super) fn gather_local_read(&mut self, read: LocalRead) {
-        self.gather_read(ReadOrigin::Local(read));
     }
 
     /// Takes a follower's reads. A group that is still pending is not taken twice.
@@ -132,7 +126,7 @@ impl Raft {
         }
     }
 
-    fn gather_read(&mut self, asker: ReadOrigin) {
+    pub(super) fn gather_read(&mut self, asker: ReadOrigin) {
         // A new leader's commit index may lag behind what its predecessor acknowledged, but the first entry
         // of its own term comes after all of that.
         let index = self.commit.max(self.term_start);
@@ -152,12 +146,9 @@ impl Raft {
             return false;
         }
         self.round += 1;
-        let round = self.round;
-        self.reads
-            .iter_mut()
-            .rev()
-            .take_while(|read| read.round.is_none())
-            .for_each(|read| read.round = Some(round));
+        for read in self.reads.iter_mut().rev().take_while(|read| read.round.is_none()) {
+            read.round = Some(self.round);
+        }
         self.confirm_reads();
         true
     }
@@ -168,9 +159,8 @@ impl Raft {
         if self.reads.is_empty() {
             return;
         }
-        let (own, latest) = (self.id, self.round);
         let answered =
-            |id| if id == own { latest } else { self.peer_at(id).map_or(0, |at| self.peers[at].round) };
+            |id| if id == self.id { self.round } else { self.peer(id).map_or(0, |peer| peer.round) };
         self.confirmed_round = self.confirmed_round.max(self.membership().reached(answered).unwrap_or(0));
     }
 
@@ -192,11 +182,7 @@ impl Raft {
     /// Keeps the reads of this member's own clients for the next leader, because this member no longer leads.
     /// Followers ask the next leader themselves.
     pub(super) fn reads_to_local(&mut self) {
-        for read in std::mem::take(&mut self.reads) {
-            if let ReadOrigin::Local(local) = read.asker {
-                self.local_reads.push(local);
-            }
-        }
+        self.local_reads.extend(self.reads.drain(..).filter_map(|read| read.local()));
     }
 
     pub(super) fn forward_reads(&mut self, leader: NodeId, out: &mut Outbox<Self>) {

@@ -143,13 +143,11 @@ impl RaftSettings {
             ("snapshot_log_bytes", self.snapshot_log_bytes),
             ("chunk_bytes", self.chunk_bytes),
             ("pending_max", self.pending_max),
+            ("snapshot_log_entries", self.snapshot_log_entries.try_into().unwrap_or(usize::MAX)),
         ] {
             if value == 0 {
                 return complain(setting, "must be positive");
             }
-        }
-        if self.snapshot_log_entries == 0 {
-            return complain("snapshot_log_entries", "must be positive");
         }
         if self.log_bytes_max > GIBIBYTE {
             return complain(

@@ -42,13 +42,12 @@ impl Raft {
         };
         let membership = self.membership_at(last);
         let snapshot = Snapshot { id: SnapshotId { last: position, by: self.id }, membership, length };
-        let old = self.snapshot.replace(Arc::new(snapshot));
+        self.older_snapshots.extend(self.snapshot.replace(Arc::new(snapshot)));
         self.snapshot_made(last);
         let retained = self.retained(last);
         self.log.compact(retained);
         self.forget_memberships();
         self.checkpoint(out);
-        self.older_snapshots.extend(old);
         self.discard_unused(out);
         out.answer(id, Ok(RaftAnswer::Done));
     }
@@ -311,13 +310,11 @@ impl Raft {
             // does (hashicorp/raft#697).
             self.log = Log::after(last);
         }
-        self.memberships.clear();
-        self.memberships.push_back(snapshot.membership.clone());
+        self.memberships = [snapshot.membership.clone()].into();
         self.commit = last.index;
         self.last_applied = last.index;
         self.acknowledge = Some((last.index, joined));
-        let old = self.snapshot.replace(Arc::clone(&snapshot));
-        self.older_snapshots.extend(old);
+        self.older_snapshots.extend(self.snapshot.replace(Arc::clone(&snapshot)));
         self.snapshot_made(last.index);
         self.checkpoint(out);
         out.notify(RaftEvent::Install(snapshot));
