@@ -9,7 +9,9 @@ use coterie::base::wire::Encode;
 use coterie::cluster::raft::{
     self, CommandBatch, Entries, Membership, Position, Run, RunPayload, Snapshot, SnapshotId,
 };
-use coterie::cluster::replica::{self, LogCommand, Machine, ReplicaEvent, SessionStamp, SnapshotStore};
+use coterie::cluster::replica::{
+    self, LogCommand, Machine, ReplicaEvent, SessionStamp, SnapshotStore, StateMachine as _,
+};
 use coterie::cluster::store::{self, ComparedValue, KeyRange, Put, PutLease, Store, StoreOperation};
 use fuzz::{Edit, bounded, spoil};
 use std::sync::Arc;

@@ -3,7 +3,7 @@
 use crate::store::{command, query};
 use bytes::Bytes;
 use coterie::base::wire::{Decode, Encode, VERSION};
-use coterie::cluster::replica::{EntryAnswer, SessionLimits, SessionTable};
+use coterie::cluster::replica::{EntryAnswer, SessionLimits, SessionTable, StateMachine as _};
 use coterie::cluster::store::{
     AuditHead, Caller, CommandAnswer, KeyEntry, OperationResult, Put, ROLES_KEY, Response, Right, SEMANTICS,
     Store, StoreAnswer, StoreCommand, StoreRefusal,

@@ -5,6 +5,7 @@ use crate::stores::Plain;
 use crate::wire::{bytes_of, hexadecimal};
 use bytes::Bytes;
 use coterie::base::wire::{Decode, Encode, VERSION};
+use coterie::cluster::replica::{SnapshotPieces as _, StateMachine as _};
 use coterie::cluster::store::{
     CommandAnswer, Compare, ComparedValue, Comparison, EntryField, EventKind, KeyEntry, KeyRange, LeaseTerms,
     OperationResult, Put, PutLease, QueuePurpose, RangeQuery, ReadAt, Response, SEMANTICS, Sort,
@@ -371,7 +372,7 @@ proptest! {
             store.operate(index, command);
         }
         while store.write(&mut pinned, 50, &mut written) {}
-        prop_assert!(pinned.is_whole());
+        prop_assert!(Store::is_whole(&pinned));
         store.unpin(pinned);
         let mut restored = Store::default();
         restored.restore(written.into()).expect("what was written out");
@@ -759,22 +760,22 @@ fn history_that_weighs_too_much_is_to_go() {
     for _ in 0..70 {
         log.put("k", &"v".repeat(100));
     }
-    assert_eq!(log.store.compaction_target(), None, "what came last is kept");
+    assert_eq!(log.store.crowded(), None, "what came last is kept");
     for _ in 0..100 {
         log.put("k", &"v".repeat(100));
     }
-    assert_eq!(log.store.compaction_target(), Some(85));
-    log.store.compact_to(85);
+    assert_eq!(log.store.crowded(), Some(85));
+    log.store.compact(85);
     for n in 0..70 {
         log.put(&format!("{n}"), &"v".repeat(100));
     }
     assert_eq!(
-        log.store.compaction_target(),
+        log.store.crowded(),
         Some(163),
         "present keys do not count, and history is as heavy as before"
     );
-    log.store.compact_to(200);
-    assert_eq!(log.store.compaction_target(), None);
+    log.store.compact(200);
+    assert_eq!(log.store.crowded(), None);
 }
 
 #[test]

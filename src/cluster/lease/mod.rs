@@ -80,8 +80,7 @@ impl LeaseTimes {
         grace: Option<Duration>,
     ) {
         if anew {
-            let gone: Vec<LeaseId> = self.terms.keys().copied().collect();
-            for lease in gone {
+            for lease in std::mem::take(&mut self.terms).into_keys() {
                 self.change(now, LeaseChange { lease, terms: None }, grace);
             }
         }
@@ -91,13 +90,13 @@ impl LeaseTimes {
     }
 
     fn change(&mut self, now: Instant, LeaseChange { lease, terms }: LeaseChange, grace: Option<Duration>) {
+        if let Some(lead) = &mut self.lead {
+            lead.forget(lease);
+        }
         let Some(terms) = terms else {
             self.terms.remove(&lease);
             self.detached.remove(&lease);
             self.ended_here.remove(&lease);
-            if let Some(lead) = &mut self.lead {
-                lead.forget(lease);
-            }
             return;
         };
         self.terms.insert(lease, terms);
@@ -105,9 +104,6 @@ impl LeaseTimes {
             if ended.get(&lease).is_some_and(|attachment| *attachment < terms.attachment) {
                 ended.remove(&lease);
             }
-        }
-        if let Some(lead) = &mut self.lead {
-            lead.forget(lease);
         }
         self.count(now, lease, terms, grace);
     }
@@ -128,14 +124,12 @@ impl LeaseTimes {
             return;
         }
         self.unreported = !self.ended_here.is_empty();
-        let Some(term) = term else {
-            self.lead = None;
-            // The reports of other members were meant for the leader.
-            self.detached = self.ended_here.clone();
-            return;
-        };
-        self.lead = Some(LeaderCounts { term, ..LeaderCounts::default() });
+        // The reports of other members were meant for the leader of an earlier term.
         self.detached = self.ended_here.clone();
+        self.lead = term.map(|term| LeaderCounts { term, ..LeaderCounts::default() });
+        if self.lead.is_none() {
+            return;
+        }
         for (lease, terms) in self.terms.clone() {
             let terms = if no_time { LeaseTerms { ttl: terms.ttl / 16, ..terms } } else { terms };
             self.count(now, lease, terms, grace);

@@ -135,10 +135,8 @@ impl<A: Copy> Renewals<A> {
 
     /// Takes the request `token` with the term in which it was sent, if it was sent to `from`.
     pub(crate) fn take(&mut self, from: NodeId, token: RenewalToken) -> Option<(Term, Renewal<A>)> {
-        let sent = self.forwarded.get(&token).filter(|sent| sent.to == from)?;
-        let taken = (sent.term, sent.renewal);
-        self.forwarded.remove(&token);
-        Some(taken)
+        self.forwarded.get(&token).filter(|sent| sent.to == from)?;
+        self.forwarded.remove(&token).map(|sent| (sent.term, sent.renewal))
     }
 
     /// Takes back the requests that were sent before `before`, or to the leader of a term earlier than

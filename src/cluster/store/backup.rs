@@ -190,6 +190,7 @@ pub fn combine_backups(base: &Bytes, differential: &Bytes) -> Result<Vec<u8>, Ba
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::replica::StateMachine as _;
     use crate::cluster::store::{
         CommandAnswer, KeyRange, Put, PutLease, RangeQuery, StoreCommand, StoreQuery, StoreRefusal,
         WatchQuery,

@@ -29,7 +29,7 @@ struct KeyChange {
 }
 
 /// All keys with their histories.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct StoreHistory {
     pub(super) revision: Revision,
     /// The revision up to which history was compacted: earlier revisions cannot be read. 0: nothing was
@@ -68,21 +68,8 @@ pub(super) const fn fold(sum: u64, word: u64) -> u64 {
 }
 
 impl StoreHistory {
-    pub(super) const fn new() -> Self {
-        Self {
-            revision: 1,
-            compacted: 0,
-            slots: Vec::new(),
-            free: Vec::new(),
-            table: HashTable::new(),
-            keys: KeyOrder::new(),
-            live: KeyOrder::new(),
-            log: VecDeque::new(),
-            bytes: 0,
-            live_bytes: 0,
-            digest: 0,
-            pins: BTreeMap::new(),
-        }
+    pub(super) fn new() -> Self {
+        Self { revision: 1, ..Self::default() }
     }
 
     pub(super) fn slot(&self, place: KeyPlace) -> &KeyHistory {
@@ -133,36 +120,22 @@ impl StoreHistory {
     pub(super) fn put(&mut self, revision: Revision, key: &[u8], value: &[u8], lease: LeaseId) -> KeyPlace {
         let hash = xxh3_64(key);
         let mut origin = KeyOrigin { create_revision: revision, count: 1, lease };
-        let place = match self.find_hashed(key, hash) {
-            Some(place) => {
-                let slot = &mut self.slots[place as usize];
-                let was_deleted = slot.latest.is_deletion();
-                if !was_deleted {
-                    let before = slot.latest.origin();
-                    origin = KeyOrigin { count: before.count + 1, lease, ..before };
-                }
-                self.live_bytes -= slot.live_weight();
-                slot.add(KeyVersion::new(revision, origin, value));
-                if was_deleted {
-                    self.live.insert(&self.slots, place);
-                }
-                place
-            }
-            None => self.create(key, hash, KeyVersion::new(revision, origin, value)),
+        let Some(place) = self.find_hashed(key, hash) else {
+            return self.create(key, hash, KeyVersion::new(revision, origin, value));
         };
-        self.live_bytes += self.slot(place).live_weight();
-        self.add_to_totals(place, hash);
+        let latest = &self.slot(place).latest;
+        if !latest.is_deletion() {
+            let before = latest.origin();
+            origin = KeyOrigin { count: before.count + 1, lease, ..before };
+        }
+        self.add_latest(place, hash, KeyVersion::new(revision, origin, value));
         place
     }
 
     /// Deletes existing keys at `revision`, at which they were not changed before.
     pub(super) fn delete(&mut self, revision: Revision, places: &[KeyPlace]) {
         for &place in places {
-            let slot = &mut self.slots[place as usize];
-            let hash = xxh3_64(&slot.key);
-            self.live_bytes -= slot.live_weight();
-            slot.add(KeyVersion::deletion(revision));
-            self.add_to_totals(place, hash);
+            self.add_latest(place, xxh3_64(&self.slot(place).key), KeyVersion::deletion(revision));
         }
         self.live.remove(&self.slots, places);
     }
@@ -182,13 +155,29 @@ impl StoreHistory {
             self.live.insert(&self.slots, place);
         }
         self.table.insert_unique(hash, place, |place| xxh3_64(&self.slots[*place as usize].key));
+        self.add_to_totals(place, hash);
         place
+    }
+
+    /// Adds a version that is later than all others of its key. After a deletion, the caller removes the key from
+    /// `live`, which is faster for many keys at once.
+    #[inline]
+    fn add_latest(&mut self, place: KeyPlace, hash: u64, version: KeyVersion) {
+        let slot = &mut self.slots[place as usize];
+        let comes_back = slot.latest.is_deletion() && !version.is_deletion();
+        self.live_bytes -= slot.live_weight();
+        slot.add(version);
+        if comes_back {
+            self.live.insert(&self.slots, place);
+        }
+        self.add_to_totals(place, hash);
     }
 
     #[inline]
     fn add_to_totals(&mut self, place: KeyPlace, hash: u64) {
         let slot = &self.slots[place as usize];
         self.bytes += slot.weight(&slot.latest);
+        self.live_bytes += slot.live_weight();
         self.digest = self.digest.wrapping_add(slot.latest.digest(hash));
     }
 
@@ -216,10 +205,9 @@ impl StoreHistory {
         // The events at `revision` can still be watched, so its deletions stay until the next compaction.
         let reach = if forgets_deletions { revision + 1 } else { revision };
         let mut gone = Vec::new();
-        while let Some(&KeyChange { revision: changed, place }) = self.log.front() {
-            if changed >= reach {
-                break;
-            }
+        while let Some(&KeyChange { revision: changed, place }) = self.log.front()
+            && changed < reach
+        {
             self.log.pop_front();
             if self.forget_deletion(place, changed) {
                 gone.push(place);
@@ -335,9 +323,7 @@ impl StoreHistory {
     pub(super) fn restore_version(&mut self, key: &[u8], version: KeyVersion) -> bool {
         let hash = xxh3_64(key);
         let Some(place) = self.find_hashed(key, hash) else {
-            let place = self.create(key, hash, version);
-            self.add_to_totals(place, hash);
-            self.live_bytes += self.slot(place).live_weight();
+            self.create(key, hash, version);
             return true;
         };
         let slot = &mut self.slots[place as usize];
@@ -345,21 +331,16 @@ impl StoreHistory {
         if slot.earlier.get(at).unwrap_or(&slot.latest).mod_revision == version.mod_revision {
             return false;
         }
-        self.bytes += slot.weight(&version);
-        self.digest = self.digest.wrapping_add(version.digest(hash));
         if version.mod_revision < slot.latest.mod_revision {
+            self.bytes += slot.weight(&version);
+            self.digest = self.digest.wrapping_add(version.digest(hash));
             slot.earlier.insert(at, version);
             return true;
         }
-        self.live_bytes -= slot.live_weight();
-        let was_deleted = slot.latest.is_deletion();
-        slot.add(version);
-        self.live_bytes += slot.live_weight();
-        match (was_deleted, slot.latest.is_deletion()) {
-            (true, false) => self.live.insert(&self.slots, place),
-            (false, true) => self.live.remove(&self.slots, &[place]),
-            _ => {}
+        if version.is_deletion() {
+            self.live.remove(&self.slots, &[place]);
         }
+        self.add_latest(place, hash, version);
         true
     }
 

@@ -63,7 +63,7 @@ impl LockQueues {
     ) -> Cow<'_, QueuePlaces> {
         match self.queues.get(name) {
             Some(queue) => Cow::Borrowed(&queue.places),
-            None => Cow::Owned(QueuePlaces::around(history, self.semantics, name, purpose)),
+            None => Cow::Owned(QueuePlaces::of(history, self.semantics, name, purpose.exclusive())),
         }
     }
 
@@ -121,10 +121,10 @@ impl LockQueues {
         self.tickets += 1;
     }
 
-    /// Returns whether a command waits.
-    pub(super) fn is_waiting(&self, ticket: CommandTicket) -> bool {
-        let mut waits = self.queues.values().flat_map(|queue| queue.waits.values());
-        waits.any(|waits| waits.tickets.contains(&ticket))
+    /// Returns all waiting commands, with the name that they wait for and the key of their place.
+    pub(super) fn waits(&self) -> impl Iterator<Item = (&Bytes, &Bytes, &WaitingCommands)> {
+        let queues = self.queues.iter();
+        queues.flat_map(|(name, queue)| queue.waits.iter().map(move |(key, waits)| (name, key, waits)))
     }
 
     /// Returns the size that all waiting commands count for, in bytes.
@@ -205,11 +205,9 @@ impl LockQueues {
 
     pub(super) fn digest(&self) -> u64 {
         let mut sum = 0;
-        for (name, queue) in &self.queues {
-            for (key, waits) in &queue.waits {
-                sum = [xxh3_64(name), xxh3_64(key), waits.lease].into_iter().fold(sum, fold);
-                sum = waits.tickets.iter().copied().fold(sum, fold);
-            }
+        for (name, key, waits) in self.waits() {
+            sum = [xxh3_64(name), xxh3_64(key), waits.lease].into_iter().fold(sum, fold);
+            sum = waits.tickets.iter().copied().fold(sum, fold);
         }
         sum
     }

@@ -25,13 +25,6 @@ use crate::base::wire::{Decode, Encode};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// The part of the quota that past versions may take up: an eighth.
-const HISTORY_PART: u64 = 8;
-
-/// The number of latest revisions that are kept whatever their size, because watches deliver them a moment
-/// after they are committed.
-const REVISIONS_KEPT: u64 = 64;
-
 /// A replicated key-value store: see the [module](self).
 #[derive(Clone, Debug)]
 pub struct Store {
@@ -47,8 +40,8 @@ pub struct Store {
     /// The caller of the present request.
     pub(super) served: ServedUser,
     pub(super) audit: AuditTrail,
-    watches: WaitingWatches,
-    lease_changes: Vec<LeaseChange>,
+    pub(super) watches: WaitingWatches,
+    pub(super) lease_changes: Vec<LeaseChange>,
     woken: Vec<(CommandTicket, StoreAnswer)>,
     watched: Vec<(WatchToken, StoreAnswer)>,
     /// The places of the keys that the current command has changed.
@@ -109,11 +102,6 @@ impl Store {
         self.locks.semantics
     }
 
-    /// Returns whether this store knows more than the first version of the semantics.
-    pub const fn is_versioned(&self) -> bool {
-        self.known > 1
-    }
-
     /// Returns the entry of a key, if the key exists.
     pub fn get(&self, key: &[u8]) -> Option<KeyEntry> {
         self.history.get(key).map(|slot| slot.latest.entry(&slot.key))
@@ -129,11 +117,6 @@ impl Store {
         self.leases.all.iter().map(|(id, lease)| (*id, lease.terms))
     }
 
-    /// Returns whether the command at this index of the log still waits for a lock.
-    pub fn is_waiting(&self, ticket: CommandTicket) -> bool {
-        self.locks.is_waiting(ticket)
-    }
-
     /// Returns the number of watches that wait for an event.
     pub fn watches(&self) -> usize {
         self.watches.len()
@@ -142,14 +125,6 @@ impl Store {
     /// Returns the size of all entries, their history, leases and waiting commands, in bytes.
     pub fn bytes(&self) -> u64 {
         self.history.bytes + self.leases.all.len() as u64 * LEASE_WEIGHT + self.locks.bytes()
-    }
-
-    /// Returns the revision to which history should be compacted, if history takes up too much of the quota.
-    pub fn compaction_target(&self) -> Option<Revision> {
-        let (revision, compacted) = (self.revision(), self.compacted());
-        let is_crowded = self.semantics() > 1 && self.history.past_bytes() > self.limits.quota / HISTORY_PART;
-        let half = compacted + (revision - compacted) / 2;
-        (is_crowded && half > compacted && revision - half >= REVISIONS_KEPT).then_some(half)
     }
 
     /// Returns a digest of all replicated state. It is equal on all members that have applied the same
@@ -172,10 +147,8 @@ impl Store {
         let leases = self.leases.all.iter();
         let mut waits: Vec<_> = self
             .locks
-            .queues
-            .values()
-            .flat_map(|queue| &queue.waits)
-            .map(|(key, waits)| (key.clone(), waits.lease, waits.tickets.clone()))
+            .waits()
+            .map(|(_, key, waits)| (key.clone(), waits.lease, waits.tickets.clone()))
             .collect();
         waits.sort();
         Contents {
@@ -218,10 +191,7 @@ impl Store {
             }
             self.audit.finish(self.revision(), caller.as_ref());
         }
-        match response {
-            Response::Now(answer) => Response::Now(answer.to_bytes()),
-            Response::Later => Response::Later,
-        }
+        encoded(response)
     }
 
     /// Returns the header that names the caller of a command, and the command behind it. Under earlier semantics, such a
@@ -233,23 +203,19 @@ impl Store {
 
     /// Executes the command at `index` of the log.
     pub fn operate(&mut self, index: CommandTicket, command: StoreCommand) -> Response<StoreAnswer> {
-        let (command, purpose) = match command {
-            // Members of earlier releases cannot decode this command, or this purpose, and refuse it. So every
-            // member must.
-            StoreCommand::AcquireFor { purpose, .. }
-                if self.semantics() == 1 || !QueuePurpose::of(self.semantics()).contains(&purpose) =>
-            {
-                return self.refuse(StoreRefusal::Malformed);
-            }
-            StoreCommand::AcquireFor { purpose, name, lease, value, wait } => {
-                (StoreCommand::Acquire { name, lease, value, wait }, purpose)
-            }
-            StoreCommand::Acquire { ref value, .. } if self.semantics() > 1 => {
-                let purpose = purpose_of_version_1(value);
-                (command, purpose)
-            }
-            command => (command, QueuePurpose::Any),
-        };
+        let reply = self.carry_out(index, command).transpose();
+        self.commit();
+        reply.map_or(Response::Later, |reply| Response::Now(self.answer(reply)))
+    }
+
+    /// Makes the changes of a command, without committing them. Returns `None` if the command waits for a lock.
+    #[inline]
+    fn carry_out(
+        &mut self,
+        index: CommandTicket,
+        command: StoreCommand,
+    ) -> Result<Option<CommandAnswer>, StoreRefusal> {
+        let semantics = self.semantics();
         let reply = match command {
             StoreCommand::Put(put) => self.transact_one(StoreOperation::Put(put)),
             StoreCommand::Delete { keys, previous } => {
@@ -264,59 +230,23 @@ impl Store {
             StoreCommand::Grant { lease, ttl, home } => self.grant(index, lease, ttl, home),
             StoreCommand::Revoke { lease } => self.revoke(lease),
             StoreCommand::Attach { lease, home } => self.attach(index, lease, home),
-            StoreCommand::Compact { revision } => self.compact(revision),
+            StoreCommand::Compact { revision } => self.compact_to(revision),
             StoreCommand::Acquire { name, lease, value, wait } => {
-                if let Some(reply) = self.acquire(index, (&name, purpose), lease, &value, wait) {
-                    reply
-                } else {
-                    self.commit();
-                    return Response::Later;
+                let purpose = if semantics > 1 { purpose_of_version_1(&value) } else { QueuePurpose::Any };
+                return self.acquire(index, (&name, purpose), lease, &value, wait);
+            }
+            StoreCommand::AcquireFor { purpose, name, lease, value, wait } => {
+                // Members of earlier releases cannot decode this command, or this purpose, and refuse it. So every
+                // member must.
+                if semantics == 1 || !QueuePurpose::of(semantics).contains(&purpose) {
+                    return Err(StoreRefusal::Malformed);
                 }
+                return self.acquire(index, (&name, purpose), lease, &value, wait);
             }
             StoreCommand::Release { name, lease } => Ok(self.release(&name, lease)),
             StoreCommand::Disarm => self.disarm(),
-            StoreCommand::AcquireFor { .. } => unreachable!("taken apart above"),
         };
-        self.commit();
-        Response::Now(StoreAnswer {
-            revision: self.revision(),
-            reply: reply.unwrap_or_else(CommandAnswer::Refused),
-        })
-    }
-
-    /// Switches to a later version of the semantics. The leader proposes this as an entry of the log once all
-    /// members know that version. Returns whether this build knows it: a later release may have written the
-    /// entry.
-    pub fn upgrade(&mut self, semantics: u16) -> bool {
-        if semantics <= self.known && semantics > self.semantics() {
-            if self.semantics() == 1 {
-                // From version 2 on, the leader compacts, by age and by size.
-                self.limits.revisions_max = 0;
-                self.move_places(semantics);
-            }
-            self.locks.semantics = semantics;
-        }
-        semantics <= SEMANTICS
-    }
-
-    /// Ends a lease that has expired or whose holder has disconnected, unless the holder has attached the
-    /// lease again since `attachment`.
-    pub fn expire(&mut self, lease: LeaseId, attachment: u64) {
-        let ignores = mutant!(self, ExpiryOfAnotherConnection);
-        if self.lease(lease).is_some_and(|terms| terms.attachment == attachment || ignores) {
-            // A revocation is refused only if the lease does not exist, and this one does.
-            let _ = self.revoke(lease);
-            self.audit.is_recording = self.audit.head.line > 0;
-            self.commit();
-            self.audit.note_expiry(lease);
-            self.audit.finish(self.revision(), None);
-        }
-    }
-
-    /// Compacts history before `revision`, because the leader has found it too old or too large. Does nothing
-    /// if that history was compacted already, or if this store has not reached the revision yet.
-    pub fn compact_to(&mut self, revision: Revision) {
-        let _ = self.compact(revision);
+        reply.map(Some)
     }
 
     /// Answers an encoded query.
@@ -335,10 +265,7 @@ impl Store {
             Err(_) => self.refuse(StoreRefusal::Malformed),
         };
         self.served = ServedUser::default();
-        match response {
-            Response::Now(answer) => Response::Now(answer.to_bytes()),
-            Response::Later => Response::Later,
-        }
+        encoded(response)
     }
 
     /// Answers a query at once. Unlike [`Store::watch`], it never waits for events.
@@ -362,7 +289,7 @@ impl Store {
             StoreQuery::Status => Ok(CommandAnswer::Status(self.status())),
             StoreQuery::Watch(watch) => self.check_continuity(watch).and_then(|()| self.read_events(watch)),
         };
-        StoreAnswer { revision: self.revision(), reply: reply.unwrap_or_else(CommandAnswer::Refused) }
+        self.answer(reply)
     }
 
     /// Returns the sizes, the alarm and the digest of the store.
@@ -391,19 +318,9 @@ impl Store {
         Response::Now(answer)
     }
 
-    /// Removes a watch whose client no longer waits for an answer.
-    pub fn forget(&mut self, token: WatchToken) {
-        self.watches.remove(token);
-    }
-
     /// Takes the answers of the commands that have stopped waiting.
     pub fn take_woken(&mut self) -> Vec<(CommandTicket, StoreAnswer)> {
         std::mem::take(&mut self.woken)
-    }
-
-    /// Takes the leases that began, changed or ended, in the order of their changes.
-    pub fn take_lease_changes(&mut self) -> Vec<LeaseChange> {
-        std::mem::take(&mut self.lease_changes)
     }
 
     /// Takes the answers of the watches that have events. A late call loses nothing: the answers then have
@@ -427,7 +344,12 @@ impl Store {
     }
 
     fn refuse(&self, refusal: StoreRefusal) -> Response<StoreAnswer> {
-        Response::Now(StoreAnswer { revision: self.revision(), reply: CommandAnswer::Refused(refusal) })
+        Response::Now(self.answer(Err(refusal)))
+    }
+
+    #[inline]
+    fn answer(&self, reply: Result<CommandAnswer, StoreRefusal>) -> StoreAnswer {
+        StoreAnswer { revision: self.revision(), reply: reply.unwrap_or_else(CommandAnswer::Refused) }
     }
 
     /// Replaces the state with that of a snapshot. A waiting watch is answered if the new state has events
@@ -670,7 +592,7 @@ impl Store {
 
     /// Makes all changes of the command visible, in one new revision.
     #[inline]
-    fn commit(&mut self) {
+    pub(super) fn commit(&mut self) {
         if self.changed_places.is_empty() {
             return;
         }
@@ -710,7 +632,7 @@ impl Store {
         }
     }
 
-    fn compact(&mut self, revision: Revision) -> Result<CommandAnswer, StoreRefusal> {
+    pub(super) fn compact_to(&mut self, revision: Revision) -> Result<CommandAnswer, StoreRefusal> {
         if revision > self.revision() {
             return Err(StoreRefusal::Future { revision: self.revision() });
         }
@@ -786,23 +708,20 @@ impl Store {
             within(range.modified, version.mod_revision)
                 && within(range.created, version.origin().create_revision)
         };
-        let Some(revision) = self.resolve_revision(range.past)? else {
-            if let KeyRange::One(key) = &range.keys {
-                let found = self.history.get(key).map(|slot| (slot, &slot.latest));
-                return Ok(self.gather(range, found.into_iter().filter(|found| fits(found.1))));
-            }
-            let readable = self.readable();
+        let past = self.resolve_revision(range.past)?;
+        if let KeyRange::One(key) = &range.keys {
+            let slot = self.history.find(key).map(|place| self.history.slot(place));
+            let found = slot.and_then(|slot| Some((slot, slot.at(past.unwrap_or(Revision::MAX))?)));
+            let found = found.filter(|(_, version)| !version.is_deletion() && fits(version));
+            return Ok(self.gather(range, found.into_iter()));
+        }
+        let readable = self.readable();
+        let Some(revision) = past else {
             let all =
                 self.present(&range.keys).filter(|slot| readable(slot)).map(|slot| (slot, &slot.latest));
             return Ok(self.gather_sorted(range, all.filter(|found| fits(found.1))));
         };
-        if let KeyRange::One(key) = &range.keys {
-            let slot = self.history.find(key).map(|place| self.history.slot(place));
-            let found = slot.and_then(|slot| slot.at(revision).map(|version| (slot, version)));
-            let found = found.filter(|(_, version)| !version.is_deletion() && fits(version));
-            return Ok(self.gather(range, found.into_iter()));
-        }
-        let (shown, readable) = (self.shows(&range.keys), self.readable());
+        let shown = self.shows(&range.keys);
         let all = self.history.past(&range.keys, revision).filter(|(slot, _)| shown(slot) && readable(slot));
         Ok(self.gather_sorted(range, all.filter(|found| fits(found.1))))
     }
@@ -939,7 +858,7 @@ impl Store {
         Ok(CommandAnswer::Attached { attachment: index })
     }
 
-    fn revoke(&mut self, lease: LeaseId) -> Result<CommandAnswer, StoreRefusal> {
+    pub(super) fn revoke(&mut self, lease: LeaseId) -> Result<CommandAnswer, StoreRefusal> {
         let over = self.leases.all.remove(&lease).ok_or(StoreRefusal::LeaseNotFound)?;
         self.lease_changes.push(LeaseChange { lease, terms: None });
         let count = over.keys.len() as u64;
@@ -973,23 +892,22 @@ impl Store {
         lease: LeaseId,
         value: &Bytes,
         wait: bool,
-    ) -> Option<Result<CommandAnswer, StoreRefusal>> {
+    ) -> Result<Option<CommandAnswer>, StoreRefusal> {
         // The lease is checked here, where its place is created, and no earlier: it may end while a command
         // is on its way.
         if !self.leases.contains(lease) && !mutant!(self, LockOfADeadLease) {
-            return Some(Err(StoreRefusal::LeaseNotFound));
+            return Err(StoreRefusal::LeaseNotFound);
         }
         let (key, purpose) = self.locks.place(&self.history, purpose, name, lease);
         let places = self.locks.places(&self.history, name, purpose);
         if purpose == QueuePurpose::Permit {
-            let Some(wanted) = permits(value) else { return Some(Err(StoreRefusal::Malformed)) };
+            let wanted = permits(value).ok_or(StoreRefusal::Malformed)?;
             if let Some(permits) = places.permits().filter(|permits| *permits != wanted) {
-                return Some(Err(StoreRefusal::Permits { permits }));
+                return Err(StoreRefusal::Permits { permits });
             }
         }
-        let there = self.history.get(&key).map(|slot| (slot.latest.read_value(), slot.latest.lease()));
-        let created = |slot: &KeyHistory| slot.latest.origin().create_revision;
-        let own = (self.history.get(&key).map_or(self.revision() + 1, created), key.clone());
+        let there = self.history.get(&key).map(|slot| &slot.latest);
+        let own = (there.map_or(self.revision() + 1, |place| place.origin().create_revision), key.clone());
         let ignored = match purpose {
             QueuePurpose::Reader => {
                 mutant!(self, WaitingWriterIsOvertaken)
@@ -1000,25 +918,18 @@ impl Store {
         };
         let barrier = places.barrier(purpose).filter(|barrier| own > **barrier && !ignored);
         let holder = barrier.map(|(token, _)| *token);
-        if there.is_none()
-            && !wait
-            && let Some(token) = holder
-        {
-            return Some(Ok(CommandAnswer::Held { token }));
-        }
-        let (is, before) = there.clone().unwrap_or_default();
-        if there.is_none() || is != value || before != lease {
-            if let Err(refusal) = self.reserve_quota((key.len() + value.len()) as u64 + LEASE_WEIGHT) {
-                return Some(Err(refusal));
-            }
+        let stays_out = there.is_none() && holder.is_some() && !wait;
+        if !stays_out && there.is_none_or(|place| place.value() != value || place.lease() != lease) {
+            let before = there.map_or(0, KeyVersion::lease);
+            self.reserve_quota((key.len() + value.len()) as u64 + LEASE_WEIGHT)?;
             self.set(&key, value, lease, before);
         }
         match holder {
-            None => Some(Ok(CommandAnswer::Locked { key, token: own.0 })),
-            Some(token) if !wait => Some(Ok(CommandAnswer::Held { token })),
+            None => Ok(Some(CommandAnswer::Locked { key, token: own.0 })),
+            Some(token) if !wait => Ok(Some(CommandAnswer::Held { token })),
             Some(_) => {
                 self.locks.wait(&self.history, name, key, lease, index);
-                None
+                Ok(None)
             }
         }
     }
@@ -1036,14 +947,13 @@ impl Store {
     /// waiting commands move along; those whose key is no longer a place stop waiting. The ordinary key stays
     /// as long as the place does, because the holder may guard transactions by it, and because it may be a
     /// client's key that only looks like a place.
-    fn move_places(&mut self, semantics: u16) {
+    pub(super) fn move_places(&mut self, semantics: u16) {
         let revision = self.revision() + 1;
         let place = |slot: &KeyHistory| {
             let version = KeyVersion::new(revision, slot.latest.origin(), slot.latest.value());
             Some((place_of_version_1(&slot.key, version.value(), version.lease())?, version))
         };
-        let slots = self.history.present(&KeyRange::all()).map(|place| self.history.slot(place));
-        let places: Vec<(Bytes, KeyVersion)> = slots.filter_map(place).collect();
+        let places: Vec<(Bytes, KeyVersion)> = self.present(&KeyRange::all()).filter_map(place).collect();
         for (key, version) in places {
             let lease = version.lease();
             self.history.restore_version(&key, version);
@@ -1101,6 +1011,14 @@ impl Store {
         };
         let answer = StoreAnswer { revision: self.revision(), reply };
         self.woken.extend(tickets.into_iter().map(|ticket| (ticket, answer.clone())));
+    }
+}
+
+#[inline]
+fn encoded(response: Response<StoreAnswer>) -> Response {
+    match response {
+        Response::Now(answer) => Response::Now(answer.to_bytes()),
+        Response::Later => Response::Later,
     }
 }
 

@@ -721,16 +721,11 @@ impl KeyRange {
 
     /// Returns the range of the keys that begin with `prefix`.
     pub fn prefix(prefix: Bytes) -> Self {
-        let keep = prefix.iter().rposition(|byte| *byte < u8::MAX);
-        match keep {
-            Some(last) => {
-                let mut end = prefix[..=last].to_vec();
-                end[last] += 1;
-                Self::Between(prefix, end.into())
-            }
-            // The prefix is empty or has only bytes of 255: no key sorts after the keys that begin with it.
-            None => Self::From(prefix),
-        }
+        // If the prefix is empty or has only bytes of 255, no key sorts after the keys that begin with it.
+        let Some(last) = prefix.iter().rposition(|byte| *byte < u8::MAX) else { return Self::From(prefix) };
+        let mut end = prefix[..=last].to_vec();
+        end[last] += 1;
+        Self::Between(prefix, end.into())
     }
 
     /// Returns the first key of the range.
@@ -814,8 +809,5 @@ impl StoreAnswer {
 /// Returns the key of a lease's place in the queue of a lock, in version 1 of the
 /// [semantics](super::SEMANTICS).
 pub fn lock_key(name: &[u8], lease: LeaseId) -> Bytes {
-    let mut key = Vec::with_capacity(name.len() + 17);
-    key.extend_from_slice(name);
-    key.extend_from_slice(format!("/{lease:x}").as_bytes());
-    key.into()
+    [name, format!("/{lease:x}").as_bytes()].concat().into()
 }

@@ -19,7 +19,7 @@
 //!
 //! **Semantics.** A committed command has the same effect on every member, whatever release the member runs.
 //! A release that changes the effect of commands therefore switches to its new semantics by an entry of the
-//! log, [`Store::upgrade`], which the leader proposes once all members know the new semantics; snapshots
+//! log, an upgrade, which the leader proposes once all members know the new semantics; snapshots
 //! carry the version. In version 1 the places of locks and elections lie among the ordinary keys; in version
 //! 2 keys, locks and elections have separate namespaces. Version 3 adds read-write locks and semaphores. From version 4 on,
 //! commands name their [`Caller`], whom roles may limit and an audit trail records.

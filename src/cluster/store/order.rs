@@ -23,10 +23,6 @@ pub(super) struct KeyOrder {
 type OrderPosition = (usize, usize);
 
 impl KeyOrder {
-    pub(super) const fn new() -> Self {
-        Self { chunks: Vec::new(), len: 0 }
-    }
-
     pub(super) const fn len(&self) -> usize {
         self.len
     }
@@ -160,7 +156,7 @@ mod tests {
             KeyHistory::new(&xxh3_64(&number.to_le_bytes()).to_be_bytes()[..4], KeyVersion::deletion(1))
         };
         let slots: Vec<KeyHistory> = (0..6000).map(slot).collect();
-        let (mut order, mut twin) = (KeyOrder::new(), BTreeMap::new());
+        let (mut order, mut twin) = (KeyOrder::default(), BTreeMap::new());
         let all: Vec<KeyPlace> = (0..slots.len() as KeyPlace).collect();
         let mut sorted = all.clone();
         sorted.sort_by_key(|place| &slots[*place as usize].key);

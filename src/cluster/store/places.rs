@@ -65,7 +65,7 @@ impl QueuePurpose {
     }
 
     /// Returns the purposes whose places exclude places for this one.
-    fn exclusive(self) -> impl Iterator<Item = Self> {
+    pub(super) fn exclusive(self) -> impl Iterator<Item = Self> {
         Self::ALL.into_iter().filter(move |other| match (self, other) {
             (Self::Reader, _) => *other == Self::Writer,
             (Self::Writer, Self::Reader) => true,
@@ -87,10 +87,7 @@ pub(super) fn is_place(key: &[u8]) -> bool {
 /// Returns whether a query of this range sees places. Queries of ranges that begin outside of the places
 /// leave them out.
 pub(super) fn asks_for_places(keys: &KeyRange) -> bool {
-    match keys {
-        KeyRange::One(_) => true,
-        KeyRange::Between(start, _) | KeyRange::From(start) => is_place(start),
-    }
+    matches!(keys, KeyRange::One(_)) || is_place(keys.start())
 }
 
 /// The parts of a place's key.
@@ -168,11 +165,6 @@ impl QueuePlaces {
         places
     }
 
-    /// Returns the places of a name that matter to a place for `purpose`.
-    pub(super) fn around(history: &StoreHistory, semantics: u16, name: &[u8], purpose: QueuePurpose) -> Self {
-        Self::of(history, semantics, name, purpose.exclusive())
-    }
-
     pub(super) fn insert(&mut self, purpose: QueuePurpose, slot: &KeyHistory) {
         if purpose == QueuePurpose::Permit {
             self.permits = permits(slot.latest.value()).unwrap_or(1);
@@ -220,7 +212,7 @@ fn each_of_name<'a>(
 ) {
     if semantics == 1 {
         // In version 1 all places have the same purpose, and every key under the name counts as a place.
-        if purpose as u8 == QueuePurpose::Any as u8 {
+        if purpose == QueuePurpose::Any {
             let keys = KeyRange::prefix([name, b"/"].concat().into());
             history.present(&keys).map(|place| history.slot(place)).for_each(see);
         }

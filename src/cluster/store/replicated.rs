@@ -2,10 +2,17 @@
 
 use bytes::Bytes;
 
-use super::{LeaseChange, LeaseId, PinnedSnapshot, Response, Revision, Store};
+use super::{LeaseChange, LeaseId, Response, Revision, SEMANTICS, Store};
 use crate::base::wire::{Encode, Malformed};
 use crate::cluster::raft::Index;
-use crate::cluster::replica::{RequestToken, SnapshotPieces, StateMachine};
+use crate::cluster::replica::{RequestToken, StateMachine};
+
+/// The part of the quota that past versions may take up: an eighth.
+const HISTORY_PART: u64 = 8;
+
+/// The number of latest revisions that are kept whatever their size, because watches deliver them a moment
+/// after they are committed.
+const REVISIONS_KEPT: u64 = 64;
 
 impl StateMachine for Store {
     fn apply(&mut self, index: Index, command: &Bytes) -> Response {
@@ -29,31 +36,51 @@ impl StateMachine for Store {
     }
 
     fn expire(&mut self, lease: LeaseId, attachment: u64) {
-        Self::expire(self, lease, attachment);
+        let ignores = mutant!(self, ExpiryOfAnotherConnection);
+        if self.lease(lease).is_some_and(|terms| terms.attachment == attachment || ignores) {
+            // A revocation is refused only if the lease does not exist, and this one does.
+            let _ = self.revoke(lease);
+            self.audit.is_recording = self.audit.head.line > 0;
+            self.commit();
+            self.audit.note_expiry(lease);
+            self.audit.finish(self.revision(), None);
+        }
     }
 
     fn compact(&mut self, revision: Revision) {
-        self.compact_to(revision);
+        // A refusal means that this history was compacted already, or that the revision is not reached yet.
+        let _ = self.compact_to(revision);
     }
 
     fn crowded(&self) -> Option<Revision> {
-        Self::compaction_target(self)
+        let (revision, compacted) = (self.revision(), self.compacted());
+        let is_crowded = self.semantics() > 1 && self.history.past_bytes() > self.limits.quota / HISTORY_PART;
+        let half = compacted + (revision - compacted) / 2;
+        (is_crowded && half > compacted && revision - half >= REVISIONS_KEPT).then_some(half)
     }
 
     fn upgrade(&mut self, semantics: u16) -> bool {
-        Self::upgrade(self, semantics)
+        if semantics <= self.known && semantics > self.semantics() {
+            if self.semantics() == 1 {
+                // From version 2 on, the leader compacts, by age and by size.
+                self.limits.revisions_max = 0;
+                self.move_places(semantics);
+            }
+            self.locks.semantics = semantics;
+        }
+        semantics <= SEMANTICS
     }
 
     fn semantics(&self) -> Option<u16> {
-        self.is_versioned().then(|| Self::semantics(self))
+        (self.known > 1).then(|| Self::semantics(self))
     }
 
     fn forget(&mut self, token: RequestToken) {
-        Self::forget(self, token);
+        self.watches.remove(token);
     }
 
     fn is_waiting(&self, ticket: Index) -> bool {
-        Self::is_waiting(self, ticket)
+        self.locks.waits().any(|(.., waits)| waits.tickets.contains(&ticket))
     }
 
     fn take_woken(&mut self) -> Vec<(Index, Bytes)> {
@@ -67,7 +94,7 @@ impl StateMachine for Store {
     }
 
     fn take_lease_changes(&mut self) -> Vec<LeaseChange> {
-        Self::take_lease_changes(self)
+        std::mem::take(&mut self.lease_changes)
     }
 
     fn leases(&self) -> Vec<LeaseChange> {
@@ -76,30 +103,6 @@ impl StateMachine for Store {
 
     fn revision(&self) -> Option<Revision> {
         Some(Self::revision(self))
-    }
-}
-
-impl SnapshotPieces for Store {
-    type Pinned = PinnedSnapshot;
-
-    fn version_min(&self) -> u16 {
-        Self::version_min(self)
-    }
-
-    fn pin(&mut self, version: u16) -> PinnedSnapshot {
-        Self::pin(self, version)
-    }
-
-    fn write(&mut self, pinned: &mut PinnedSnapshot, bytes: usize, out: &mut Vec<u8>) -> bool {
-        Self::write(self, pinned, bytes, out)
-    }
-
-    fn is_whole(pinned: &PinnedSnapshot) -> bool {
-        pinned.is_whole()
-    }
-
-    fn unpin(&mut self, pinned: PinnedSnapshot) {
-        Self::unpin(self, pinned);
     }
 }
 

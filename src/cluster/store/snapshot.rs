@@ -21,6 +21,7 @@ use super::locks::LockQueues;
 use super::versions::{KeyHistory, KeyVersion};
 use super::{AuditHead, CALLERS_FROM, LeaseTerms, Revision, SEMANTICS, Store, StoreLimits};
 use crate::base::wire::{Decode, Encode, Malformed, VERSION, WireReader, write_count, write_range};
+use crate::cluster::replica::SnapshotPieces;
 use std::collections::BTreeSet;
 
 /// The first version of [`crate::base::wire`] whose snapshots contain the version of the semantics.
@@ -30,7 +31,7 @@ pub(super) const END: u8 = 0;
 pub(super) const KEY: u8 = 1;
 const SAVED: u8 = 2;
 
-/// A state that is being written to a snapshot. Until [`Store::unpin`] releases it, the store keeps the
+/// A state that is being written to a snapshot. Until [`SnapshotPieces::unpin`] releases it, the store keeps the
 /// versions that the snapshot needs.
 #[derive(Debug)]
 pub struct PinnedSnapshot {
@@ -39,18 +40,15 @@ pub struct PinnedSnapshot {
     done: bool,
 }
 
-impl PinnedSnapshot {
-    /// Returns whether the snapshot was written completely. If [`Store::write`] has nothing more to write and
-    /// this is false, the state was replaced by that of another snapshot.
-    pub const fn is_whole(&self) -> bool {
-        self.done
-    }
-}
+impl SnapshotPieces for Store {
+    type Pinned = PinnedSnapshot;
 
-impl Store {
-    /// Pins the present state, to be written in wire version `version`, which the oldest of its readers must
-    /// know.
-    pub fn pin(&mut self, version: u16) -> PinnedSnapshot {
+    /// Returns the first wire version that has the store's semantics.
+    fn version_min(&self) -> u16 {
+        self.semantics()
+    }
+
+    fn pin(&mut self, version: u16) -> PinnedSnapshot {
         let mut header = Vec::new();
         self.encode_header(version, &mut header);
         let id = self.history.pins.last_key_value().map_or(0, |(last, _)| last + 1);
@@ -59,9 +57,7 @@ impl Store {
         PinnedSnapshot { id, header, done: false }
     }
 
-    /// Appends the next piece of a pinned state, of about `bytes` bytes. Returns whether there is more to
-    /// write.
-    pub fn write(&mut self, pinned: &mut PinnedSnapshot, bytes: usize, out: &mut Vec<u8>) -> bool {
+    fn write(&mut self, pinned: &mut PinnedSnapshot, bytes: usize, out: &mut Vec<u8>) -> bool {
         let end = out.len().saturating_add(bytes);
         out.append(&mut pinned.header);
         if pinned.done {
@@ -95,12 +91,16 @@ impl Store {
         more
     }
 
-    /// Releases a pinned state, whether or not it was written completely.
-    #[expect(clippy::needless_pass_by_value, reason = "it cannot be written any more")]
-    pub fn unpin(&mut self, pinned: PinnedSnapshot) {
-        self.history.pins.remove(&pinned.id);
+    fn is_whole(pinned: &PinnedSnapshot) -> bool {
+        pinned.done
     }
 
+    fn unpin(&mut self, pinned: PinnedSnapshot) {
+        self.history.pins.remove(&pinned.id);
+    }
+}
+
+impl Store {
     /// Returns a snapshot of the whole present state.
     pub fn snapshot(&self) -> Vec<u8> {
         let mut out = Vec::new();
@@ -116,17 +116,10 @@ impl Store {
     /// watches stay, and those that have events in the new state are answered.
     pub fn restore(&mut self, bytes: Bytes) -> Result<(), Malformed> {
         let mut input = WireReader::versioned(bytes)?;
-        let mut limits = self.limits;
-        let mut restored = Self::read(&mut input, &mut limits)?;
+        let restored = self.read(&mut input)?;
         input.finish()?;
-        (restored.limits, restored.known) = (limits, self.known);
         self.adopt(restored);
         Ok(())
-    }
-
-    /// Returns the earliest wire version in which the state can be written: the first that has its semantics.
-    pub const fn version_min(&self) -> u16 {
-        self.semantics()
     }
 
     pub(super) fn encode_header(&self, version: u16, out: &mut Vec<u8>) {
@@ -157,12 +150,8 @@ impl Store {
         if self.semantics() >= CALLERS_FROM {
             self.audit.head.encode(out);
         }
-        let waits = || {
-            let queues = self.locks.queues.iter();
-            queues.flat_map(|(name, queue)| queue.waits.iter().map(move |(key, waits)| (name, key, waits)))
-        };
-        write_count(waits().count(), out);
-        for (name, key, waits) in waits() {
+        write_count(self.locks.waits().count(), out);
+        for (name, key, waits) in self.locks.waits() {
             name.encode(out);
             key.encode(out);
             waits.lease.encode(out);
@@ -170,7 +159,7 @@ impl Store {
         }
     }
 
-    fn read(input: &mut WireReader, limits: &mut StoreLimits) -> Result<Self, Malformed> {
+    fn read(&self, input: &mut WireReader) -> Result<Self, Malformed> {
         let semantics = if input.version() >= VERSION_OF_SEMANTICS { input.u16()? } else { 1 };
         if !(1..=SEMANTICS).contains(&semantics) {
             return Err(input.malformed(Malformed::UNKNOWN_VERSION));
@@ -179,6 +168,7 @@ impl Store {
         if revision == 0 || revision == u64::MAX || compacted > revision || alarm > 1 {
             return Err(input.malformed("a history that can be before this"));
         }
+        let mut limits = self.limits;
         for limit in [
             &mut limits.quota,
             &mut limits.request_bytes_max,
@@ -188,7 +178,7 @@ impl Store {
         ] {
             *limit = input.u64()?;
         }
-        let mut store = Self::new(*limits);
+        let mut store = Self::knowing(limits, self.known);
         store.locks = LockQueues::new(semantics);
         store.alarm = alarm == 1;
         (store.history.revision, store.history.compacted) = (revision, compacted);
@@ -228,18 +218,15 @@ impl Store {
 
     /// Adds to each lease its keys.
     fn link_leases(&mut self, input: &WireReader) -> Result<(), Malformed> {
-        for slot in self.history.after(None) {
-            let lease = slot.latest.lease();
-            if lease != 0 {
-                match self.leases.all.get_mut(&lease) {
-                    Some(lease) => {
-                        lease.keys.insert(slot.read_key());
-                    }
-                    // With a planted bug, keys may outlive their leases.
-                    #[cfg(feature = "mutants")]
-                    None if self.limits.mutant.is_some() => {}
-                    None => return Err(input.malformed("leases for all keys that have one")),
+        for slot in self.history.after(None).filter(|slot| slot.latest.lease() != 0) {
+            match self.leases.all.get_mut(&slot.latest.lease()) {
+                Some(lease) => {
+                    lease.keys.insert(slot.read_key());
                 }
+                // With a planted bug, keys may outlive their leases.
+                #[cfg(feature = "mutants")]
+                None if self.limits.mutant.is_some() => {}
+                None => return Err(input.malformed("leases for all keys that have one")),
             }
         }
         Ok(())

@@ -117,15 +117,9 @@ impl WaitingWatches {
 
     /// Takes the watches that begin at `revision` or earlier and have had no event since.
     pub(super) fn take_quiet(&mut self, revision: Revision) -> Vec<WatchToken> {
-        let quiet = |(token, watch): (&WatchToken, &WatchQuery)| {
-            watch.from <= revision && !self.ready.contains_key(token)
-        };
-        let tokens: Vec<WatchToken> = self
-            .waiting
-            .iter()
-            .filter(|(token, (watch, _))| quiet((token, watch)))
-            .map(|(token, _)| *token)
-            .collect();
+        let old = self.waiting.iter().filter(|(_, (watch, _))| watch.from <= revision);
+        let tokens: Vec<WatchToken> =
+            old.map(|(token, _)| *token).filter(|token| !self.ready.contains_key(token)).collect();
         for token in &tokens {
             self.remove(*token);
         }
