@@ -3,7 +3,7 @@
 use proc_macro2::TokenStream;
 use quote::{format_ident, quote};
 use syn::spanned::Spanned as _;
-use syn::{Attribute, Data, DeriveInput, Error, Fields, Ident, Lit, Member, Meta, Result, Type};
+use syn::{Attribute, Data, DeriveInput, Error, Expr, ExprLit, Fields, Ident, Lit, Member, Result, Type};
 
 /// A structure or an enumeration.
 pub(crate) struct Declaration {
@@ -40,14 +40,8 @@ impl Declaration {
         let name = input.ident;
         let (variants, is_enumeration) = match input.data {
             Data::Struct(data) => {
-                let attributes = input.attrs.clone();
-                let variant = Variant {
-                    name: name.clone(),
-                    attributes,
-                    fields: fields(data.fields),
-                    path: quote!(Self),
-                };
-                (vec![variant], false)
+                let (name, attributes) = (name.clone(), input.attrs.clone());
+                (vec![Variant { name, attributes, fields: fields(data.fields), path: quote!(Self) }], false)
             }
             Data::Enum(data) => {
                 let variant = |variant: syn::Variant| {
@@ -122,15 +116,10 @@ pub(crate) fn option(attributes: &[Attribute], name: &str, option: &str) -> Resu
 
 /// Returns the documentation among `attributes`, line by line.
 pub(crate) fn documentation(attributes: &[Attribute]) -> String {
-    let line = |attribute: &Attribute| match &attribute.meta {
-        Meta::NameValue(pair) if pair.path.is_ident("doc") => match &pair.value {
-            syn::Expr::Lit(literal) => match &literal.lit {
-                Lit::Str(text) => Some(text.value()),
-                _ => None,
-            },
-            _ => None,
-        },
-        _ => None,
+    let line = |attribute: &Attribute| {
+        let pair = attribute.meta.require_name_value().ok().filter(|pair| pair.path.is_ident("doc"))?;
+        let Expr::Lit(ExprLit { lit: Lit::Str(text), .. }) = &pair.value else { return None };
+        Some(text.value())
     };
     let lines: Vec<String> = attributes.iter().filter_map(line).collect();
     lines.iter().map(|line| line.strip_prefix(' ').unwrap_or(line)).collect::<Vec<_>>().join("\n")

@@ -18,12 +18,7 @@ pub(crate) fn expand(declaration: &Declaration) -> Result<TokenStream> {
             }
         }
 
-        #[automatically_derived]
-        impl crate::base::line::LineValue for #name {
-            fn line(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                std::fmt::Display::fmt(self, f)
-            }
-        }
+        crate::base::line::displayed!(#name);
     })
 }
 

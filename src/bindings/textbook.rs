@@ -16,7 +16,7 @@ use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::Protocol;
 use crate::base::time::Instant;
 use crate::textbook::commit::{self, Commit, Phases};
-use crate::textbook::election::{self, Election};
+use crate::textbook::election::Election;
 use crate::textbook::gossip::{self, Gossip};
 use crate::textbook::paxos::{self, Paxos};
 use crate::textbook::replication::{self, PrimaryView, Replication};
@@ -118,21 +118,9 @@ impl TextbookElection {
         })
     }
 
-    /// Change the weight of a member.
-    fn weigh(&self, py: Python<'_>, member: u64, weight: u64) -> PyResult<()> {
-        guard::attached(py, &self.0, |world| {
-            let _ = answered(world, member, election::ElectionRequest::Weigh(weight));
-        })
-    }
-
     /// Crash a member.
     fn crash(&self, py: Python<'_>, member: u64) -> PyResult<()> {
         guard::attached(py, &self.0, |world| world.crash(NodeId(member)))
-    }
-
-    /// Restart a member, with the data on its disk.
-    fn restart(&self, py: Python<'_>, member: u64) -> PyResult<()> {
-        guard::attached(py, &self.0, |world| world.restart(NodeId(member)))
     }
 }
 

@@ -251,31 +251,19 @@ pub(super) fn textbook_trace<'py>(
     let rows = match protocol {
         "commit" => {
             let settings = CommitSettings::new(Phases::Two, NodeId(1), ids.skip(1));
-            recorded::<_, AgreeingParticipant>(
-                members,
-                seed,
-                move |id| Commit::new(id, settings.clone()),
-                CommitRequest::Commit,
-            )
+            let make = move |id| Commit::new(id, settings.clone());
+            recorded::<_, AgreeingParticipant>(members, seed, make, CommitRequest::Commit)
         }
         "paxos" => {
             let make = move |id| Paxos::new(id, ids.clone());
-            recorded::<_, NoApplication>(
-                members,
-                seed,
-                make,
-                PaxosRequest::Propose(Bytes::from_static(b"blue")),
-            )
+            let request = PaxosRequest::Propose(Bytes::from_static(b"blue"));
+            recorded::<_, NoApplication>(members, seed, make, request)
         }
         "ledger" => {
             let keys = ledger_of(ids.map(|id| id.to_string()).collect(), seed);
             let make = move |id: NodeId| LedgerMember::honest(id, secret_key(seed, id.0), keys.clone());
-            recorded::<_, NoApplication>(
-                members,
-                seed,
-                make,
-                LedgerRequest::Append(entry(1, "blue".to_owned())),
-            )
+            let request = LedgerRequest::Append(entry(1, "blue".to_owned()));
+            recorded::<_, NoApplication>(members, seed, make, request)
         }
         _ => return Ok(None),
     };

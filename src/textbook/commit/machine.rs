@@ -18,8 +18,6 @@ use crate::base::time::Instant;
 pub struct Commit {
     id: NodeId,
     settings: CommitSettings,
-    #[cfg(feature = "mutants")]
-    mutant: Option<CommitMutant>,
     state: CommitState,
     /// Whether the member restarted after it had voted, so that it has no say in the outcome.
     was_down: bool,
@@ -51,8 +49,6 @@ impl Commit {
     pub fn new(id: NodeId, settings: CommitSettings) -> Self {
         Self {
             id,
-            #[cfg(feature = "mutants")]
-            mutant: settings.mutant,
             settings,
             state: CommitState::Idle,
             was_down: false,
@@ -109,7 +105,7 @@ impl Commit {
         }
         self.end(commits, out);
         for other in self.others() {
-            if planted!(self, CommitMutant::DecidesBeforeItsRecord) {
+            if planted!(self.settings, CommitMutant::DecidesBeforeItsRecord) {
                 out.send(other, CommitMessage::Decided(commits));
             } else {
                 out.promise(other, CommitMessage::Decided(commits));
@@ -153,7 +149,7 @@ impl Commit {
             return;
         }
         self.answered.insert(from);
-        let missing = usize::from(planted!(self, CommitMutant::OneVoteIsMissing));
+        let missing = usize::from(planted!(self.settings, CommitMutant::OneVoteIsMissing));
         if self.answered.len() + missing >= self.settings.participants.len() {
             self.go_on(now, out);
         }
@@ -189,7 +185,9 @@ impl Commit {
             return;
         }
         let ready = asking.heard.values().any(|(state, was_down)| *state == CommitState::Ready && !was_down);
-        if (ready || self.state == CommitState::Ready) && !planted!(self, CommitMutant::AbortsWhatIsReady) {
+        if (ready || self.state == CommitState::Ready)
+            && !planted!(self.settings, CommitMutant::AbortsWhatIsReady)
+        {
             self.reach(CommitState::Ready, out);
             for other in others {
                 out.promise(other, CommitMessage::Ready);
@@ -304,7 +302,7 @@ impl Protocol for Commit {
         if let Some(asking) = self.asking.take() {
             self.conclude(now, &asking, out);
         } else if !self.coordinates() {
-            if planted!(self, CommitMutant::AbortsWhenInDoubt) {
+            if planted!(self.settings, CommitMutant::AbortsWhenInDoubt) {
                 self.decide(false, out);
             } else {
                 self.ask(now, out);
@@ -339,9 +337,8 @@ impl Protocol for Commit {
             }
             CommitRequest::Vote(yes) if self.participates() && self.state == CommitState::Asked => {
                 if yes {
-                    let is_early = planted!(self, CommitMutant::VotesBeforeItsRecord);
                     self.reach(CommitState::Prepared, out);
-                    if is_early {
+                    if planted!(self.settings, CommitMutant::VotesBeforeItsRecord) {
                         out.send(self.settings.coordinator, CommitMessage::Vote(true));
                     } else {
                         out.promise(self.settings.coordinator, CommitMessage::Vote(true));

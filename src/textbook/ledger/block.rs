@@ -75,6 +75,13 @@ pub struct LedgerBallot {
     pub block: Bytes,
 }
 
+impl LedgerBallot {
+    /// Returns the name of the block that the vote is about.
+    pub fn block_id(&self) -> BlockId {
+        BlockId { height: self.height, hash: self.block.clone() }
+    }
+}
+
 // Traces and diagrams name a vote by its kind.
 impl fmt::Debug for LedgerBallot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -223,14 +230,12 @@ impl LedgerKeys {
 
     /// Returns whether a quorum has signed a certificate.
     pub fn is_valid(&self, certificate: &LedgerCertificate) -> bool {
-        let signers: BTreeSet<NodeId> = certificate.signatures.iter().map(|(member, _)| *member).collect();
-        let are_distinct = signers.len() == certificate.signatures.len();
+        let LedgerCertificate { ballot, signatures } = certificate;
+        let signers: BTreeSet<NodeId> = signatures.iter().map(|(member, _)| *member).collect();
+        let are_distinct = signers.len() == signatures.len();
         (are_distinct || planted!(self, LedgerMutant::CountsAVoteTwice))
-            && certificate.signatures.len() >= self.quorum()
-            && certificate
-                .signatures
-                .iter()
-                .all(|(member, signature)| self.has_signed(*member, &certificate.ballot, signature))
+            && signatures.len() >= self.quorum()
+            && signatures.iter().all(|(member, signature)| self.has_signed(*member, ballot, signature))
     }
 
     /// Returns whether a proof holds: the path leads to the root of the entry's block, and that block is finalized

@@ -28,9 +28,6 @@ pub enum LedgerMember {
 /// A member that lies.
 #[derive(Clone, Debug)]
 pub struct LedgerLiar {
-    id: NodeId,
-    secret: Bytes,
-    keys: LedgerKeys,
     faces: [Ledger; 2],
     random: Random,
     /// Each bit is a habit, or a member that sees the second face.
@@ -67,18 +64,10 @@ impl LedgerMember {
     }
 
     fn liar(id: NodeId, secret: Bytes, keys: LedgerKeys, habits: u64) -> Self {
-        let face = |entries_max| Ledger::new(id, secret.clone(), keys.clone()).with_entries_max(entries_max);
+        let ledger = Ledger::new(id, secret, keys);
         // The blocks of the second face are empty, and therefore differ from those of the first.
-        let faces = [face(usize::MAX), face(0)];
-        Self::Liar(Box::new(LedgerLiar {
-            id,
-            secret,
-            keys,
-            faces,
-            random: Random::new(0),
-            habits,
-            heard: Vec::new(),
-        }))
+        let faces = [usize::MAX, 0].map(|entries_max| Ledger { entries_max, ..ledger.clone() });
+        Self::Liar(Box::new(LedgerLiar { faces, random: Random::new(0), habits, heard: Vec::new() }))
     }
 
     /// Returns the machine of an honest member.
@@ -144,7 +133,7 @@ impl LedgerLiar {
             for effect in effects.drain().collect::<Vec<_>>() {
                 match effect {
                     // A liar does not wait for its disk.
-                    Effect::Promise(to, message) if to == self.id => {
+                    Effect::Promise(to, message) if to == self.faces[face].id => {
                         self.faces[face].receive(Instant::ZERO, to, message, &mut effects);
                     }
                     Effect::Send(to, message) | Effect::Promise(to, message) => {
@@ -189,8 +178,8 @@ impl LedgerLiar {
         Some(match self.random.below(4) {
             // Its own vote, as often as a quorum needs votes.
             0 => {
-                let signature = self.keys.sign(&self.secret, &ballot);
-                let signatures = vec![(self.id, signature); self.keys.quorum()];
+                let signature = ledger.keys.sign(&ledger.secret, &ballot);
+                let signatures = vec![(ledger.id, signature); ledger.keys.quorum()];
                 certified(ballot, signatures, Some(block))
             }
             // Real votes to notarize a block, as votes to finalize it.
@@ -208,7 +197,7 @@ impl LedgerLiar {
             }
             // A block in the name of another leader.
             _ => {
-                let signature = self.keys.sign(&self.secret, &ballot);
+                let signature = ledger.keys.sign(&ledger.secret, &ballot);
                 LedgerMessage::Propose { block, signature, proof: Vec::new() }
             }
         })

@@ -144,6 +144,7 @@ pub struct Ledger {
     id: NodeId,
     secret: Bytes,
     keys: LedgerKeys,
+    /// The greatest number of entries in this member's own blocks.
     entries_max: usize,
     /// The height on which this member votes. All lower ones are certified.
     height: u64,
@@ -185,12 +186,6 @@ impl Ledger {
             is_timing: false,
             questions: 0,
         }
-    }
-
-    /// A member whose own blocks have at most this many entries.
-    #[must_use]
-    pub fn with_entries_max(self, entries_max: usize) -> Self {
-        Self { entries_max, ..self }
     }
 
     /// Returns the final blocks, in order, each with the certificate that notarized it.
@@ -244,6 +239,13 @@ impl Ledger {
         self.certified.get(&(height, BallotKind::Finalize)).map(|it| &it.certificate)
     }
 
+    /// Returns the certified vote that ends a height: the one that notarizes its block, or else the one that skips it.
+    fn ending(&self, height: u64) -> Option<&LedgerBallot> {
+        let mut certified =
+            self.certified.range((height, BallotKind::Notarize)..(height, BallotKind::Finalize));
+        certified.next().map(|(_, it)| &it.certificate.ballot)
+    }
+
     /// Returns a notarized block.
     fn block(&self, id: &BlockId) -> Option<&LedgerBlock> {
         let notarized = self.certified.get(&(id.height, BallotKind::Notarize))?;
@@ -275,10 +277,7 @@ impl Ledger {
     fn tip(&self) -> BlockId {
         let before = self.certified.range(..(self.height, BallotKind::Notarize));
         let notarized = before.rev().find(|((_, kind), _)| *kind == BallotKind::Notarize);
-        notarized.map_or_else(
-            || self.keys.genesis(),
-            |((height, _), it)| BlockId { height: *height, hash: it.certificate.ballot.block.clone() },
-        )
+        notarized.map_or_else(|| self.keys.genesis(), |(_, it)| it.certificate.ballot.block_id())
     }
 
     /// Stores a vote of this member, and sends it once it is durable.
@@ -318,10 +317,7 @@ impl Ledger {
     fn learn(&mut self, certified: CertifiedHeight, out: &mut Outbox<Self>) {
         let ballot = &certified.certificate.ballot;
         let fits = match (&certified.block, ballot.kind) {
-            (Some(block), BallotKind::Notarize) => {
-                block.id(self.keys.scheme.hash)
-                    == BlockId { height: ballot.height, hash: ballot.block.clone() }
-            }
+            (Some(block), BallotKind::Notarize) => block.id(self.keys.scheme.hash) == ballot.block_id(),
             (None, BallotKind::Skip | BallotKind::Finalize) => true,
             _ => false,
         };
@@ -352,21 +348,15 @@ impl Ledger {
         let proposed = proposed.filter(|it| it.id(self.keys.scheme.hash).hash == block).cloned();
         // Without the block there is no use in its certificate. Who has both will send them.
         if signatures.len() >= self.keys.quorum() && (kind != BallotKind::Notarize || proposed.is_some()) {
-            self.certify(
-                CertifiedHeight { certificate: LedgerCertificate { ballot, signatures }, block: proposed },
-                out,
-            );
+            let certificate = LedgerCertificate { ballot, signatures };
+            self.certify(CertifiedHeight { certificate, block: proposed }, out);
         }
     }
 
     /// Does everything that has become possible.
     fn go_on(&mut self, now: Instant, out: &mut Outbox<Self>) {
-        while let Some(((height, _), certified)) = self
-            .certified
-            .range((self.height, BallotKind::Notarize)..(self.height, BallotKind::Finalize))
-            .next()
-        {
-            let (height, ballot) = (*height, &certified.certificate.ballot);
+        while let Some(ballot) = self.ending(self.height) {
+            let height = self.height;
             let may_finalize = !self.given.contains_key(&(height, BallotKind::Skip))
                 || planted!(self.keys, LedgerMutant::FinalizesAfterSkip);
             if ballot.kind == BallotKind::Notarize && may_finalize {
@@ -403,9 +393,8 @@ impl Ledger {
         let later = (self.last().height + 1, BallotKind::Notarize)..;
         let finalized =
             self.certified.range(later).rev().filter(|((_, kind), _)| *kind == BallotKind::Finalize);
-        let branch = finalized
-            .map(|((height, _), it)| BlockId { height: *height, hash: it.certificate.ballot.block.clone() });
-        let Some(branch) = branch.into_iter().find_map(|id| self.branch(&id).ok()) else { return };
+        let mut ids = finalized.map(|(_, it)| it.certificate.ballot.block_id());
+        let Some(branch) = ids.find_map(|id| self.branch(&id).ok()) else { return };
         for block in branch.into_iter().rev().cloned().collect::<Vec<_>>() {
             for entry in &block.entries {
                 self.pending.remove(entry);
@@ -502,13 +491,11 @@ impl Ledger {
         for ballot in self.given.range((from, BallotKind::Notarize)..).map(|(_, ballot)| ballot) {
             let signature = self.keys.sign(&self.secret, ballot);
             let is_own = ballot.kind == BallotKind::Notarize && self.keys.leader(from) == Some(self.id);
-            out.promise(
-                peer,
-                match self.proposals.get(&from).filter(|_| is_own) {
-                    Some(block) => self.proposal(block, signature),
-                    None => LedgerMessage::Vote(ballot.clone(), signature),
-                },
-            );
+            let message = match self.proposals.get(&from).filter(|_| is_own) {
+                Some(block) => self.proposal(block, signature),
+                None => LedgerMessage::Vote(ballot.clone(), signature),
+            };
+            out.promise(peer, message);
         }
     }
 }
@@ -538,23 +525,14 @@ impl Protocol for Ledger {
         if self.is_member(self.id) {
             // Heights that were certified before the crash get no vote to finalize now.
             let mut height = 1;
-            while self
-                .certified
-                .range((height, BallotKind::Notarize)..(height, BallotKind::Finalize))
-                .next()
-                .is_some()
-            {
+            while self.ending(height).is_some() {
                 height += 1;
             }
             self.finalize(out);
             self.enter(height, out);
             // The votes of the others come again when this member asks, but nobody else repeats its own to it.
-            for ballot in self
-                .given
-                .range((self.last().height, BallotKind::Notarize)..)
-                .map(|it| it.1.clone())
-                .collect::<Vec<_>>()
-            {
+            let given = self.given.range((self.last().height, BallotKind::Notarize)..);
+            for ballot in given.map(|(_, ballot)| ballot.clone()).collect::<Vec<_>>() {
                 let signature = self.keys.sign(&self.secret, &ballot);
                 self.count(self.id, ballot, signature, out);
             }
@@ -597,10 +575,8 @@ impl Protocol for Ledger {
     fn expire(&mut self, now: Instant, timer: LedgerTimer, out: &mut Outbox<Self>) {
         match timer {
             LedgerTimer::Skip if std::mem::take(&mut self.is_timing) => {
-                self.vote(
-                    &LedgerBallot { height: self.height, kind: BallotKind::Skip, block: Bytes::new() },
-                    out,
-                );
+                let skip = LedgerBallot { height: self.height, kind: BallotKind::Skip, block: Bytes::new() };
+                self.vote(&skip, out);
             }
             LedgerTimer::Ask if self.is_member(self.id) => self.ask(now, out),
             _ => {}

@@ -147,7 +147,7 @@ pub struct Paxos {
     mutant: Option<PaxosMutant>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct PaxosAttempt {
     ballot: Ballot,
     prepared: BTreeMap<NodeId, Option<AcceptedValue>>,
@@ -211,6 +211,7 @@ impl Paxos {
         let least = RETRY_AFTER * (1 << self.attempts.min(DOUBLINGS));
         // Two proposers could interrupt each other for ever. The random part lets one of them finish.
         let drawn = Duration::from_nanos(self.random.below(least.as_nanos() as u64));
+        self.attempts += 1;
         self.is_set = true;
         out.set(PaxosTimer::Retry, now + least + drawn);
     }
@@ -229,10 +230,8 @@ impl Paxos {
         }
         // The member's own promise counts like the others: only once its record is durable.
         out.promise(self.id, PaxosMessage::Prepared { ballot, accepted: self.accepted.clone() });
-        let (prepared, accepted) = (BTreeMap::new(), BTreeSet::new());
-        self.attempt = Some(PaxosAttempt { ballot, prepared, value: None, accepted });
+        self.attempt = Some(PaxosAttempt { ballot, ..PaxosAttempt::default() });
         self.alarm(now, out);
-        self.attempts += 1;
     }
 
     fn promise(&mut self, ballot: Ballot, out: &mut Outbox<Self>) {
@@ -303,7 +302,6 @@ impl Paxos {
         }
         if !self.untold.is_empty() {
             self.alarm(now, out);
-            self.attempts += 1;
         }
     }
 }

@@ -142,7 +142,7 @@ pub enum ReplicationMutant {
 }
 
 /// A member, which is the primary, a backup, or neither at the moment.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Replication {
     id: NodeId,
     view: PrimaryView,
@@ -169,17 +169,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(50);
 impl Replication {
     /// Creates a member that has not started. It takes no requests before it is in a view.
     pub fn new(id: NodeId) -> Self {
-        Self {
-            id,
-            view: PrimaryView::default(),
-            version: WriteVersion::default(),
-            value: Bytes::new(),
-            held: BTreeMap::new(),
-            waiting: VecDeque::new(),
-            is_set: false,
-            #[cfg(feature = "mutants")]
-            mutant: None,
-        }
+        Self { id, ..Self::default() }
     }
 
     /// Returns the member with a planted bug.
