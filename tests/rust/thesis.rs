@@ -800,6 +800,20 @@ mod compaction {
         assert_eq!((member.raft.last(), member.raft.commit()), (at(3, 4), 3));
     }
 
+    /// §5.1, if the log comes to have more while the snapshot is being stored. The next leader does not know yet what
+    /// is committed, and counts on the entries that this member has acknowledged.
+    #[test]
+    fn leaves_a_log_alone_that_overtakes_the_snapshot() {
+        let mut member = Member::of(3, 3, &[1, 1]);
+        member.hears(2, install(3, at(3, 4), b"state"));
+        let done = member.hears(3, append(4, at(1, 2), 2, &[3, 3, 4]));
+        assert!(done.contains(&"⇒3 Appended term=4 matched=5".to_owned()), "{done:?}");
+        let id = SnapshotId { last: at(3, 4), by: NodeId(2) };
+        let done = member.asked(RaftRequest::Written { snapshot: id, offset: 5 });
+        assert_eq!((member.raft.last(), member.raft.commit()), (at(4, 5), 4));
+        assert!(done.contains(&"Discard 3/4@2".to_owned()), "{done:?}");
+    }
+
     /// Snapshots that come too often waste disk bandwidth, so the log may grow with the last snapshot.
     #[test]
     fn waits_until_the_log_is_as_long_as_the_last_snapshot() {

@@ -66,7 +66,7 @@ impl Raft {
     }
 
     /// Returns whether the log has this entry. Committed entries are the same on all members.
-    fn has(&self, entry: Position) -> bool {
+    pub(super) fn has(&self, entry: Position) -> bool {
         entry.index <= self.commit || self.log.term_at(entry.index) == Some(entry.term)
     }
 

@@ -12,8 +12,8 @@ use super::log::Log;
 use super::machine::Raft;
 use super::progress::{FollowerProgress, ProgressState};
 use super::{
-    Checkpoint, Index, RaftAnswer, RaftError, RaftEvent, RaftMessage, RaftRecord, RaftRole, Snapshot,
-    SnapshotId,
+    Checkpoint, Index, Position, RaftAnswer, RaftError, RaftEvent, RaftMessage, RaftRecord, RaftRole,
+    Snapshot, SnapshotId,
 };
 use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::Outbox;
@@ -239,19 +239,23 @@ impl Raft {
         joined: Index,
         out: &mut Outbox<Self>,
     ) {
-        let last = snapshot.id.last;
         // Parts of any other snapshot are no longer needed.
         self.give_up_installing(|arriving| arriving != snapshot.id, out);
-        if last.index <= self.commit {
-            self.acknowledge = Some((self.commit, joined));
-        } else if self.log.term_at(last.index) == Some(last.term) {
-            // The log holds all that the snapshot covers, and a snapshot covers committed entries only.
-            self.commit = last.index;
-            self.acknowledge = Some((last.index, joined));
-        } else {
+        if !self.acknowledge_if_logged(snapshot.id.last, joined) {
             self.installing = Some(ArrivingSnapshot { snapshot: Arc::clone(&snapshot), joined });
             out.notify(RaftEvent::Write { snapshot, offset, data });
         }
+    }
+
+    /// Acknowledges a snapshot through `last` if the log holds all that it covers. Returns whether the log does.
+    fn acknowledge_if_logged(&mut self, last: Position, joined: Index) -> bool {
+        if !self.has(last) {
+            return false;
+        }
+        // A snapshot covers committed entries only.
+        self.commit = self.commit.max(last.index);
+        self.acknowledge = Some((self.commit, joined));
+        true
     }
 
     /// Lets the application delete the parts of an arriving snapshot if `vain` says that it is no longer
@@ -294,9 +298,9 @@ impl Raft {
     fn installed(&mut self, out: &mut Outbox<Self>) {
         let Some(ArrivingSnapshot { snapshot, joined }) = self.installing.take() else { return };
         let last = snapshot.id.last;
-        if last.index <= self.commit {
-            // The log has caught up with the snapshot in the meantime.
-            self.acknowledge = Some((self.commit, joined));
+        // The log may have caught up while the last part was being stored, from a leader whose commit index lags.
+        // That leader counts on the acknowledged entries after `last`, so they must stay.
+        if self.acknowledge_if_logged(last, joined) {
             if self.known_snapshot(snapshot.id).is_none() {
                 out.notify(RaftEvent::Discard(snapshot.id));
             }
