@@ -29,6 +29,8 @@ pub(crate) use renewals::{Renewal, Renewals};
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct LeaseTimes {
     terms: BTreeMap<LeaseId, LeaseTerms>,
+    /// The greatest attachment that the application has reported, of any lease.
+    attachment_max: u64,
     /// For each lease whose holder has disconnected without releasing it: the attachment that has ended.
     /// Includes connections to other members while this member leads.
     detached: BTreeMap<LeaseId, u64>,
@@ -100,6 +102,7 @@ impl LeaseTimes {
             return;
         };
         self.terms.insert(lease, terms);
+        self.attachment_max = self.attachment_max.max(terms.attachment);
         for ended in [&mut self.detached, &mut self.ended_here] {
             if ended.get(&lease).is_some_and(|attachment| *attachment < terms.attachment) {
                 ended.remove(&lease);
@@ -149,7 +152,11 @@ impl LeaseTimes {
         grace: Option<Duration>,
     ) {
         let known = self.terms.get(&lease).copied();
-        if known.is_some_and(|terms| terms.attachment > attachment) || self.detached.len() >= DETACHED_MAX {
+        // A connection also reports leases that have ended. Nothing would ever remove them here, and they would
+        // fill `detached`. Attachments are indexes of the log, so an unknown lease with an old one has ended.
+        let is_outdated =
+            known.map_or(attachment <= self.attachment_max, |terms| attachment < terms.attachment);
+        if is_outdated || self.detached.len() >= DETACHED_MAX {
             return;
         }
         let news = self.detached.insert(lease, attachment) != Some(attachment);
@@ -357,6 +364,19 @@ mod tests {
         assert_eq!(leases.take_due(at(40), AGAIN_AFTER), [(7, 3)]);
         leases.note(at(50), true, vec![granted(8, 4)], GRACE);
         assert_eq!(leases.ended_here(), []);
+    }
+
+    #[test]
+    fn leases_that_ended_before_their_connection_take_no_room() {
+        let mut leases = leading();
+        for lease in 10..10 + DETACHED_MAX as u64 {
+            let changes = vec![granted(lease, lease), LeaseChange { lease, terms: None }];
+            leases.note(at(0), false, changes, GRACE);
+            leases.detach(at(0), (lease, lease), true, GRACE);
+        }
+        leases.detach(at(100), (7, 3), true, GRACE);
+        assert_eq!(leases.next_due(), Some(at(130)));
+        assert_eq!(leases.ended_here(), [(7, 3)]);
     }
 
     #[test]
