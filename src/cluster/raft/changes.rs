@@ -21,10 +21,13 @@ impl Raft {
         deadline: Instant,
         out: &mut Outbox<Self>,
     ) {
+        // A deferred change waits for newcomers that may never come, so a request to remove one of them must
+        // get through.
         if !self.deferred_changes.is_empty() && !self.gives_up_newcomers(changes) {
             out.answer(id, Err(RaftError::ChangeInProgress));
             return;
         }
+        // Before the deferred changes are taken, because the error names the newcomer that is behind.
         let why = self.timeout_error();
         let given_up = std::mem::take(&mut self.deferred_changes);
         match self.begin_change(changes, out) {
@@ -56,6 +59,7 @@ impl Raft {
         if !settled && !mutant!(self, ChangeOverChange) {
             return Err(RaftError::ChangeInProgress);
         }
+        // The whole change is checked first, also if only its learners are added for now.
         let joint = membership.begin(changes).map_err(RaftError::InvalidChange)?;
         self.learners_have_caught_up(changes)?;
         let strangers = Self::strangers(&membership, changes);
@@ -126,6 +130,8 @@ impl Raft {
         for change in changes {
             let MembershipChange::AddVoter(id, _) = *change else { continue };
             let Some(peer) = self.peer(id) else { continue };
+            // `matched` says little before the peer has accepted an append, so a learner must also be
+            // replicating.
             let entries = self.log.last().index - peer.matched;
             if peer.stage != ProgressState::Replicate && !self.membership().is_voter(id)
                 || entries > BEHIND_MAX
@@ -143,6 +149,9 @@ impl Raft {
         if index > self.commit {
             return;
         }
+        // Once the joint membership is committed, neither set of voters can decide without the other, so it
+        // is safe to propose the new one alone (§4.3). Whoever leads does that, also for a predecessor's
+        // change.
         if membership.is_joint() {
             self.append_entry(RunPayload::Membership(Arc::new(membership.leave())), out);
         } else if !self.deferred_changes.is_empty() {
@@ -156,6 +165,7 @@ impl Raft {
     /// voter to take over.
     pub(super) fn leave_if_removed(&mut self, out: &mut Outbox<Self>) {
         let (index, membership) = self.membership_entry();
+        // A leader that left earlier might be the only member that can win the next election (§4.2.2).
         if *index > self.commit || membership.is_voter(self.id) {
             return;
         }
@@ -172,6 +182,8 @@ impl Raft {
         } else if to == self.id || self.membership().weight(to).is_none_or(|weight| weight == 0) {
             out.answer(id, Err(RaftError::NoTarget { to }));
         } else {
+            // There is room for one request that waits to see the next leader, so an earlier one is answered
+            // now.
             if let Some(before) = self.transfer_request.take() {
                 out.answer(before, Err(RaftError::Unknown));
             }
@@ -183,6 +195,7 @@ impl Raft {
     /// whole log.
     pub(super) fn begin_transfer(&mut self, to: NodeId, request: Option<RequestId>, out: &mut Outbox<Self>) {
         self.transfer = Some(Transfer { to, request, told: false });
+        // Proposals are refused meanwhile, so the transfer gets only one election time-out (§3.10).
         self.set(RaftTimer::Transfer, self.now + self.settings.election_timeout, out);
         self.target_may_be_ready(to, out);
     }
@@ -225,6 +238,8 @@ impl Raft {
             out.answer(id, Err(RaftError::Unknown));
         }
         if let Some(Transfer { request: Some(id), told, .. }) = self.transfer.take() {
+            // A target that was never told will not campaign, so only then is it certain that nothing
+            // happened.
             out.answer(id, Err(if told { RaftError::Unknown } else { RaftError::TimedOut }));
         }
     }

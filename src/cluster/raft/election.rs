@@ -39,9 +39,12 @@ impl Raft {
     /// voter of low weight.
     fn election_wait(&mut self) -> Duration {
         let timeout = self.settings.election_timeout.max(self.vote_round()).as_nanos() as u64;
+        // Random waits make it unlikely that two members campaign at once and split the vote (§3.4).
         let drawn = timeout + self.random.below(timeout);
         let weight = u64::from(self.membership().weight(self.id).unwrap_or(0));
         let heaviest = u64::from(self.membership().weight_max());
+        // The heaviest voters wait no longer than usual, so they tend to campaign first. `heaviest` is 0 for
+        // a member that knows no membership yet.
         let lightness = (heaviest - weight) * timeout / heaviest.max(1);
         self.election_wait_min = Duration::from_nanos(timeout + lightness);
         Duration::from_nanos(drawn + lightness)
@@ -53,6 +56,7 @@ impl Raft {
         let timeout = self.settings.election_timeout.as_nanos() as u64;
         let (least, most) = (timeout / 60, timeout / 15);
         let drawn = least + self.random.below(most - least);
+        // Five doublings take the longest draw to about two time-outs, which is also the cap.
         Duration::from_nanos((drawn << self.attempts.min(5)).min(timeout * 2)) + self.vote_round()
     }
 
@@ -97,8 +101,10 @@ impl Raft {
     /// §4.2.2).
     fn may_campaign(&self) -> bool {
         let may = |membership: &Membership| {
+            // An outgoing voter has no weight, and may campaign.
             membership.weight(self.id).map_or_else(|| membership.is_voter(self.id), |weight| weight > 0)
         };
+        // Each uncommitted membership counts, and so does the last committed one.
         let uncommitted = self.memberships.iter().rev().take_while(|(index, _)| *index > self.commit).count();
         self.memberships.iter().rev().take(uncommitted + 1).any(|(_, membership)| may(membership))
     }
@@ -111,6 +117,7 @@ impl Raft {
             RaftRole::Candidate if self.votes.iter().all(|(voter, _)| *voter != self.id) => {
                 self.await_leader(out);
             }
+            // The timer keeps running, because a later membership may let this member campaign.
             _ if !self.may_campaign() => self.await_leader(out),
             // A lease forbids any vote, also a candidate's vote for itself.
             _ if self.is_leased(None) => self.campaign_after(self.lease_promise.end(), out),
@@ -124,6 +131,7 @@ impl Raft {
             out.answer(id, Err(RaftError::NoTarget { to: self.id }));
             return;
         }
+        // This member no longer ignores other candidates either. Its lease still binds it.
         self.last_contact = None;
         self.election_expired(out);
         out.answer(id, Ok(RaftAnswer::Done));
@@ -131,12 +139,14 @@ impl Raft {
 
     /// Asks the voters for pre-votes before it disturbs anybody with a new term (§9.6).
     fn ask_for_pre_votes(&mut self, out: &mut Outbox<Self>) {
+        // A candidate that asks again has failed once more, and backs off for longer.
         if self.role != RaftRole::Follower {
             self.attempts += 1;
         }
         self.role = RaftRole::PreCandidate;
         self.leader = None;
         self.forwarded_reads.forward_again(&mut self.local_reads);
+        // A pre-vote changes no term and no vote, so nothing is persisted and the requests leave at once.
         let message = RaftMessage::RequestPreVote { term: self.hard.term + 1, last: self.log.last() };
         for voter in self.other_voters() {
             out.send(voter, message.clone());
@@ -145,6 +155,7 @@ impl Raft {
         self.set(RaftTimer::Election, self.now + pause, out);
         // Answers to earlier requests for pre-votes are out of date (raft-rs#83).
         self.votes.clear();
+        // Last, because a sole voter wins here and sets the timer of its campaign.
         self.count_pre_vote(self.id, true, out);
     }
 
@@ -171,6 +182,7 @@ impl Raft {
             // (openraft#1796).
             self.become_follower(term, None, out);
         } else if self.role == RaftRole::PreCandidate && (!granted || term == self.hard.term + 1) {
+            // A grant names the term that was asked about. One for another term answers an earlier request.
             self.count_pre_vote(from, granted, out);
         }
     }
@@ -185,6 +197,7 @@ impl Raft {
         self.vote_for(self.id);
         self.votes.clear();
         self.campaigns_since = self.now;
+        // Here and not at the end of the input: a promise waits only for the records before it.
         self.persist_hard_state(out);
         let term = self.hard.term;
         let message = RaftMessage::RequestVote { term, last: self.log.last(), transfer };
@@ -208,6 +221,7 @@ impl Raft {
     /// voters' disks may be as slow. The extension is bounded: a disk that was full for long says nothing
     /// about the other disks, and if only this candidate can win, all members wait for it.
     pub(super) fn wait_for_slow_disks(&mut self, out: &mut Outbox<Self>) {
+        // The own vote has just won the election, so there is nothing to wait for.
         if self.role == RaftRole::Leader {
             return;
         }
@@ -276,6 +290,7 @@ impl Raft {
             RaftRole::Follower => {
                 let heard_lately =
                     self.last_contact.is_some_and(|heard| self.now < heard + self.settings.election_timeout);
+                // If the leader itself campaigns, it has stopped leading, and there is nobody to protect.
                 heard_lately && self.leader.is_some_and(|leader| leader != candidate)
             }
             RaftRole::PreCandidate | RaftRole::Candidate => false,
@@ -286,6 +301,8 @@ impl Raft {
     /// given round.
     fn is_leased(&self, transfer: Option<(Term, Round)>) -> bool {
         let LeasePromise { until, given, forgotten_until } = self.lease_promise;
+        // A promise for a later round than the transfer names still binds: the leader has given up that
+        // transfer, and relies on its leases again.
         self.now < forgotten_until || self.now < until && transfer.is_none_or(|ended| given > ended)
     }
 
@@ -298,6 +315,8 @@ impl Raft {
         last: Position,
         out: &mut Outbox<Self>,
     ) {
+        // A pre-vote is granted only where a real vote could be. Unlike a vote, it may go to several
+        // candidates.
         let granted = term > self.hard.term
             && last >= self.log.last()
             && !self.is_sticky(from)
@@ -316,6 +335,7 @@ impl Raft {
             }
             self.pre_voted = self.pre_voted.max(term);
         }
+        // A refusal carries this member's term, from which a candidate that is behind catches up.
         let term = if granted { term } else { self.hard.term };
         out.send(from, RaftMessage::PreVote { term, granted });
     }
@@ -341,6 +361,7 @@ impl Raft {
         transfer: Option<(Term, Round)>,
         out: &mut Outbox<Self>,
     ) {
+        // The refusal tells the candidate of the later term, so that it gives up.
         if term < self.hard.term {
             out.send(from, RaftMessage::Vote { term: self.hard.term, granted: false });
             return;
@@ -356,7 +377,11 @@ impl Raft {
         if term > self.hard.term {
             self.become_follower(term, None, out);
         }
+        // One vote for each term (§3.4). The same candidate gets it again, because the answer may have been
+        // lost.
         let free = self.hard.vote.is_none() && self.leader.is_none() || self.hard.vote == Some(from);
+        // The election restriction (§3.6.1): each committed entry is on a majority, so a candidate that lacks
+        // one finds no majority of logs that are no more up-to-date than its own.
         let granted = free && last >= self.log.last();
         if !granted {
             out.send(from, RaftMessage::Vote { term, granted });
@@ -367,6 +392,8 @@ impl Raft {
         self.votes.clear();
         self.vote_for(from);
         self.persist_hard_state(out);
+        // The vote leaves only once it is durable. Otherwise this member could vote again after a crash, and
+        // the term could have two leaders (§3.8).
         if mutant!(self, VoteBeforeItsRecord) {
             out.send(from, RaftMessage::Vote { term, granted });
         } else {
@@ -387,6 +414,7 @@ impl Raft {
         out: &mut Outbox<Self>,
     ) -> bool {
         if term < self.hard.term {
+            // Only the term of this answer matters, so an append without a heartbeat gets an empty one back.
             let beat = beat.unwrap_or(Heartbeat { round: 0, sent: Instant::ZERO });
             out.send(from, RaftMessage::HeartbeatResponse { term: self.hard.term, beat, lease: false });
             return false;
@@ -422,6 +450,8 @@ impl Raft {
         let term = self.hard.term;
         if let Some(lease) = self.settings.lease {
             let promise = &mut self.lease_promise;
+            // The promise lasts longer than the leader relies on it, in case this clock runs faster.
+            // Heartbeats may arrive out of order, so neither value goes back.
             promise.until = promise.until.max(self.now + lease.length + lease.drift);
             promise.given = promise.given.max((term, beat.round));
         }
@@ -434,6 +464,8 @@ impl Raft {
         if let Some(lease) = self.settings.lease
             && !mutant!(self, RestartForgetsTheLease)
         {
+            // Promises are not persisted, which would cost a sync for each heartbeat. So the longest one is
+            // assumed.
             self.lease_promise.forgotten_until = self.now + lease.length + lease.drift;
         }
     }
@@ -445,11 +477,13 @@ impl Raft {
             self.suspected.push(peer);
         }
         if self.role == RaftRole::Candidate {
+            // The suspect counts as a refusal, which may decide that this election is lost.
             self.settle_vote(out);
         }
         if self.role == RaftRole::Leader {
             self.peer_is_gone(peer);
         } else if self.leader == Some(peer) {
+            // This ends the stickiness only. The leader may be alive and serve reads, so the lease stays.
             self.last_contact = None;
             if mutant!(self, EvidenceEndsTheLease) {
                 self.lease_promise = LeasePromise::default();
@@ -465,6 +499,8 @@ impl Raft {
     pub(super) fn told_to_campaign(&mut self, from: NodeId, round: Round, out: &mut Outbox<Self>) {
         let transfer = Some((self.hard.term, round));
         let follows = self.role == RaftRole::Follower && self.leader == Some(from);
+        // A late message of a transfer that was given up finds a lease of a later round here, if leases are
+        // on.
         if follows && self.may_campaign() && !self.is_leased(transfer) {
             self.campaign(transfer, out);
         }

@@ -75,6 +75,8 @@ impl CommandBatch {
     pub fn from_bytes(bytes: Bytes, count: u32) -> Option<Self> {
         let batch = Self { bytes, count };
         let mut rest = &batch.bytes[..];
+        // All lengths are checked once here, so that `iter` can split the bytes without a check of its own.
+        // Each turn uses up a prefix, so a huge count ends early.
         for _ in 0..count {
             let (prefix, after) = rest.split_first_chunk::<PREFIX>()?;
             rest = after.get(u32::from_le_bytes(*prefix) as usize..)?;
@@ -130,6 +132,7 @@ impl CommandBatch {
     #[must_use]
     pub fn slice(&self, from: usize, to: usize) -> Self {
         let (from, to) = (from.min(self.len()), to.min(self.len()));
+        // An offset costs a walk over the commands before it, which a whole batch does not need.
         if from == 0 && to == self.len() {
             return self.clone();
         }
@@ -202,6 +205,7 @@ impl CommandBatchBuilder {
 
     /// Returns the collected commands as a batch and empties the builder.
     pub fn seal(&mut self) -> CommandBatch {
+        // `split` leaves the unused rest of the buffer to the next batch.
         CommandBatch { bytes: self.bytes.split().freeze(), count: std::mem::take(&mut self.count) }
     }
 }
@@ -357,6 +361,7 @@ impl Entries {
     pub fn well_formed(&self) -> bool {
         self.0
             .iter()
+            // First, because `Run::last` overflows for runs that fail this check.
             .all(|run| !run.is_empty() && run.first > 0 && run.first.checked_add(run.len()).is_some())
             && self
                 .0

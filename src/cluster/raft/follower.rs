@@ -21,15 +21,20 @@ impl Raft {
         entries: Entries,
         out: &mut Outbox<Self>,
     ) {
+        // The consistency check of §3.5: if this entry matches, so do all entries before it.
         if !self.has(previous) {
             self.reject(from, previous, joined, beat, out);
             return;
         }
         if let Some(beat) = beat {
+            // The answer does not wait for the disk, so a slow disk does not look like a dead member.
             self.answer_beat(from, beat, out);
+            // Heartbeats are the clock for repeating forwarded reads, which so need no timer of their own.
             self.forwarded_reads.forward_late(self.now, self.settings.election_timeout / 2);
         }
         let end = entries.last().map_or(previous.index, |last| last.index);
+        // An empty append needs an acknowledgement only if the leader does not know yet that this log reaches
+        // `previous`: it is a probe, or an acknowledgement was lost.
         let asks = !entries.is_empty() || previous.index > matched;
         #[cfg(feature = "mutants")]
         if mutant!(self, TruncationBelowCommit) && end < self.log.last().index && end >= self.log.base().index
@@ -44,6 +49,7 @@ impl Raft {
         let known = if mutant!(self, CommitBeyondALostTail) { self.log.last().index } else { end };
         self.commit = self.commit.max(commit.min(known));
         if asks {
+            // A late append must not lower the acknowledgement that this batch of inputs has gathered.
             let so_far = self.acknowledge.map_or(0, |(so_far, _)| so_far);
             self.acknowledge = Some((so_far.max(end), joined));
             #[cfg(feature = "mutants")]
@@ -80,6 +86,7 @@ impl Raft {
         beat: Option<Heartbeat>,
         out: &mut Outbox<Self>,
     ) {
+        // With a hint the leader skips whole terms, instead of going back one entry for each rejection.
         let hint = self.log.agreement(previous.index, previous.term).unwrap_or_else(|| self.log.base());
         out.send(
             to,
@@ -93,6 +100,8 @@ impl Raft {
         let mut fresh = Entries::new();
         let mut changed = false;
         for run in entries {
+            // Entries that are here already are skipped, not written again: a late or repeated append must
+            // not cut off later entries that were acknowledged.
             let Some(from) = self.first_new(&run, &fresh) else { continue };
             if from <= self.commit {
                 return false; // contradicts committed entries, which no correct leader does
@@ -120,6 +129,7 @@ impl Raft {
     /// Returns the index of the first entry of `run` that the log lacks.
     fn first_new(&self, run: &Run, fresh: &Entries) -> Option<Index> {
         let last = self.log.last().index;
+        // The run continues the log, as it usually does, so there is nothing to compare.
         if !fresh.is_empty() || run.first == last + 1 {
             return Some(run.first);
         }
@@ -133,6 +143,8 @@ impl Raft {
     pub(super) fn follow(&mut self, out: &mut Outbox<Self>) {
         let Some(leader) = self.leader else { return };
         if let Some((matched, joined)) = self.acknowledge.take() {
+            // A promise even if the appends brought nothing new: their entries may be in memory from an
+            // earlier append, and not yet on the disk.
             out.promise(leader, RaftMessage::Appended { term: self.hard.term, matched, joined });
         }
         self.forward_reads(leader, out);

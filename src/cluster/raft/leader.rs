@@ -31,6 +31,7 @@ impl PendingProposal {
     /// Returns the outcome of the proposal, once the entry at its index is committed.
     fn outcome(&self, log: &Log) -> Result<RaftAnswer, RaftError> {
         match log.term_at(self.at.index) {
+            // Entries with the same index and term are the same entry (Log Matching, §3.5).
             Some(term) if term == self.at.term => Ok(RaftAnswer::Committed(self.at)),
             Some(_) => Err(RaftError::Overwritten),
             // A snapshot has replaced this part of the log.
@@ -71,13 +72,16 @@ impl Raft {
         self.storing_since = None;
         self.uncommitted_bytes = 0;
         self.peers.clear();
+        // Before `sync_peers`, which starts to probe each peer at this index.
         self.term_start = self.log.last().index + 1;
         self.sync_peers();
         // Entries of earlier terms are committed only by an entry of the leader's own term (§3.6.2), so the
         // leader appends one at once.
         self.append_entry(RunPayload::Blank, out);
+        // The first check comes after a whole time-out, so that the peers have time to answer.
         self.set(RaftTimer::Quorum, self.now + self.settings.election_timeout, out);
         self.send_heartbeats(out);
+        // These reads waited for a leader. They need the new `term_start`, so they come last.
         for read in std::mem::take(&mut self.local_reads) {
             self.gather_read(ReadOrigin::Local(read));
         }
@@ -88,6 +92,7 @@ impl Raft {
     pub(super) fn sync_peers(&mut self) {
         let (joined, membership) = self.membership_entry().clone();
         self.peers.retain(|peer| membership.contains(peer.id));
+        // A peer is first assumed to have all earlier terms. Its rejection says how far to go back (§3.5).
         let next = self.term_start.max(self.log.base().index + 1);
         for member in membership.each() {
             if member != self.id && self.peer(member).is_none() {
@@ -115,8 +120,10 @@ impl Raft {
             // The outcome shows once the next leader is known.
             self.transfer_request = Some(id);
         }
+        // A read changes nothing, so it need not fail: the next leader can confirm it.
         self.reads_to_local();
         self.peers.clear();
+        // After the peers are gone, because their transfers kept older snapshots alive.
         self.discard_unused(out);
         self.unset(RaftTimer::Heartbeat);
         self.unset(RaftTimer::Quorum);
@@ -145,6 +152,7 @@ impl Raft {
             out.answer(id, Err(error));
             return;
         }
+        // The proposal reaches the log at the end of this batch of inputs, together with the others.
         self.gathered_bytes += commands.bytes().len();
         self.proposal_batch.push((id, commands, deadline));
         self.await_deadline(deadline, out);
@@ -156,6 +164,7 @@ impl Raft {
         let bytes = commands.bytes().len();
         let limit = settings.entry_bytes_max;
         let too_large = |size: usize| Err(RaftError::TooLarge { bytes: size, limit });
+        // A run has at least one entry, and an empty proposal would have no index to wait for.
         if commands.is_empty() {
             return too_large(0);
         }
@@ -175,6 +184,7 @@ impl Raft {
         if uncommitted > 0 && uncommitted + bytes > settings.uncommitted_bytes_max {
             return overloaded("uncommitted_bytes_max");
         }
+        // Committed entries, too, stay in memory while a snapshot is made, so the whole log has a limit.
         let log_bytes = self.log.bytes() + self.gathered_bytes + bytes;
         if log_bytes > self.log_bytes_max() && self.log.bytes() > 0 {
             return overloaded("log_bytes_max");
@@ -199,6 +209,7 @@ impl Raft {
         let mut last = self.log.last().index;
         let term = self.hard.term;
         for (id, commands, deadline) in self.proposal_batch.drain(..) {
+            // A proposal waits for its last entry. Once that is committed, so are the entries before it.
             last += commands.len() as u64;
             self.pending.push_back(PendingProposal { id, at: Position { term, index: last }, deadline });
         }
@@ -210,6 +221,7 @@ impl Raft {
     pub(super) fn append_entry(&mut self, payload: RunPayload, out: &mut Outbox<Self>) {
         let run = Arc::new(Run { term: self.hard.term, first: self.log.last().index + 1, payload });
         self.uncommitted_bytes += run.bytes();
+        // A new membership decides the quorum from its own entry on, before that is committed (§4.1).
         let changed = self.note_membership(&run);
         self.log.append(Arc::clone(&run));
         out.persist(RaftRecord::Append(Entries::one(run)));
@@ -222,6 +234,8 @@ impl Raft {
     /// Ends a batch of a leader's inputs: appends the proposals, commits, and replicates.
     pub(super) fn lead(&mut self, out: &mut Outbox<Self>) {
         self.seal(out);
+        // Committing comes before replicating, so that the appends carry the newest commit index. It also
+        // comes before `last` is read, because it may append the entry that ends a joint membership.
         self.try_commit(out);
         let last = self.log.last().index;
         if last > self.storing {
@@ -231,6 +245,7 @@ impl Raft {
             // disk has (§10.2.1).
             out.promise(self.id, RaftMessage::Stored { term: self.hard.term, last });
         }
+        // Reads do not wait for the next heartbeat: one extra round serves all reads of this batch (§6.4).
         if self.begin_read_round() {
             self.ask_all(out);
         }
@@ -241,11 +256,14 @@ impl Raft {
         if !self.older_snapshots.is_empty() {
             self.discard_unused(out);
         }
+        // Last, so that the others are sent the commit index of the removal before this leader leaves.
         self.leave_if_removed(out);
     }
 
     /// Commits the entries that a quorum has stored, if the last of them is of the current term (§3.6.2).
     pub(super) fn try_commit(&mut self, out: &mut Outbox<Self>) {
+        // The leader counts with what its disk holds, not with the end of its log. If it is no voter any
+        // more, it does not count at all (§4.2.2).
         let matched = |id| if id == self.id { self.stored } else { self.matched(id) };
         let reached = self.membership().reached(matched).unwrap_or(0);
         #[cfg(feature = "mutants")]
@@ -255,6 +273,8 @@ impl Raft {
         } else {
             reached
         };
+        // An entry of an earlier term can still be overwritten although a majority has it (figure 3.7). It is
+        // committed together with a later entry of this term.
         let own_term =
             self.log.term_at(reached) == Some(self.hard.term) || mutant!(self, CommitOfAnEarlierTerm);
         if reached > self.commit && own_term {
@@ -272,6 +292,8 @@ impl Raft {
             if !peer.has_room(settings.in_flight_messages_max, settings.in_flight_bytes_max) {
                 return;
             }
+            // A new commit index is sent even without entries. Otherwise a follower would apply the last
+            // write, and serve the reads that wait for it, only after the next heartbeat.
             let has_news = peer.next <= self.log.last().index
                 || peer.told < self.commit
                 || peer.stage == ProgressState::Probe { sent: false };
@@ -291,6 +313,7 @@ impl Raft {
         out: &mut Outbox<Self>,
     ) -> bool {
         let peer = &self.peers[at];
+        // Without the term of the entry before, the peer could not check that the logs agree (§3.5).
         let Some(previous) = self.log.position(peer.next - 1) else {
             self.begin_snapshot(at, out);
             return false;
@@ -328,6 +351,8 @@ impl Raft {
     pub(super) fn send_heartbeats(&mut self, out: &mut Outbox<Self>) {
         self.set(RaftTimer::Heartbeat, self.now + self.settings.heartbeat_interval, out);
         self.forget_slow_vote();
+        // No new round begins while the target of a transfer may campaign: the leases of that round would
+        // keep the voters from voting for it.
         if !self.tell_target_again(out) {
             self.round += 1;
         }
@@ -375,6 +400,7 @@ impl Raft {
     fn send_bare_beat(&self, at: usize, beat: Heartbeat, out: &mut Outbox<Self>) {
         let peer = &self.peers[at];
         let (term, matched, joined) = (self.hard.term, peer.matched, peer.joined);
+        // Every log agrees at position 0, so this append is never rejected, and may pass larger messages.
         let (previous, beat, entries) = (Position::default(), Some(beat), Entries::new());
         out.send(peer.id, RaftMessage::Append { term, previous, commit: 0, matched, joined, beat, entries });
     }
@@ -384,6 +410,8 @@ impl Raft {
             return;
         }
         self.stored = self.stored.max(last.min(self.log.last().index));
+        // Each confirmation restarts the measurement: a disk that is busy, but makes progress, has not
+        // stalled.
         self.storing_since = (self.stored < self.storing).then_some((self.now, self.storing));
     }
 
@@ -402,6 +430,7 @@ impl Raft {
             return;
         }
         peer.active = true;
+        // A transfer and a deferred change both wait for a peer to catch up.
         if peer.stored(matched) {
             self.target_may_be_ready(from, out);
             self.newcomers_may_vote(out);
@@ -411,6 +440,8 @@ impl Raft {
     pub(super) fn peer_rejected(&mut self, from: NodeId, previous: Index, hint: Position, joined: Index) {
         let Some(at) = self.peer_at(from) else { return };
         let peer = &mut self.peers[at];
+        // Many appends may be on their way, and all after a lost one are rejected. Only the first rejection
+        // counts: it starts a probe, and from then on only the answer to that probe does.
         let stale = match peer.stage {
             ProgressState::Replicate => previous < peer.matched || previous >= peer.next,
             ProgressState::Probe { .. } => previous + 1 != peer.next,
@@ -424,6 +455,8 @@ impl Raft {
         peer.matched = peer.matched.min(hint.index);
         // Entries of a later term than the hint's cannot match, so whole terms are skipped at once.
         let agreement = self.log.agreement(hint.index.min(previous.saturating_sub(1)), hint.term);
+        // If the logs can agree only before the base, the next append finds no previous entry, and starts a
+        // snapshot instead.
         let next = agreement.map_or_else(|| self.log.base().index, |position| position.index + 1);
         peer.probe(next);
     }
@@ -433,12 +466,15 @@ impl Raft {
         let late = mutant!(self, LeaseCountsFromTheAnswer);
         let Some(peer) = self.peer_mut(from) else { return };
         peer.active = true;
+        // This leader cannot have sent a heartbeat of a later round or time, so that confirms nothing.
         let Some(beat) = beat.filter(|beat| beat.round <= round && beat.sent <= now) else { return };
         peer.round = peer.round.max(beat.round);
         // The peer is alive, so an unanswered probe was lost.
         if peer.stage == (ProgressState::Probe { sent: true }) {
             peer.stage = ProgressState::Probe { sent: false };
         }
+        // A lease counts from when the heartbeat was sent. The peer's promise began later, so it outlasts the
+        // lease however long the answer took (§6.4.1).
         if lease && beat.round > floor {
             peer.leased = peer.leased.max(if late { now } else { beat.sent });
         }
@@ -449,6 +485,7 @@ impl Raft {
         // Entries on their way to the peer may be lost.
         if let Some(peer) = self.peer_mut(peer).filter(|peer| peer.stage == ProgressState::Replicate) {
             peer.probe(peer.matched + 1);
+            // Marked as sent, so that no entries follow before the peer answers or connects again.
             peer.stage = ProgressState::Probe { sent: true };
         }
     }
@@ -467,8 +504,11 @@ impl Raft {
         }
         let active = |id| Some(id == self.id || self.peer(id).is_some_and(|peer| peer.active));
         let followed = self.membership().vote(active) == VoteResult::Won;
+        // Also without check-quorum: snapshots and the choice of a successor use these flags, too.
         self.peers.iter_mut().for_each(|peer| peer.active = false);
         if self.settings.check_quorum && !followed {
+            // The term stays: this member cannot win an election now, and a new term would only disturb the
+            // others.
             self.become_follower(self.hard.term, None, out);
             return;
         }
@@ -485,6 +525,7 @@ impl Raft {
         }
         let leased_by = |id| self.peer(id).map_or(Instant::ZERO, |peer| peer.leased);
         let leased = |id| if id == self.id { self.now } else { leased_by(id) };
+        // Zero stands for a voter without a promise, not for a promise at the clock's zero.
         let since = self.membership().reached(leased).filter(|since| *since > Instant::ZERO)?;
         Some(since + lease.length)
     }
@@ -492,6 +533,7 @@ impl Raft {
     /// Answers the proposals whose outcome the log now decides.
     pub(super) fn answer_decided(&mut self, out: &mut Outbox<Self>) {
         let applied = self.last_applied;
+        // `pending` is in the order of the log, so the search ends at the first undecided proposal.
         while let Some(waiting) = self.pending.front().filter(|waiting| waiting.at.index <= applied) {
             out.answer(waiting.id, waiting.outcome(&self.log));
             self.pending.pop_front();
@@ -520,6 +562,7 @@ impl Raft {
     /// Returns the voter that should take over: an active one if possible, and the one with most of the log.
     pub(super) fn best_successor(&self) -> Option<NodeId> {
         let membership = self.membership();
+        // A voter of weight 0 never campaigns, and an outgoing voter would soon have to hand over again.
         let candidates =
             self.peers.iter().filter(|peer| membership.weight(peer.id).is_some_and(|weight| weight > 0));
         candidates

@@ -93,6 +93,8 @@ impl Log {
         while let Some(run) = self.runs.pop_back() {
             self.bytes -= run.bytes();
             if run.first < from {
+                // Messages and records may share the run, so it is replaced by a slice instead of being
+                // changed.
                 let kept = run.slice(run.first, from - 1);
                 self.bytes += kept.bytes();
                 self.runs.push_back(Arc::new(kept));
@@ -114,11 +116,13 @@ impl Log {
                 break;
             }
         }
+        // The base keeps its term, for the consistency check of the first entry after it (chapter 5).
         self.base = base;
     }
 
     /// Removes runs from the front, none beyond `through`, until the rest takes at most `bytes` bytes.
     pub(super) fn shrink(&mut self, through: Index, bytes: usize) {
+        // Whole runs only: a slice would keep the run's buffer in memory anyway.
         while let Some(run) = self.runs.front()
             && self.bytes > bytes
             && run.last() <= through
@@ -149,6 +153,7 @@ impl Log {
             if run.first > through {
                 break;
             }
+            // A whole run is shared, so the usual append allocates nothing here.
             let piece = if from <= run.first && run.last() <= through {
                 Arc::clone(run)
             } else {
@@ -161,6 +166,8 @@ impl Log {
                 continue;
             }
             let fitting = piece.fit(left);
+            // An entry that is larger than the limit goes alone. Otherwise replication would stop at it for
+            // good.
             if fitting > 0 || entries.is_empty() {
                 entries.push(piece.slice(piece.first, piece.first + fitting.max(1) - 1));
             }
@@ -176,6 +183,7 @@ impl Log {
             return None;
         }
         let index = index.min(self.last.index);
+        // Terms never decrease, so the other log has no term later than `term` up to `index`.
         let run = self.run_at(index).and_then(|at| self.runs.range(..=at).rfind(|run| run.term <= term));
         match run {
             Some(run) => Some(Position { term: run.term, index: run.last().min(index) }),

@@ -340,9 +340,13 @@ impl Protocol for Raft {
 
     fn start(&mut self, now: Instant, mut random: Random, records: Vec<RaftRecord>, out: &mut Outbox<Self>) {
         self.now = now;
+        // An answer to a read of an earlier run may still be on its way. It must match no token of this run,
+        // because its index may be older than a write that has finished since.
         self.forwarded_reads = FollowerReads::new(random.word(), mutant!(self, ReusedReadRound));
         self.random = random;
         if records.is_empty() {
+            // With another member's journal, this member would take over votes and acknowledgements that are
+            // not its own. The first record lets each later start refuse that.
             out.persist(RaftRecord::Identity { cluster: self.settings.cluster, id: self.id });
         }
         for record in records {
@@ -355,6 +359,7 @@ impl Protocol for Raft {
         // The journal does not hold the commit index: only the snapshot is known to be committed.
         self.commit = self.snapshot.as_ref().map_or(self.log.base().index, |snapshot| snapshot.id.last.index);
         self.last_applied = self.commit;
+        // A restored term is no change of role, so the first input reports none.
         self.told = (RaftRole::Follower, self.hard.term, None);
         if let Some(snapshot) = &self.snapshot {
             out.notify(RaftEvent::Restore(Arc::clone(snapshot)));
@@ -367,9 +372,11 @@ impl Protocol for Raft {
     }
 
     fn receive(&mut self, now: Instant, from: NodeId, message: RaftMessage, out: &mut Outbox<Self>) {
+        // `sensible` bounds terms and indexes, so the handlers may add to them without overflow.
         if !self.begin_input(now) || !sensible(&message) {
             return;
         }
+        // A message from oneself is a promise that has come back: the records before it are durable.
         if from == self.id {
             self.receive_from_oneself(&message, out);
         } else {
@@ -422,6 +429,7 @@ impl Protocol for Raft {
                 self.suspected.retain(|gone| *gone != peer);
                 self.peer_is_back(peer);
             }
+            // Both are only hints. They may speed up an election, but never end a lease.
             PeerLink::Down | PeerLink::Refused => self.suspect_peer(peer, out),
         }
         self.end_input(out);
@@ -431,6 +439,8 @@ impl Protocol for Raft {
         if !self.begin_input(now) {
             return;
         }
+        // A large message may take longer than an election time-out. Meanwhile its parts count for
+        // check-quorum and postpone elections, but confirm no read and renew no lease.
         if let Some(peer) = self.peer_mut(peer) {
             peer.active = true;
         } else if self.role == RaftRole::Follower && self.leader == Some(peer) {
@@ -452,6 +462,7 @@ impl Protocol for Raft {
         } else {
             self.follow(out);
         }
+        // Last, because a leader advances its commit index in `lead`. One event covers the whole batch.
         self.hand_over_committed(out);
         self.end_input(out);
     }
@@ -480,6 +491,7 @@ impl PartialOrd for Promised {
             unequal => unequal,
         };
         match (hard, self.last.cmp(&other.last)) {
+            // Each has promised something that the other has not.
             (Less, Greater) | (Greater, Less) => None,
             (hard, last) => Some(hard.then(last)),
         }
@@ -501,6 +513,7 @@ fn sensible(message: &RaftMessage) -> bool {
     message.term() < INDEX_LIMIT
         && match message {
             RaftMessage::RequestPreVote { term, last } | RaftMessage::RequestVote { term, last, .. } => {
+                // A candidate has no entry of the term that it wants to lead.
                 position(last) && last.term < *term
             }
             RaftMessage::Append { term, previous, commit, entries, .. } => {
@@ -508,6 +521,8 @@ fn sensible(message: &RaftMessage) -> bool {
                     && previous.term <= *term
                     && *commit < INDEX_LIMIT
                     && entries.well_formed()
+                    // The log relies on these conditions: its indexes have no gap, and its terms never
+                    // decrease.
                     && entries.first().is_none_or(|first| first == previous.index + 1)
                     && entries.last().is_none_or(|last| position(&last) && last.term <= *term)
                     && entries.runs().first().is_none_or(|run| run.term >= previous.term)
@@ -522,6 +537,7 @@ fn sensible(message: &RaftMessage) -> bool {
                     && part.membership.0 <= part.id.last.index
                     && part.length < INDEX_LIMIT
                     && *offset <= part.length
+                    // The condition before keeps this subtraction from overflowing.
                     && data.len() as u64 <= part.length - offset
             }
             RaftMessage::Installed { snapshot: id, offset, .. } => snapshot(id) && *offset < INDEX_LIMIT,
@@ -538,6 +554,7 @@ impl Raft {
     /// Takes over the time of an input. Returns whether the machine still runs, that is, has not halted.
     #[inline]
     fn begin_input(&mut self, now: Instant) -> bool {
+        // Time never goes back here, whatever the driver passes in: a lease that has run out must stay so.
         self.now = self.now.max(now);
         self.halted.is_none()
     }
@@ -547,6 +564,8 @@ impl Raft {
     #[inline]
     fn end_input(&mut self, out: &mut Outbox<Self>) {
         self.persist_hard_state(out);
+        // Compared once for each input, so that the application never sees a state that lasted only within
+        // it.
         let role = (self.role, self.hard.term, self.leader);
         if role != self.told {
             self.told = role;
@@ -574,6 +593,7 @@ impl Raft {
     pub(super) fn open_term(&mut self, term: Term) {
         self.hard = HardState { term, vote: None };
         self.hard_changed = true;
+        // The acknowledgement was about the log of the earlier leader. The next leader's log may differ.
         self.acknowledge = None;
     }
 
@@ -606,6 +626,7 @@ impl Raft {
 
     fn receive_from_oneself(&mut self, message: &RaftMessage, out: &mut Outbox<Self>) {
         match message {
+            // The entries that the disk confirms for an earlier term may have been overwritten since.
             RaftMessage::Stored { term, last } if *term == self.hard.term => self.own_disk_has(*last),
             RaftMessage::Superseded { snapshot, .. } => out.notify(RaftEvent::Discard(*snapshot)),
             RaftMessage::Vote { term, granted: true } if *term == self.hard.term => {
@@ -629,6 +650,7 @@ impl Raft {
             }
             RaftMessage::Vote { term, granted } => self.vote_answered(from, term, granted, out),
             RaftMessage::Append { term, previous, commit, matched, joined, beat, entries } => {
+                // Entries and snapshots are taken only from the leader of the current term (§3.3).
                 if self.accepts_leader(from, term, beat, out) {
                     self.append(from, previous, commit, matched, joined, beat, entries, out);
                 }
@@ -638,13 +660,18 @@ impl Raft {
                     self.install(snapshot, offset, data, joined, out);
                 }
             }
+            // Members answer a leader of an earlier term with this message, so that is how it learns of its
+            // end.
             RaftMessage::HeartbeatResponse { term, .. } if term > self.hard.term => {
                 self.become_follower(term, None, out);
             }
             RaftMessage::TimeoutNow { term, round } if term == self.hard.term => {
                 self.told_to_campaign(from, round, out);
             }
+            // The term does not matter: a quorum confirmed the sender as leader after these reads had begun.
             RaftMessage::Read { token, index, .. } => self.forwarded_read_answered(token, index, out),
+            // An answer from an earlier term says nothing about this term's log, even if this member led
+            // both.
             answer if self.role == RaftRole::Leader && answer.term() == self.hard.term => {
                 self.answered(from, &answer, out);
             }
@@ -657,6 +684,8 @@ impl Raft {
         match *answer {
             RaftMessage::Appended { matched, joined, .. } => self.peer_stored(from, matched, joined, out),
             RaftMessage::Rejected { previous, hint, joined, beat, .. } => {
+                // A member that rejects entries still follows, so its answer counts for check-quorum and for
+                // reads. It has granted no lease.
                 self.peer_heard(from, beat, false);
                 self.peer_rejected(from, previous, hint, joined);
             }
@@ -683,6 +712,7 @@ impl Raft {
                 self.recall_identity(cluster, id)?;
                 self.hard = hard;
                 self.snapshot = snapshot.map(Arc::new);
+                // A checkpoint replaces all records before it, so nothing that they restored is kept.
                 self.log = Log::after(base);
                 self.memberships = VecDeque::from([membership]);
                 self.recall_entries(entries)
@@ -702,6 +732,7 @@ impl Raft {
         if !entries.well_formed() || first <= self.log.base().index || first > self.log.last().index + 1 {
             return Err("the journal has a gap");
         }
+        // The journal has no record for a truncation: an append replaces all entries from its first index on.
         self.truncate(first);
         for run in entries {
             self.note_membership(&run);
@@ -717,6 +748,8 @@ impl Raft {
             self.log.truncate(from);
         }
         let before = self.memberships.len();
+        // A membership takes effect before it is committed, so the one before it returns if its entry is
+        // overwritten (§4.1). The first one belongs to the base, and is committed.
         while self.memberships.len() > 1 && self.membership_entry().0 >= from {
             self.memberships.pop_back();
         }
@@ -743,6 +776,7 @@ impl Raft {
             self.hard.term == 0 && self.log.last() == Position::default() && self.membership().is_empty();
         let sensible =
             !membership.is_joint() && membership.weight_max() > 0 && membership.len() <= MEMBERS_MAX;
+        // A member that has seen a term or an entry belongs to a cluster, and would found a second one.
         if !fresh || !sensible {
             out.answer(id, Err(RaftError::Bootstrapped));
             return;
@@ -765,14 +799,19 @@ impl Raft {
             let entries = self.log.entries(self.last_applied + 1, through, usize::MAX);
             let bytes = entries.bytes();
             self.handed_bytes += bytes;
+            // Only a leader counts these bytes, and only those of its own term, so the count may be smaller.
             self.uncommitted_bytes = self.uncommitted_bytes.saturating_sub(bytes);
             self.last_applied = through;
             out.notify(RaftEvent::Committed(entries));
+            // After the event, so that the application hears of an entry before it hears that its proposal
+            // succeeded.
             self.answer_decided(out);
         }
         let commit = self.commit;
+        // A snapshot is of no use once appends have brought all that it covers.
         self.give_up_installing(|arriving| arriving.last.index <= commit, out);
         self.ask_for_snapshot(out);
+        // After the request for a snapshot, which holds back the entries that its checkpoint will need.
         self.release_applied();
     }
 
@@ -802,6 +841,7 @@ impl Raft {
         // An application cannot report that a snapshot failed, so the request is repeated after a while.
         let asked = self.snapshot_asked.is_some_and(|(asked, _)| self.now < asked + SNAPSHOT_TIMEOUT);
         if due && !asked {
+            // The answer to the first request may still come, and needs the log from that index on.
             let first = self.snapshot_asked.map_or(self.last_applied, |(_, first)| first);
             self.snapshot_asked = Some((self.now, first));
             out.notify(RaftEvent::MakeSnapshot);
@@ -811,6 +851,7 @@ impl Raft {
     /// Counts the handed-over bytes anew, because a snapshot now covers the log through `last`.
     pub(super) fn snapshot_made(&mut self, last: Index) {
         (self.snapshot_asked, self.snapshot_needed) = (None, false);
+        // Not 0: the application has gone on applying entries while it wrote the snapshot.
         self.handed_bytes = self.log.entries(last + 1, self.last_applied, usize::MAX).bytes();
     }
 
@@ -838,11 +879,13 @@ impl Raft {
     /// Returns whether `timer` is due. If its alarm rings too early, sets the alarm again.
     fn rings(&mut self, timer: RaftTimer, out: &mut Outbox<Self>) -> bool {
         let place = timer as usize;
+        // A driver may deliver an alarm that was replaced or has rung already. That must have no effect.
         if self.now < self.alarm[place] || self.alarm[place] == Instant::NEVER {
             return false;
         }
         self.alarm[place] = Instant::NEVER;
         let due = self.due[place];
+        // The timer was postponed or stopped after its alarm was set. A stopped timer gets no new alarm.
         if due > self.now {
             self.set(timer, due, out);
             return false;
@@ -872,6 +915,8 @@ impl Raft {
             next = next.min(deadline);
             true
         };
+        // `TimedOut` promises that the request had no effect. That holds only for proposals that are not in
+        // the log yet: the others may still be committed.
         self.proposal_batch.retain(|(id, _, deadline)| keep(*id, *deadline, &RaftError::TimedOut));
         self.pending.retain(|waiting| keep(waiting.id, waiting.deadline, &RaftError::Unknown));
         self.earlier_proposals.retain(|waiting| keep(waiting.id, waiting.deadline, &RaftError::Unknown));
@@ -880,6 +925,7 @@ impl Raft {
             self.deferred_changes.clear();
         }
         let mut keep_read = |read: &LocalRead| keep(read.id, read.deadline, &RaftError::TimedOut);
+        // The reads of followers have no deadline here: each follower times its own reads.
         self.reads.retain(|read| read.local().as_ref().is_none_or(&mut keep_read));
         self.local_reads.retain(&mut keep_read);
         self.forwarded_reads.retain(keep_read);

@@ -94,6 +94,7 @@ impl Membership {
         outgoing: impl IntoIterator<Item = NodeId>,
         learners: impl IntoIterator<Item = NodeId>,
     ) -> Self {
+        // Sorted and without repetitions: look-ups bisect, and a voter that stood twice would vote twice.
         let voters: BTreeMap<NodeId, Weight> = voters.into_iter().collect();
         let outgoing: BTreeSet<NodeId> = outgoing.into_iter().collect();
         let learners: BTreeSet<NodeId> =
@@ -174,6 +175,8 @@ impl Membership {
     /// Returns the result of a vote in which each voter has given `answer` (`None`: not yet).
     pub fn vote(&self, mut answer: impl FnMut(NodeId) -> Option<bool>) -> VoteResult {
         let incoming = majority_vote(self.voters.iter().map(|(id, _)| *id), &mut answer);
+        // Each set needs a majority of its own. A majority of their union could miss all of one set's
+        // majority, which could then decide otherwise (§4.3).
         if self.is_joint() {
             both(incoming, majority_vote(self.outgoing.iter().copied(), answer))
         } else {
@@ -188,6 +191,7 @@ impl Membership {
         if !self.is_joint() {
             return Some(incoming);
         }
+        // A value counts only once a majority of each set has reached it (§4.3).
         reached_by_majority(self.outgoing.iter().copied(), reached).map(|outgoing| outgoing.min(incoming))
     }
 
@@ -235,6 +239,8 @@ impl Membership {
         if next == *self {
             return Err(InvalidChange::Nothing);
         }
+        // Even a change of learners or weights goes through a joint membership, so there is one kind of
+        // change.
         Ok(Self { outgoing: self.voters.iter().map(|(id, _)| *id).collect(), ..next })
     }
 

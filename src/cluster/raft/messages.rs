@@ -232,6 +232,7 @@ impl RaftMessage {
     /// keep their order, because a gap would look like a loss.
     pub const fn may_pass(&self) -> bool {
         match self {
+            // Such an append names no earlier entry, so it cannot find a gap.
             Self::Append { previous, .. } => previous.index == 0,
             Self::Install { .. } => false,
             _ => true,

@@ -64,6 +64,7 @@ impl FollowerProgress {
             told: 0,
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
+            // A new peer may have had no time to answer before the next quorum check.
             active: true,
             round: 0,
             leased: Instant::ZERO,
@@ -76,6 +77,8 @@ impl FollowerProgress {
         match self.stage {
             ProgressState::Probe { sent } => !sent,
             ProgressState::Replicate => {
+                // The limits bound what a slow follower keeps in the queues of its connection. The last
+                // append may exceed the bytes, so an entry of any size can be sent.
                 self.in_flight.len() < messages_max && self.in_flight_bytes < bytes_max
             }
             ProgressState::Snapshot { .. } => false,
@@ -92,6 +95,7 @@ impl FollowerProgress {
         match &mut self.stage {
             ProgressState::Probe { sent } => *sent = true,
             ProgressState::Replicate => {
+                // Pipelining (§10.2.2): the next append assumes that this one arrives.
                 self.next = last + 1;
                 self.in_flight.push_back((last, bytes));
                 self.in_flight_bytes += bytes;
@@ -108,8 +112,10 @@ impl FollowerProgress {
             self.in_flight_bytes -= bytes;
         }
         let news = matched > self.matched;
+        // Acknowledgements may arrive out of order, and an older one takes nothing back.
         self.matched = self.matched.max(matched);
         match self.stage {
+            // An old acknowledgement below the probed entry does not show where the logs agree.
             ProgressState::Probe { .. } if news || matched + 1 >= self.next => self.replicate(),
             // The member continues from the log once it has all that the snapshot covers, whichever way that
             // arrived.
@@ -128,6 +134,7 @@ impl FollowerProgress {
     /// Starts to find out anew where the logs agree. The next append begins at `next`.
     pub(super) fn probe(&mut self, next: Index) {
         self.stage = ProgressState::Probe { sent: false };
+        // The logs are known to agree through `matched`, so there is no need to go back further.
         self.next = next.max(self.matched + 1);
         self.forget_in_flight();
     }

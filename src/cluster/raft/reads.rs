@@ -104,6 +104,8 @@ impl Raft {
             out.answer(id, Err(RaftError::Overloaded { limit: "pending_max" }));
             return;
         }
+        // Under a lease no other leader can exist (§6.4.1). The commit index covers all acknowledged writes
+        // only once an entry of this term is committed.
         if lease && self.commit >= self.term_start && self.holds_lease() {
             out.answer(id, Ok(RaftAnswer::Read(self.commit)));
             return;
@@ -112,6 +114,8 @@ impl Raft {
         if self.role == RaftRole::Leader {
             self.gather_read(ReadOrigin::Local(read));
         } else {
+            // Forwarded at the end of this batch of inputs, all in one message, or as soon as a leader is
+            // known.
             self.local_reads.push(read);
         }
         self.await_deadline(deadline, out);
@@ -121,6 +125,7 @@ impl Raft {
     pub(super) fn peer_reads(&mut self, from: NodeId, token: ReadToken) {
         let asker = ReadOrigin::Peer(from, token);
         let waits = self.reads.iter().any(|read| read.asker == asker);
+        // A group that finds no room is dropped without an answer: the follower asks again.
         if !waits && self.reads.len() < self.settings.pending_max {
             self.gather_read(asker);
         }
@@ -145,10 +150,13 @@ impl Raft {
         if handing_over || self.reads.back().is_none_or(|read| read.round.is_some()) {
             return false;
         }
+        // A round that is under way cannot be joined: its answers may have been given before the read
+        // arrived, and another leader may have committed a write in between.
         self.round += 1;
         for read in self.reads.iter_mut().rev().take_while(|read| read.round.is_none()) {
             read.round = Some(self.round);
         }
+        // A sole voter is its own quorum, and gets no answer that would confirm the round.
         self.confirm_reads();
         true
     }
@@ -159,6 +167,7 @@ impl Raft {
         if self.reads.is_empty() {
             return;
         }
+        // An answer to a later round also confirms the reads of all earlier rounds.
         let answered =
             |id| if id == self.id { self.round } else { self.peer(id).map_or(0, |peer| peer.round) };
         self.confirmed_round = self.confirmed_round.max(self.membership().reached(answered).unwrap_or(0));
@@ -166,6 +175,7 @@ impl Raft {
 
     pub(super) fn answer_confirmed_reads(&mut self, out: &mut Outbox<Self>) {
         while let Some(read) = self.reads.front().copied() {
+            // Reads are in the order of their rounds, so none behind this one is confirmed either.
             if read.round.is_none_or(|round| round > self.confirmed_round) {
                 return;
             }
@@ -186,6 +196,8 @@ impl Raft {
     }
 
     pub(super) fn forward_reads(&mut self, leader: NodeId, out: &mut Outbox<Self>) {
+        // New reads get a group of their own: the index for a group that was sent before may be too old for
+        // them.
         if !self.local_reads.is_empty() {
             let token = self.forwarded_reads.next;
             self.forwarded_reads.next = token.wrapping_add(1);
@@ -201,6 +213,7 @@ impl Raft {
 
     pub(super) fn forwarded_read_answered(&mut self, token: ReadToken, index: Index, out: &mut Outbox<Self>) {
         let groups = &mut self.forwarded_reads.groups;
+        // A repeated request may be answered twice, and a group is gone once its deadlines have passed.
         let Some(at) = groups.iter().position(|group| group.token == token && group.forwarded.is_some())
         else {
             return;

@@ -122,6 +122,7 @@ impl RaftSettings {
         if self.heartbeat_interval.is_zero() {
             return complain("heartbeat_interval", "must be positive");
         }
+        // Otherwise a single late heartbeat would start an election.
         if self.election_timeout < self.heartbeat_interval * 2 {
             return complain("election_timeout", "must be at least twice heartbeat_interval");
         }
@@ -129,6 +130,7 @@ impl RaftSettings {
             if lease.length.is_zero() {
                 return complain("lease", "its length must be positive");
             }
+            // A member votes for nobody while its promise lasts, so a longer one would delay every election.
             if lease.length + lease.drift > self.election_timeout {
                 return complain("lease", "its length and drift must not exceed election_timeout");
             }

@@ -34,12 +34,14 @@ impl Raft {
     /// slow followers.
     pub(super) fn snapshotted(&mut self, id: RequestId, last: Index, length: u64, out: &mut Outbox<Self>) {
         let newest = self.snapshot.as_ref().map_or(0, |snapshot| snapshot.id.last.index);
+        // A snapshot from the leader may have been installed while the application made this one.
         let Some(position) =
             self.log.position(last).filter(|at| at.index > newest && at.index <= self.last_applied)
         else {
             out.answer(id, Err(RaftError::Stale));
             return;
         };
+        // The membership at `last`, not the effective one, which may be uncommitted.
         let membership = self.membership_at(last);
         let snapshot = Snapshot { id: SnapshotId { last: position, by: self.id }, membership, length };
         self.older_snapshots.extend(self.snapshot.replace(Arc::new(snapshot)));
@@ -48,6 +50,7 @@ impl Raft {
         self.log.compact(retained);
         self.forget_memberships();
         self.checkpoint(out);
+        // After the checkpoint, so that the promise which deletes the old snapshot waits for that record.
         self.discard_unused(out);
         out.answer(id, Ok(RaftAnswer::Done));
     }
@@ -62,6 +65,7 @@ impl Raft {
         let bytes = settings.snapshot_log_bytes.min(settings.log_bytes_max / 4);
         let late = entries.max(self.log.within(last, bytes));
         let getting = |peer: &FollowerProgress| match peer.stage {
+            // A follower that does not answer holds nothing back.
             ProgressState::Snapshot { snapshot, .. } if peer.active => Some(snapshot.last.index),
             _ => None,
         };
@@ -85,8 +89,10 @@ impl Raft {
             ProgressState::Snapshot { snapshot, .. } => snapshot.last.index,
             _ => peer.matched,
         };
+        // A follower tracks no peers, so all its applied entries count as being everywhere.
         let everywhere = self.peers.iter().map(has).fold(applied, Index::min);
         self.log.shrink(everywhere, newest);
+        // A follower that is down must not fill the log until proposals are refused.
         self.log.shrink(applied, self.log_bytes_max() / 2);
         self.forget_memberships();
     }
@@ -143,6 +149,8 @@ impl Raft {
     /// holds those after the snapshot either, the peer waits for a new one.
     pub(super) fn begin_snapshot(&mut self, at: usize, out: &mut Outbox<Self>) {
         let snapshot = self.snapshot.as_ref().map(|snapshot| snapshot.id);
+        // An older snapshot would leave a gap before the log. The peer stays as it is, so this is tried
+        // again.
         if let Some(snapshot) = snapshot.filter(|id| id.last.index >= self.log.base().index) {
             self.peers[at].install(snapshot);
             self.read_chunk(at, out);
@@ -183,6 +191,8 @@ impl Raft {
         data: Option<Bytes>,
         out: &mut Outbox<Self>,
     ) {
+        // The application reads at its own pace: the peer may have left, or moved on to another part
+        // meanwhile.
         let waiting = self.peer_at(to).filter(|&at| {
             matches!(self.peers[at].stage,
                 ProgressState::Snapshot { snapshot, offset, .. } if snapshot == chunk && offset == from)
@@ -220,11 +230,15 @@ impl Raft {
         self.peers[at].active = true;
         let length = self.known_snapshot(part).map_or(0, |snapshot| snapshot.length);
         let ProgressState::Snapshot { snapshot, offset, waited } = &mut self.peers[at].stage else { return };
+        // A repeated answer starts no second chunk, or two would be on their way from then on. A smaller
+        // offset is accepted, because the follower alone knows what it has stored.
         if *snapshot != part || *offset == arrived || arrived > length {
             return;
         }
         *offset = arrived;
         *waited = 0;
+        // The end of the transfer is acknowledged like an append, once the follower has installed the
+        // snapshot.
         if arrived < length {
             self.read_chunk(at, out);
         }
@@ -264,6 +278,7 @@ impl Raft {
         let id = self.installing.as_ref().map(|installing| installing.snapshot.id).filter(|id| vain(*id));
         if let Some(id) = id {
             self.installing = None;
+            // The same name may belong to a snapshot that is installed or being sent, which must stay.
             if self.known_snapshot(id).is_none() {
                 out.notify(RaftEvent::Discard(id));
             }
@@ -320,10 +335,12 @@ impl Raft {
         self.acknowledge = Some((last.index, joined));
         self.older_snapshots.extend(self.snapshot.replace(Arc::clone(&snapshot)));
         self.snapshot_made(last.index);
+        // The acknowledgement is a promise, so it leaves only once this record is durable.
         self.checkpoint(out);
         out.notify(RaftEvent::Install(snapshot));
         self.discard_unused(out);
         self.tell_membership(out);
+        // This member may have led before, and the snapshot may cover proposals that still wait.
         self.answer_decided(out);
     }
 }
