@@ -29,6 +29,8 @@ impl RevisionAges {
     /// Notes that the history has reached `revision`.
     pub(crate) fn note(&mut self, now: Instant, revision: Revision, kept: Option<Duration>) {
         let Some(kept) = kept else { return };
+        // One record for each interval bounds the memory. A revision without a record becomes old with a
+        // later one.
         let recent = self.reached.back().is_some_and(|(at, _)| *at + kept / PARTS > now);
         if revision > self.revision && !recent {
             self.reached.push_back((now, revision));

@@ -104,6 +104,8 @@ impl LeaseTimes {
         self.terms.insert(lease, terms);
         self.attachment_max = self.attachment_max.max(terms.attachment);
         for ended in [&mut self.detached, &mut self.ended_here] {
+            // The holder has connected again. A report about this attachment or a later one stays: it may
+            // arrive before the entry is applied here.
             if ended.get(&lease).is_some_and(|attachment| *attachment < terms.attachment) {
                 ended.remove(&lease);
             }
@@ -114,6 +116,7 @@ impl LeaseTimes {
     /// Starts the time of a lease, if this member leads.
     fn count(&mut self, now: Instant, lease: LeaseId, terms: LeaseTerms, grace: Option<Duration>) {
         let ended = self.detached.get(&lease) == Some(&terms.attachment);
+        // The grace only ever shortens the time to live.
         let span = grace.filter(|_| ended).map_or(terms.ttl, |grace| grace.min(terms.ttl));
         if let Some(lead) = &mut self.lead {
             lead.set(lease, now + span);
@@ -126,6 +129,7 @@ impl LeaseTimes {
         if self.lead.as_ref().map(|lead| lead.term) == term {
             return;
         }
+        // Reports are not in the log, so they are lost with the leader that has received them.
         self.unreported = !self.ended_here.is_empty();
         // The reports of other members were meant for the leader of an earlier term.
         self.detached = self.ended_here.clone();
@@ -137,6 +141,7 @@ impl LeaseTimes {
             let terms = if no_time { LeaseTerms { ttl: terms.ttl / 16, ..terms } } else { terms };
             self.count(now, lease, terms, grace);
         }
+        // Among them may be the previous leader, whose clients get their grace from now on.
         for peer in self.down.clone() {
             self.lose(now, peer, grace);
         }
@@ -164,6 +169,8 @@ impl LeaseTimes {
             self.ended_here.insert(lease, attachment);
             self.unreported = true;
         }
+        // A repeated report changes nothing, and neither does one about an attachment that is not applied
+        // yet: `count` gives that one its grace.
         if news
             && let (Some(terms), Some(grace)) = (known, grace)
             && terms.attachment == attachment
@@ -188,6 +195,8 @@ impl LeaseTimes {
         if link == PeerLink::Up {
             self.heard(peer);
         } else if self.down.insert(peer) {
+            // Only the first report starts the grace. Each failed attempt to connect would start it anew
+            // otherwise.
             self.lose(now, peer, grace);
         }
     }
@@ -205,6 +214,7 @@ impl LeaseTimes {
 
     fn lose(&mut self, now: Instant, peer: NodeId, grace: Option<Duration>) {
         if let (Some(lead), Some(grace)) = (&mut self.lead, grace) {
+            // The peer's clients may have been promised more time than usual to connect to another member.
             let needed = self.graces.get(&peer).copied().unwrap_or_default();
             lead.lost.insert(peer, now + grace.max(needed));
         }
@@ -229,6 +239,7 @@ impl LeaseTimes {
         let ended = self.detached.get(&lease) == Some(&terms.attachment);
         if let Some(lead) = &mut self.lead
             && !ended
+            // A proposed end may be committed at any moment, so no renewal can be promised any more.
             && !lead.ending.contains(&lease)
             && lead.due.get(&lease).is_some_and(|due| *due < now + terms.ttl)
         {
@@ -251,6 +262,8 @@ impl LeaseTimes {
             lead.lost.iter().filter(|(_, at)| **at <= now).map(|(peer, _)| *peer).collect();
         for peer in lost {
             lead.lost.remove(&peer);
+            // A lost member cannot report its clients' connections. Those that have not moved by now count as
+            // gone.
             for (lease, _) in self.terms.iter().filter(|(_, terms)| terms.home == peer.0) {
                 lead.set_if_earlier(*lease, now);
             }
@@ -259,6 +272,7 @@ impl LeaseTimes {
         while let Some(&(due, lease)) = lead.queue.first().filter(|(due, _)| *due <= now) {
             lead.queue.remove(&(due, lease));
             let Some(terms) = self.terms.get(&lease) else { continue };
+            // The lease ends only with its entry in the log, and that proposal may be refused or lost.
             lead.set(lease, now + timeout);
             lead.ending.insert(lease);
             over.push((lease, terms.attachment));

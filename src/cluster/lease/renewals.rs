@@ -177,6 +177,8 @@ impl<A: Copy> Renewals<A> {
         };
         self.gathered.retain_mut(&mut waits);
         self.undecided.retain_mut(&mut waits);
+        // An emptied list stays, because Raft will still answer its request, and `take_asked` must know the
+        // id.
         for renewals in self.asked.values_mut() {
             renewals.retain_mut(&mut waits);
         }

@@ -55,6 +55,8 @@ impl AuditTrail {
     #[inline]
     pub(super) fn note_changes<'a>(&mut self, slots: &(impl Iterator<Item = &'a KeyHistory> + Clone)) {
         let out = &mut self.fields;
+        // One pass for each field, in a fixed order: the line is hashed, so all members must write the same
+        // bytes.
         for field in ["put", "delete", "acquire", "release", "roles"] {
             let mut is_first = true;
             for (_, text) in slots.clone().map(change_of).filter(|(its, _)| *its == field) {
@@ -85,6 +87,7 @@ impl AuditTrail {
             CommandAnswer::Denied { right, key } => (right.word(), Some(key.clone())),
             // Clients find out in this way that a lease has ended.
             CommandAnswer::Refused(StoreRefusal::LeaseNotFound) => return,
+            // Two fixed words instead of the error's message, whose wording may change between releases.
             CommandAnswer::Refused(refusal) => {
                 let reason = if matches!(refusal, StoreRefusal::Quota { .. }) { "quota" } else { "invalid" };
                 (reason, command().and_then(first_key))
@@ -119,6 +122,7 @@ impl AuditTrail {
             return;
         }
         let out = &mut self.lines.text;
+        // A member without an audit file still writes the line, because its hash is replicated state.
         if !self.keeps {
             out.clear();
         }
@@ -131,6 +135,7 @@ impl AuditTrail {
             write_json_text(caller.name, out);
         }
         out.append(&mut self.fields);
+        // Each line contains the hash of the one before, so the last hash covers the whole trail.
         self.head.end_line("previous", out);
         self.head = AuditHead { line, revision, hash: AuditHead::hash_of(&out[start..out.len() - 1]) };
     }
@@ -159,6 +164,7 @@ impl AuditHead {
         let (number, rest) = text.strip_prefix(r#"{"line":"#)?.split_once(r#","revision":"#)?;
         let (revision, rest) = rest.split_once(',')?;
         let mut hash = Self::hash_of(line);
+        // A gap is no part of the chain, which goes on from the hash that the gap names.
         if rest.starts_with(r#""missing_lines""#) {
             let (_, digits) = rest.split_once(r#""hash":""#)?;
             for (at, byte) in hash.iter_mut().enumerate() {
@@ -197,6 +203,7 @@ impl Decode for AuditHead {
     fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
         let mut head = Self { line: input.u64()?, revision: input.u64()?, hash: [0; 32] };
         head.hash.copy_from_slice(&input.take(32)?);
+        // No trail is that long, and the numbers of further lines must not overflow.
         if head.line > u64::MAX / 2 { Err(input.malformed("an audit trail that can be")) } else { Ok(head) }
     }
 }
@@ -234,6 +241,7 @@ fn first_key(command: StoreCommand) -> Option<bytes::Bytes> {
 /// Appends a string of JSON. A byte that is no UTF-8 becomes a lone surrogate, as with Python's `surrogateescape`.
 pub fn write_json_text(text: &[u8], out: &mut Vec<u8>) {
     out.push(b'"');
+    // Most keys are plain ASCII, and are copied as a whole.
     if text.iter().all(|byte| (b' '..127).contains(byte) && !b"\"\\".contains(byte)) {
         out.extend_from_slice(text);
     } else {

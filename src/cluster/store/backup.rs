@@ -59,6 +59,8 @@ impl BackupPages {
     /// Appends entries, each key once. Leaves out keys that have a lease.
     pub fn add(&mut self, entries: Vec<KeyEntry>, out: &mut Vec<u8>) {
         let start = out.len();
+        // A lease stands for a process that is connected to this cluster, so its keys mean nothing in a
+        // restored one.
         for entry in entries.into_iter().filter(|entry| entry.lease == 0) {
             let KeyEntry { key, value, create_revision, mod_revision, version: count, .. } = entry;
             let origin = KeyOrigin { create_revision, count, lease: 0 };
@@ -82,6 +84,7 @@ impl BackupPages {
     /// Returns the head of the file, which precedes the pages but is known only after them. Its length is
     /// always the same.
     pub fn head(&self) -> Vec<u8> {
+        // An empty store writes the header, so that a backup is read by the code that reads snapshots.
         let mut store = Store::new(StoreLimits::default());
         store.locks = LockQueues::new(SEMANTICS);
         (store.history.revision, store.history.compacted) = (self.revision, self.revision);
@@ -89,6 +92,8 @@ impl BackupPages {
         let mut header = Vec::new();
         store.encode_header(VERSION, &mut header);
         let mut head = MAGIC.to_vec();
+        // Two hashes, because the header comes first in the file, but is known only after the pages were
+        // hashed.
         fold(xxh3_64(&header), self.sum.digest()).encode(&mut head);
         (header.len() as u32).encode(&mut head);
         head.append(&mut header);
@@ -105,6 +110,7 @@ impl Store {
         store.limits = StoreLimits { quota, revisions_max: 0, ..store.limits };
         let revision = store.history.revision + RESTORED_BY;
         (store.history.revision, store.history.compacted) = (revision, revision);
+        // The log of changes is built again, because all its revisions now count as compacted.
         store.history.restore_log();
         Ok(store)
     }
@@ -121,6 +127,7 @@ impl Store {
         let (Ok(sum), Ok(length)) = (sum, length) else { return Err(DAMAGED) };
         let snapshot = backup.slice(MAGIC.len() + size_of::<u64>() + size_of::<u32>()..);
         let (header, pages) = snapshot.split_at_checked(length as usize).ok_or(DAMAGED)?;
+        // Checked before decoding, so that a damaged version number is not reported as a later release.
         if fold(xxh3_64(header), xxh3_64(pages)) != sum {
             return Err(DAMAGED);
         }
@@ -173,6 +180,7 @@ pub fn combine_backups(base: &Bytes, differential: &Bytes) -> Result<Vec<u8>, Ba
         |(_, content)| BackupDifference::from_bytes(differential.slice_ref(content), super::VERSION).ok();
     let difference = content.and_then(read).ok_or((false, DAMAGED))?;
     let before = Store::read_backup(base).map_err(|what| (true, what))?.contents().versions;
+    // After the base was read, so that a damaged base is reported as damaged, not as another backup.
     if difference.base != xxh3_64(base) {
         return Err((true, "the differential backup was made since another full backup"));
     }

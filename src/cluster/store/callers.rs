@@ -63,6 +63,7 @@ type Denial = (Right, Bytes);
 impl UserId {
     #[inline]
     pub(super) fn of(name: &[u8]) -> Self {
+        // Never 0, which stands for nobody.
         Self(xxh3_64(name) | 1)
     }
 }
@@ -90,10 +91,12 @@ impl Caller {
     }
 
     fn short_name(&self) -> &[u8] {
+        // The header has one byte for the length.
         &self.name.as_bytes()[..self.name.len().min(NAME_BYTES_MAX)]
     }
 
     fn served(&self) -> ServedUser {
+        // The name as the header has it, so that this is the user whom the store sees in the log.
         ServedUser { id: UserId::of(self.short_name()), is_limited: !self.is_trusted }
     }
 }
@@ -152,6 +155,7 @@ impl Store {
             StoreQuery::Range(range) => check_range(user, range),
             StoreQuery::Holder(name) => require(user.sees_queue(name), Right::Read, name),
             StoreQuery::Lease(lease) => self.check_lease(self.served.id, *lease),
+            // The list would show the leases of other users.
             StoreQuery::Leases => require(false, Right::Administer, &Bytes::new()),
             StoreQuery::Status => Ok(()),
             StoreQuery::Watch(watch) => check_watch(user, watch),
@@ -162,6 +166,7 @@ impl Store {
     /// Refuses a watch if the present caller sees other keys of its range than before its first revision. A copy that the
     /// client keeps of these keys would be wrong from then on, without any sign.
     pub(super) fn check_continuity(&self, watch: &WatchQuery) -> Result<(), StoreRefusal> {
+        // A watch of a single key is denied outright if its caller may not read that key.
         let is_of_keys = self.served.is_limited && watch.from > 0 && !matches!(watch.keys, KeyRange::One(_));
         let Some(slot) = is_of_keys.then(|| self.history.find(ROLES_KEY)).flatten() else { return Ok(()) };
         let slot = self.history.slot(slot);
@@ -192,6 +197,7 @@ impl Store {
                     let is_seen = matches!(keys, KeyRange::One(key) if user.sees(key));
                     require(is_seen || user.read.cover(keys), Right::Read, keys.start())?;
                 }
+                // Both branches, because rights are checked before the conditions choose one.
                 success.iter().chain(failure).try_for_each(|step| match step {
                     StoreOperation::Put(put) => self.check_put(user, put),
                     StoreOperation::Delete { keys, previous } => check_change(user, keys, *previous),
@@ -199,6 +205,7 @@ impl Store {
                 })
             }
             StoreCommand::CompareAndSwap { key, lease, .. } => {
+                // A swap always returns the previous entry, so it needs the right to read, too.
                 self.check_put(user, &Put { key: key.clone(), value: None, lease: *lease, previous: true })
             }
             // A lease takes room, and is of use only for keys and locks.
@@ -222,6 +229,7 @@ impl Store {
         require(user.write.contain(&put.key), Right::Write, &put.key)?;
         require(!put.previous || user.read.contain(&put.key), Right::Read, &put.key)?;
         match put.lease {
+            // The ids of leases are easy to guess, so a lease serves only the user who has created it.
             PutLease::With(lease) => self.check_lease(self.served.id, lease),
             PutLease::None | PutLease::Keep => Ok(()),
         }
@@ -229,6 +237,7 @@ impl Store {
 
     /// Leases from before the members knew of callers have no owner.
     fn check_lease(&self, user: UserId, lease: LeaseId) -> Result<(), Denial> {
+        // A lease that does not exist passes, so that its former holder is told that it has ended.
         let owner = self.leases.all.get(&lease).map_or(user, |lease| lease.owner);
         require(owner == user || owner == UserId::default(), Right::Lease, &Bytes::new())
     }
@@ -240,7 +249,11 @@ fn require(is_allowed: bool, right: Right, key: &Bytes) -> Result<(), Denial> {
 }
 
 fn check_change(user: &UserRights, keys: &KeyRange, previous: bool) -> Result<(), Denial> {
+    // Deleting a place would take a lock from its holder. A range that begins elsewhere leaves the places
+    // out.
     require(!is_place(keys.start()), Right::Administer, keys.start())?;
+    // Unlike a read, a deletion is not narrowed to the allowed keys: it would seem to have deleted all of
+    // them.
     require(user.write.cover(keys), Right::Write, keys.start())?;
     require(!previous || user.read.cover(keys), Right::Read, keys.start())
 }

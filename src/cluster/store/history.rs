@@ -126,6 +126,7 @@ impl StoreHistory {
         let latest = &self.slot(place).latest;
         if !latest.is_deletion() {
             let before = latest.origin();
+            // A key that was deleted starts anew instead, with this revision as its creation and version 1.
             origin = KeyOrigin { count: before.count + 1, lease, ..before };
         }
         self.add_latest(place, hash, KeyVersion::new(revision, origin, value));
@@ -143,6 +144,8 @@ impl StoreHistory {
     fn create(&mut self, key: &[u8], hash: u64, latest: KeyVersion) -> KeyPlace {
         let is_live = !latest.is_deletion();
         let slot = KeyHistory::new(key, latest);
+        // Slots never move, because the table, both orders and the log refer to them by number. So the slots
+        // of forgotten keys are used again.
         let place = if let Some(place) = self.free.pop() {
             self.slots[place as usize] = slot;
             place
@@ -154,6 +157,7 @@ impl StoreHistory {
         if is_live {
             self.live.insert(&self.slots, place);
         }
+        // The table holds no keys, so it reads them from the slots when it grows.
         self.table.insert_unique(hash, place, |place| xxh3_64(&self.slots[*place as usize].key));
         self.add_to_totals(place, hash);
         place
@@ -178,6 +182,8 @@ impl StoreHistory {
         let slot = &self.slots[place as usize];
         self.bytes += slot.weight(&slot.latest);
         self.live_bytes += slot.live_weight();
+        // A sum does not depend on the order in which versions are added, and a compaction can subtract from
+        // it. So the digest is always ready, without a walk over the keys.
         self.digest = self.digest.wrapping_add(slot.latest.digest(hash));
     }
 
@@ -197,6 +203,8 @@ impl StoreHistory {
     /// compacted and the present revision.
     pub(super) fn compact(&mut self, revision: Revision, forgets_deletions: bool) {
         self.compacted = revision;
+        // Each change up to `revision` hides the earlier versions of its key from all remaining readers. Keys
+        // without such a change lose nothing, so the cost follows the changes, not the size of the store.
         let within = self.log.partition_point(|change| change.revision <= revision);
         for at in 0..within {
             let KeyChange { revision: changed, place } = self.log[at];
@@ -213,6 +221,7 @@ impl StoreHistory {
                 gone.push(place);
             }
         }
+        // Before the keys are taken out of their slots, because the order finds a slot by its key.
         self.keys.remove(&self.slots, &gone);
         for place in gone {
             let key = std::mem::take(&mut self.slots[place as usize].key);
@@ -238,6 +247,7 @@ impl StoreHistory {
         let slot = &mut self.slots[place as usize];
         let is_latest = is_it(&slot.latest);
         let version = if is_latest {
+            // A slot always has a latest version. This one stays until the caller frees the slot.
             Some(slot.latest.clone())
         } else if slot.earlier.front().is_some_and(is_it) {
             slot.earlier.pop_front()
@@ -255,6 +265,8 @@ impl StoreHistory {
         self.bytes -= slot.weight(version);
         self.digest = self.digest.wrapping_sub(version.digest(xxh3_64(&slot.key)));
         let key = &slot.key;
+        // A snapshot that is being written needs this version if the version is not later than the snapshot,
+        // and its key is still to be written.
         for pin in self.pins.values_mut() {
             if version.mod_revision <= pin.revision
                 && pin.written.as_ref().is_none_or(|written| written < key)
@@ -279,6 +291,8 @@ impl StoreHistory {
         let mut bytes = 0;
         let mut latest = 0;
         for (revision, slot) in self.changes(keys, from).filter(|(_, slot)| shown(slot)) {
+            // An answer ends only between two revisions: a client continues by revision, so it would miss the
+            // rest of one that was cut.
             if bytes >= bytes_max && !events.is_empty() && (revision > latest || splits) {
                 return (events, latest + 1);
             }
@@ -288,6 +302,7 @@ impl StoreHistory {
                 events.push(event);
             }
         }
+        // The client may have seen a later revision at another member, and must not be sent back before it.
         (events, from.max(self.revision + 1))
     }
 
@@ -331,6 +346,7 @@ impl StoreHistory {
         if slot.earlier.get(at).unwrap_or(&slot.latest).mod_revision == version.mod_revision {
             return false;
         }
+        // Versions that a compaction removed while the snapshot was written arrive out of order.
         if version.mod_revision < slot.latest.mod_revision {
             self.bytes += slot.weight(&version);
             self.digest = self.digest.wrapping_add(version.digest(hash));
@@ -349,6 +365,7 @@ impl StoreHistory {
         let mut changes = Vec::new();
         for place in self.keys.after(&self.slots, None) {
             let revisions = self.slot(place).versions().map(|version| version.mod_revision);
+            // A version from before the compaction is still read, but its event can no longer be watched.
             let kept = revisions.filter(|revision| *revision >= self.compacted);
             changes.extend(kept.map(|revision| KeyChange { revision, place }));
         }

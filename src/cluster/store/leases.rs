@@ -50,6 +50,7 @@ impl StoreLeases {
         if from == to {
             return;
         }
+        // A lease that is being revoked is gone already when its keys are deleted.
         if let Some(lease) = self.all.get_mut(&from) {
             lease.keys.remove(key);
         }
@@ -61,6 +62,8 @@ impl StoreLeases {
     pub(super) fn digest(&self) -> u64 {
         self.all.iter().fold(0, |sum, (id, lease)| {
             let LeaseTerms { ttl, home, attachment } = lease.terms;
+            // A lease without an owner has owner 0, so its digest is the same as in releases that know no
+            // owners.
             [*id ^ lease.owner.0, ttl.as_nanos() as u64, home, attachment].into_iter().fold(sum, fold)
         })
     }

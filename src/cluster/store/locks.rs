@@ -63,6 +63,8 @@ impl LockQueues {
     ) -> Cow<'_, QueuePlaces> {
         match self.queues.get(name) {
             Some(queue) => Cow::Borrowed(&queue.places),
+            // Nobody waits for this name, so its places are read from the keys. A lock without contention so
+            // leaves no state behind.
             None => Cow::Owned(QueuePlaces::of(history, self.semantics, name, purpose.exclusive())),
         }
     }
@@ -110,13 +112,16 @@ impl LockQueues {
         ticket: CommandTicket,
     ) {
         let semantics = self.semantics;
+        // The name is copied, because a slice would keep its whole entry of the log in memory.
         let queue = self.queues.entry(Bytes::copy_from_slice(name)).or_insert_with(|| {
+            // All purposes, because later commands for this name use the same queue, whatever they want.
             let purposes = QueuePurpose::of(semantics).iter().copied();
             let places = QueuePlaces::of(history, semantics, name, purposes);
             LockQueue { places, waits: BTreeMap::new() }
         });
         let waits = queue.waits.entry(key).or_default();
         waits.lease = lease;
+        // The same lease may acquire again while its first command waits. Both are answered together.
         waits.tickets.push(ticket);
         self.tickets += 1;
     }
@@ -139,6 +144,7 @@ impl LockQueues {
         slots: impl Iterator<Item = &'a KeyHistory> + Clone,
         unfair: bool,
     ) -> Vec<EndedWait> {
+        // Every commit comes here, and usually no command waits.
         if self.queues.is_empty() {
             return Vec::new();
         }
@@ -154,6 +160,8 @@ impl LockQueues {
                     queue.places.insert(purpose, slot);
                     continue;
                 }
+                // Places are sorted by their creation, which only the version before the deletion still
+                // tells.
                 if let Some(before) = slot.before() {
                     queue.places.remove(purpose, slot, before.origin().create_revision);
                 }
@@ -173,11 +181,13 @@ impl LockQueues {
     pub(super) fn end_waits_of_holders(&mut self, name: &Bytes, unfair: bool, turns: &mut Vec<EndedWait>) {
         let Some(queue) = self.queues.get_mut(name) else { return };
         for (token, key) in queue.places.holders(unfair) {
+            // Places that held before have no waiting commands, so only the new holders are answered.
             if let Some((key, WaitingCommands { tickets, .. })) = queue.waits.remove_entry(key) {
                 self.tickets -= tickets.len() as u64;
                 turns.push(EndedWait::Holds { tickets, key, token: *token });
             }
         }
+        // The places remain as keys, from which `wait` builds the queue again.
         if queue.waits.is_empty() {
             self.queues.remove(name);
         }
@@ -204,6 +214,7 @@ impl LockQueues {
     }
 
     pub(super) fn digest(&self) -> u64 {
+        // The places are keys, so the digest of the history covers them.
         let mut sum = 0;
         for (name, key, waits) in self.waits() {
             sum = [xxh3_64(name), xxh3_64(key), waits.lease].into_iter().fold(sum, fold);

@@ -133,6 +133,7 @@ impl Store {
         let StoreHistory { revision, compacted, digest, .. } = self.history;
         let words =
             [revision, compacted, u64::from(self.alarm), digest, self.leases.digest(), self.locks.digest()];
+        // Without a trail the hash is all zeros, so the digest is the same as in releases that have none.
         let trail = self.audit.head.hash.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
         let sum = words.into_iter().fold(trail, fold);
         // Members of the first release know version 1 only and leave the version out of their digest.
@@ -150,6 +151,7 @@ impl Store {
             .waits()
             .map(|(_, key, waits)| (key.clone(), waits.lease, waits.tickets.clone()))
             .collect();
+        // The queues are in the order of their names, which is not the order of their keys.
         waits.sort();
         Contents {
             semantics: self.semantics(),
@@ -174,21 +176,30 @@ impl Store {
         let is_named = caller.is_some() || self.audit.head.line > 0;
         let nobody = ServedUser { is_limited: is_named, ..ServedUser::default() };
         (self.served, self.audit.is_recording) = (caller.map_or(nobody, |caller| caller.served()), is_named);
+        // A function, because the audit trail decodes a refused command again to name its key. So no command
+        // is copied for that rare case.
         let decode = || StoreCommand::from_bytes(command.clone(), super::VERSION).ok();
         let (bytes, limit) = (command.len() as u64, self.limits.request_bytes_max);
         let response = match decode() {
+            // The size leaves out the header, so that the limit does not depend on the length of the caller's
+            // name.
             _ if bytes > limit => self.refuse(StoreRefusal::TooLarge { bytes, limit }),
             None => self.refuse(StoreRefusal::Malformed),
+            // Rights are checked here, when the entry is applied, so all members use the roles of the same
+            // revision.
             Some(command) => match self.deny_command(&command) {
                 Some(reply) => Response::Now(StoreAnswer { revision: self.revision(), reply }),
                 None => self.operate(index, command),
             },
         };
+        // What the store does next on its own, such as ending a lease, is not limited by this caller's
+        // rights.
         self.served = ServedUser::default();
         if is_named {
             if let Response::Now(answer) = &response {
                 self.audit.note_answer(&answer.reply, decode);
             }
+            // Also for a command that waits: it has created its place, and that gets a line.
             self.audit.finish(self.revision(), caller.as_ref());
         }
         encoded(response)
@@ -203,6 +214,8 @@ impl Store {
 
     /// Executes the command at `index` of the log.
     pub fn operate(&mut self, index: CommandTicket, command: StoreCommand) -> Response<StoreAnswer> {
+        // One commit for the whole command gives all its changes one revision. It comes before the answer,
+        // which carries that revision.
         let reply = self.carry_out(index, command).transpose();
         self.commit();
         reply.map_or(Response::Later, |reply| Response::Now(self.answer(reply)))
@@ -232,6 +245,7 @@ impl Store {
             StoreCommand::Attach { lease, home } => self.attach(index, lease, home),
             StoreCommand::Compact { revision } => self.compact_to(revision),
             StoreCommand::Acquire { name, lease, value, wait } => {
+                // Clients of the first release do not say whether they want a lock or an election.
                 let purpose = if semantics > 1 { purpose_of_version_1(&value) } else { QueuePurpose::Any };
                 return self.acquire(index, (&name, purpose), lease, &value, wait);
             }
@@ -308,6 +322,8 @@ impl Store {
     /// until there are some.
     pub fn watch(&mut self, token: WatchToken, mut watch: WatchQuery) -> Response<StoreAnswer> {
         if watch.from == 0 {
+            // The revision is fixed here. A waiting watch may be asked again later, when "the next revision"
+            // would skip the events in between.
             watch.from = self.revision() + 1;
         }
         let answer = self.query(&StoreQuery::Watch(watch.clone()));
@@ -329,6 +345,8 @@ impl Store {
         for (token, (watch, user), from) in self.watches.take_ready() {
             // By the roles of now, which may have changed while the watch waited.
             self.served = user;
+            // From the first revision with an event, so the search skips all changes that happened while the
+            // watch was quiet.
             let answer = self.query(&StoreQuery::Watch(WatchQuery { from, ..watch.clone() }));
             if let CommandAnswer::Events { events, next } = &answer.reply
                 && events.is_empty()
@@ -356,7 +374,9 @@ impl Store {
     /// for it, and waits on otherwise.
     pub(super) fn adopt(&mut self, mut other: Self) {
         let watches = self.watches.take_all();
+        // Watches, their answers and the wish for audit lines belong to this member, and are in no snapshot.
         other.watched = std::mem::take(&mut self.watched);
+        // The next lines follow the snapshot's head. From that, their reader sees that lines are missing.
         (other.audit.keeps, other.audit.lines.after) = (self.audit.keeps, other.audit.head);
         *self = other;
         for (token, (watch, user)) in watches {
@@ -381,6 +401,7 @@ impl Store {
 
     /// Takes the new lines of the audit trail. Loading a snapshot drops those that were not taken.
     pub fn take_audit_lines(&mut self) -> AuditLines {
+        // The next lines probably take as much room, so their buffer need not grow step by step.
         let text = Vec::with_capacity(self.audit.lines.text.len());
         std::mem::replace(&mut self.audit.lines, AuditLines { after: self.audit.head, text })
     }
@@ -414,8 +435,11 @@ impl Store {
                 return Err(StoreRefusal::TooMany { count, limit });
             }
         }
+        // Both branches are checked, so that a wrong transaction fails at once, not only when its conditions
+        // choose the wrong branch.
         distinct(success)?;
         distinct(failure)?;
+        // All conditions see the state before the first step.
         let succeeded = compares.iter().all(|compare| self.holds(compare));
         let steps = if succeeded { success } else { failure };
         if !mutant!(self, HalfATransaction) {
@@ -452,6 +476,7 @@ impl Store {
             (Some(slot), Some(expected)) => compares(&slot.latest, Comparison::Equal, expected),
             _ => false,
         };
+        // Returned whether or not the swap succeeds, so that a caller can try again without another read.
         let previous = there.map(|slot| slot.latest.entry(&slot.key));
         let step = match value {
             Some(value) => {
@@ -476,6 +501,8 @@ impl Store {
                 if put.key.is_empty() {
                     return Err(StoreRefusal::EmptyKey);
                 }
+                // A client that could set a place could jump a queue or forge a holder. Version 1 reserves no
+                // keys.
                 if self.semantics() > 1 && is_place(&put.key) {
                     return self.admit_roles(put);
                 }
@@ -494,6 +521,8 @@ impl Store {
             StoreOperation::Delete { previous: false, .. } => Ok(()),
             StoreOperation::Delete { keys, previous: true } => {
                 let weight = |slot: &KeyHistory| (slot.key.len() + slot.latest.value().len()) as u64;
+                // A range can end early and say that there is more. Deleted entries cannot be asked for
+                // again, so the deletion is refused if they do not all fit.
                 let bytes = self.present(keys).map(weight).sum();
                 let limit = self.limits.answer_bytes_max;
                 if bytes > limit { Err(StoreRefusal::TooLarge { bytes, limit }) } else { Ok(()) }
@@ -504,10 +533,12 @@ impl Store {
 
     /// Refuses to set a reserved key, unless it gets valid roles.
     fn admit_roles(&self, put: &Put) -> Result<(), StoreRefusal> {
+        // With a lease, the roles would vanish when it ends, and everybody would have all rights.
         if self.semantics() < CALLERS_FROM || put.key != ROLES_KEY || put.lease != PutLease::None {
             return Err(StoreRefusal::ReservedKey);
         }
         let roles = put.value.as_deref().and_then(Roles::parse).ok_or(StoreRefusal::Malformed)?;
+        // Callers whom roles do not limit may set any roles, because they can always change them again.
         let is_locked_out = self.served.is_limited && roles.limits(self.served.id).is_some();
         if is_locked_out { Err(StoreRefusal::LockedOut) } else { Ok(()) }
     }
@@ -517,6 +548,8 @@ impl Store {
     fn make_room(&mut self, steps: &[StoreOperation]) -> Result<(), StoreRefusal> {
         let weight = |step: &StoreOperation| match step {
             StoreOperation::Put(put) => {
+                // An estimate that is part of the semantics: it decides which commands are refused, on all
+                // members alike.
                 put.key.len() as u64 + put.value.as_ref().map_or(0, |value| value.len() as u64) + LEASE_WEIGHT
             }
             _ => 0,
@@ -526,9 +559,12 @@ impl Store {
 
     fn reserve_quota(&mut self, bytes: u64) -> Result<(), StoreRefusal> {
         let limit = self.limits.quota;
+        // Deletions and reads pass even under the alarm: deleting is how a full store gets room again.
         if bytes == 0 || (!self.alarm && self.bytes() + bytes <= limit) {
             return Ok(());
         }
+        // The alarm stays until a client disarms it. Otherwise some writes would succeed just because they
+        // follow a deletion.
         self.alarm = true;
         Err(StoreRefusal::Quota { limit })
     }
@@ -559,6 +595,8 @@ impl Store {
     }
 
     fn set(&mut self, key: &[u8], value: &[u8], lease: LeaseId, before: LeaseId) {
+        // The version belongs to the next revision, which begins with `commit`. Later steps of the same
+        // transaction see it already, because they read the latest version.
         let place = self.history.put(self.revision() + 1, key, value, lease);
         self.changed_places.push(place);
         if before != lease {
@@ -570,6 +608,7 @@ impl Store {
     fn delete(&mut self, keys: &KeyRange, previous: bool) -> OperationResult {
         let revision = self.revision() + 1;
         let mut entries = Vec::new();
+        // A single key is found by its hash, without a search in the order of the keys.
         let places: Vec<KeyPlace> = if let KeyRange::One(key) = keys {
             let place = self.history.find(key);
             place.into_iter().filter(|place| !self.history.slot(*place).latest.is_deletion()).collect()
@@ -582,6 +621,7 @@ impl Store {
             if previous {
                 entries.push(slot.latest.entry(&slot.key));
             }
+            // Otherwise the lease's end would delete a key that someone has created anew under this name.
             self.leases.moves(&slot.key, slot.latest.lease(), 0);
         }
         self.history.delete(revision, &places);
@@ -593,10 +633,12 @@ impl Store {
     /// Makes all changes of the command visible, in one new revision.
     #[inline]
     pub(super) fn commit(&mut self) {
+        // A command that changes no key takes no revision.
         if self.changed_places.is_empty() {
             return;
         }
         if self.semantics() > 1 {
+            // This may add changes, which must be part of the same revision.
             self.delete_ordinary_keys();
         }
         let revision = self.revision() + 1;
@@ -606,9 +648,12 @@ impl Store {
             self.audit.note_changes(&slots);
         }
         let changes_roles = slots.clone().any(|slot| *slot.key == *ROLES_KEY);
+        // Locks are handed on in the revision that frees them, whatever deleted the holder's place: a
+        // release, the end of its lease, or a plain deletion.
         let turns = self.locks.changed(slots, mutant!(self, UnfairQueue));
         if changes_roles {
             self.read_roles();
+            // A watch may have lost its rights, and must learn that even if none of its keys changes.
             self.watches.roles_changed(revision);
         }
         if !self.watches.is_empty() {
@@ -624,8 +669,11 @@ impl Store {
         }
         self.changed_places.clear();
         for turn in turns {
+            // After the revision has advanced, so that the answers carry the revision of the hand-over.
             self.answer_ended_wait(turn);
         }
+        // Only version 1 has this limit. The compaction comes last, because the steps above read earlier
+        // versions.
         let keeps = self.limits.revisions_max;
         if keeps > 0 && revision - self.compacted() > keeps {
             self.history.compact(revision - keeps, mutant!(self, CompactionForgetsTheDeletion));
@@ -664,6 +712,7 @@ impl Store {
     /// Returns a filter for the slots that a query of these keys sees. It sees places in queues only if it
     /// asks for places.
     fn shows(&self, keys: &KeyRange) -> impl Fn(&KeyHistory) -> bool + use<> {
+        // In version 1 places are ordinary keys, and no key is hidden.
         let all = self.semantics() == 1 || asks_for_places(keys);
         move |slot| all || !is_place(&slot.key)
     }
@@ -692,6 +741,7 @@ impl Store {
             ReadAt::At(revision) if revision > self.revision() => {
                 Err(StoreRefusal::Future { revision: self.revision() })
             }
+            // A compaction keeps the versions that its own revision sees, so that revision can still be read.
             ReadAt::At(revision) if revision < self.compacted() => {
                 Err(StoreRefusal::Compacted { revision: self.compacted() })
             }
@@ -709,13 +759,17 @@ impl Store {
                 && within(range.created, version.origin().create_revision)
         };
         let past = self.resolve_revision(range.past)?;
+        // A single key needs no filter for rights: a caller who may not read it was denied before.
         if let KeyRange::One(key) = &range.keys {
             let slot = self.history.find(key).map(|place| self.history.slot(place));
+            // The present is not `self.revision()`: a transaction must see the uncommitted changes of its
+            // earlier steps.
             let found = slot.and_then(|slot| Some((slot, slot.at(past.unwrap_or(Revision::MAX))?)));
             let found = found.filter(|(_, version)| !version.is_deletion() && fits(version));
             return Ok(self.gather(range, found.into_iter()));
         }
         let readable = self.readable();
+        // The present has an order of its own, without the deleted keys that history still holds.
         let Some(revision) = past else {
             let all =
                 self.present(&range.keys).filter(|slot| readable(slot)).map(|slot| (slot, &slot.latest));
@@ -734,6 +788,8 @@ impl Store {
         let descends = range.sort.order == SortDirection::Descending;
         match range.sort.by {
             _ if range.count_only => self.gather(range, found),
+            // Keys come in their order, so a page costs only what it returns. Other orders must collect all
+            // entries.
             EntryField::Key if descends => self.gather(range, found.rev()),
             EntryField::Key => self.gather(range, found),
             by => {
@@ -762,6 +818,8 @@ impl Store {
         for (slot, version) in found.by_ref() {
             let entry = if range.keys_only { version.outline(&slot.key) } else { version.entry(&slot.key) };
             bytes += (entry.key.len() + entry.value.len()) as u64;
+            // The first entry is returned whatever its size, or a client that reads page by page would never
+            // get past it.
             let full = bytes > self.limits.answer_bytes_max && !entries.is_empty();
             if entries.len() as u64 >= limit || full {
                 more = true;
@@ -779,6 +837,8 @@ impl Store {
         let holds = |version: &KeyVersion| compares(version, compare.is, &compare.expected);
         let mut there = self.present(&compare.keys).map(|slot| &slot.latest).peekable();
         if there.peek().is_none() {
+            // As in etcd, a missing key has version, revisions and lease 0, which is how a transaction asks
+            // that a key does not exist. It has no value, not even an empty one.
             let absent = KeyVersion::deletion(0);
             return !matches!(compare.expected, ComparedValue::Value(_)) && holds(&absent);
         }
@@ -788,6 +848,7 @@ impl Store {
     /// Returns the events of the watched keys from the watch's revision on.
     fn read_events(&self, watch: &WatchQuery) -> Result<CommandAnswer, StoreRefusal> {
         let from = if watch.from == 0 { self.revision() + 1 } else { watch.from };
+        // The events before the compaction are gone, and an answer without them would hide that.
         if from < self.compacted() {
             return Err(StoreRefusal::Compacted { revision: self.compacted() });
         }
@@ -803,6 +864,8 @@ impl Store {
             next = next.min(told);
         }
         if self.semantics() > 1 {
+            // Each range of keys may have stopped at another revision. Events beyond the earliest one come
+            // with the next answer, and would otherwise come twice.
             events.retain(|event| event.entry.mod_revision < next);
             // A stable sort: when a place has moved, its deletion stays before the event that sets it again.
             events.sort_by(|one, other| order_of(one).cmp(&order_of(other)));
@@ -839,6 +902,7 @@ impl Store {
             return Err(StoreRefusal::LeaseExists);
         }
         self.reserve_quota(LEASE_WEIGHT)?;
+        // The index of the entry is the same on all members, and no other entry has it.
         let lease = if lease == 0 { self.leases.free_name(index) } else { lease };
         let terms = LeaseTerms { ttl, home, attachment: index };
         self.leases.all.insert(lease, StoreLease { terms, keys: BTreeSet::new(), owner: self.served.id });
@@ -853,12 +917,15 @@ impl Store {
         home: u64,
     ) -> Result<CommandAnswer, StoreRefusal> {
         let terms = &mut self.leases.all.get_mut(&lease).ok_or(StoreRefusal::LeaseNotFound)?.terms;
+        // An expiry names the attachment that it ends. One that is already on its way now has no effect.
         (terms.home, terms.attachment) = (home, index);
         self.lease_changes.push(LeaseChange { lease, terms: Some(*terms) });
         Ok(CommandAnswer::Attached { attachment: index })
     }
 
     pub(super) fn revoke(&mut self, lease: LeaseId) -> Result<CommandAnswer, StoreRefusal> {
+        // The lease goes first. So the commands that wait under it are told that it has ended, not that they
+        // were released.
         let over = self.leases.all.remove(&lease).ok_or(StoreRefusal::LeaseNotFound)?;
         self.lease_changes.push(LeaseChange { lease, terms: None });
         let count = over.keys.len() as u64;
@@ -872,6 +939,7 @@ impl Store {
         let lease = self.leases.all.get(&lease).ok_or(StoreRefusal::LeaseNotFound)?;
         let mut bytes = 0;
         let fits = |key: &&Bytes| {
+            // Each key is preceded by its length, of 4 bytes.
             bytes += key.len() as u64 + 4;
             bytes <= self.limits.answer_bytes_max
         };
@@ -902,11 +970,14 @@ impl Store {
         let places = self.locks.places(&self.history, name, purpose);
         if purpose == QueuePurpose::Permit {
             let wanted = permits(value).ok_or(StoreRefusal::Malformed)?;
+            // If each holder went by its own number, one program could let more in than another one expects.
             if let Some(permits) = places.permits().filter(|permits| *permits != wanted) {
                 return Err(StoreRefusal::Permits { permits });
             }
         }
         let there = self.history.get(&key).map(|slot| &slot.latest);
+        // A lease that acquires again keeps its place and its token. A new place gets the next revision, so
+        // it is the youngest, and its token is greater than all before.
         let own = (there.map_or(self.revision() + 1, |place| place.origin().create_revision), key.clone());
         let ignored = match purpose {
             QueuePurpose::Reader => {
@@ -916,8 +987,11 @@ impl Store {
             QueuePurpose::Permit => mutant!(self, PermitsWithoutEnd),
             _ => false,
         };
+        // The barrier itself holds, so only a place that is strictly younger has to wait.
         let barrier = places.barrier(purpose).filter(|barrier| own > **barrier && !ignored);
         let holder = barrier.map(|(token, _)| *token);
+        // A failed attempt without waiting leaves no place, which would later get the lock unnoticed. A
+        // repeated acquire changes nothing either, unless it brings another value.
         let stays_out = there.is_none() && holder.is_some() && !wait;
         if !stays_out && there.is_none_or(|place| place.value() != value || place.lease() != lease) {
             let before = there.map_or(0, KeyVersion::lease);
@@ -928,6 +1002,8 @@ impl Store {
             None => Ok(Some(CommandAnswer::Locked { key, token: own.0 })),
             Some(token) if !wait => Ok(Some(CommandAnswer::Held { token })),
             Some(_) => {
+                // The entry that grants the lock will answer this command, which saves a round trip at each
+                // hand-over.
                 self.locks.wait(&self.history, name, key, lease, index);
                 Ok(None)
             }
@@ -936,6 +1012,7 @@ impl Store {
 
     fn release(&mut self, name: &[u8], lease: LeaseId) -> CommandAnswer {
         let mut was_queued = false;
+        // A release names no purpose, so it deletes the lease's places for all of them.
         for key in self.locks.keys(name, lease).collect::<Vec<_>>() {
             was_queued |=
                 matches!(self.delete(&KeyRange::One(key), false), OperationResult::Deleted { count: 1, .. });
@@ -950,6 +1027,8 @@ impl Store {
     pub(super) fn move_places(&mut self, semantics: u16) {
         let revision = self.revision() + 1;
         let place = |slot: &KeyHistory| {
+            // The origin is kept, because its revision is the holder's token and decides the order of the
+            // queue.
             let version = KeyVersion::new(revision, slot.latest.origin(), slot.latest.value());
             Some((place_of_version_1(&slot.key, version.value(), version.lease())?, version))
         };
@@ -960,6 +1039,8 @@ impl Store {
             self.leases.moves(&key, 0, lease);
             self.changed_places.extend(self.history.find(&key));
         }
+        // The commit sees empty queues, and so ends no wait. The waits are added again below, under their new
+        // keys.
         let queues = std::mem::replace(&mut self.locks, LockQueues::new(semantics)).queues;
         self.commit();
         let mut turns = Vec::new();
@@ -975,6 +1056,8 @@ impl Store {
                     self.locks.wait(&self.history, &name, key.clone(), waits.lease, ticket);
                 }
             }
+            // Version 1 counts every key under the name as a place, so what a command waited for may be no
+            // place now.
             self.locks.end_waits_of_holders(&name, false, &mut turns);
         }
         for turn in turns {
@@ -985,6 +1068,7 @@ impl Store {
     /// When a place ends that was an ordinary key in version 1, deletes that ordinary key as well. The common
     /// creation revision identifies it: no other revision has created both a place and a key of that name.
     fn delete_ordinary_keys(&mut self) {
+        // By index, because the loop appends to the list. It need not reach the appended keys.
         for at in 0..self.changed_places.len() {
             let slot = self.history.slot(self.changed_places[at]);
             let ended = slot.latest.is_deletion().then(|| QueuePlace::read(&slot.key)).flatten();
@@ -992,6 +1076,7 @@ impl Store {
             let Some(ordinary) = self.history.find(&place.ordinary_key()) else { continue };
             let (created, revision) = (before.origin().create_revision, self.revision() + 1);
             let KeyHistory { key, latest, .. } = self.history.slot(ordinary);
+            // A key that this revision has changed already cannot get a second version in it.
             if latest.origin().create_revision == created && latest.mod_revision < revision {
                 self.leases.moves(key, latest.lease(), 0);
                 self.history.delete(revision, &[ordinary]);
@@ -1004,6 +1089,8 @@ impl Store {
     fn answer_ended_wait(&mut self, turn: EndedWait) {
         let (tickets, reply) = match turn {
             EndedWait::Holds { tickets, key, token } => (tickets, CommandAnswer::Locked { key, token }),
+            // If the lease lives, its place was released or deleted. Otherwise the place has ended with the
+            // lease.
             EndedWait::Gone { tickets, lease } if self.leases.contains(lease) => {
                 (tickets, CommandAnswer::Released { was_queued: true })
             }

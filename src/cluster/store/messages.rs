@@ -790,6 +790,7 @@ impl StoreAnswer {
     /// Returns the missing right and its key, if an encoded answer is [`CommandAnswer::Denied`]. Decodes no other answer.
     #[inline]
     pub fn denial(answer: &Bytes) -> Option<(Right, Bytes)> {
+        // The tag of the reply follows the revision, and 17 is that of `Denied`.
         answer.get(size_of::<Revision>()).filter(|tag| **tag == 17)?;
         match Self::from_bytes(answer.clone(), super::VERSION).ok()?.reply {
             CommandAnswer::Denied { right, key } => Some((right, key)),

@@ -46,6 +46,7 @@ impl KeyOrder {
         if let Some(found) = self.chunks.get_mut(chunk) {
             found.insert(at, place);
             if found.len() > CHUNK_MAX {
+                // An insertion shifts the rest of its chunk, so the chunks must stay small.
                 let rest = found.split_off(CHUNK_MAX / 2);
                 self.chunks.insert(chunk + 1, rest);
             }
@@ -73,6 +74,7 @@ impl KeyOrder {
                 }
             }
             self.len -= count;
+            // A slot that is not here matches nothing, and is skipped.
             rest = &rest[count.max(1)..];
         }
     }
@@ -87,6 +89,7 @@ impl KeyOrder {
             KeyRange::One(key) => (self.position(slots, key, false), self.position(slots, key, true)),
             KeyRange::Between(start, end) => {
                 let from = self.position(slots, start, false);
+                // A client may send a range that ends before it begins, which is empty.
                 (from, if start < end { self.position(slots, end, false) } else { from })
             }
             KeyRange::From(start) => (self.position(slots, start, false), (self.chunks.len(), 0)),

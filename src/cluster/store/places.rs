@@ -67,6 +67,8 @@ impl QueuePurpose {
     /// Returns the purposes whose places exclude places for this one.
     pub(super) fn exclusive(self) -> impl Iterator<Item = Self> {
         Self::ALL.into_iter().filter(move |other| match (self, other) {
+            // A writer that only waits excludes younger readers, too, so a stream of readers cannot starve
+            // it.
             (Self::Reader, _) => *other == Self::Writer,
             (Self::Writer, Self::Reader) => true,
             _ => self.covers(*other),
@@ -87,6 +89,7 @@ pub(super) fn is_place(key: &[u8]) -> bool {
 /// Returns whether a query of this range sees places. Queries of ranges that begin outside of the places
 /// leave them out.
 pub(super) fn asks_for_places(keys: &KeyRange) -> bool {
+    // A holder guards its transactions by the single key of its place.
     matches!(keys, KeyRange::One(_)) || is_place(keys.start())
 }
 
@@ -158,6 +161,7 @@ impl QueuePlaces {
         name: &[u8],
         purposes: impl IntoIterator<Item = QueuePurpose>,
     ) -> Self {
+        // 1 and not 0, because `barrier` subtracts one from it.
         let mut places = Self { by_purpose: Default::default(), permits: 1 };
         for purpose in purposes {
             each_of_name(history, semantics, name, purpose, |slot| places.insert(purpose, slot));
@@ -196,6 +200,7 @@ impl QueuePlaces {
         let holding = QueuePurpose::ALL.into_iter().filter(move |_| !unfair).flat_map(|purpose| {
             let barrier = self.barrier(purpose);
             let places = self.by_purpose[purpose as usize].iter();
+            // The places are in the order of their age, so the walk ends at the first one that waits.
             places.take_while(move |place| barrier.is_none_or(|barrier| *place <= barrier))
         });
         newest.into_iter().chain(holding)
@@ -221,6 +226,8 @@ fn each_of_name<'a>(
     let prefix = [purpose.area(), name, &[END]].concat();
     let start = prefix.len();
     for slot in history.present(&KeyRange::prefix(prefix.into())).map(|place| history.slot(place)) {
+        // With another separator, this is the place of a longer name that begins with this name and a zero
+        // byte.
         if !slot.key[start..].contains(&END) {
             see(slot);
         }

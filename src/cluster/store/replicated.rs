@@ -37,9 +37,12 @@ impl StateMachine for Store {
 
     fn expire(&mut self, lease: LeaseId, attachment: u64) {
         let ignores = mutant!(self, ExpiryOfAnotherConnection);
+        // The holder may have connected again between the leader's decision and this entry, and then keeps
+        // its lease.
         if self.lease(lease).is_some_and(|terms| terms.attachment == attachment || ignores) {
             // A revocation is refused only if the lease does not exist, and this one does.
             let _ = self.revoke(lease);
+            // No caller is named here, so the entry gets a line only if the trail has begun.
             self.audit.is_recording = self.audit.head.line > 0;
             self.commit();
             self.audit.note_expiry(lease);
@@ -54,12 +57,16 @@ impl StateMachine for Store {
 
     fn crowded(&self) -> Option<Revision> {
         let (revision, compacted) = (self.revision(), self.compacted());
+        // Version 1 compacts by itself, after a fixed number of revisions.
         let is_crowded = self.semantics() > 1 && self.history.past_bytes() > self.limits.quota / HISTORY_PART;
+        // Half of the history at a time: the sizes of single revisions are not known, and if that frees too
+        // little, the next call asks for half of the rest.
         let half = compacted + (revision - compacted) / 2;
         (is_crowded && half > compacted && revision - half >= REVISIONS_KEPT).then_some(half)
     }
 
     fn upgrade(&mut self, semantics: u16) -> bool {
+        // The leader may propose the same upgrade twice, and the second entry must change nothing.
         if semantics <= self.known && semantics > self.semantics() {
             if self.semantics() == 1 {
                 // From version 2 on, the leader compacts, by age and by size.
@@ -72,6 +79,7 @@ impl StateMachine for Store {
     }
 
     fn semantics(&self) -> Option<u16> {
+        // The first release reports no version, and a store that stands in for it does not either.
         (self.known > 1).then(|| Self::semantics(self))
     }
 

@@ -84,6 +84,7 @@ impl Roles {
         let mut users = BTreeMap::<UserId, UserRights>::new();
         for line in lines {
             let (letters, rest) = line.split_once(' ')?;
+            // The name comes last, so it may contain spaces.
             let (digits, name) = rest.split_once(' ')?;
             let byte = |at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
             let prefix: Bytes = (0..digits.len()).step_by(2).map(byte).collect::<Option<Vec<u8>>>()?.into();
@@ -101,6 +102,7 @@ impl Roles {
         for user in users.values_mut() {
             for Prefixes(prefixes) in [&mut user.read, &mut user.write, &mut user.lock] {
                 prefixes.sort();
+                // In sorted order, all that begin with a prefix follow it directly, so one pass removes them.
                 prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter));
             }
         }
@@ -149,6 +151,7 @@ impl Prefixes {
             KeyRange::One(_) => true,
             keys => match (KeyRange::prefix(prefix.clone()), keys) {
                 (KeyRange::Between(_, limit), KeyRange::Between(_, end)) => *end <= limit,
+                // A range without an end is covered only by a prefix that has no end either.
                 (covered, _) => matches!(covered, KeyRange::From(_)),
             },
         }
@@ -156,6 +159,7 @@ impl Prefixes {
 
     /// Returns whether any key of a range begins with one of the prefixes.
     pub(super) fn overlap(&self, keys: &KeyRange) -> bool {
+        // Either the range begins under a prefix, or the next prefix after its start begins inside it.
         let next = self.0.get(self.after(keys.start()));
         self.contain(keys.start()) || next.is_some_and(|prefix| keys.contains(prefix))
     }

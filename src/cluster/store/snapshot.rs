@@ -49,6 +49,8 @@ impl SnapshotPieces for Store {
     }
 
     fn pin(&mut self, version: u16) -> PinnedSnapshot {
+        // Leases, waits and limits have no history from which they could be read later, so they are encoded
+        // now.
         let mut header = Vec::new();
         self.encode_header(version, &mut header);
         let id = self.history.pins.last_key_value().map_or(0, |(last, _)| last + 1);
@@ -63,8 +65,11 @@ impl SnapshotPieces for Store {
         if pinned.done {
             return false;
         }
+        // The pin is missing if another snapshot has replaced the state. It is taken out of the map so that
+        // it can change while the history is read.
         let Some(mut pin) = self.history.pins.remove(&pinned.id) else { return false };
         let mut last = None;
+        // Continues after the last key, not at a position: keys come and go between two pieces.
         for slot in self.history.after(pin.written.as_deref()) {
             if out.len() >= end {
                 break;
@@ -116,6 +121,7 @@ impl Store {
     /// watches stay, and those that have events in the new state are answered.
     pub fn restore(&mut self, bytes: Bytes) -> Result<(), Malformed> {
         let mut input = WireReader::versioned(bytes)?;
+        // The snapshot is read into a store of its own, so that an error leaves this one as it is.
         let restored = self.read(&mut input)?;
         input.finish()?;
         self.adopt(restored);
@@ -143,6 +149,8 @@ impl Store {
         for (id, lease) in &self.leases.all {
             id.encode(out);
             lease.terms.encode(out);
+            // By the semantics, not by the wire version: members of earlier releases must read this until the
+            // upgrade.
             if self.semantics() >= CALLERS_FROM {
                 lease.owner.0.encode(out);
             }
@@ -165,9 +173,11 @@ impl Store {
             return Err(input.malformed(Malformed::UNKNOWN_VERSION));
         }
         let (revision, compacted, alarm, digest) = (input.u64()?, input.u64()?, input.u64()?, input.u64()?);
+        // Revisions begin at 1, and the next one must not overflow.
         if revision == 0 || revision == u64::MAX || compacted > revision || alarm > 1 {
             return Err(input.malformed("a history that can be before this"));
         }
+        // The snapshot's limits replace this member's own, because they decide which commands are refused.
         let mut limits = self.limits;
         for limit in [
             &mut limits.quota,
@@ -200,9 +210,12 @@ impl Store {
             waits.push((name, key, lease, Vec::<u64>::decode(input)?));
         }
         store.history.read(input)?;
+        // The digest was summed anew from the versions that were read, so a lost or changed version shows
+        // here.
         if store.history.digest != digest {
             return Err(input.malformed("the history that was summed before this"));
         }
+        // The roles and the keys of each lease follow from the history, so the snapshot does not repeat them.
         store.read_roles();
         store.link_leases(input)?;
         if !mutant!(store, RestartForgetsTheQueue) {
@@ -242,6 +255,7 @@ impl Store {
             if !under || tickets.is_empty() || self.history.get(&key).is_none() {
                 return Err(input.malformed("waits of keys that are there"));
             }
+            // A slice would keep the whole snapshot in memory.
             let key = Bytes::copy_from_slice(&key);
             for ticket in tickets {
                 self.locks.wait(&self.history, &name, key.clone(), lease, ticket);
@@ -255,6 +269,7 @@ impl KeyHistory {
     /// Appends the versions up to a revision, if there are any.
     fn encode_through(&self, revision: Revision, out: &mut Vec<u8>) {
         let count = self.versions().take_while(|version| version.mod_revision <= revision).count();
+        // A key that was created after the pinned revision is no part of the snapshot.
         if count > 0 {
             out.push(KEY);
             write_range(&self.key, out);

@@ -88,6 +88,7 @@ impl Decode for KeyVersion {
         if revision > 0 && origin == KeyOrigin::default() && value.is_empty() {
             return Ok(Self::deletion(revision));
         }
+        // `new` subtracts these numbers, which must not overflow.
         if origin.create_revision == 0 || origin.create_revision > revision || origin.count == 0 {
             return Err(input.malformed("a version that can be before this"));
         }
@@ -99,8 +100,11 @@ impl KeyVersion {
     /// Creates a version that sets a key.
     pub(super) fn new(mod_revision: Revision, origin: KeyOrigin, value: &[u8]) -> Self {
         let KeyOrigin { create_revision, count, lease } = origin;
+        // All three are 0 for a key that was set once and has no lease. The first byte has a bit for each
+        // number that is not, and only those are stored.
         let numbers = [mod_revision - create_revision, count - 1, lease];
         let present = numbers.iter().filter(|number| **number != 0);
+        // The exact size, so that the conversion below neither copies nor leaves unused room.
         let mut bytes = Vec::with_capacity(1 + present.count() * size_of::<u64>() + value.len());
         bytes.push(0);
         for (place, number) in numbers.into_iter().enumerate().filter(|(_, number)| *number != 0) {
@@ -154,6 +158,7 @@ impl KeyVersion {
     }
 
     pub(super) fn is_deletion(&self) -> bool {
+        // An empty value is no deletion: it still has the byte with the bits.
         self.stored.is_empty()
     }
 
@@ -255,6 +260,7 @@ impl KeyHistory {
             return None;
         }
         let previous = before.checked_sub(1).filter(|_| previous).and_then(|at| self.earlier.get(at));
+        // A key that is created anew has no previous entry.
         let previous = previous.filter(|version| !version.is_deletion());
         let weight = self.weight(version) + previous.map_or(0, |version| self.weight(version));
         let kind = if version.is_deletion() { EventKind::Delete } else { EventKind::Put };

@@ -86,13 +86,17 @@ impl WaitingWatches {
         if let Some(tokens) = self.single.get(key) {
             concerned.extend(tokens);
         }
+        // One look-up for each length of prefix that is in use, however many watches there are.
         for &length in self.lengths.keys().take_while(|length| **length <= key.len()) {
             concerned.extend(self.prefixes.get(&key[..length]).into_iter().flatten());
         }
+        // Ranges are sorted by their start only, so the loop below checks their ends.
         let before = self.ranges.iter().take_while(|(start, _)| start[..] <= *key);
         concerned.extend(before.map(|(_, token)| *token));
         for token in concerned {
             let Some((watch, _)) = self.waiting.get(&token) else { continue };
+            // A watch may begin at a revision that this member has not reached yet. One that is ready keeps
+            // its first revision, because its events are read from there.
             if watch.from <= revision && watch.keys.contains(key) {
                 self.ready.entry(token).or_insert(revision);
             }
@@ -117,6 +121,8 @@ impl WaitingWatches {
 
     /// Takes the watches that begin at `revision` or earlier and have had no event since.
     pub(super) fn take_quiet(&mut self, revision: Revision) -> Vec<WatchToken> {
+        // A ready watch is left alone: an empty answer with a later revision would make its client skip
+        // events.
         let old = self.waiting.iter().filter(|(_, (watch, _))| watch.from <= revision);
         let tokens: Vec<WatchToken> =
             old.map(|(token, _)| *token).filter(|token| !self.ready.contains_key(token)).collect();
@@ -145,6 +151,7 @@ fn forget(map: &mut BTreeMap<Bytes, BTreeSet<WatchToken>>, key: &Bytes, token: W
 fn place(keys: &KeyRange) -> WatchPlace<'_> {
     match keys {
         KeyRange::One(key) => WatchPlace::Single(key),
+        // All keys begin with the empty prefix.
         KeyRange::From(start) if start.is_empty() => WatchPlace::Prefix(start),
         KeyRange::Between(start, _) if KeyRange::prefix(start.clone()) == *keys => WatchPlace::Prefix(start),
         KeyRange::Between(start, _) | KeyRange::From(start) => WatchPlace::Range(start),
