@@ -88,6 +88,7 @@ fn class(variant: &Variant) -> Result<TokenStream> {
     // A type with a class of its own documents its fields there.
     let fields = variant.fields.iter().filter(|_| !is_itself).map(|field| {
         let (name, docs) = (field_name(field)?, documentation(&field.attributes));
+        // Tokens are printed with spaces between them, as in `Option < NodeId >`.
         let of = field.of.to_token_stream().to_string().replace(' ', "");
         let default = default(field)?;
         Ok(quote!(crate::base::declaration::PythonField { name: #name, docs: #docs, of: #of, default: #default }))

@@ -79,6 +79,8 @@ impl Variant {
     pub(crate) fn pattern(&self) -> TokenStream {
         let (path, members) = (&self.path, self.fields.iter().map(|field| &field.member));
         let bindings = self.fields.iter().map(|field| &field.binding);
+        // Braces fit every kind of variant: `Self::Tuple { 0: its_0 }` and `Self::Unit {}` are valid
+        // patterns.
         quote!(#path { #(#members: #bindings),* })
     }
 
@@ -104,6 +106,7 @@ pub(crate) fn option(attributes: &[Attribute], name: &str, option: &str) -> Resu
     for attribute in attributes.iter().filter(|attribute| attribute.path().is_ident(name)) {
         attribute.parse_nested_meta(|meta| {
             let has_text = meta.input.peek(syn::Token![=]);
+            // The text of every option is parsed, wanted or not, because the parser must get past it.
             let text = if has_text { meta.value()?.parse::<syn::LitStr>()?.value() } else { String::new() };
             if meta.path.is_ident(option) {
                 found = Some(text);
@@ -122,5 +125,6 @@ pub(crate) fn documentation(attributes: &[Attribute]) -> String {
         Some(text.value())
     };
     let lines: Vec<String> = attributes.iter().filter_map(line).collect();
+    // Only the space after `///` is removed, so that indented examples keep their form.
     lines.iter().map(|line| line.strip_prefix(' ').unwrap_or(line)).collect::<Vec<_>>().join("\n")
 }

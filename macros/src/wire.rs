@@ -54,6 +54,7 @@ fn enumeration(declaration: &Declaration) -> Result<(TokenStream, TokenStream, T
     }
     let wanted = format!("the tag of a {} before this", declaration.name);
     let decode = quote!(match input.u8()? { #(#read,)* _ => Err(input.malformed(#wanted)) });
+    // The tag alone is a lower bound of the size, which is all that `SIZE_MIN` has to be.
     Ok((quote!(match self { #(#written)* }), quote!(1), decode))
 }
 
@@ -64,5 +65,7 @@ fn encode(variant: &Variant) -> TokenStream {
 
 fn decode(variant: &Variant) -> TokenStream {
     let field = quote!(crate::base::wire::Decode::decode(input)?);
+    // Rust evaluates the fields of a structure expression as they are written, which is the order on the
+    // wire.
     variant.value(&vec![field; variant.fields.len()])
 }

@@ -74,6 +74,7 @@ impl TextbookPaxos {
     /// down.
     fn propose(&self, py: Python<'_>, proposals: Vec<(u64, u64)>) -> PyResult<Option<u64>> {
         guard::attached(py, &self.0, |world| {
+            // All requests are made before the world runs, so that the proposers compete.
             let ask = |(member, number): (u64, u64)| {
                 world.request(NodeId(member), paxos::PaxosRequest::Propose(written(number)))
             };
@@ -211,14 +212,17 @@ impl TextbookGossip {
     fn write(&self, py: Python<'_>, number: u64) -> PyResult<()> {
         guard::attached(py, &self.alone, |alone| {
             request(alone, gossip::GossipRequest::Write(written(number)));
+            // Nobody reads the effects of a write, but they must not pile up.
             tasks(alone);
         })
     }
 
     /// Send this member's number to another member. Return the other member's number if it has changed.
     fn tell(&self, py: Python<'_>, other: &Self) -> PyResult<Option<u64>> {
+        // One lock after the other, never both: `other` may be this member, or may be telling this one.
         let current = guard::attached(py, &self.alone, |alone| alone.protocol.current().clone())?;
         guard::attached(py, &other.alone, |alone| {
+            // A member ignores messages from members that it does not know.
             alone.protocol.meet(self.id);
             alone.receive(Instant::ZERO, self.id, gossip::GossipMessage::Value(current));
             tasks(alone).iter().find_map(|said| match said {

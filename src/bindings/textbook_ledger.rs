@@ -174,6 +174,7 @@ impl TextbookLedger {
     fn lie(&self, py: Python<'_>, member: u64) -> PyResult<()> {
         self.liars.lock().unwrap_or_else(PoisonError::into_inner).insert(NodeId(member));
         guard::attached(py, &self.world, |world| {
+            // The world builds a member anew at each start, and then finds this one among the liars.
             world.crash(NodeId(member));
             world.restart(NodeId(member));
         })
@@ -214,6 +215,7 @@ impl TextbookLedgerKeys {
         let before = before.unwrap_or_else(|| (0, hex(&self.0.chain)));
         let entries = entries.into_iter().map(|(number, text)| entry(number, text)).collect();
         let after = BlockId { height: parent.0, hash: unhex(&parent.1).unwrap_or_default() };
+        // The hash is computed from the content: the one in the row may have been changed together with it.
         let id = LedgerBlock { height, parent: after, entries }.id(SCHEME.hash);
         if hash != hex(&id.hash) || !self.has_certified(&id, BallotKind::Notarize, signatures) {
             return Some("was changed: its members have not signed it like this");

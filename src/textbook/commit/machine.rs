@@ -87,6 +87,7 @@ impl Commit {
     fn wait_for_others(&mut self, now: Instant, out: &mut Outbox<Self>) {
         self.asking = None;
         let before = self.settings.participants.iter().filter(|other| **other < self.id).count() as u32;
+        // Only with three phases do participants end the transaction in the coordinator's place.
         let turns = if self.settings.phases == Phases::Three { before } else { 0 };
         self.wait(now, SILENCE + TURN * turns, out);
     }
@@ -125,6 +126,8 @@ impl Commit {
         }
         (self.asking, self.is_set) = (None, false);
         out.cancel(CommitTimer::Silence);
+        // The application hears of the outcome only when this message comes back, after the record is
+        // durable.
         out.promise(self.id, CommitMessage::Decided(commits));
     }
 
@@ -180,10 +183,13 @@ impl Commit {
             }
             return;
         }
+        // This is where two-phase commit blocks: the silent coordinator may have decided either way.
         if self.settings.phases == Phases::Two || self.settings.obedient {
             self.ask(now, out);
             return;
         }
+        // The coordinator commits only after all running participants are ready. So if none is, nobody has
+        // committed, and it is safe to abort. If one is, all have voted yes.
         let ready = asking.heard.values().any(|(state, was_down)| *state == CommitState::Ready && !was_down);
         if (ready || self.state == CommitState::Ready)
             && !planted!(self.settings, CommitMutant::AbortsWhatIsReady)
@@ -192,6 +198,8 @@ impl Commit {
             for other in others {
                 out.promise(other, CommitMessage::Ready);
             }
+            // The others become ready before the commit. If this member crashes after it, the next one
+            // commits, too.
             self.asking = Some(CommitRound { commits: true, ..CommitRound::default() });
             self.wait(now, ANSWERS, out);
         } else {
@@ -209,7 +217,9 @@ impl Commit {
             // The coordinator will soon send the outcome itself, or it has never begun.
             return;
         }
+        // A promise, because the asker decides by this state, so a crash must not take it back.
         out.promise(from, CommitMessage::Stand { state: self.state, was_down: self.was_down });
+        // A participant with a smaller id is ending the transaction, so this one starts its wait anew.
         let others_end_it = !asker_was_down && from < self.id && from != self.settings.coordinator;
         if others_end_it && self.state.outcome().is_none() && self.participates() && !self.was_down {
             self.wait_for_others(now, out);
@@ -229,6 +239,7 @@ impl Protocol for Commit {
     fn start(&mut self, now: Instant, _random: Random, records: Vec<CommitRecord>, out: &mut Outbox<Self>) {
         let Some(last) = records.last() else { return };
         self.state = *last;
+        // Presumed abort: a commit is recorded before it is sent, so nobody can have heard of one.
         if self.coordinates() && self.state == CommitState::Asked {
             self.state = CommitState::Aborted;
         }
@@ -263,6 +274,7 @@ impl Protocol for Commit {
             CommitMessage::Vote(false) if self.coordinates() && self.state == CommitState::Asked => {
                 self.decide(false, out);
             }
+            // A participant that was down has no say any more, and waits for the outcome.
             CommitMessage::Ready if self.participates() && !self.was_down => {
                 if matches!(self.state, CommitState::Prepared | CommitState::Ready) {
                     self.reach(CommitState::Ready, out);
@@ -302,6 +314,8 @@ impl Protocol for Commit {
         if let Some(asking) = self.asking.take() {
             self.conclude(now, &asking, out);
         } else if !self.coordinates() {
+            // This participant has voted yes, so the others may have committed. It must ask, and cannot abort
+            // alone.
             if planted!(self.settings, CommitMutant::AbortsWhenInDoubt) {
                 self.decide(false, out);
             } else {
@@ -338,6 +352,7 @@ impl Protocol for Commit {
             CommitRequest::Vote(yes) if self.participates() && self.state == CommitState::Asked => {
                 if yes {
                     self.reach(CommitState::Prepared, out);
+                    // A yes gives up the right to abort, which the participant must still know after a crash.
                     if planted!(self.settings, CommitMutant::VotesBeforeItsRecord) {
                         out.send(self.settings.coordinator, CommitMessage::Vote(true));
                     } else {

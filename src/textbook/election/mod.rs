@@ -193,9 +193,11 @@ impl Election {
             return;
         }
         if self.leader == Some(self.id) {
+            // A leader has no election timer, and needs one in case the later term finds no leader.
             out.cancel(ElectionTimer::Lead);
             self.wait(now, ELECTION_TIMEOUT, out);
         }
+        // The term needs no record: only a vote must not be forgotten, and its record names its term.
         self.term = term;
         self.leader = None;
         self.votes.clear();
@@ -222,6 +224,7 @@ impl Election {
         if planted!(self, ElectionMutant::VotesBeforeItsRecord) && candidate != self.id {
             out.send(candidate, message);
         } else {
+            // A vote that a crash could erase could be given again, to a second candidate of the same term.
             out.promise(candidate, message);
         }
     }
@@ -278,6 +281,7 @@ impl Protocol for Election {
         self.follow(now, term, out);
         match message {
             ElectionMessage::Campaign { weight, .. } => {
+                // The id decides between equal weights, so that exactly one member is the heaviest.
                 let is_lighter = (weight, from) < (self.weight, self.id);
                 if term == self.term && !is_lighter && self.may_vote(from) {
                     self.give_vote(from, out);
@@ -297,6 +301,7 @@ impl Protocol for Election {
                 let all = self.members.len();
                 let enough =
                     if planted!(self, ElectionMutant::HalfIsEnough) { all / 2 } else { majority(all) };
+                // Votes beyond the majority find the leader named, and start nothing again.
                 if self.votes.len() >= enough && self.leader.is_none() {
                     self.is_waiting = false;
                     out.cancel(ElectionTimer::Election);
@@ -306,6 +311,7 @@ impl Protocol for Election {
             }
             ElectionMessage::Vote { .. } => {}
             ElectionMessage::Lead { .. } if term < self.term => {
+                // The sender was replaced without noticing. The later term makes it step down.
                 out.send(from, ElectionMessage::Vote { term: self.term, granted: false });
             }
             ElectionMessage::Lead { weight, .. } => {

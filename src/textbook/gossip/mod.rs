@@ -201,6 +201,7 @@ impl Protocol for Gossip {
         }
         match message {
             GossipMessage::Offer(version) if self.is_newer(version) => {
+                // The pull: the sender sees that this version is older, and answers with its value.
                 out.send(from, GossipMessage::Offer(self.current.version));
             }
             GossipMessage::Offer(version) if version < self.current.version => {
@@ -214,6 +215,7 @@ impl Protocol for Gossip {
                 if value.version == self.current.version {
                     out.notify(GossipEvent::Changed { to: value.clone(), by: from });
                 }
+                // The journal keeps its order, so all earlier writes are durable, too.
                 self.waiting.retain(|(version, id)| {
                     let is_done = *version <= value.version;
                     if is_done {
@@ -251,11 +253,13 @@ impl Protocol for Gossip {
         let seen = self.current.version;
         let is_own = seen.writer == self.id;
         let clock = if planted!(self, GossipMutant::CountsItsOwnWrites) && !is_own { 0 } else { seen.clock };
+        // Ahead of every version seen here, so the write wins over all that its writer may have read.
         let version = GossipVersion { clock: clock + 1, writer: self.id };
         let written = Versioned { version, value };
         self.current = written.clone();
         out.persist(written.clone());
         self.waiting.push((version, id));
+        // This message comes back once the record is durable, and then the request is answered.
         out.promise(self.id, GossipMessage::Value(written));
     }
 }

@@ -232,6 +232,7 @@ impl LedgerKeys {
     pub fn is_valid(&self, certificate: &LedgerCertificate) -> bool {
         let LedgerCertificate { ballot, signatures } = certificate;
         let signers: BTreeSet<NodeId> = signatures.iter().map(|(member, _)| *member).collect();
+        // Otherwise one liar could repeat its own signature until it looks like a quorum.
         let are_distinct = signers.len() == signatures.len();
         (are_distinct || planted!(self, LedgerMutant::CountsAVoteTwice))
             && signatures.len() >= self.quorum()
@@ -246,6 +247,7 @@ impl LedgerKeys {
             let (left, right) = if *is_left { (beside, &node) } else { (&node, beside) };
             node = parent_node(self.scheme.hash, left, right);
         }
+        // Each header contains the hash of its parent, so the last one's certificate covers all before it.
         let links = proof.headers.windows(2).all(|pair| pair[1].parent == pair[0].id(self.scheme.hash));
         let (Some(first), Some(last)) = (proof.headers.first(), proof.headers.last()) else { return false };
         let BlockId { height, hash: block } = last.id(self.scheme.hash);

@@ -96,6 +96,7 @@ impl LedgerMember {
 }
 
 const fn side(member: NodeId) -> u64 {
+    // The lowest 8 bits are reserved for habits.
     1 << (8 + member.0 % 56)
 }
 
@@ -129,6 +130,7 @@ impl LedgerLiar {
     ) {
         let mut effects = Outbox::new();
         input(&mut self.faces[face], &mut effects);
+        // A face that hears its own vote may have further effects.
         while !effects.is_empty() {
             for effect in effects.drain().collect::<Vec<_>>() {
                 match effect {

@@ -292,6 +292,7 @@ impl Ledger {
         let block =
             self.proposals.get(&ballot.height).filter(|_| ballot.kind == BallotKind::Notarize).cloned();
         self.given.insert((ballot.height, ballot.kind), ballot.clone());
+        // A member that forgot a vote in a crash could contradict it, and would then count among the liars.
         out.persist(LedgerRecord::Voted(ballot.clone(), block));
         self.keys.sign(&self.secret, ballot)
     }
@@ -316,12 +317,14 @@ impl Ledger {
     /// Handles a certificate of another member, who may lie.
     fn learn(&mut self, certified: CertifiedHeight, out: &mut Outbox<Self>) {
         let ballot = &certified.certificate.ballot;
+        // The signatures cover only the block's hash, so the block itself must be checked against that.
         let fits = match (&certified.block, ballot.kind) {
             (Some(block), BallotKind::Notarize) => block.id(self.keys.scheme.hash) == ballot.block_id(),
             (None, BallotKind::Skip | BallotKind::Finalize) => true,
             _ => false,
         };
         let is_new = !self.certified.contains_key(&(ballot.height, ballot.kind));
+        // The signatures come last, because they cost the most to check.
         if is_new && fits && self.keys.is_valid(&certified.certificate) {
             self.certify(certified, out);
         }
@@ -330,6 +333,8 @@ impl Ledger {
     /// Counts a vote, and certifies what it completes.
     fn count(&mut self, from: NodeId, ballot: LedgerBallot, signature: Bytes, out: &mut Outbox<Self>) {
         let LedgerBallot { height, kind, block } = ballot.clone();
+        // Votes to finalize a height are sent when their senders leave it, so they arrive for earlier
+        // heights.
         let oldest = if kind == BallotKind::Finalize { self.last().height + 1 } else { self.height };
         if !(oldest..self.height + HEIGHTS_AHEAD).contains(&height)
             || self.certified.contains_key(&(height, kind))
@@ -337,6 +342,7 @@ impl Ledger {
         {
             return;
         }
+        // Only a member's first vote is kept, so a liar cannot fill the memory with votes for many blocks.
         self.votes.entry((height, kind, from)).or_insert((block.clone(), signature));
         let signatures: Vec<_> = self
             .votes
@@ -357,6 +363,7 @@ impl Ledger {
     fn go_on(&mut self, now: Instant, out: &mut Outbox<Self>) {
         while let Some(ballot) = self.ending(self.height) {
             let height = self.height;
+            // Never both: so no height can have a quorum to skip it and a quorum to finalize its block.
             let may_finalize = !self.given.contains_key(&(height, BallotKind::Skip))
                 || planted!(self.keys, LedgerMutant::FinalizesAfterSkip);
             if ballot.kind == BallotKind::Notarize && may_finalize {
@@ -369,6 +376,7 @@ impl Ledger {
         self.notarize(out);
         let is_waiting =
             !self.pending.is_empty() && !self.given.contains_key(&(self.height, BallotKind::Skip));
+        // The time-out runs only while entries wait, so an idle ledger does not skip height after height.
         if is_waiting && !self.is_timing {
             out.set(LedgerTimer::Skip, now + SKIP_TIMEOUT);
         } else if self.is_timing && !is_waiting {
@@ -417,6 +425,7 @@ impl Ledger {
         }
         let parent = self.tip();
         let Ok(branch) = self.branch(&parent) else { return };
+        // Entries stay pending until they are final, also those that a notarized block already holds.
         let is_new = |entry: &&LedgerEntry| !branch.iter().any(|block| block.entries.contains(entry));
         let mut entries = self.pending.iter().filter(is_new).cloned().peekable();
         if entries.peek().is_none() && !is_late {
@@ -425,6 +434,8 @@ impl Ledger {
         let entries = entries.take(self.entries_max).collect();
         let block = LedgerBlock { height: self.height, parent, entries };
         self.proposals.insert(self.height, block.clone());
+        // The leader's vote is stored with its block, so it proposes no other block for this height after a
+        // crash.
         let signature = self.give(&self.notarizes(&block), out);
         let proposal = self.proposal(&block, signature);
         for member in self.keys.members.keys() {
@@ -453,6 +464,7 @@ impl Ledger {
         let Ok(branch) = self.branch(&block.parent) else { return false };
         let mut seen: BTreeSet<&LedgerEntry> = branch.iter().flat_map(|block| &block.entries).collect();
         block.parent.height < block.height
+            // A final height has no certificate to skip it, so no block can bypass a final one.
             && (block.parent.height + 1..block.height)
                 .all(|height| self.certified.contains_key(&(height, BallotKind::Skip)))
             && block.entries.iter().all(|entry| !self.written.contains_key(entry) && seen.insert(entry))
@@ -485,6 +497,7 @@ impl Ledger {
         {
             out.send(peer, LedgerMessage::Certified(certified.clone()));
         }
+        // Single votes help only at a height that has no certificate yet.
         if from != self.height {
             return;
         }
@@ -562,10 +575,13 @@ impl Protocol for Ledger {
                 for certified in proof {
                     self.learn(certified, out);
                 }
+                // A lying leader may propose several blocks for a height. Only the first one can get this
+                // member's vote.
                 self.proposals.entry(block.height).or_insert(block);
                 self.count(leader, ballot, signature, out);
             }
             LedgerMessage::Vote(ballot, signature) => self.count(from, ballot, signature, out),
+            // A question changes nothing here, so nothing new has become possible.
             LedgerMessage::Ask { from: height, last } => return self.tell(from, height, last, out),
             LedgerMessage::Certified(certified) => self.learn(certified, out),
         }
@@ -590,6 +606,7 @@ impl Protocol for Ledger {
         } else if let Some(height) = self.written.get(&entry) {
             out.answer(id, Ok(*height));
         } else {
+            // Whoever leads next must know the entry, and the others must time out if it is not written.
             for peer in self.peers() {
                 out.send(peer, LedgerMessage::Entries(vec![entry.clone()]));
             }

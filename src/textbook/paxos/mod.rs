@@ -224,6 +224,7 @@ impl Paxos {
 
     fn begin(&mut self, now: Instant, out: &mut Outbox<Self>) {
         let ballot = Ballot { round: self.seen.max(self.promised).round + 1, node: self.id };
+        // The own promise is durable before the requests leave, so no ballot is used again after a crash.
         self.promise(ballot, out);
         for peer in self.peers() {
             out.promise(peer, PaxosMessage::Prepare(ballot));
@@ -249,6 +250,7 @@ impl Paxos {
             self.accepted = vote;
             out.persist(PaxosRecord::Accepted(ballot, value));
         }
+        // The proposer counts this towards a majority, so it must survive a crash here.
         out.promise(ballot.node, PaxosMessage::Accepted(ballot));
     }
 
@@ -256,6 +258,7 @@ impl Paxos {
     /// one.
     fn propose(&mut self, out: &mut Outbox<Self>) {
         let (Some(attempt), Some(wanted)) = (&self.attempt, &self.wanted) else { return };
+        // A ballot has one value. Promises that arrive after the majority must not change it.
         if attempt.value.is_some() || !self.is_enough(attempt.prepared.len()) {
             return;
         }
@@ -269,8 +272,10 @@ impl Paxos {
             attempt.value = Some(value.clone());
         }
         for peer in self.peers() {
+            // No record is needed first: after a crash the proposer uses a higher ballot.
             out.send(peer, PaxosMessage::Accept(ballot, value.clone()));
         }
+        // As an acceptor, this member may have promised a higher ballot since it began this attempt.
         if ballot >= self.promised {
             self.accept(ballot, value, out);
         }
@@ -342,6 +347,7 @@ impl Protocol for Paxos {
             if ballot.node != from || ballot.round >= ROUND_MAX {
                 return;
             }
+            // The proposer is late, and learns the outcome instead of running both phases.
             if let Some(chosen) = &self.chosen {
                 out.send(from, PaxosMessage::Chosen(chosen.clone()));
                 return;
@@ -349,6 +355,7 @@ impl Protocol for Paxos {
             self.seen = self.seen.max(*ballot);
         }
         match message {
+            // An equal ballot is a repeated message, and gets the same answer again.
             PaxosMessage::Prepare(ballot) if ballot >= self.promised => {
                 self.promise(ballot, out);
                 out.promise(from, PaxosMessage::Prepared { ballot, accepted: self.accepted.clone() });
@@ -379,6 +386,8 @@ impl Protocol for Paxos {
                 }
             }
             PaxosMessage::Refused { ballot, promised } => {
+                // The attempt goes on, because the others may still be a majority. The next one starts above
+                // this ballot.
                 if promised.round < ROUND_MAX && self.attempt.as_ref().is_some_and(|own| own.ballot == ballot)
                 {
                     self.seen = self.seen.max(promised);
@@ -418,6 +427,7 @@ impl Protocol for Paxos {
         } else if let Some(chosen) = &self.chosen {
             out.answer(id, Ok(chosen.clone()));
         } else {
+            // Only one value can be chosen, so later requests wait for the outcome of the first.
             self.wanted.get_or_insert(value);
             self.waiting.push(id);
             if self.attempt.is_none() {

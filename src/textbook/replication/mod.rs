@@ -196,6 +196,7 @@ impl Replication {
         if std::mem::take(&mut self.is_set) {
             out.cancel(ReplicationTimer::Retry);
         }
+        // Writes are numbered anew in each epoch, so the old confirmations would count for the wrong writes.
         self.held.clear();
         out.persist(ReplicationRecord::View(view.clone()));
         self.view = view;
@@ -215,6 +216,7 @@ impl Replication {
         if let Some((id, answer)) = answer {
             self.waiting.push_back(PendingWrite { number: last + 1, id, answer });
         }
+        // The primary is among the receivers: its own message tells it that its disk has the write.
         let members = [self.id].into_iter().chain(self.view.backups.iter().copied()).collect();
         self.tell(now, members, out);
     }
@@ -287,10 +289,12 @@ impl Replication {
         if view.epoch > self.view.epoch {
             self.enter(view, out);
         }
+        // A write carries the whole value, so a newer one replaces any that were lost on the way.
         if version > self.version {
             self.hold(version, value.clone(), out);
             out.notify(ReplicationEvent::Changed(version, value));
         }
+        // A repeated write is confirmed, too, because the first confirmation may have been lost.
         if planted!(self, ReplicationMutant::HeldBeforeItsRecord) {
             out.send(from, ReplicationMessage::Held(version));
         } else {
@@ -364,6 +368,8 @@ impl Protocol for Replication {
             }
             ReplicationRequest::View(view) => {
                 self.enter(view, out);
+                // The backups may be new, or hold a write that was never acknowledged. This write makes all
+                // values equal.
                 self.write(now, self.value.clone(), Some((id, ReplicationAnswer::Serves)), out);
             }
             ReplicationRequest::Write(_) | ReplicationRequest::Read if !self.is_primary() => {
