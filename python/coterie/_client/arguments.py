@@ -14,25 +14,6 @@ from typing import Any, Literal, SupportsFloat, SupportsIndex
 from coterie._client.values import Key
 from coterie.exceptions import ConfigError, RequestError
 
-__all__ = [
-    "File",
-    "address",
-    "applying",
-    "certificates",
-    "check_not_applying",
-    "checked_name",
-    "duration",
-    "folder",
-    "peer_addresses",
-    "refused",
-    "request_timeout",
-    "seconds",
-    "secret_source",
-    "text",
-    "wait_timeout",
-    "whole_number",
-]
-
 #: The content of a file, or its path.
 File = str | os.PathLike[str] | bytes
 

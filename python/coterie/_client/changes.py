@@ -9,8 +9,6 @@ from typing import TypeAlias
 from coterie._client.values import MemberInfo
 from coterie.exceptions import ConfigError, NotLeaderError, RequestError
 
-__all__ = ["RETRY_INTERVAL", "MemberName", "Retries", "id_among"]
-
 #: How a member is given: by its name, by its id (a number, or hexadecimal text), or as a `MemberInfo`.
 MemberName: TypeAlias = str | int | MemberInfo
 

@@ -15,18 +15,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from queue import SimpleQueue
 from typing import Any, Literal, NamedTuple
 
-__all__ = [
-    "FAILED",
-    "LAST_STEP",
-    "Grace",
-    "RecoveredPart",
-    "Tasks",
-    "Threads",
-    "other_kind",
-    "status_of",
-    "watch_part",
-]
-
 # The states of a connection in libpq. In the last one, a statement of its transaction has failed.
 _IDLE, _IN_TRANSACTION, FAILED = 0, 2, 3
 # Seconds for which a cancelled task goes on as usual. With what follows, it waits at most five: one more call of

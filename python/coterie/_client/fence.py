@@ -13,8 +13,6 @@ if TYPE_CHECKING:
     from coterie._client.synchronous import KeyValue
     from coterie._client.values import Key
 
-__all__ = ["Fence"]
-
 
 class Fence:
     """Rejects requests from earlier holders of a lock. The resource that the lock guards uses it.

@@ -7,8 +7,6 @@ from typing import Any
 
 from coterie import _coterie
 
-__all__ = ["beside_greenlets"]
-
 # Each waiting greenlet occupies a thread, and a greenlet that holds a lock needs a free one to release it.
 _THREADS = 1000
 _COMPILED = (_coterie.ClientCore, _coterie.ClientHold, _coterie.ClientQueue, _coterie.ClientWatch)

@@ -10,8 +10,6 @@ from coterie.exceptions import LockLostError, LockTimeoutError
 if TYPE_CHECKING:
     from coterie._client.values import Key
 
-__all__ = ["Holds", "checked_ttl", "lock_timeout", "lost_error", "shown", "timeout_error"]
-
 
 class _Hold(Protocol):
     """One acquisition of a lock."""

@@ -7,8 +7,6 @@ import _signal as signal  # type: ignore[import-not-found]
 import threading
 from typing import Any
 
-__all__ = ["Uninterrupted"]
-
 
 class Uninterrupted:
     """Delays Ctrl-C until the end of a ``with`` block. Only the main thread can be interrupted at all."""

@@ -9,16 +9,6 @@ from coterie._client.arguments import checked_name
 from coterie._client.values import Entry, Key, Value
 from coterie.exceptions import ConfigError
 
-__all__ = [
-    "chosen_keys",
-    "keys_after",
-    "pairs_of",
-    "prefix_end",
-    "range_arguments",
-    "swap_arguments",
-    "watched_keys",
-]
-
 
 def pairs_of(items: Mapping[Any, Any] | Iterable[tuple[Any, Any]]) -> list[tuple[Any, Any]]:
     """Return the items of a mapping, or an iterable of pairs as a list."""

@@ -9,8 +9,6 @@ from coterie._client.keys import pairs_of
 from coterie._client.synchronous import keyvalue
 from coterie._client.values import Key, Value
 
-__all__ = ["KeyValue"]
-
 _MISSING: Any = object()
 
 

@@ -10,8 +10,6 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-__all__ = ["dumps", "loads"]
-
 _AS_IT_IS = (type(None), bool, int, float, str)
 # What JSON has no form for becomes an object with a single key: a dollar sign and one of these names.
 _MAKERS: dict[str, Callable[[Any], Any]] = {

@@ -21,20 +21,6 @@ from coterie._client import plain
 from coterie._client.arguments import applying, refused
 from coterie.exceptions import ConfigError, StoppedError
 
-__all__ = [
-    "OPERATORS",
-    "WHOLE",
-    "Outcome",
-    "Replica",
-    "Snapshot",
-    "Tally",
-    "class_attribute",
-    "digest_of",
-    "is_read",
-    "packed",
-    "reads",
-]
-
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 _ARITHMETIC = [

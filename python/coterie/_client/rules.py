@@ -10,18 +10,6 @@ from coterie._client.arguments import refused
 from coterie._client.values import Key
 from coterie.exceptions import ConfigError
 
-__all__ = [
-    "NO_RECORDS",
-    "NO_REPORT",
-    "ROLES_KEY",
-    "Prefixes",
-    "Rights",
-    "Rule",
-    "Rules",
-    "rules_for",
-    "user_name",
-]
-
 ROLES_KEY = b"\0queue/roles"
 #: The number of a first record with which a member's report has none.
 NO_RECORDS = (1 << 64) - 1

@@ -12,8 +12,6 @@ from coterie.exceptions import ConfigError
 if TYPE_CHECKING:
     from typing import Self
 
-__all__ = ["Conditional", "Steps"]
-
 _Step = tuple[str, Key, Any]
 
 

@@ -11,8 +11,6 @@ from coterie._client.arguments import File, certificates, seconds, secret_source
 from coterie._engines.address import Address, wrong_address
 from coterie.exceptions import ConfigError
 
-__all__ = ["member_addresses", "open_core"]
-
 _FORM = "coterie://host:port,host:port"
 # Modules and classes for other services, by scheme. They are imported on first use.
 _ENGINES = {

@@ -5,18 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Literal, NamedTuple, TypeAlias
 
-__all__ = [
-    "Entries",
-    "Entry",
-    "Event",
-    "Key",
-    "Leader",
-    "MemberInfo",
-    "Status",
-    "TransactionResult",
-    "Value",
-]
-
 #: A key, or the name of a lock or an election. Text is encoded as UTF-8.
 Key: TypeAlias = str | bytes
 #: A value. Text is encoded as UTF-8.

@@ -50,8 +50,6 @@ if TYPE_CHECKING:
     from coterie._client.synchronous import Client, Lock
     from coterie._client.values import Entry, Event
 
-__all__ = ["extract", "follow", "verify", "write_durably"]
-
 _log = logging.getLogger("coterie.archive")
 
 # The key by which an archive knows its cluster. A restored cluster does not have it, and needs another archive.

@@ -17,8 +17,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-__all__ = ["Verdict", "verify"]
-
 # A damaged file may have a problem in each line.
 _PROBLEMS_MAX = 100
 

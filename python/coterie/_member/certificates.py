@@ -10,8 +10,6 @@ from pathlib import Path
 from coterie import _coterie
 from coterie.exceptions import ConfigError
 
-__all__ = ["HERE", "issue"]
-
 #: The hosts of a certificate for which no hosts are given.
 HERE = ("localhost", "127.0.0.1", "::1")
 _AUTHORITY = "authority"

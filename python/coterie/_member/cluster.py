@@ -32,8 +32,6 @@ from coterie.exceptions import ConfigError, CoterieError, StoppedError, Unavaila
 if TYPE_CHECKING:
     from typing import Self
 
-__all__ = ["Cluster"]
-
 # Seconds to wait for a child process after SIGTERM. Closing a member takes two seconds at most.
 _STOP_TIMEOUT = 5.0
 # Seconds to wait for an answer of a child process. The first answer includes the start of an interpreter.

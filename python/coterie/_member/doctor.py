@@ -16,8 +16,6 @@ from coterie._client.values import MemberInfo
 from coterie._member.examination import REFUSALS, Facts, Silence, gather
 from coterie._member.reports import ARCHIVE
 
-__all__ = ["Finding", "examine"]
-
 # Days before it expires from which on a certificate is a finding.
 _WARNED_DAYS = 30
 # A disk is nearly full if less is free than this many times what the member's next files need.

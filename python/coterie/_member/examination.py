@@ -28,8 +28,6 @@ from coterie._client.values import MemberInfo, members_of
 from coterie._member.reports import ArchiveState, Report, archive_state, report
 from coterie.exceptions import AuthError, CoterieError
 
-__all__ = ["REFUSALS", "Facts", "Silence", "gather"]
-
 # Members that are asked at the same time.
 _THREADS = 16
 # Seconds for which the cluster may elect a leader before the missing leader is a finding.

@@ -9,8 +9,6 @@ from coterie._member import reports
 from coterie._member.member import Member
 from coterie.exceptions import CoterieError
 
-__all__ = ["complaint", "read"]
-
 # Seconds to wait for a majority. Prometheus gives a scrape ten seconds by default.
 _TIMEOUT = 1.0
 

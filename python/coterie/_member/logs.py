@@ -22,8 +22,6 @@ from coterie._member.command import LEVELS
 from coterie._member.reports import report
 from coterie.exceptions import AuthError, ConfigError, CoterieError, RequestError, UnavailableError
 
-__all__ = ["show"]
-
 # Seconds between two questions of `--follow`.
 _EVERY = 0.25
 _UNITS = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86_400}

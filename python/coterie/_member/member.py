@@ -26,8 +26,6 @@ from coterie._client.synchronous import Client, Members, connect
 from coterie._coterie import ClientCore, MemberCore
 from coterie.exceptions import ConfigError, NotLeaderError, StoppedError, UnavailableError
 
-__all__ = ["Member"]
-
 
 class Member(Client):
     """One member of a cluster, in this process: a Raft node with a journal on the disk and a TCP port.

@@ -7,8 +7,6 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-__all__ = ["SHELLS", "completion", "with_options"]
-
 SHELLS = ("bash", "fish", "zsh")
 
 # Parameters of Python that are not named like their options.

@@ -10,8 +10,6 @@ from coterie._client.rules import NO_RECORDS, NO_REPORT
 from coterie._coterie import ClientCore
 from coterie.exceptions import AuthError, RequestError
 
-__all__ = ["ARCHIVE", "ArchiveState", "Report", "archive_state", "report"]
-
 #: The fields are listed in `src/cluster/node/driver/report.rs`. `report` adds ``ahead``: the seconds by which the member's
 #: clock is ahead of this machine's, as far as that is certain.
 Report = dict[str, Any]

@@ -31,8 +31,6 @@ from coterie._client.values import Key, Status, status_of
 if TYPE_CHECKING:
     from typing import Self
 
-__all__ = ["Client", "connect"]
-
 
 def connect(
     url: str,

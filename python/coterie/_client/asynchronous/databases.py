@@ -50,8 +50,6 @@ if TYPE_CHECKING:
 
     from coterie._client.asynchronous import Client, Lock, Transaction
 
-__all__ = ["DatabaseTransaction", "recover", "transaction"]
-
 # The decisions. The last one also says that its process has given up, although it lives.
 _COMMIT, _ROLL_BACK, _LEFT = b"commit", b"roll back", b"commit, left to others"
 

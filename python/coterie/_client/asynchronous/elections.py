@@ -13,8 +13,6 @@ from coterie._client.tasks import ClientCore, ClientHold, first_revision, owner
 from coterie._client.values import Key, Leader, Value, leader_of
 from coterie.exceptions import UnavailableError
 
-__all__ = ["Election"]
-
 
 class Election:
     """A leader election: a cluster-wide lock whose holder publishes a value about itself.

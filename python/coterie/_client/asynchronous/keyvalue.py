@@ -11,8 +11,6 @@ from coterie._client.keys import chosen_keys, keys_after, pairs_of, range_argume
 from coterie._client.tasks import ClientCore
 from coterie._client.values import Entries, Entry, Key, Value, entry_of
 
-__all__ = ["KeyValue"]
-
 _T = TypeVar("_T")
 
 

@@ -16,8 +16,6 @@ from coterie.exceptions import RequestError, UnavailableError
 if TYPE_CHECKING:
     from typing import Self
 
-__all__ = ["KeyLease", "open_lease"]
-
 
 class KeyLease:
     """Sets keys that vanish with this process, as ZooKeeper's ephemeral nodes do. Made by `coterie.aio.Client.lease`.

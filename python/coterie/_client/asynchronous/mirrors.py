@@ -21,8 +21,6 @@ if TYPE_CHECKING:
 
     from coterie._client.asynchronous.keyvalue import KeyValue
 
-__all__ = ["Follower", "Mirror", "Uncopied"]
-
 # Seconds after which a wait for a revision asks whether that revision has changed other keys only.
 _SOON = 0.02
 # Seconds between two attempts to read the keys anew in an outage.

@@ -35,8 +35,6 @@ if TYPE_CHECKING:
 
     from coterie._client.asynchronous.keyvalue import KeyValue
 
-__all__ = ["WorkItem", "WorkQueue"]
-
 # When several consumers wait for one item, each of them waits a random time before it tries to take the item: up to
 # this many seconds for each rival. Otherwise nearly all of their attempts would fail.
 _SPREAD = 0.0002

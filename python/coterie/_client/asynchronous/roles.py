@@ -10,8 +10,6 @@ from coterie._client.rules import NO_RECORDS, NO_REPORT, ROLES_KEY, Prefixes, Ri
 from coterie._client.tasks import ClientCore, sleep
 from coterie.exceptions import ConfigError, RequestError
 
-__all__ = ["Roles"]
-
 # The first version of the semantics with roles.
 _ROLES_FROM = 4
 

@@ -21,8 +21,6 @@ if TYPE_CHECKING:
     from coterie._client.asynchronous.keyvalue import KeyValue
     from coterie.balance import Balancer
 
-__all__ = ["Service"]
-
 _log = logging.getLogger("coterie.client")
 
 # Seconds between two attempts to register again.

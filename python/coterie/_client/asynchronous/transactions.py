@@ -7,8 +7,6 @@ from coterie._client.steps import Conditional
 from coterie._client.tasks import ClientCore
 from coterie._client.values import TransactionResult
 
-__all__ = ["Transaction"]
-
 
 class Transaction(Conditional):
     """A transaction: does its steps if all its conditions hold, else the steps of `otherwise`.

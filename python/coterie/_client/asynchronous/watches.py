@@ -13,8 +13,6 @@ from coterie._client.values import Event, events_of
 if TYPE_CHECKING:
     from typing import Self
 
-__all__ = ["Watch"]
-
 
 class Watch:
     """A watch of keys: an iterator over their events, in order and without gaps, until the watch is closed.

@@ -23,8 +23,6 @@ from coterie.exceptions import ConfigError, LockTimeoutError, UnknownOutcomeErro
 if TYPE_CHECKING:
     from coterie._client.mapping import KeyValue
 
-__all__ = ["ClusterBarrier"]
-
 # A transaction deletes the keys of all participants and sets another one; it may have 128 steps.
 _PARTIES_MAX = 127
 

@@ -20,8 +20,6 @@ from coterie.exceptions import ConfigError, CoterieError
 if TYPE_CHECKING:
     from coterie._client.synchronous.client import Client
 
-__all__ = ["cached"]
-
 # How many other results are looked at when one is stored, to delete those that are too old.
 _NEIGHBOURS = 2
 

@@ -11,8 +11,6 @@ from coterie._client.synchronous.transactions import Transaction
 from coterie._client.threads import ClientCore
 from coterie._client.values import Entries, Entry, Key, Value, entry_of
 
-__all__ = ["KeyValue"]
-
 _T = TypeVar("_T")
 
 

@@ -14,8 +14,6 @@ from coterie.exceptions import CoterieError, RequestError
 if TYPE_CHECKING:
     from typing import Self
 
-__all__ = ["Lock", "Lost", "RLock", "RWLock", "ReadLock", "Reentrance", "Semaphore", "WriteLock"]
-
 
 class Lost:
     """An event that is set when a lock is lost, with the reading methods of a `threading.Event`.

@@ -11,8 +11,6 @@ from coterie._client.threads import ClientCore, sleep
 from coterie._client.values import MemberInfo, members_of
 from coterie.exceptions import ConfigError, RequestError
 
-__all__ = ["Members"]
-
 
 class Members:
     """The members of the cluster, and changes of the membership. The cluster makes one change at a time.

@@ -37,8 +37,6 @@ from coterie.exceptions import CoterieError, StoppedError, UnknownOutcomeError
 if TYPE_CHECKING:
     from coterie._client.mapping import KeyValue
 
-__all__ = ["SharedObject", "open_object"]
-
 # The greatest size of a part of a stored state, in bytes: requests may have 1.5 MiB, on some servers 1 MB.
 _PART = 250_000
 # The greatest number of steps in a transaction.
