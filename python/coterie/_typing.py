@@ -24,13 +24,18 @@ def check_int(name: str, value: object, least: int, most: int) -> None:
         raise ConfigError(f"{name} is {value!r}; it must be an int from {least:,} to {most:,}")
 
 
+def float_or_nan(value: SupportsFloat) -> float:
+    """Return a number as a float, and NaN for anything else, which no comparison accepts."""
+    try:
+        # Text that spells a number is refused: it is more likely a setting or a column that was not parsed.
+        return float("nan") if isinstance(value, (str, bytes)) else float(value)
+    except (TypeError, ValueError, OverflowError):
+        return float("nan")
+
+
 def checked_weight(item: object, weight: SupportsFloat) -> float:
     """Return `weight` as a float; raise `ConfigError` if it is not a number in the allowed range."""
-    try:
-        # Text that spells a number is refused: it is more likely a wrongly parsed column than a weight.
-        number = float("nan") if isinstance(weight, (str, bytes)) else float(weight)
-    except (TypeError, ValueError, OverflowError):
-        number = float("nan")
+    number = float_or_nan(weight)
     if WEIGHT_MIN <= number <= WEIGHT_MAX:
         return number
     shown = repr(weight)

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Literal, SupportsFloat, SupportsIndex
 
 from coterie._client.values import Key
+from coterie._typing import float_or_nan
 from coterie.exceptions import ConfigError, RequestError
 
 #: The content of a file, or its path.
@@ -23,18 +24,9 @@ def refused(name: str, value: object, expected: str) -> ConfigError:
     return ConfigError(f"{name} is {value!r}; it must be {expected}")
 
 
-def _number(value: SupportsFloat) -> float:
-    """Return a number as a float, and NaN for anything else, which no comparison accepts."""
-    try:
-        # Text that spells a number is refused: it is more likely an unparsed setting than a duration.
-        return math.nan if isinstance(value, (str, bytes)) else float(value)
-    except (TypeError, ValueError, OverflowError):
-        return math.nan
-
-
 def seconds(name: str, value: SupportsFloat, *, or_zero: bool = False) -> float:
     """Return a positive number of seconds."""
-    number = _number(value)
+    number = float_or_nan(value)
     if number > 0 or (or_zero and number == 0):
         return number
     raise refused(name, value, f"a positive number of seconds{', or 0' if or_zero else ''}")
@@ -78,7 +70,7 @@ def wait_timeout(timeout: float | None) -> float | None:
     """Return the seconds to wait for an event; None: no limit. As elsewhere in Python, less than 0 is 0."""
     if timeout is None:
         return None
-    number = _number(timeout)
+    number = float_or_nan(timeout)
     if math.isnan(number):
         raise refused("timeout", timeout, "a number of seconds, or None")
     return max(number, 0.0)

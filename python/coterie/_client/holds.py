@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
+from typing import Generic, Protocol, TypeVar
 
 from coterie._client.arguments import refused, seconds
+from coterie._client.values import Key
 from coterie.exceptions import LockLostError, LockTimeoutError
-
-if TYPE_CHECKING:
-    from coterie._client.values import Key
 
 
 class _Hold(Protocol):

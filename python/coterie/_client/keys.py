@@ -4,10 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from typing import Any
+from urllib.parse import quote
 
-from coterie._client.arguments import checked_name
-from coterie._client.values import Entry, Key, Value
+from coterie._client.arguments import checked_name, text
+from coterie._client.values import Key
 from coterie.exceptions import ConfigError
+
+
+def home_of(kind: str, name: str) -> str:
+    """Return the prefix of all keys of a queue, a barrier or the like."""
+    # A slash in the name is quoted, so that the keys of "a/b" are not among those of "a".
+    return f"coterie/{kind}/{quote(text('name', name), safe='')}/"
 
 
 def pairs_of(items: Mapping[Any, Any] | Iterable[tuple[Any, Any]]) -> list[tuple[Any, Any]]:
@@ -37,13 +44,6 @@ def watched_keys(prefix: Key, key: Key | None, *, exact: bool) -> tuple[Key, boo
     if prefix:
         raise ConfigError("pass key= or prefix=, not both")
     return key, False
-
-
-def swap_arguments(expected: Value | Entry | None) -> tuple[Value | None, int | None]:
-    """Return the expected value or the expected revision of a key, and None for the other."""
-    if isinstance(expected, Entry):
-        return None, expected.mod_revision
-    return expected, None
 
 
 def range_arguments(prefix: Key, start: Key | None, end: Key | None) -> tuple[Key, Key | None, bool]:

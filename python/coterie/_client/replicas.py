@@ -23,44 +23,15 @@ from coterie.exceptions import ConfigError, StoppedError
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 
-_ARITHMETIC = [
-    "add",
-    "sub",
-    "mul",
-    "truediv",
-    "floordiv",
-    "mod",
-    "pow",
-    "matmul",
-    "and",
-    "or",
-    "xor",
-    "lshift",
-    "rshift",
-]
+_BITWISE = ["and", "or", "xor", "lshift", "rshift"]
+_ARITHMETIC = ["add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "matmul", *_BITWISE]
+_CONTAINER = ["getitem", "len", "contains", "iter", "reversed"]
+_COMPARISONS = ["eq", "ne", "lt", "le", "gt", "ge"]
 # Operators that change their left side.
 _IN_PLACE = {"__setitem__", "__delitem__", *(f"__i{name}__" for name in _ARITHMETIC)}
 #: The operators that a shared object has if its class has them.
 OPERATORS: Final = [
-    *(
-        f"__{name}__"
-        for name in [
-            "getitem",
-            "len",
-            "contains",
-            "iter",
-            "reversed",
-            "eq",
-            "ne",
-            "lt",
-            "le",
-            "gt",
-            "ge",
-            "bool",
-            "int",
-            "call",
-        ]
-    ),
+    *(f"__{name}__" for name in (*_CONTAINER, *_COMPARISONS, "bool", "int", "call")),
     *(f"__{side}{name}__" for name in _ARITHMETIC for side in ("", "r")),
     *sorted(_IN_PLACE),
 ]
@@ -353,12 +324,9 @@ class Replica:
                 f"{self.name!r} differs between processes, because a method (or what creates the object) does not do the same in all of them: {' or '.join(called)}; it must not use the time, random numbers, files or other things of one process: pass them as arguments"
             )
         self.interval = snapshot.interval
-        self._digests = {
-            revision: digest for revision, digest in self._digests.items() if revision > snapshot.revision
-        }
-        self._called = {
-            method: latest for method, latest in self._called.items() if latest > snapshot.revision
-        }
+        saved = snapshot.revision
+        self._digests = {revision: digest for revision, digest in self._digests.items() if revision > saved}
+        self._called = {method: latest for method, latest in self._called.items() if latest > saved}
 
     def saved(self) -> bytes:
         """Return the present state as bytes."""
@@ -383,12 +351,8 @@ class Replica:
         return self.outside(self._call(name, args, named))
 
     def _call(self, name: str, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        if (
-            name == "pop"
-            and class_attribute(self.kind, name) is set.pop
-            and self.state
-            and not (args or named)
-        ):
+        is_set_pop = name == "pop" and class_attribute(self.kind, name) is set.pop
+        if is_set_pop and self.state and not (args or named):
             return _pop(self.state, self.kind.__module__)
         found = getattr(self.state, name)
         return found(*args, **named) if callable(found) and class_attribute(self.kind, name) else found
@@ -454,11 +418,8 @@ class _DigestPickler(pickle.Pickler):
         if not isinstance(value, _SPECIAL):
             return None
         if isinstance(value, type):
-            return (
-                value.__qualname__
-                if value.__module__ == self._home
-                else (value.__module__, value.__qualname__)
-            )
+            name = value.__qualname__
+            return name if value.__module__ == self._home else (value.__module__, name)
         kind, elements = type(value), sorted(digest_of(each, self._home) for each in value)
         return (
             (kind.__name__, elements) if kind in (set, frozenset) else (kind, elements, value.__getstate__())

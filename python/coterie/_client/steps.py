@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal, Self
 
 from coterie._client.arguments import whole_number
 from coterie._client.keys import chosen_keys
 from coterie._client.values import Entry, Key, TransactionResult, Value
 from coterie.exceptions import ConfigError
-
-if TYPE_CHECKING:
-    from typing import Self
 
 _Step = tuple[str, Key, Any]
 
@@ -80,16 +77,13 @@ class Conditional(Steps):
         comparison
             The operator between the key's actual property (left) and the given one (right).
         """
-        given: dict[str, Any] = {
-            name: expected
-            for name, expected in (
-                ("value", value),
-                ("version", version),
-                ("create_revision", create_revision),
-                ("mod_revision", mod_revision),
-            )
-            if expected is not None
+        properties: dict[str, Any] = {
+            "value": value,
+            "version": version,
+            "create_revision": create_revision,
+            "mod_revision": mod_revision,
         }
+        given = {name: expected for name, expected in properties.items() if expected is not None}
         if exists is not None:
             if given or comparison != "==":
                 raise ConfigError(

@@ -7,11 +7,9 @@ import contextlib
 import functools
 from asyncio import Lock as Mutex, current_task as owner, sleep
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Final, Literal, cast
+from typing import Any, Final, cast
 
 from coterie import _coterie
-from coterie._client import urls
-from coterie._client.arguments import File
 from coterie._client.values import Key, Value
 from coterie.exceptions import CoterieError, StoppedError, UnavailableError
 
@@ -24,8 +22,8 @@ __all__ = [
     "Mutex",
     "Reply",
     "Scopes",
+    "adapt_core",
     "first_revision",
-    "open_core",
     "owner",
     "run_beside",
     "sleep",
@@ -40,16 +38,8 @@ _LINGER = 1.0
 _To = tuple[_coterie.ClientQueue, "asyncio.Future[Any]"]
 
 
-def open_core(
-    url: str,
-    timeout: float,
-    grace: float | None,
-    cluster: str,
-    secret: File | Literal[False] | None,
-    tls: tuple[File, File, File] | None,
-) -> ClientCore:
-    """Return the core of a client for `url`."""
-    core: object = urls.open_core(url, timeout, grace, cluster, secret, tls)
+def adapt_core(core: object, timeout: float) -> ClientCore:
+    """Return a core whose methods return futures, for a compiled client or for an engine."""
     if not isinstance(core, _coterie.ClientCore):
         from coterie._engines.loops import LoopCore  # noqa: PLC0415 - few need it
 
@@ -67,6 +57,8 @@ class ClientCore:
 
     def __init__(self, compiled: _coterie.ClientCore, timeout: float) -> None:
         self.compiled, self.timeout = compiled, timeout
+        # These do not wait, so they must not go through `__getattr__`.
+        self.trouble, self.is_closed = compiled.trouble, compiled.is_closed
         self._loop: asyncio.AbstractEventLoop | None = None
         self._queue: _coterie.ClientQueue | None = None
 
@@ -140,14 +132,6 @@ class ClientCore:
         """Return a watch of an election's queue of candidates."""
         return ClientWatch(self, self.compiled.watch_queue(name, start))
 
-    def trouble(self) -> str | None:
-        """Return why no member answers; None if one does."""
-        return self.compiled.trouble()
-
-    def is_closed(self) -> bool:
-        """Return whether the client was closed, or belongs to another process."""
-        return self.compiled.is_closed()
-
     async def close(self) -> None:
         """Close the client. No further calls are accepted."""
         with contextlib.suppress(StoppedError):
@@ -166,10 +150,7 @@ class ClientHold:
     def __init__(self, core: ClientCore, compiled: _coterie.ClientHold) -> None:
         self._core, self._compiled = core, compiled
         self.token, self.key, self.lease = compiled.token, compiled.key, compiled.lease
-
-    def is_lost(self) -> bool:
-        """Return whether the lock is lost."""
-        return self._compiled.is_lost()
+        self.is_lost = compiled.is_lost
 
     def release(self, timeout: float) -> Awaitable[bool | None]:
         """Release the lock, and return whether it was held until then; None if it was released already."""

@@ -9,10 +9,8 @@ from collections.abc import Callable
 from queue import Empty, SimpleQueue
 from threading import Condition, Lock as Mutex, Thread, get_ident as owner
 from time import sleep
-from typing import Any, Final, Literal
+from typing import Any, Final
 
-from coterie._client import urls
-from coterie._client.arguments import File
 from coterie._client.greenlets import beside_greenlets
 from coterie._coterie import ClientCore, ClientHold, ClientWatch
 from coterie.exceptions import CoterieError
@@ -27,8 +25,8 @@ __all__ = [
     "Mutex",
     "Reply",
     "Scopes",
+    "adapt_core",
     "first_revision",
-    "open_core",
     "owner",
     "run_beside",
     "sleep",
@@ -40,16 +38,9 @@ PRESENT = ("", None, True, 1, False, True, False, None)
 OPERATORS_WAIT: Final = True
 
 
-def open_core(
-    url: str,
-    timeout: float,
-    grace: float | None,
-    cluster: str,
-    secret: File | Literal[False] | None,
-    tls: tuple[File, File, File] | None,
-) -> ClientCore:
-    """Return the core of a client for `url`."""
-    return beside_greenlets(urls.open_core(url, timeout, grace, cluster, secret, tls))
+def adapt_core(core: ClientCore, _timeout: float) -> ClientCore:
+    """Return a core whose methods block only their caller, also if that is a greenlet."""
+    return beside_greenlets(core)
 
 
 def first_revision(core: ClientCore, start: int | None, timeout: float) -> int:

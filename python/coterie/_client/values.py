@@ -267,11 +267,6 @@ class TransactionResult(NamedTuple):
         return self.succeeded
 
 
-def entry_of(found: tuple[bytes, bytes, int, int, int, int]) -> Entry:
-    """Return an entry from the compiled client as an `Entry`."""
-    return Entry(*found)
-
-
 def events_of(batch: list[tuple[bool, tuple[bytes, bytes, int, int, int, int], object]]) -> list[Event]:
     """Return a batch of events from the compiled client as `Event` objects."""
     return [

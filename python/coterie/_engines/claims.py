@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
@@ -61,10 +62,8 @@ class Claims(Server):
     ) -> RenewedHold | None:
         """Acquire a lock; return None if it was held elsewhere for `wait` seconds, or if `stop` was set."""
         until = inf if wait is None else now() + wait
-        claim, answered = (
-            self._claim(key_bytes(name), value_bytes(value), ttl, elects=self.elects(purpose)),
-            False,
-        )
+        claim = self._claim(key_bytes(name), value_bytes(value), ttl, elects=self.elects(purpose))
+        answered = False
         try:
             while True:
                 # Do not wait for answers beyond the caller's time.
@@ -86,12 +85,10 @@ class Claims(Server):
             # An interrupted caller must not wait for a server that may not answer.
             self.chores.add(claim.withdraw)
             raise
-        try:
-            if answered:
+        if answered:
+            with contextlib.suppress(CoterieError):
                 claim.withdraw(_LEAVE_TIMEOUT)
                 return None
-        except CoterieError:
-            pass
         self.chores.add(claim.withdraw)
         return None
 

@@ -73,10 +73,8 @@ class EtcdKeys(EtcdServer, Keys):
         self.knock(timeout)
         told = self.request("kv/txn", question, until - now(), changes=True, repeatable=False)
         succeeded = told.get("succeeded", False)
-        results: list[Any] = []
-        for (kind, _, _), answer in zip(
-            success if succeeded else failure, told.get("responses", []), strict=True
-        ):
+        steps, results = success if succeeded else failure, list[Any]()
+        for (kind, _, _), answer in zip(steps, told.get("responses", []), strict=True):
             [result] = answer.values()
             if kind == "get":
                 results.append([found(entry) for entry in result.get("kvs", [])])

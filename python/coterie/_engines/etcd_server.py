@@ -24,14 +24,12 @@ from coterie.exceptions import (
 )
 
 # The gRPC status codes, which the gateway passes on.
-_CANCELLED, _PERMISSION_DENIED, _EXHAUSTED, _OUT_OF_RANGE, _UNAVAILABLE, _UNAUTHENTICATED = (
-    1,
-    7,
-    8,
-    11,
-    14,
-    16,
-)
+_CANCELLED = 1
+_PERMISSION_DENIED = 7
+_EXHAUSTED = 8
+_OUT_OF_RANGE = 11
+_UNAVAILABLE = 14
+_UNAUTHENTICATED = 16
 
 _FORM = "etcd://user:password@a:2379,b:2379"
 # Seconds after which an idle connection may have gone silent.
@@ -80,11 +78,8 @@ class EtcdServer(Server):
         self._token: str | None = None
         self._logging_in = threading.Lock()
         files: Any = dict(zip(("cert_file", "key_file", "ca_certs"), self.files, strict=False))
-        self._http, self._errors = (
-            urllib3.PoolManager(maxsize=1000, retries=False, **files),
-            urllib3.exceptions,
-        )
-        self._timeout_of = urllib3.Timeout
+        self._http = urllib3.PoolManager(maxsize=1000, retries=False, **files)
+        self._errors, self._timeout_of = urllib3.exceptions, urllib3.Timeout
         self._heard_at = 0.0
 
     def request(
@@ -152,9 +147,8 @@ class EtcdServer(Server):
             self._http.clear()  # other idle connections may have failed, too
             if isinstance(error, errors.ReadTimeoutError):
                 raise NoAnswer(SILENT, sent=True) from error
-            raise self.failure(
-                error, sent=not isinstance(error, (errors.NewConnectionError, errors.ConnectTimeoutError))
-            ) from error
+            sent = not isinstance(error, (errors.NewConnectionError, errors.ConnectTimeoutError))
+            raise self.failure(error, sent=sent) from error
         self._heard_at = now()
         return self.answer(response.status, response.data, question)
 
@@ -211,12 +205,9 @@ class EtcdServer(Server):
         for kind, signs in _ERRORS.items():
             if any(sign in message for sign in signs):
                 return kind(message)
-        kinds: dict[int, type[CoterieError]] = {
-            _PERMISSION_DENIED: AuthError,
-            _UNAUTHENTICATED: AuthError,
-            _EXHAUSTED: OverloadedError,
-        }
-        return kinds.get(code, RequestError)(message)
+        if code in (_PERMISSION_DENIED, _UNAUTHENTICATED):
+            return AuthError(message)
+        return OverloadedError(message) if code == _EXHAUSTED else RequestError(message)
 
     def _begins(self, question: dict[str, Any]) -> int:
         """Return the first revision in the history; 0 if it is unknown."""

@@ -71,9 +71,8 @@ class _File:
         """Wait until the bell has rung more often than `rung`, for at most `seconds`."""
         monkey = sys.modules.get("gevent.monkey")
         if monkey is not None and monkey.is_module_patched("time"):
-            time.sleep(
-                seconds
-            )  # waiting for the bell would stop all greenlets, also the one that holds the lock
+            # Waiting for the bell would stop all greenlets, also the one that holds the lock.
+            time.sleep(seconds)
         else:
             self.bell.wait(rung, seconds)
 
@@ -131,16 +130,13 @@ class _FileHold(Hold):
         if self not in _OPEN:
             return None
         was_held = not self.is_lost()
-        self.close()
-        return was_held
-
-    def close(self) -> None:
-        """Unlock the file explicitly, because a forked child process may still have its copy open."""
         _OPEN.discard(self)
+        # Closing alone would not unlock the file while a forked child process still has its copy open.
         fcntl.flock(self._file.descriptor, fcntl.LOCK_UN)
         self._file.bell.ring()
         self._file.close()
         self.holds_until(0.0)
+        return was_held
 
     def close_copy(self) -> None:
         """Close a forked child's copy of the file, which would keep the lock after its holder ends."""

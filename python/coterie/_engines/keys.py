@@ -37,9 +37,8 @@ class Keys(Engine):
 
     def _names(self, low: bytes, high: bytes | None, timeout: float) -> list[bytes]:
         """Return the keys from `low` on and before `high`."""
-        return [
-            entry[0] for entry in self.range(low, high, False, None, False, True, False, None, timeout)[0]
-        ]
+        entries = self.range(low, high, False, None, False, True, False, None, timeout)[0]
+        return [entry[0] for entry in entries]
 
     def get(self, key: str | bytes, timeout: float) -> bytes | None:
         """Return the value of a key; None if the key does not exist."""

@@ -6,12 +6,10 @@ import asyncio
 import contextlib
 import threading
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from coterie._client import threads
-
-if TYPE_CHECKING:
-    from coterie._client.values import Key, Value
+from coterie._client.values import Key, Value
 
 
 def _in_thread(call: Callable[..., Any], *arguments: Any, **named: Any) -> asyncio.Future[Any]:
@@ -49,6 +47,8 @@ class LoopCore:
 
     def __init__(self, engine: Any, timeout: float) -> None:
         self._engine, self._timeout = engine, timeout
+        # These do not wait, so they must not go through `__getattr__`.
+        self.trouble, self.is_closed = engine.trouble, engine.is_closed
         # Changes that go on in their threads though their tasks were cancelled.
         self._abandoned: set[asyncio.Future[Any]] = set()
 
@@ -75,15 +75,6 @@ class LoopCore:
         self._abandoned.discard(change)
         if not change.cancelled():
             change.exception()  # nobody waits for it
-
-    def trouble(self) -> str | None:
-        """Return why the service does not answer; None if it does."""
-        trouble: str | None = self._engine.trouble()
-        return trouble
-
-    def is_closed(self) -> bool:
-        """Return whether the client was closed."""
-        return bool(self._engine.is_closed())
 
     async def acquire(
         self,
@@ -138,10 +129,7 @@ class _LoopHold:
     def __init__(self, hold: Any) -> None:
         self._hold = hold
         self.token, self.key, self.lease = hold.token, hold.key, hold.lease
-
-    def is_lost(self) -> bool:
-        """Return whether the lock is lost."""
-        return bool(self._hold.is_lost())
+        self.is_lost = hold.is_lost
 
     def release(self, timeout: float) -> Awaitable[bool | None]:
         """Release the lock, and return whether it was held until then."""

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from coterie._engines.claims import Claim, Claims
 from coterie._engines.engine import Found, key_bytes
-
-if TYPE_CHECKING:
-    from coterie._engines.renewals import RenewedHold
+from coterie._engines.renewals import RenewedHold
 
 
 class Ticket(Claim):

@@ -22,13 +22,11 @@ from coterie.exceptions import RequestError, UnknownOutcomeError
 HISTORY, HISTORY_BYTES = 10_000, 100_000_000
 # How many keys, and how many bytes of their values, one script deletes at most.
 _DELETIONS, _DELETED_BYTES = 1_000, 1_000_000
-_NAMES, _RECORDS, _REVISION, _CHANGES, _WRITTEN = (
-    b"coterie:names",
-    b"coterie:keys",
-    b"coterie:revision",
-    b"coterie:changes",
-    b"coterie:written",
-)
+_NAMES = b"coterie:names"
+_RECORDS = b"coterie:keys"
+_REVISION = b"coterie:revision"
+_CHANGES = b"coterie:changes"
+_WRITTEN = b"coterie:written"
 #: The prefixes of the keys of locks and elections, and of the lists on which clients wait for them.
 LOCK, ELECTION, FREED = b"coterie:lock:", b"coterie:election:", b"coterie:freed:"
 
@@ -345,10 +343,8 @@ def _steps(steps: Sequence[Step]) -> list[Any]:
                 raise RequestError(f"{key!r} is the key of a lock or an election, and cannot be set")
             arguments += [kind, key_bytes(key), value_bytes(more)]
         elif kind != "get" and more:
-            arguments += [
-                "delete all" if kind == "delete" else kind,
-                *_bounds(*key_range(key, None, prefix=True)),
-            ]
+            bounds = _bounds(*key_range(key, None, prefix=True))
+            arguments += ["delete all" if kind == "delete" else kind, *bounds]
         else:
             arguments += [kind, key_bytes(key), b""]
     return arguments

@@ -68,10 +68,8 @@ class _Ticket(Ticket):
         core, until = self._zookeeper, now() + limit
         if self._is_unsure and (found := self._find(session, limit)) is not None:
             return found
-        path, named = (
-            f"{self._above}/{self._mine}",
-            {"ephemeral": True, "sequence": True, "include_data": True},
-        )
+        path = f"{self._above}/{self._mine}"
+        named = {"ephemeral": True, "sequence": True, "include_data": True}
         while True:
             self._is_unsure, self._asked = True, now()
             left = max(0.0, until - now())
@@ -141,13 +139,8 @@ class ZookeeperCore(ZookeeperKeys, Queues):
     def await_change(self, place: Found, until: float) -> None:
         path = place[0].decode()
         while (left := until - now()) > 0 and not self.is_closed():
-            count = self.news.count
-            if (
-                self.request(
-                    lambda client: client.exists_async(path, self.news.tell), min(left, self.timeout)
-                )
-                is None
-            ):
+            count, timeout = self.news.count, min(left, self.timeout)
+            if self.request(lambda client: client.exists_async(path, self.news.tell), timeout) is None:
                 return
             self.news.wait(count, min(_LOOK_EVERY, left))
             if self.news.deleted == path:

@@ -23,7 +23,7 @@ BYTES_PER_KEY = 100
 _BYTES_MAX = 1_000_000
 # Seconds for which a caller waits beyond its time for the reason why a commit has failed.
 _LAST_WORD = 0.2
-_COMPARISONS = {"==": operator.eq, "!=": operator.ne, ">": operator.gt, "<": operator.lt}
+_COMPARISONS: dict[str, Any] = {"==": operator.eq, "!=": operator.ne, ">": operator.gt, "<": operator.lt}
 
 
 def check_size(size: int) -> None:
@@ -167,13 +167,8 @@ class _Draft:
         if what == "value" and not record:
             return False
         _, value, created, modified, version, _ = found(key, record or b"0 0 0 ")
-        present: Any = {
-            "value": value,
-            "version": version,
-            "create_revision": created,
-            "mod_revision": modified,
-        }[what]
-        return bool(_COMPARISONS[comparison](present, expected))
+        present = {"value": value, "version": version, "create_revision": created, "mod_revision": modified}
+        return bool(_COMPARISONS[comparison](present[what], expected))
 
     def do(self, kind: str, key: str | bytes, more: Any) -> Any:
         """Apply a step, and return its result."""

@@ -129,9 +129,11 @@ class ZookeeperKeys(ZookeeperServer, Keys):
                 if keys_only:
                     entries = [(entry[0], b"", *entry[2:]) for entry in entries]
                 return entries, bool(limit) and len(names) > limit, len(names), present.revision
-            self._pause(
-                until, "keys change too often to be read at one revision; try again, or read fewer keys"
-            )
+            if now() >= until:
+                raise UnavailableError(
+                    f"{self._shown}: keys change too often to be read at one revision; try again, or read fewer keys"
+                )
+            time.sleep(random.uniform(0, _PAUSE))  # noqa: S311 - so that clients do not retry at the same time
 
     def delete(self, key: str | bytes, prefix: bool, timeout: float) -> int:
         """Delete a key, or all keys with a prefix, and return their number. Many keys take several transactions."""
@@ -256,11 +258,6 @@ class ZookeeperKeys(ZookeeperServer, Keys):
                 transaction.create(path, after)
         return transaction.commit_async()
 
-    def _pause(self, until: float, why: str) -> None:
-        if now() >= until:
-            raise UnavailableError(f"{self._shown}: {why}")
-        time.sleep(random.uniform(0, _PAUSE))  # noqa: S311 - so that clients do not retry at the same time
-
     def _has_made(self, revision: int, id: bytes) -> bool:
         """Return whether this client's own request, which has this id, has made a revision."""
         try:
@@ -286,8 +283,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
 
     def _names(self, low: bytes, high: bytes | None, timeout: float) -> list[bytes]:
         nodes = self.read(lambda client: client.get_children_async(self._keys), timeout)
-        names = map(name_of, nodes)
-        return [name for name in names if is_within(name, low, high)]
+        return [name for name in map(name_of, nodes) if is_within(name, low, high)]
 
     def _records(self, names: Sequence[bytes], timeout: float) -> dict[bytes, bytes]:
         """Return the present records of keys. The record of a missing key is empty."""

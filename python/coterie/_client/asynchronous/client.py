@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import builtins
 import re
 import threading
 import weakref
 from collections.abc import Callable
-from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal, Self
 
 from coterie._client.arguments import File, request_timeout, whole_number
 from coterie._client.asynchronous.barriers import ClusterBarrier
@@ -25,11 +25,9 @@ from coterie._client.asynchronous.services import Service
 from coterie._client.asynchronous.watches import Watch
 from coterie._client.keys import watched_keys
 from coterie._client.replicas import Tally
-from coterie._client.tasks import ClientCore, first_revision, open_core
+from coterie._client.tasks import ClientCore, adapt_core, first_revision
+from coterie._client.urls import open_core
 from coterie._client.values import Key, Status, status_of
-
-if TYPE_CHECKING:
-    from typing import Self
 
 
 def connect(
@@ -97,7 +95,7 @@ def connect(
     >>> asyncio.run(main())
     b'red' 3
     """
-    return Client(url, open_core(url, timeout, grace, cluster, secret, tls), timeout)
+    return Client(url, adapt_core(open_core(url, timeout, grace, cluster, secret, tls), timeout), timeout)
 
 
 class Client:
@@ -372,9 +370,8 @@ class Client:
         CompactedError
             If the history before `revision` was discarded already.
         """
-        await self._core.compact(
-            whole_number("revision", revision, 1), request_timeout(timeout, self._timeout)
-        )
+        revision = whole_number("revision", revision, 1)
+        await self._core.compact(revision, request_timeout(timeout, self._timeout))
 
     async def disarm(self, *, timeout: float | None = None) -> None:
         """Clear the out-of-space alarm, so that the store accepts new data again after it reached its quota.
@@ -411,9 +408,7 @@ class Client:
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: builtins.object) -> None:
         await self.close()
 
     def __repr__(self) -> str:

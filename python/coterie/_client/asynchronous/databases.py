@@ -21,6 +21,7 @@ import time
 import uuid
 import weakref
 from collections import deque
+from collections.abc import Callable
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
@@ -37,17 +38,9 @@ from coterie._client.databases import (
     watch_part,
 )
 from coterie._client.tasks import OPERATORS_WAIT, Mutex, run_beside, sleep
-from coterie.exceptions import (
-    ConfigError,
-    LockLostError,
-    RequestError,
-    UnavailableError,
-    UnknownOutcomeError,
-)
+from coterie.exceptions import ConfigError, LockLostError, RequestError, UnavailableError, UnknownOutcomeError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from coterie._client.asynchronous import Client, Lock, Transaction
 
 # The decisions. The last one also says that its process has given up, although it lives.
@@ -335,13 +328,10 @@ class DatabaseTransaction:
             is_decided = await self._settle(end)
             unexpected = None if isinstance(unknown, UnknownOutcomeError) else unknown
         if not is_decided:
-            cause = (
-                self._grace.interruption
-                or unexpected
-                or LockLostError(
-                    "everything was rolled back: this process was cut off from the cluster for too long to decide",
-                    token=self._coordinator.lock.token,
-                )
+            interruption = self._grace.interruption or unexpected
+            cause = interruption or LockLostError(
+                "everything was rolled back: this process was cut off from the cluster for too long to decide",
+                token=self._coordinator.lock.token,
             )
             await self._roll_back(cause)
             raise cause

@@ -34,12 +34,8 @@ class Election:
     """
 
     def __init__(self, core: ClientCore, name: Key, ttl: float, request_seconds: float) -> None:
-        self._core, self._name, self._ttl, self._request_seconds = (
-            core,
-            checked_name(name),
-            checked_ttl(ttl),
-            request_seconds,
-        )
+        self._core, self._name, self._ttl = core, checked_name(name), checked_ttl(ttl)
+        self._request_seconds = request_seconds
         self._holds: Holds[ClientHold] = Holds()
 
     @property

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import uuid
-from types import TracebackType
-from typing import TYPE_CHECKING
+from typing import Self
 
 from coterie._client.arguments import request_timeout
 from coterie._client.asynchronous.locks import Lost
@@ -12,9 +11,6 @@ from coterie._client.holds import checked_ttl, lost_error
 from coterie._client.tasks import ClientCore, ClientHold
 from coterie._client.values import Key, Value
 from coterie.exceptions import RequestError, UnavailableError
-
-if TYPE_CHECKING:
-    from typing import Self
 
 
 class KeyLease:
@@ -73,9 +69,7 @@ class KeyLease:
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self.release()
 
     def __repr__(self) -> str:

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 from types import TracebackType
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, NoReturn, Self
 
 from coterie._client.arguments import checked_name, wait_timeout, whole_number
 from coterie._client.holds import Holds, checked_ttl, lock_timeout, lost_error, shown, timeout_error
 from coterie._client.tasks import ClientCore, ClientHold, Scopes, owner
 from coterie._client.values import Key
 from coterie.exceptions import CoterieError, RequestError
-
-if TYPE_CHECKING:
-    from typing import Self
 
 
 class Lost:

@@ -14,12 +14,13 @@ import itertools
 import uuid
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
-from urllib.parse import quote
+from typing import Any
 
 from coterie._client.arguments import check_not_applying, refused, text
+from coterie._client.asynchronous.keyvalue import KeyValue
 from coterie._client.asynchronous.mirrors import Follower
 from coterie._client.interrupts import Uninterrupted
+from coterie._client.keys import home_of
 from coterie._client.replicas import (
     OPERATORS,
     WHOLE,
@@ -34,9 +35,6 @@ from coterie._client.tasks import OPERATORS_WAIT, ClientCore, Reply, run_beside
 from coterie._client.values import Entries, Entry, Event
 from coterie.exceptions import CoterieError, StoppedError, UnknownOutcomeError
 
-if TYPE_CHECKING:
-    from coterie._client.asynchronous.keyvalue import KeyValue
-
 # The greatest size of a part of a stored state, in bytes: requests may have 1.5 MiB, on some servers 1 MB.
 _PART = 250_000
 # The greatest number of steps in a transaction.
@@ -47,7 +45,7 @@ class ObjectFollower(Follower):
     """Keeps the copy of a shared object current, and sends its changes."""
 
     def __init__(self, core: ClientCore, kv: KeyValue, home: str, replica: Replica, timeout: float) -> None:
-        self._home = f"coterie/{home}/{quote(replica.name, safe='')}/"
+        self._home = home_of(home, replica.name)
         super().__init__(core, kv, f"{self._home}log/".encode(), timeout)
         self._header_key, self._kind_key = self._prefix + b"snapshot", self._prefix + b"kind"
         self._replica = replica
@@ -261,9 +259,8 @@ class ObjectFollower(Follower):
         """Delete the calls up to a revision, and the states before the one in `folder`."""
         calls = await self._kv.range(self._prefix, keys_only=True)
         states = await self._kv.range(f"{self._home}state/", end=self._home + folder, keys_only=True)
-        old = [
-            entry.key for entry in calls if entry.mod_revision <= revision and entry.key != self._kind_key
-        ] + [entry.key for entry in states]
+        old = [entry.key for entry in calls if entry.mod_revision <= revision and entry.key != self._kind_key]
+        old += [entry.key for entry in states]
         for at in range(0, len(old), _STEPS):
             transaction = self._kv.transaction()
             for key in old[at : at + _STEPS]:

@@ -7,18 +7,18 @@ import uuid
 import weakref
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
-from urllib.parse import quote
 
 from coterie._client.arguments import refused, text
+from coterie._client.asynchronous.keyvalue import KeyValue
 from coterie._client.asynchronous.leases import KeyLease, open_lease
 from coterie._client.asynchronous.mirrors import Follower
 from coterie._client.holds import checked_ttl
+from coterie._client.keys import home_of
 from coterie._client.tasks import ClientCore, run_beside, sleep
 from coterie._client.values import Entries, Event
 from coterie.exceptions import ConfigError, RequestError, UnavailableError, UnknownNodeError
 
 if TYPE_CHECKING:
-    from coterie._client.asynchronous.keyvalue import KeyValue
     from coterie.balance import Balancer
 
 _log = logging.getLogger("coterie.client")
@@ -51,7 +51,7 @@ class Service(Follower):
     def __init__(
         self, core: ClientCore, kv: KeyValue, name: str, ttl: float, timeout: float, registered: set[object]
     ) -> None:
-        super().__init__(core, kv, f"coterie/service/{quote(text('name', name), safe='')}/".encode(), timeout)
+        super().__init__(core, kv, home_of("service", name).encode(), timeout)
         self._name, self._ttl = name, checked_ttl(ttl)
         self._addresses: dict[bytes, str] = {}
         # The addresses that this object has registered, each with its key; None while it is registered again.
@@ -179,6 +179,5 @@ class Service(Follower):
         return address in self._present()
 
     def __repr__(self) -> str:
-        return (
-            f"<{type(self).__name__} {self._name!r}: {', '.join(self._addresses.values()) or 'no addresses'}>"
-        )
+        addresses = ", ".join(self._addresses.values()) or "no addresses"
+        return f"<{type(self).__name__} {self._name!r}: {addresses}>"

@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 from collections import deque
-from types import TracebackType
-from typing import TYPE_CHECKING
+from typing import Self
 
 from coterie._client.arguments import wait_timeout
 from coterie._client.tasks import ClientWatch
 from coterie._client.values import Event, events_of
-
-if TYPE_CHECKING:
-    from typing import Self
 
 
 class Watch:
@@ -89,9 +85,7 @@ class Watch:
             await self._core.begun()
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         self.close()
 
     def __repr__(self) -> str:

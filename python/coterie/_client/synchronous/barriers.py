@@ -9,19 +9,16 @@ from __future__ import annotations
 import json
 import time
 import uuid
-from typing import TYPE_CHECKING
-from urllib.parse import quote
 
-from coterie._client.arguments import refused, text, wait_timeout, whole_number
+from coterie._client.arguments import refused, wait_timeout, whole_number
 from coterie._client.holds import checked_ttl
+from coterie._client.keys import home_of
+from coterie._client.mapping import KeyValue
 from coterie._client.synchronous.leases import open_lease
 from coterie._client.synchronous.mirrors import Follower
 from coterie._client.threads import ClientCore, Mutex
 from coterie._client.values import Entries, Entry, Event
 from coterie.exceptions import ConfigError, LockTimeoutError, UnknownOutcomeError
-
-if TYPE_CHECKING:
-    from coterie._client.mapping import KeyValue
 
 # A transaction deletes the keys of all participants and sets another one; it may have 128 steps.
 _PARTIES_MAX = 127
@@ -44,7 +41,7 @@ class ClusterBarrier(Follower):
     def __init__(
         self, core: ClientCore, kv: KeyValue, name: str, parties: int, ttl: float, timeout: float
     ) -> None:
-        super().__init__(core, kv, f"coterie/barrier/{quote(text('name', name), safe='')}/".encode(), timeout)
+        super().__init__(core, kv, home_of("barrier", name).encode(), timeout)
         self._name, self._parties, self._ttl = name, whole_number("parties", parties, 1), checked_ttl(ttl)
         if parties > _PARTIES_MAX:
             raise refused("parties", parties, f"{_PARTIES_MAX} at most")

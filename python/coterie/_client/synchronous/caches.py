@@ -10,9 +10,9 @@ import time
 from collections.abc import Awaitable, Callable
 from math import inf
 from typing import TYPE_CHECKING, Any
-from urllib.parse import quote
 
-from coterie._client.arguments import refused, seconds, text
+from coterie._client.arguments import refused, seconds
+from coterie._client.keys import home_of
 from coterie._client.replicas import digest_of
 from coterie._client.threads import OPERATORS_WAIT
 from coterie.exceptions import ConfigError, CoterieError
@@ -26,17 +26,13 @@ _NEIGHBOURS = 2
 
 def cached(client: Client, name: str, ttl: float, stale: float) -> Callable[[Any], Any]:
     """Return the decorator for `Client.cached`."""
-    home = f"coterie/cached/{quote(text('name', name), safe='')}/"
+    home = home_of("cached", name)
     ttl, stale = seconds("ttl", ttl), seconds("stale", stale, or_zero=True)
 
     def decorate(function: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
         if inspect.iscoroutinefunction(function) is OPERATORS_WAIT:
-            wanted = (
-                "a plain function; event loops have another client"
-                if OPERATORS_WAIT
-                else "a coroutine function"
-            )
-            raise refused("function", function, wanted)
+            plain = "a plain function; event loops have another client"
+            raise refused("function", function, plain if OPERATORS_WAIT else "a coroutine function")
 
         @functools.wraps(function)
         def call(*args: Any, **named: Any) -> Any:

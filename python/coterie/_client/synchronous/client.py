@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import builtins
 import re
 import threading
 import weakref
 from collections.abc import Callable
-from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal, Self
 
 from coterie._client.arguments import File, request_timeout, whole_number
 from coterie._client.keys import watched_keys
@@ -25,11 +25,9 @@ from coterie._client.synchronous.queues import WorkQueue
 from coterie._client.synchronous.roles import Roles
 from coterie._client.synchronous.services import Service
 from coterie._client.synchronous.watches import Watch
-from coterie._client.threads import ClientCore, first_revision, open_core
+from coterie._client.threads import ClientCore, adapt_core, first_revision
+from coterie._client.urls import open_core
 from coterie._client.values import Key, Status, status_of
-
-if TYPE_CHECKING:
-    from typing import Self
 
 
 def connect(
@@ -94,7 +92,7 @@ def connect(
     ...         print(client.kv.get("color"), lock.token)
     b'red' 3
     """
-    return Client(url, open_core(url, timeout, grace, cluster, secret, tls), timeout)
+    return Client(url, adapt_core(open_core(url, timeout, grace, cluster, secret, tls), timeout), timeout)
 
 
 class Client:
@@ -360,7 +358,8 @@ class Client:
         CompactedError
             If the history before `revision` was discarded already.
         """
-        self._core.compact(whole_number("revision", revision, 1), request_timeout(timeout, self._timeout))
+        revision = whole_number("revision", revision, 1)
+        self._core.compact(revision, request_timeout(timeout, self._timeout))
 
     def disarm(self, *, timeout: float | None = None) -> None:
         """Clear the out-of-space alarm, so that the store accepts new data again after it reached its quota.
@@ -397,9 +396,7 @@ class Client:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: builtins.object) -> None:
         self.close()
 
     def __repr__(self) -> str:

@@ -6,10 +6,10 @@ from collections.abc import Iterable, Mapping
 from typing import Any, TypeVar, overload
 
 from coterie._client.arguments import applying, request_timeout, whole_number
-from coterie._client.keys import chosen_keys, keys_after, pairs_of, range_arguments, swap_arguments
+from coterie._client.keys import chosen_keys, keys_after, pairs_of, range_arguments
 from coterie._client.synchronous.transactions import Transaction
 from coterie._client.threads import ClientCore
-from coterie._client.values import Entries, Entry, Key, Value, entry_of
+from coterie._client.values import Entries, Entry, Key, Value
 
 _T = TypeVar("_T")
 
@@ -79,7 +79,7 @@ class KeyValue:
         if revision is not None:
             revision = whole_number("revision", revision)
         found = self._core.entry(key, revision, self._wait(timeout))
-        return None if found is None else entry_of(found)
+        return None if found is None else Entry(*found)
 
     def range(
         self,
@@ -128,7 +128,7 @@ class KeyValue:
             part, more, _, seen = self._core.range(
                 begin, stop, is_prefix, left, descending, keys_only, limit == 0, revision, self._wait(timeout)
             )
-            found += [entry_of(entry) for entry in part]
+            found += [Entry(*entry) for entry in part]
             # Later parts are read as of the same revision, so that concurrent writes do not mix into the
             # result.
             revision = found.revision = seen if revision is None else revision
@@ -174,7 +174,7 @@ class KeyValue:
         timeout
             Seconds.
         """
-        known, revision = swap_arguments(expected)
+        known, revision = (None, expected.mod_revision) if isinstance(expected, Entry) else (expected, None)
         swapped: bool = self._core.compare_and_swap(key, known, revision, value, self._wait(timeout))
         return swapped
 

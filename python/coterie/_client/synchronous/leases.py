@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import uuid
-from types import TracebackType
-from typing import TYPE_CHECKING
+from typing import Self
 
 from coterie._client.arguments import request_timeout
 from coterie._client.holds import checked_ttl, lost_error
@@ -12,9 +11,6 @@ from coterie._client.synchronous.locks import Lost
 from coterie._client.threads import ClientCore, ClientHold
 from coterie._client.values import Key, Value
 from coterie.exceptions import RequestError, UnavailableError
-
-if TYPE_CHECKING:
-    from typing import Self
 
 
 class KeyLease:
@@ -70,9 +66,7 @@ class KeyLease:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.release()
 
     def __repr__(self) -> str:

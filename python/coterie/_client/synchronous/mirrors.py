@@ -6,20 +6,16 @@ import os
 import weakref
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn, Self
 
 from coterie._client.arguments import request_timeout, whole_number
 from coterie._client.holds import shown
 from coterie._client.interrupts import Uninterrupted
+from coterie._client.mapping import KeyValue
 from coterie._client.synchronous.watches import Watch
 from coterie._client.threads import ClientCore, Condition, run_beside, sleep
 from coterie._client.values import Entries, Event, Key
 from coterie.exceptions import CompactedError, CoterieError, InternalError, StoppedError, UnavailableError
-
-if TYPE_CHECKING:
-    from typing import Self
-
-    from coterie._client.mapping import KeyValue
 
 # Seconds after which a wait for a revision asks whether that revision has changed other keys only.
 _SOON = 0.02
@@ -80,11 +76,10 @@ class Follower(Uncopied):
                 self._follow()
             except UnavailableError:
                 sleep(_RETRY_INTERVAL)
+                continue
             except CoterieError as error:
                 self._fail(error)
-                return
-            else:
-                return
+            return
 
     def _goes_on(self, events: list[Event], failure: CoterieError | None) -> bool:
         """Take the next events of the watch, or its error, and return whether to wait for more events."""

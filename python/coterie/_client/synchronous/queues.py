@@ -18,22 +18,18 @@ import uuid
 import warnings
 from math import inf, isfinite
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NamedTuple
-from urllib.parse import quote
+from typing import Any, NamedTuple, Self
 
-from coterie._client.arguments import refused, seconds, text, wait_timeout, whole_number
+from coterie._client.arguments import refused, seconds, wait_timeout, whole_number
 from coterie._client.holds import checked_ttl
+from coterie._client.keys import home_of
+from coterie._client.mapping import KeyValue
 from coterie._client.synchronous.leases import KeyLease, open_lease
 from coterie._client.synchronous.mirrors import Follower, Uncopied
 from coterie._client.synchronous.transactions import Transaction
 from coterie._client.threads import ClientCore, Mutex, run_beside, sleep
 from coterie._client.values import Entries, Entry, Event, Value
 from coterie.exceptions import CoterieError, LockLostError, RequestError
-
-if TYPE_CHECKING:
-    from typing import Self
-
-    from coterie._client.mapping import KeyValue
 
 # When several consumers wait for one item, each of them waits a random time before it tries to take the item: up to
 # this many seconds for each rival. Otherwise nearly all of their attempts would fail.
@@ -179,7 +175,7 @@ class WorkQueue(Follower):
     def __init__(
         self, core: ClientCore, kv: KeyValue, name: str, tries: int, ttl: float, timeout: float
     ) -> None:
-        self._home = f"coterie/queue/{quote(text('name', name), safe='')}/"
+        self._home = home_of("queue", name)
         super().__init__(core, kv, f"{self._home}live/".encode(), timeout)
         self._name, self._tries, self._ttl = name, whole_number("tries", tries, 1), checked_ttl(ttl)
         self._items: dict[bytes, _Stored] = {}
@@ -316,9 +312,7 @@ class WorkQueue(Follower):
         if item.tries >= self._tries:
             self._add_failure(change, item)
         else:
-            change.require(session, exists=True).put(
-                item.key, taken.record(tries=taken.tries, consumer=taken.consumer)
-            )
+            change.require(session, exists=True).put(item.key, taken.record())
         change.otherwise.get(session)
         try:
             result = change.commit()

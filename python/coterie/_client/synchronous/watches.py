@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 from collections import deque
-from types import TracebackType
-from typing import TYPE_CHECKING
+from typing import Self
 
 from coterie._client.arguments import wait_timeout
 from coterie._client.threads import ClientWatch
 from coterie._client.values import Event, events_of
-
-if TYPE_CHECKING:
-    from typing import Self
 
 
 class Watch:
@@ -86,9 +82,7 @@ class Watch:
             self._core.begun()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def __repr__(self) -> str:
