@@ -13,6 +13,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib import import_module
@@ -227,14 +228,13 @@ def _reader(source: Source, name: str) -> _Reader:
             if name:
                 raise ConfigError("name= is for pools and balancers: a member has its own name")
             status = figures.read(source)
-            first_term = status["term"] if status else 0
-            read = lambda member: _member(member, first_term)  # noqa: E731 - typed
+            read = partial(_member, first_term=status["term"] if status else 0)
         case Pool() | AsyncPool() | Executor():
-            read = lambda pool: _pool(pool, name)  # noqa: E731 - typed
+            read = partial(_pool, name=name)
         case Balancer():
-            read = lambda balancer: _balancer(balancer, name)  # noqa: E731 - typed
+            read = partial(_balancer, name=name)
         case Proxy():
-            read = lambda proxy: _proxy(proxy, name)  # noqa: E731 - typed
+            read = partial(_proxy, name=name)
         case _:
             raise refused("source", source, "a Member, a Pool, an Executor, a Balancer or a Proxy")
     found = weakref.ref(source)
@@ -250,11 +250,11 @@ def _collect(readers: Iterable[_Reader]) -> Iterable[_Metric]:
     return found.values()
 
 
-def _gauge(name: str, text: str, value: float, **labels: str) -> _Metric:
+def _gauge(name: str, text: str, value: float, /, **labels: str) -> _Metric:
     return _Metric(name, False, text, [(labels, float(value))])
 
 
-def _counter(name: str, text: str, value: float, **labels: str) -> _Metric:
+def _counter(name: str, text: str, value: float, /, **labels: str) -> _Metric:
     return _Metric(name, True, text, [(labels, float(value))])
 
 
@@ -264,13 +264,7 @@ def _member(member: Member, first_term: int) -> Iterator[_Metric]:
     if told is None:
         return  # it has stopped, as /health says
     who = {"member": member.name}
-
-    def gauge(name: str, text: str, value: float) -> _Metric:
-        return _gauge(name, text, value, **who)
-
-    def counter(name: str, text: str, value: float) -> _Metric:
-        return _counter(name, text, value, **who)
-
+    gauge, counter = partial(_gauge, **who), partial(_counter, **who)
     yield gauge("etcd_server_has_leader", "Whether the member knows a leader.", told["leader"] is not None)
     yield gauge("etcd_server_is_leader", "Whether the member is the leader.", told["role"] == "leader")
     yield gauge("etcd_server_is_learner", "Whether the member is an observer.", told["role"] == "observer")
@@ -327,39 +321,28 @@ def _pool(pool: Any, name: str) -> Iterator[_Metric]:
 
 def _balancer(balancer: Any, name: str) -> Iterator[_Metric]:
     told, name = balancer.stats(), name or type(balancer).__name__
-    figures: dict[str, tuple[bool, str, Callable[[Any], float | None]]] = {
-        "picks": (True, "Requests that were given to the backend.", lambda each: each.picks),
-        "failures": (True, "Requests that failed.", lambda each: each.failures),
-        "in_flight": (False, "Requests that have not ended.", lambda each: each.in_flight),
-        "latency_seconds": (False, "Expected latency.", lambda each: each.latency),
-        "is_active": (
-            False,
-            "Whether the backend gets requests.",
-            lambda each: each.state in ("active", "warming"),
-        ),
-    }
-    for figure, (is_counter, text, read) in figures.items():
-        samples = [
-            ({"balancer": name, "backend": str(backend)}, float(value))
-            for backend, each in told.backends.items()
-            if (value := read(each)) is not None
-        ]
-        yield _Metric(f"coterie_balancer_{figure}", is_counter, text, samples)
+    for backend, each in told.backends.items():
+        who = {"balancer": name, "backend": str(backend)}
+        gauge, counter = partial(_gauge, **who), partial(_counter, **who)
+        yield counter("coterie_balancer_picks", "Requests that were given to the backend.", each.picks)
+        yield counter("coterie_balancer_failures", "Requests that failed.", each.failures)
+        yield gauge("coterie_balancer_in_flight", "Requests that have not ended.", each.in_flight)
+        if each.latency is not None:
+            yield gauge("coterie_balancer_latency_seconds", "Expected latency.", each.latency)
+        is_active = each.state in ("active", "warming")
+        yield gauge("coterie_balancer_is_active", "Whether the backend gets requests.", is_active)
 
 
 def _proxy(proxy: Proxy, name: str) -> Iterator[_Metric]:
     """Return the figures of a proxy, and those of its balancer with the same name."""
     told, name = proxy.stats(), name or "Proxy"
-    yield _counter("coterie_proxy_connections", "Connections of clients.", told.connections, proxy=name)
-    yield _gauge("coterie_proxy_open_connections", "Open connections.", told.connections_open, proxy=name)
-    yield _counter("coterie_proxy_requests", "Requests.", told.requests, proxy=name)
-    yield _gauge(
-        "coterie_proxy_open_requests", "Requests that have not ended.", told.requests_open, proxy=name
-    )
-    yield _counter(
-        "coterie_proxy_repeated", "Requests that another backend got, too.", told.repeated, proxy=name
-    )
-    yield _counter("coterie_proxy_refused", "Requests that no backend answered.", told.refused, proxy=name)
+    gauge, counter = partial(_gauge, proxy=name), partial(_counter, proxy=name)
+    yield counter("coterie_proxy_connections", "Connections of clients.", told.connections)
+    yield gauge("coterie_proxy_open_connections", "Open connections.", told.connections_open)
+    yield counter("coterie_proxy_requests", "Requests.", told.requests)
+    yield gauge("coterie_proxy_open_requests", "Requests that have not ended.", told.requests_open)
+    yield counter("coterie_proxy_repeated", "Requests that another backend got, too.", told.repeated)
+    yield counter("coterie_proxy_refused", "Requests that no backend answered.", told.refused)
     yield from _balancer(proxy.balancer, name)
 
 

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
+import argparse
 import json
 import os
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from coterie import _coterie
+from coterie._client.rules import user_name
+from coterie._client.synchronous import Client
+from coterie._client.urls import open_core
 from coterie._member.command import DEFAULT_URL, add_trust, positive, trust
+from coterie._member.reports import report
 from coterie.exceptions import ConfigError
-
-if TYPE_CHECKING:
-    import argparse
-
-    from coterie._client.synchronous import Client
 
 # With the number of names that each takes.
 _ACTIONS = {"list": 0, "grant": 1, "revoke": 1, "enable": 0, "disable": 0, "secret": 1, "whoami": 0}
@@ -61,10 +61,6 @@ def add(commands: Any) -> None:
 
 def run_roles(chosen: argparse.Namespace) -> int:
     """Run `coterie roles`: change the roles if asked to, and print them."""
-    from coterie._client.rules import user_name  # noqa: PLC0415 - other commands do without
-    from coterie._client.synchronous import Client  # noqa: PLC0415 - see above
-    from coterie._client.urls import open_core  # noqa: PLC0415 - see above
-
     url = next((word for word in chosen.words if "://" in word), DEFAULT_URL)
     action, *names = [word for word in chosen.words if word != url] or ["list"]
     if _ACTIONS.get(action) != len(names):
@@ -90,21 +86,18 @@ def run_roles(chosen: argparse.Namespace) -> int:
 
 
 def _show_caller(core: _coterie.ClientCore, chosen: argparse.Namespace) -> None:
-    from coterie._member.reports import report  # noqa: PLC0415 - see above
-
     told = report(core, chosen.timeout)
     if told is None:
         raise ConfigError("the member runs a release, or with a --format-version, that has no roles")
     name, is_trusted = told["caller"], told["caller_is_trusted"]
     if chosen.json:
         print(json.dumps({"user": name, "is_trusted": is_trusted}))
+        return
+    who = f"the client {name!r}" if name else "a client without a name"
+    if is_trusted:
+        print(f"{who}, which authenticates as members do: roles never limit it")
     else:
-        limits = (
-            "which authenticates as members do: roles never limit it"
-            if is_trusted
-            else "to which roles apply"
-        )
-        print(f"{f'the client {name!r}' if name else 'a client without a name'}, {limits}")
+        print(f"{who}, to which roles apply")
 
 
 def _show(client: Client, *, as_json: bool) -> None:
@@ -117,11 +110,10 @@ def _show(client: Client, *, as_json: bool) -> None:
     if as_json:
         print(json.dumps({"enabled": is_on, "users": users}))
         return
-    print(
-        "roles are on"
-        if is_on
-        else "roles are off: all clients may do everything until `coterie roles enable`"
-    )
+    if is_on:
+        print("roles are on")
+    else:
+        print("roles are off: all clients may do everything until `coterie roles enable`")
     for user, rights in users.items():
         parts = [f"{right} {' '.join(map(repr, rights[right]))}" for right in _RIGHTS if rights[right]]
         print(
@@ -131,7 +123,7 @@ def _show(client: Client, *, as_json: bool) -> None:
 
 def run_audit(chosen: argparse.Namespace) -> int:
     """Run `coterie audit verify`."""
-    from coterie._member.audit import verify  # noqa: PLC0415 - see above
+    from coterie._member.audit import verify  # noqa: PLC0415 - other commands do without
 
     verdict = verify(chosen.files)
     for problem in verdict.problems:

@@ -31,11 +31,13 @@ import zlib
 from datetime import datetime
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from coterie import _coterie
 from coterie._client.rules import ROLES_KEY
-from coterie._client.synchronous import connect
+from coterie._client.synchronous import Client, Lock, connect
+from coterie._client.values import Entry, Event
+from coterie._member.member import Member
 from coterie._member.reports import ARCHIVE
 from coterie.exceptions import (
     CompactedError,
@@ -46,15 +48,11 @@ from coterie.exceptions import (
     UnknownOutcomeError,
 )
 
-if TYPE_CHECKING:
-    from coterie._client.synchronous import Client, Lock
-    from coterie._client.values import Entry, Event
-
 _log = logging.getLogger("coterie.archive")
 
 # The key by which an archive knows its cluster. A restored cluster does not have it, and needs another archive.
 _IDENTITY = "coterie/archive"
-_OWN_KEYS = (_IDENTITY, f"{ARCHIVE}place")
+_OWN_KEYS = (_IDENTITY.encode(), f"{ARCHIVE}place".encode())
 # Seconds for each step after SIGTERM or Ctrl-C.
 _FINISHING = 2.0
 # Seconds for which changes are collected before they are written.
@@ -360,10 +358,7 @@ class _Archiver:
                 if events:
                     self._add(events)
                     # Somebody may have deleted all keys.
-                    if any(
-                        each.value is None and each.key.decode(errors="replace") in _OWN_KEYS
-                        for each in events
-                    ):
+                    if any(each.value is None and each.key in _OWN_KEYS for each in events):
                         self._announce()
                 elif is_due and self._client.status().revision == self._revision:
                     self._note(self._revision)  # there was nothing to archive until now
@@ -410,12 +405,11 @@ class _Archiver:
             return
         limit = (time.time() - self._keep) * 1000
         copies = [piece for piece in self._place.pieces("full") if piece.time <= limit]
-        self._copies = [
-            revision for revision in self._copies if not copies or revision >= copies[-1].revision
-        ]
+        oldest_kept = copies[-1].revision if copies else 0
+        self._copies = [revision for revision in self._copies if revision >= oldest_kept]
         self._note(self._revision)
         for piece in [*copies[:-1], *self._place.pieces("changes")] if copies else ():
-            if piece.revision <= copies[-1].revision:
+            if piece.revision <= oldest_kept:
                 self._place.delete(piece.name)
 
 
@@ -476,8 +470,6 @@ def extract(address: str, at: str | None, folder: Path) -> tuple[Path, int]:
 
     The same archive and revision give the same bytes, from which all members of a new cluster can be restored.
     """
-    from coterie._member.member import Member  # noqa: PLC0415 - other commands do without
-
     place = _Place(address)
     revision = _last_revision(place, at)
     copy, pieces = _needed(place, revision)
@@ -488,7 +480,7 @@ def extract(address: str, at: str | None, folder: Path) -> tuple[Path, int]:
             if copy.revision < changed <= revision:
                 changes[base64.b64decode(key)] = None if value is None else base64.b64decode(value)
     # The new cluster is another one, and gets an archive of its own.
-    changes |= {key.encode(): None for key in (*_OWN_KEYS, f"{ARCHIVE}gap")}
+    changes |= dict.fromkeys((*_OWN_KEYS, f"{ARCHIVE}gap".encode()))
     (folder / "copy").write_bytes(place.content(copy))
     _coterie.restore(str(folder / "copy"), str(folder / "member"), "coterie", "restoring", {}, _QUOTA)
     with Member(
@@ -529,10 +521,8 @@ def verify(address: str, *, accepts_gaps: bool = False) -> tuple[list[str], str]
     reached, accepted = copies[0].revision if copies else 0, ""
     for after, revision in [*((piece.after, piece.revision) for piece in changes), (end["revision"], 0)]:
         if after > reached:
-            gap, is_known = (
-                f"after revision {reached}, up to revision {after}",
-                [reached, after] in end.get("gaps", ()),
-            )
+            gap = f"after revision {reached}, up to revision {after}"
+            is_known = [reached, after] in end.get("gaps", ())
             if is_known and accepts_gaps:
                 accepted += f", but not {gap}"
             else:

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
+import argparse
 import logging
 import sys
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from coterie import _coterie
+from coterie._client.urls import open_core
 from coterie._member import archive
 from coterie._member.command import add_trust, peers_of, positive, trust, whole_number
 from coterie.exceptions import ConfigError
-
-if TYPE_CHECKING:
-    import argparse
 
 
 def add(commands: Any) -> None:
@@ -138,8 +137,6 @@ def run_backup(chosen: argparse.Namespace) -> int:
 
 def _back_up(chosen: argparse.Namespace, file: str) -> tuple[int, int, int]:
     """Write a full backup. Return its revision, and the number of keys and bytes."""
-    from coterie._client.urls import open_core  # noqa: PLC0415 - see above
-
     if Path(chosen.data_dir).is_dir():
         return _back_up_folder(chosen, file)
     if ":" not in chosen.data_dir:
@@ -183,15 +180,8 @@ def run_archive(chosen: argparse.Namespace) -> int:
         if chosen.accept_gaps:
             raise ConfigError("--accept-gaps is for `coterie archive verify`")
         logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
-        keep = chosen.keep and chosen.keep * 86_400
-        archive.follow(
-            chosen.source,
-            chosen.place,
-            (chosen.every or 24) * 3600,
-            keep,
-            cluster=chosen.cluster,
-            **trust(chosen),
-        )
+        every, keep = (chosen.every or 24) * 3600, chosen.keep and chosen.keep * 86_400
+        archive.follow(chosen.source, chosen.place, every, keep, cluster=chosen.cluster, **trust(chosen))
         return 0
     if chosen.every or chosen.keep:
         raise ConfigError("--every and --keep are for archiving: verify changes nothing")

@@ -17,8 +17,7 @@ import tempfile
 import time
 import weakref
 from pathlib import Path
-from types import TracebackType
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Self, TypeAlias
 
 from coterie import exceptions
 from coterie._client.arguments import folder, seconds, whole_number
@@ -28,9 +27,6 @@ from coterie._client.values import MemberInfo
 from coterie._member.member import Member
 from coterie._member.ports import free_ports
 from coterie.exceptions import ConfigError, CoterieError, StoppedError, UnavailableError
-
-if TYPE_CHECKING:
-    from typing import Self
 
 # Seconds to wait for a child process after SIGTERM. Closing a member takes two seconds at most.
 _STOP_TIMEOUT = 5.0
@@ -109,17 +105,14 @@ class Cluster:
         )
         # Only this user may enter the folder, because it contains the members' secret.
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._owner = os.getpid()
-        self._temporary = data_dir is None
         self.secret = _keep_secret(self._folder)
         self._settings = settings
         self.names = tuple(f"n{number}" for number in range(members))
         self._addresses = _keep_addresses(self._folder, self.names)
-        host: type[_Host] = _Child if processes else _Thread
+        self._host: type[_Host] = _Child if processes else _Thread
         self._members: list[_Host | None] = [None] * members
-        self._host = host
         self._paused: set[int] = set()
-        self._end = weakref.finalize(self, _end, self._members, self._folder, self._temporary, self._owner)
+        self._end = weakref.finalize(self, _end, self._members, self._folder, data_dir is None, os.getpid())
         try:
             for number in range(members):
                 self._members[number] = self._start(number)
@@ -130,23 +123,17 @@ class Cluster:
 
     def _start(self, number: int) -> _Host:
         name = self.names[number]
-        peers = dict(zip(self.names, self._addresses, strict=True))
-        own = {}
+        own = {
+            "listen": self._addresses[number],
+            "peers": dict(zip(self.names, self._addresses, strict=True)),
+            "data_dir": self._folder / name,
+            "secret": self.secret,
+        }
         if self._settings.get("audit") is not None:
             files = Path(folder("audit", self._settings["audit"]))
             files.mkdir(mode=0o700, parents=True, exist_ok=True)
             own["audit"] = files / f"{name}.jsonl"
-        return self._host(
-            name,
-            {
-                "listen": self._addresses[number],
-                "peers": peers,
-                "data_dir": self._folder / name,
-                "secret": self.secret,
-                **self._settings,
-                **own,
-            },
-        )
+        return self._host(name, self._settings | own)
 
     # Information about the cluster
 
@@ -373,28 +360,8 @@ class Cluster:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
-
-
-class _Host(Protocol):
-    """What `Cluster` needs from a member, whether it runs in this process or in a child."""
-
-    pid: int
-
-    def __init__(self, name: str, settings: dict[str, Any]) -> None: ...
-    def status(self) -> dict[str, Any] | None: ...
-    def check(self) -> None: ...
-    def kill(self) -> None: ...
-    def close(self) -> None: ...
-    def signal(self, number: signal.Signals) -> None: ...
-    def partition(self, name: str) -> None: ...
-    def heal(self) -> None: ...
 
 
 class _Thread:
@@ -496,6 +463,10 @@ class _Child:
             kind = getattr(exceptions, told["error"], None) or getattr(builtins, told["error"], CoterieError)
             raise kind(told["complaint"])
         return told
+
+
+#: A running member. Both classes have the same methods.
+_Host: TypeAlias = _Thread | _Child
 
 
 def _plain(value: object) -> Any:

@@ -14,12 +14,11 @@ import signal
 import sys
 import threading
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from coterie._client.arguments import folder
+from coterie._member.member import Member
 from coterie.exceptions import ConfigError, CoterieError
-
-if TYPE_CHECKING:
-    from coterie._member.member import Member
 
 # Seconds between the main thread's checks whether the member has failed.
 _LOOK = 0.5
@@ -35,10 +34,7 @@ def add(commands: Any) -> None:
     )
     member.add_argument("name", help="the member's name, unique in the cluster")
     add_settings(
-        member,
-        "coterie._member.member",
-        "Member",
-        without=("name", "client_listen", "timeout", "secret", "tls"),
+        member, Member.__module__, "Member", without=("name", "client_listen", "timeout", "secret", "tls")
     )
     add_trust(member)
     member.add_argument("--metrics", metavar="HOST:PORT", help="serve /metrics for Prometheus, and /health")
@@ -46,11 +42,10 @@ def add(commands: Any) -> None:
     member.set_defaults(run=run_member)
 
     status = commands.add_parser("status", help="show the members and the leader")
-    _add_cluster(status)
+    _add_cluster(status, timeout=5.0)
     status.add_argument(
         "--check", action="store_true", help="exit with status 1 if a member or a majority does not answer"
     )
-    status.add_argument("--timeout", type=positive, default=5.0, help="seconds (default %(default)s)")
     add_trust(status)
     status.set_defaults(run=run_status)
 
@@ -60,13 +55,7 @@ def add(commands: Any) -> None:
         description="Asks all members, also when no majority runs, and prints what is wrong, each with a command to type: the cause "
         "comes first. The exit status is 0 if nothing is wrong, and else 1.",
     )
-    _add_cluster(doctor)
-    doctor.add_argument(
-        "--timeout",
-        type=positive,
-        default=1.0,
-        help="seconds that each member has to answer (default %(default)s)",
-    )
+    _add_cluster(doctor, timeout=1.0)
     doctor.add_argument(
         "--data-dir",
         action="append",
@@ -88,7 +77,7 @@ def add(commands: Any) -> None:
         description="Prints the records that the members have kept since their start, merged by time: the last 1,000 of each level. "
         "It needs no majority, and says which members do not answer.",
     )
-    _add_cluster(logs)
+    _add_cluster(logs, timeout=2.0)
     logs.add_argument("--since", metavar="SPAN|TIME", help="90s, 10m, 2h, 1d; or 23:59, 2020-12-31T23:59")
     logs.add_argument(
         "--level",
@@ -102,7 +91,6 @@ def add(commands: Any) -> None:
         "--count", action="store_true", help="print how many records each member has of each level"
     )
     logs.add_argument("-f", "--follow", action="store_true", help="go on printing new records until Ctrl-C")
-    logs.add_argument("--timeout", type=positive, default=2.0, help="seconds (default %(default)s)")
     add_trust(logs)
     logs.set_defaults(run=run_logs)
 
@@ -122,8 +110,8 @@ def add(commands: Any) -> None:
     certs.set_defaults(run=run_certs)
 
 
-def _add_cluster(command: argparse.ArgumentParser) -> None:
-    """Add what `status`, `doctor` and `logs` have in common: the cluster to ask, and JSON."""
+def _add_cluster(command: argparse.ArgumentParser, *, timeout: float) -> None:
+    """Add what `status`, `doctor` and `logs` have in common: the cluster to ask, how long to wait, and JSON."""
     command.add_argument(
         "url",
         nargs="?",
@@ -131,12 +119,14 @@ def _add_cluster(command: argparse.ArgumentParser) -> None:
         help="the address of any members: coterie://host:port,… (default %(default)s)",
     )
     command.add_argument("--cluster", default="coterie", help="the cluster's name (default %(default)s)")
+    told = "seconds that each member has to answer (default %(default)s)"
+    command.add_argument("--timeout", type=positive, default=timeout, help=told)
     command.add_argument("--json", action="store_true", help="print JSON")
 
 
 def add_settings(command: argparse.ArgumentParser, module: str, of: str, *, without: tuple[str, ...]) -> None:
     """Add an option for each setting of a class, with the setting's type, default and documentation."""
-    described = getattr(importlib.import_module(module), of)  # here, because it loads the compiled engine
+    described = getattr(importlib.import_module(module), of)
     types = {"float": positive, "float | None": _seconds, "int": whole_number, "int | None": whole_number}
     rows = re.findall(r"^ {4}(\w+) : .*\n((?: {8}.*\n)+)", described.__doc__ or "", re.MULTILINE)
     first_sentences = {name: re.split(r"\.\s", text.replace("``", ""))[0] for name, text in rows}
@@ -180,8 +170,6 @@ def trust(chosen: argparse.Namespace) -> dict[str, Any]:
 
 def run_member(chosen: argparse.Namespace) -> int:
     """Run `coterie member`: one member, until SIGTERM, Ctrl-C or a failure."""
-    from coterie._member.member import Member  # noqa: PLC0415 - other commands do without
-
     if chosen.from_parent:
         return _serve_parent(chosen.name)
     if chosen.data_dir is None:
@@ -193,17 +181,15 @@ def run_member(chosen: argparse.Namespace) -> int:
     settings["peers"] = peers_of(chosen.peers or "")
     with Member(**settings, **trust(chosen)) as member, contextlib.ExitStack() as stack:
         if chosen.metrics is not None:
-            from coterie import metrics  # noqa: PLC0415 - see above
+            from coterie import metrics  # noqa: PLC0415 - other commands do without
 
             stack.enter_context(metrics.serve(chosen.metrics, member))
         print(f"{member.name} listens on {member.address}", flush=True)
         told = threading.Event()
         signal.signal(signal.SIGTERM, lambda *_: told.set())
-        try:
+        with contextlib.suppress(KeyboardInterrupt):
             while not told.wait(_LOOK):
                 member._raise_if_failed()
-        except KeyboardInterrupt:
-            pass
     return 0
 
 
@@ -255,8 +241,6 @@ def _serve_parent(name: str) -> int:
     # Only the parent process reacts to Ctrl-C.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
-    from coterie._member.member import Member  # noqa: PLC0415 - see above
-
     settings = json.loads(sys.stdin.readline())
     settings["secret"] = settings["secret"].encode()
     try:
@@ -281,10 +265,9 @@ def _run_command(member: Member, words: list[str]) -> dict[str, Any]:
             case _:
                 pass  # "status": the answer below is all it needs
         member._raise_if_failed()
-        told: dict[str, Any] = member._member.status()
+        return member._member.status()
     except CoterieError as error:
         return {"error": type(error).__name__, "complaint": str(error)}
-    return told
 
 
 def run_status(chosen: argparse.Namespace) -> int:
@@ -302,9 +285,9 @@ def run_doctor(chosen: argparse.Namespace) -> int:
     """Run `coterie doctor`: print what is wrong with a cluster, and what to do."""
     from coterie._member import doctor  # noqa: PLC0415 - see above
 
-    for folder in chosen.data_dir:
-        if not Path(folder, "member.json").is_file():
-            raise ConfigError(f"--data-dir is {folder!r}, which is no folder of a member")
+    for data_dir in chosen.data_dir:
+        if not Path(data_dir, "member.json").is_file():
+            raise ConfigError(f"--data-dir is {data_dir!r}, which is no folder of a member")
     found, summary = doctor.examine(
         chosen.url, chosen.timeout, chosen.cluster, trust(chosen), chosen.data_dir, chosen.upgrade_time
     )
@@ -337,7 +320,6 @@ def run_logs(chosen: argparse.Namespace) -> int:
 
 def run_certs(chosen: argparse.Namespace) -> int:
     """Run `coterie certs`: create certificates, and print the options that pass them to a member."""
-    from coterie._client.arguments import folder  # noqa: PLC0415 - see above
     from coterie._member.certificates import HERE, issue  # noqa: PLC0415 - see above
 
     place = Path(folder("folder", chosen.folder))

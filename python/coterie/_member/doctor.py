@@ -105,12 +105,12 @@ def _access(facts: Facts) -> Iterator[Finding]:
     for address, silence in facts.silences.items():
         if silence.fault not in REFUSALS:
             continue
-        member, name, option = _at(facts, address), _name_at(facts, address), REFUSALS[silence.fault][1]
+        name = next((member.name for member in facts.members if member.address == address), address)
+        member = address if name == address else f"{name} ({address})"
+        option = REFUSALS[silence.fault][1]
         why = "their secrets differ" if silence.fault == "wrong secret" else silence.why
-        text, command = (
-            f"{member} and this client do not trust each other: {why}",
-            f"coterie doctor … {option}",
-        )
+        text = f"{member} and this client do not trust each other: {why}"
+        command = f"coterie doctor … {option}"
         if silence.fault == "certificate expired":
             whose = member if "other end's" in why else "this client"
             text, command = f"the certificate of {whose} has expired, by the clock of the other end", _RENEW
@@ -175,7 +175,7 @@ def _leader(facts: Facts) -> Iterator[Finding]:
             _dial(leader.address),
         )
         return
-    names = _listed(answer.name for answer in facts.answers_of(facts.voters))
+    names = ", ".join(sorted(answer.name for answer in facts.answers_of(facts.voters)))
     yield Finding(
         "no leader",
         None,
@@ -255,11 +255,8 @@ def _strangers(facts: Facts) -> Iterator[Finding]:
         if not answer.members or answer.id in members:
             continue
         is_apart = members.isdisjoint(member.id for member in answer.members)
-        if (
-            is_apart
-            and len(answer.members) > 1
-            and {each.name for each in answer.members} == {each.name for each in facts.members}
-        ):
+        has_same_names = {each.name for each in answer.members} == {each.name for each in facts.members}
+        if is_apart and has_same_names and len(answer.members) > 1:
             yield Finding(
                 "separate clusters",
                 answer.name,
@@ -467,12 +464,8 @@ def _certificates(facts: Facts) -> Iterator[Finding]:
     for name, what, expires in [*dates, (None, "the certificate of this client", facts.expires)]:
         days = int((expires - time.time()) // 86_400) if expires else _WARNED_DAYS
         if days < _WARNED_DAYS:
-            yield Finding(
-                "certificate expires",
-                name,
-                f"{what} expires in {days} days. Then nobody accepts it",
-                _RENEW,
-            )
+            text = f"{what} expires in {days} days. Then nobody accepts it"
+            yield Finding("certificate expires", name, text, _RENEW)
 
 
 _RULES: tuple[Callable[[Facts], Iterator[Finding]], ...] = (
@@ -518,16 +511,3 @@ def _remedy(silence: Silence, address: str, name: str = "NAME") -> str:
 def _dial(address: str) -> str:
     host, _, port = address.rpartition(":")
     return f"nc -vz {host} {port}"
-
-
-def _listed(names: Iterable[str]) -> str:
-    return ", ".join(sorted(names))
-
-
-def _name_at(facts: Facts, address: str) -> str:
-    return next((member.name for member in facts.members if member.address == address), address)
-
-
-def _at(facts: Facts, address: str) -> str:
-    name = _name_at(facts, address)
-    return address if name == address else f"{name} ({address})"

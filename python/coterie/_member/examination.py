@@ -17,7 +17,7 @@ import socket
 import ssl
 import time
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
@@ -204,9 +204,8 @@ def gather(url: str, timeout: float, cluster: str, trust: dict[str, Any], data_d
 def _ask_all(facts: Facts, addresses: list[str], ask: Callable[[str], _Answer | Silence]) -> None:
     """Ask the members at these addresses, and all other members that they name."""
     with ThreadPoolExecutor(_THREADS) as threads:
-        asked: dict[Future[_Answer | Silence], str] = {}
         known = {*addresses, *facts.silences}
-        asked.update({threads.submit(ask, address): address for address in dict.fromkeys(addresses)})
+        asked = {threads.submit(ask, address): address for address in dict.fromkeys(addresses)}
         while asked:
             for done in wait(asked, return_when=FIRST_COMPLETED).done:
                 address, told = asked.pop(done), done.result()

@@ -126,19 +126,15 @@ def show(chosen: argparse.Namespace, trust: dict[str, Any]) -> None:
     try:
         records = logs.read(is_patient=True)
         troubles = [reader.trouble for reader in logs.readers.values()]
-        if all(troubles) and not (
-            chosen.follow and all(isinstance(each, UnavailableError) for each in troubles)
-        ):
+        may_come_back = chosen.follow and all(isinstance(each, UnavailableError) for each in troubles)
+        if all(troubles) and not may_come_back:
             raise max(filter(None, troubles), key=lambda trouble: isinstance(trouble, AuthError))
         while True:
             _print([record for record in records if is_wanted(record)], chosen)
             for reader in logs.readers.values():
                 if reader.trouble and reader not in silent:
-                    why = (
-                        "it does not answer"
-                        if isinstance(reader.trouble, UnavailableError)
-                        else reader.trouble
-                    )
+                    is_away = isinstance(reader.trouble, UnavailableError)
+                    why = "it does not answer" if is_away else reader.trouble
                     _say(f"the records of {reader.name} ({reader.address}) are missing: {why}")
                 elif reader in silent and not reader.trouble:
                     _say(f"{reader.name} answers again")

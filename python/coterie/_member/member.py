@@ -320,8 +320,7 @@ class Member(Client):
         self._raise_if_failed()
         if self._member.has_ended():
             raise StoppedError(f"the member {self.name!r} is closed")
-        told: dict[str, Any] = self._member.status()
-        return told
+        return self._member.status()
 
     def _raise_if_failed(self) -> None:
         failure = self._member.failure()
