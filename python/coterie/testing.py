@@ -330,8 +330,7 @@ class _Test:
                 raised.add_note(f"seed {seed}, step {world.steps}; not run again, because it took too long")
                 raise raised
             if raised is not None:
-                whole = f"world {number} of {len(seeds)}"
-                self.explain(seed, world, raised, whole)
+                self.explain(seed, world, raised, f"world {number} of {len(seeds)}")
         if sent and not disturbed and self.settings["faults"]:
             self.remark(f"no fault met any of the {sent:,} messages in {len(seeds)} worlds")
         elif not sent and self.settings["members"] > 1:
@@ -397,11 +396,7 @@ class _Test:
         plan, length, kind = world._planned, world.now, kind_of(raised)
         found = None
         if timeout > 0:
-
-            def attempt(faults: Faults, seconds: float) -> tuple[World, BaseException | None]:
-                return self.attempt(seed, faults, seconds)
-
-            found = smallest(attempt, plan, length, kind, timeout)
+            found = smallest(functools.partial(self.attempt, seed), plan, length, kind, timeout)
             if found is None:
                 raised.add_note(
                     f"seed {seed}: this failure did not occur again in the same world, because {OUTSIDE};"
@@ -412,7 +407,7 @@ class _Test:
         until = found.seconds if found else length
         small, again = self.attempt(seed, least, until, record=True)
         failure = raised if again is None or kind_of(again) != kind else again
-        story = _Story(seed, small, failure)
+        story = _Story(small)
         counts = small.statistics
         told = [f"seed {seed}, {whole}, step {small.steps}"]
         if found:
@@ -452,9 +447,7 @@ def _is_timeout(raised: BaseException) -> bool:
 class _Story:
     """The report of a failed world."""
 
-    seed: int
     world: World
-    failure: BaseException
 
     def events(self) -> list[str]:
         rows = [row for row in self.world.trace if row.verb not in MINOR]
@@ -537,17 +530,16 @@ def _ignore(root: Path) -> None:
 
 def _story_of(world: World) -> str | None:
     """Return the report of a world from the fixture `coterie_world`; None if the world has not failed."""
-    if world._failure() is None:
+    failure = world._failure()
+    if failure is None:
         return None
     timeout = SHRINK if _options.current.shrink is None else _options.current.shrink
     if timeout == 0:
-        line = world._line(world.faults, world.now)
-        story, told = _Story(world.seed, world, world._failure() or ConfigError()), []
+        story, line, told = _Story(world), world._line(world.faults, world.now), [str(failure)]
     else:
         shrunk = world.shrink(timeout=timeout)
-        line, told = shrunk.line, [repr(shrunk)]
-        story = _Story(world.seed, shrunk.world, shrunk.failure)
-    told += [str(story.failure), *story.events()]
+        story, line, told = _Story(shrunk.world), shrunk.line, [repr(shrunk), str(shrunk.failure)]
+    told += story.events()
     told += ["replay, after `from coterie import raft, sim`:", f"  {line}"]
     told += story.save("\n".join(told), line)
     return "\n".join(told)

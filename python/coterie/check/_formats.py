@@ -144,9 +144,7 @@ def ranked(times: Sequence[Any]) -> Sequence[Any]:
         return times
     read = [_time(time) for time in times]
     try:
-        order = {
-            time: place for place, time in enumerate(sorted({time for time in read if time is not None}))
-        }
+        order = {time: place for place, time in enumerate(sorted(set(read) - {None}))}
     except TypeError as error:
         raise ConfigError(f"the times cannot be compared with each other: {error}") from error
     return [None if time is None else order[time] for time in read]

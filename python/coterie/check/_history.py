@@ -8,14 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import (
-    Any,
-    Literal,
-    Self,
-    SupportsIndex,
-    TypeAlias,
-    overload,
-)
+from typing import Any, Literal, Self, SupportsIndex, TypeAlias, overload
 
 from coterie import _coterie
 from coterie.check import _csv, _formats, _jepsen

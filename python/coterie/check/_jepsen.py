@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from fractions import Fraction
 from typing import Any
 
+from coterie.check._formats import lines_of
 from coterie.exceptions import ConfigError
 
 
@@ -135,12 +136,12 @@ def _events(text: str) -> Iterator[Event]:
     # skipped there.
     is_log = _LOGGED.search(text) is not None
     found = False
-    for number, line in enumerate(re.split(r"\r\n|\r|\n", text), start=1):
+    for number, line in lines_of(text):
         match = _LINE.fullmatch(line.strip())
         if match is not None:
             found = True
             yield _of_line(number, match)
-        elif line.strip() and not is_log:
+        elif not is_log:
             raise ConfigError(f"line {number} is not a Jepsen event: {line.strip()[:60]!r}")
     if is_log and not found:
         raise ConfigError("no line of this log is an event of Jepsen, such as `PROCESS :invoke :read nil`")
@@ -158,11 +159,11 @@ def _of_map(line: int, event: Any) -> Event:
 
 
 def _of_line(number: int, match: re.Match[str]) -> Event:
-    process, kind, operation, rest = match.groups()
-    values = _values(rest or "", number)
+    process, kind, operation, rest = match.groups(default="")
+    values = _values(rest, number)
     value = next(values, (number, None))[1]
     # The error is free text and need not be EDN, so only its presence is checked.
-    has_error = len(rest or "") > values.end and bool((rest or "")[values.end :].strip())
+    has_error = bool(rest[values.end :].strip())
     return Event(number, _atom(process), kind, operation, value, None, has_error)
 
 

@@ -4,14 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 from dataclasses import dataclass
-from typing import (
-    Any,
-    ClassVar,
-    Final,
-    NamedTuple,
-    Protocol,
-    runtime_checkable,
-)
+from typing import Any, ClassVar, Final, NamedTuple, Protocol, runtime_checkable
 
 from coterie.exceptions import ConfigError
 
@@ -50,7 +43,7 @@ UNHEARD: Final = _Word("UNHEARD")
 """The result that :meth:`Model.step` gets for an operation whose outcome nobody knows: any result will do."""
 
 
-class _Native:
+class BuiltInModel:
     """A model that is implemented in Rust."""
 
     _kind: ClassVar[str]
@@ -61,7 +54,7 @@ class _Native:
 
 
 @dataclass(frozen=True)
-class Register(_Native):
+class Register(BuiltInModel):
     """A register: ``read`` returns the value of the last ``write``.
 
     The operations may also be named ``get``, and ``put`` or ``set``.
@@ -87,7 +80,7 @@ class Register(_Native):
 
 
 @dataclass(frozen=True)
-class CasRegister(_Native):
+class CasRegister(BuiltInModel):
     """A register with ``cas`` (compare and swap): its value is ``(expected, new)``, its result True or False.
 
     Parameters
@@ -111,7 +104,7 @@ class CasRegister(_Native):
 
 
 @dataclass(frozen=True)
-class KeyValue(_Native):
+class KeyValue(BuiltInModel):
     """A key-value store with ``get``, ``put``, ``delete``, ``cas`` and ``append`` on an operation's ``key``.
 
     A ``get`` of a key that was never set returns `initial`; after a ``delete`` it returns None. An ``append``
@@ -141,7 +134,7 @@ class KeyValue(_Native):
 
 
 @dataclass(frozen=True)
-class Queue(_Native):
+class Queue(BuiltInModel):
     """A FIFO queue: ``enqueue``, and ``dequeue``, whose result is None if the queue was empty.
 
     Examples
@@ -160,7 +153,7 @@ class Queue(_Native):
 
 
 @dataclass(frozen=True)
-class Lock(_Native):
+class Lock(BuiltInModel):
     """A lock with fencing tokens: ``acquire``, whose result is the token, and ``release``.
 
     One process holds the lock at a time, and each token is greater than all earlier tokens. For locks without
@@ -195,7 +188,7 @@ class Lock(_Native):
 
 
 @dataclass(frozen=True)
-class Counter(_Native):
+class Counter(BuiltInModel):
     """A counter: ``add``, ``increment`` and ``decrement``, by 1 if no value is given, and ``read``.
 
     The result of an ``add`` may be the new value; None is not checked.
@@ -222,7 +215,7 @@ class Counter(_Native):
 
 
 @dataclass(frozen=True)
-class Set(_Native):
+class Set(BuiltInModel):
     """A set: ``add``, ``remove``, ``contains``, and ``read``, which returns all elements.
 
     The results of ``add`` and ``remove`` may be whether the set has changed; None is not checked.
@@ -242,7 +235,7 @@ class Set(_Native):
 
 
 @dataclass(frozen=True)
-class SharedList(_Native):
+class SharedList(BuiltInModel):
     """A list: ``append``, which adds an item, and ``read``, which returns all items.
 
     The result of an ``append`` may be the new length; None is not checked.
@@ -319,21 +312,6 @@ class Model(Protocol):
         ...
 
 
-_NATIVE: Final[dict[str, _Native]] = {
-    model._kind: model
-    for model in (
-        Register(),
-        CasRegister(),
-        KeyValue(),
-        Queue(),
-        Lock(),
-        Counter(),
-        Set(),
-        SharedList(),
-    )
-}
-
-
 class Chosen(NamedTuple):
     """A model in the form that the Rust core takes."""
 
@@ -399,15 +377,19 @@ class MultiRegister:
         return frozenset(registers.items())
 
 
+_BY_NAME: Final[dict[str, Any]] = {
+    **{kind._kind: kind for kind in (Register, CasRegister, KeyValue, Queue, Lock, Counter, Set, SharedList)},
+    "multi-register": MultiRegister,
+}
+
+
 def choose(model: Any) -> Chosen:
-    if model == "multi-register":
-        model = MultiRegister()
+    """Return a model, or the one with a name, in the form that the Rust core takes."""
     if isinstance(model, str):
-        known = _NATIVE.get(model)
-        if known is None:
-            raise ConfigError(f"there is no model {model!r}; there are {', '.join(_NATIVE)}, multi-register")
-        return Chosen(known._kind, known._settings, model)
-    if isinstance(model, _Native):
+        if model not in _BY_NAME:
+            raise ConfigError(f"there is no model {model!r}; there are {', '.join(_BY_NAME)}")
+        model = _BY_NAME[model]()
+    if isinstance(model, BuiltInModel):
         if isinstance(model, Counter) and not isinstance(model.initial, int):
             raise ConfigError(f"initial is {model.initial!r}; a counter begins with an int")
         return Chosen(model._kind, model._settings, model._kind)

@@ -5,13 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from types import TracebackType
-from typing import (
-    Any,
-    Literal,
-    Self,
-    final,
-)
+from typing import Any, Literal, Self, final
 
 from coterie.check._history import History, Outcome
 from coterie.exceptions import StoppedError
@@ -81,12 +75,7 @@ class Recording:
         self._recorder._begin(self._row)
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         if self._state == "ended":
             return  # the outcome that was recorded in the block stays
         if kind is None:

@@ -6,30 +6,11 @@ import os
 from collections.abc import Iterable, Mapping, Sequence
 from html import escape
 from pathlib import Path
-from typing import (
-    Any,
-    Literal,
-    Self,
-    TypeAlias,
-    cast,
-    final,
-)
+from typing import Any, Literal, Self, TypeAlias, cast, final
 
 from coterie.check import _formats, _timeline
 from coterie.check._history import History, Operation, located
-from coterie.check._models import (
-    CasRegister,
-    Chosen,
-    Counter,
-    KeyValue,
-    Lock,
-    Model,
-    Queue,
-    Register,
-    Set,
-    SharedList,
-    choose,
-)
+from coterie.check._models import BuiltInModel, Chosen, Model, choose
 from coterie.exceptions import ConfigError, InvariantViolated
 
 Role: TypeAlias = Literal["answered", "perhaps", "last"]
@@ -165,9 +146,8 @@ class Verdict:
             return f"Linearizable: the history has no operations ({name})."
         if self.is_linearizable:
             whole = "the operation" if count == 1 else f"all {count} operations"
-            free = (
-                "; they all overlap, so every order was allowed" if count > 1 and self._all_overlap() else ""
-            )
+            is_free = count > 1 and self._all_overlap()
+            free = "; they all overlap, so every order was allowed" if is_free else ""
             return f"Linearizable: an order explains {whole} ({name}){free}."
         if self.is_unknown:
             return f"Unknown whether {count} operations are linearizable ({name}): {self.reason}."
@@ -290,16 +270,7 @@ def _and(numbers: Sequence[int]) -> str:
 
 def linearizable(
     history: History | Iterable[Any] | Mapping[str, Sequence[Any]] | Any,
-    model: str
-    | Model
-    | Register
-    | CasRegister
-    | KeyValue
-    | Queue
-    | Lock
-    | Counter
-    | Set
-    | SharedList = "register",
+    model: str | Model | BuiltInModel = "register",
     *,
     timeout: float = 60.0,
     memory_limit: int = 1 << 30,

@@ -531,15 +531,11 @@ class Swarm:
             The plan.
         """
         self._check_draw(members, seconds)
+        horizon = self._horizon(seconds)
         faults: Iterable[Fault] = _coterie.sim_swarm(
-            seed_of(seed),
-            self,
-            members=members,
-            start=start,
-            horizon=self._horizon(seconds),
-            everybody=everybody,
+            seed_of(seed), self, members=members, start=start, horizon=horizon, everybody=everybody
         )
-        return Faults([*self._early(seed, members, self._horizon(seconds), start), *faults])
+        return Faults([*self._early(seed, members, horizon, start), *faults])
 
     def _early(self, seed: int, members: int, horizon: float, start: float) -> Iterator[Fault]:
         """Draw the faults that begin at the first moment."""
@@ -616,14 +612,12 @@ def _check_fault(fault: Fault, members: int) -> None:
     rate = getattr(fault, "rate", 0.0)
     if not (isinstance(rate, float | int) and 0 <= rate <= 1):
         raise ConfigError(f"{fault!r}: rate must be a number from 0 to 1")
-    named: list[Any] = [getattr(fault, name) for name in ("node", "about") if hasattr(fault, name)]
-    for name in ("side", "senders", "receivers", "left", "right", "core"):
+    named: list[Any] = []
+    for name in ("node", "about", "side", "senders", "receivers", "left", "right", "core"):
         value = getattr(fault, name, ())
         named.extend(value if isinstance(value, tuple | list) else [value])
     on = getattr(fault, "on", None)
-    named.extend(
-        end for end in (getattr(on, "sender", None), getattr(on, "receiver", None)) if end is not None
-    )
+    named += [getattr(on, "sender", None), getattr(on, "receiver", None)]
     for node in named:
         if isinstance(node, int) and not 1 <= node <= members:
             raise ConfigError(f"{fault!r}: there is no member {node}; they count from 1 to {members}")

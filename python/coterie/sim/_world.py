@@ -10,22 +10,18 @@ from dataclasses import dataclass, replace
 from html import escape
 from itertools import zip_longest
 from math import inf, isfinite
-from typing import TYPE_CHECKING, Any, Literal, Self
+from typing import Any, Literal, Self
 
 from coterie import _coterie
 from coterie._typing import check_int
 from coterie.exceptions import ConfigError, InvariantViolated, StoppedError, UnknownNodeError
 from coterie.protocol import Answer
-from coterie.raft import Membership, Node, Run
+from coterie.raft import Membership, Node, Run, requests
 from coterie.sim._diagram import Diagram
 from coterie.sim._faults import Crash, Fault, Faults, Swarm, healed_at, plan_of, seed_of
 from coterie.sim._processes import Process
 from coterie.sim._shrink import OUTSIDE, Shrunk, TimeIsUp, kind_of, seconds_above, smallest, source
 from coterie.sim._trace import Trace
-
-if TYPE_CHECKING:
-    from coterie.raft import requests
-
 
 _OPERATIONS = frozenset(
     {"put", "get", "lease_get", "stale_get", "compare_and_swap", "append", "delete", "session"}
@@ -476,8 +472,7 @@ class World(_coterie.SimWorld):
 
     def _again(self, faults: Faults, *, record: bool) -> World:
         world = World(self._factory, **self._settings, faults=faults, record=record)
-        for invariant in self._invariants:
-            world._invariants.append(replace(invariant, looks=0))
+        world._invariants = [replace(invariant, looks=0) for invariant in self._invariants]
         return world
 
     def _replay_calls(

@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from coterie import balance
 from coterie._coterie import TextbookElection, TextbookGossip, TextbookReplication
 from coterie.exceptions import UnavailableError
 from coterie.textbook._paxos import Paxos
 from coterie.textbook._told import listed
-
-if TYPE_CHECKING:
-    from coterie.balance import Balancer
 
 __all__ = ["DistributedSystem", "Node"]
 
@@ -291,7 +289,7 @@ class DistributedSystem:
         nodes: Iterable[Node] | Node,
         backups: Iterable[Node] | None = None,
         *,
-        policy: Callable[[list[Node]], Balancer[Node]] = balance.RoundRobin,
+        policy: Callable[[list[Node]], balance.Balancer[Node]] = balance.RoundRobin,
     ) -> None:
         given = [nodes] if isinstance(nodes, Node) else listed(nodes)
         # Names stand for new nodes, as in the other classes.
@@ -300,7 +298,6 @@ class DistributedSystem:
         ]
         self.primary = self.nodes[0]
         self._balancer = policy(self.nodes)
-        self._copies: _Copies | None = None
 
     @property
     def backups(self) -> list[Node]:
@@ -338,15 +335,15 @@ class DistributedSystem:
         UnavailableError
             Fewer than a majority of the nodes are running.
         """
-        running = [place for place, node in enumerate(self.nodes) if node.running]
+        running = [node for node in self.nodes if node.running]
         if 2 * len(running) <= len(self.nodes):
             raise UnavailableError(
                 f"nothing was decided: {len(running)} of {len(self.nodes)} nodes are running, and a majority is needed"
             )
-        if not any(self.nodes[place].voted for place in running):
-            for place in running:
-                self.nodes[place].vote(1)
-        votes = [self.nodes[place].votes[0] for place in running if self.nodes[place].voted]
+        if not any(node.voted for node in running):
+            for node in running:
+                node.vote(1)
+        votes = [node.votes[0] for node in running if node.voted]
         # Votes are counted by their `repr`, because they need not be hashable.
         most = Counter(map(repr, votes)).most_common(1)[0][0]
         winner = next(vote for vote in votes if repr(vote) == most)
@@ -354,11 +351,9 @@ class DistributedSystem:
         for place, node in enumerate(self.nodes):
             if not node.running:
                 group.crash(place)
-        decided = group.propose(winner, node=running[0])
-        for place in running:
-            self.nodes[place].votes = (
-                [self.nodes[place].votes[0], *votes] if self.nodes[place].voted else votes
-            )
+        decided = group.propose(winner)
+        for node in running:
+            node.votes = [node.votes[0], *votes] if node.voted else votes
         return decided
 
     def elect(self) -> Node:
@@ -408,7 +403,7 @@ class DistributedSystem:
         UnavailableError
             No running node has the value.
         """
-        return self._replicas().read()
+        return self._copies.read()
 
     def set_data(self, data: Any) -> None:
         """Write a value, and wait until the primary and all running backups have it.
@@ -423,18 +418,16 @@ class DistributedSystem:
         UnavailableError
             No running node has the value that was written before.
         """
-        self._replicas().write(data)
+        self._copies.write(data)
 
     def set_backup(self, backup: Any) -> None:
         """Write a value to the backups and to the primary, because backups never differ from the primary."""
-        copies = self._replicas()
-        if copies.read() != backup:
-            copies.write(backup)
+        if self._copies.read() != backup:
+            self._copies.write(backup)
 
-    def _replicas(self) -> _Copies:
-        if self._copies is None:
-            self._copies = _Copies(self)
-        return self._copies
+    @functools.cached_property
+    def _copies(self) -> _Copies:
+        return _Copies(self)
 
 
 class _Copies:

@@ -94,7 +94,7 @@ class Paxos(Group):
         UnavailableError
             Fewer than a majority of the nodes are running.
         """
-        return self.propose_all([(self._running(), value)])
+        return self.propose(value)
 
     def _running(self) -> int:
         """Return the index of the first running node; 0 if none is running."""

@@ -104,11 +104,8 @@ class Raft(Group):
     def voted_for(self) -> Any:
         """The node that a majority has elected in the current term; None if there is none."""
         leader = self._world.leader
-        return (
-            self.leader
-            if leader is not None and self._world.nodes[leader].term == self.current_term
-            else None
-        )
+        is_current = leader is not None and self._world.nodes[leader].term == self.current_term
+        return self.leader if is_current else None
 
     @property
     def log(self) -> list[Any]:
@@ -118,13 +115,7 @@ class Raft(Group):
         newest = max(known, key=known.__getitem__, default=None)
         if newest is None:
             return []
-        placed = [
-            (run.first + place, command)
-            for run in self._world.log(newest)
-            if isinstance(run.payload, tuple)
-            for place, command in enumerate(run.payload)
-        ]
-        return [self._commands[command] for index, command in placed if index <= known[newest]]
+        return [value for index, value in self._values_at(newest).items() if index <= known[newest]]
 
     def log_of(self, node: Any) -> list[Any]:
         """Return the part of the log that a member has written; the member may be an observer.
@@ -144,9 +135,16 @@ class Raft(Group):
         UnknownNodeError
             `node` is not in :attr:`nodes`.
         """
-        runs = self._world.log(self._id(node))
-        commands = (command for run in runs if isinstance(run.payload, tuple) for command in run.payload)
-        return [self._commands[command] for command in commands]
+        return list(self._values_at(self._id(node)).values())
+
+    def _values_at(self, id: int) -> dict[int, Any]:
+        """Return the appended values in a member's log, by their index."""
+        return {
+            index: self._commands[command]
+            for run in self._world.log(id)
+            if isinstance(run.payload, tuple)
+            for index, command in enumerate(run.payload, run.first)
+        }
 
     def start(self) -> None:
         """Let the members elect a leader, if there is none. Calls ``receive_start`` of each member first.
@@ -223,8 +221,7 @@ class Raft(Group):
             if self._world.now >= end:
                 raise UnavailableError(f"no leader accepted the value within {TIMEOUT:.0f} simulated seconds")
             self._world.run(seconds=0.1)
-        committed = index
-        self._world.run_until(lambda world: _all_have(world, committed), TIMEOUT)
+        self._world.run_until(lambda world: _all_have(world, index), TIMEOUT)
 
     def _propose(self, command: bytes) -> int | None:
         """Return the log index at which a command was committed; None if it was refused."""

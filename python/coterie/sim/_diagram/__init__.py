@@ -173,7 +173,7 @@ class Diagram:
         path = Path(path)
         kind = path.suffix.lower()
         if kind == ".svg":
-            text = drawing.draw(self._choice, self._width, linear=self._linear, alone=True)
+            text = self._repr_svg_()
         elif kind in {".html", ".htm"}:
             text = drawing.page(self._repr_html_())
         elif kind == ".txt":

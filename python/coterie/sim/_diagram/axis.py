@@ -33,9 +33,8 @@ class Axis:
         widths = [float(gap) if linear else 0.7 + log1p(gap / typical) for gap in gaps]
         scale = (right - left) / sum(widths) if widths else 0.0
         self.places = list(accumulate((width * scale for width in widths), initial=left))
-        longest = max((gap / width for gap, width in zip(gaps, widths, strict=True)), default=1.0)
-        shortest = min((gap / width for gap, width in zip(gaps, widths, strict=True)), default=1.0)
-        self.is_stretched = not linear and longest > 3 * shortest
+        paces = [gap / width for gap, width in zip(gaps, widths, strict=True)]
+        self.is_stretched = not linear and bool(paces) and max(paces) > 3 * min(paces)
 
     def x(self, time: float) -> float:
         """Return the position of a time in seconds."""

@@ -10,11 +10,14 @@ from bisect import bisect
 from collections import Counter
 from dataclasses import dataclass, replace
 from math import log
+from typing import TypeAlias
 
 from coterie.sim._diagram.story import Band, Mark, Message, Moment, Part, Story, ordered, shape_of
 
 #: An event is near a turning point if fewer than this number of events are between them.
 NEAR = 20
+#: A violation or a marked step: the step, the time, the process, and the text.
+MarkedStep: TypeAlias = tuple[int, float, int, str]
 
 
 @dataclass(slots=True)
@@ -30,18 +33,11 @@ class Choice:
     lives: dict[int, list[tuple[float, float]]]
     parts: list[Part]
     bands: list[Band]
-    #: A violation or a marked step: the step, the time, the process, and the text.
-    mark: tuple[int, float, int, str] | None
-    recorded: bool
+    mark: MarkedStep | None
 
 
 def choose(
-    story: Story,
-    nodes: list[int],
-    start: float,
-    end: float,
-    events: int,
-    mark: tuple[int, float, int, str] | None,
+    story: Story, nodes: list[int], start: float, end: float, events: int, mark: MarkedStep | None
 ) -> Choice:
     """Choose at most `events` events between two times, and everything else in this time span."""
     shown = frozenset(nodes)
@@ -66,7 +62,7 @@ def choose(
     chosen = telling(items, turns(story, start, end), mark, events)
     drawn = [item for place, item in enumerate(items) if place in chosen]
     left_out = [item for place, item in enumerate(items) if place not in chosen]
-    return Choice(nodes, start, end, drawn, left_out, moments, lives, parts, bands, mark, story.recorded)
+    return Choice(nodes, start, end, drawn, left_out, moments, lives, parts, bands, mark)
 
 
 def within(item: Message | Mark, start: float, end: float) -> bool:
@@ -88,10 +84,7 @@ def turns(story: Story, start: float, end: float) -> list[float]:
 
 
 def telling(
-    items: list[Message | Mark],
-    times: list[float],
-    mark: tuple[int, float, int, str] | None,
-    events: int,
+    items: list[Message | Mark], times: list[float], mark: MarkedStep | None, events: int
 ) -> set[int]:
     """Return the indexes of the most informative items."""
     if len(items) <= events:

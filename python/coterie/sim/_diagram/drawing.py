@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from hashlib import blake2b
@@ -21,6 +22,8 @@ WIDTH_MIN, WIDTH_MAX = 620, 1600
 #: The number of colours for terms, used in turn. All colours are from Okabe and Ito's palette, for
 #: colour-blind readers.
 COLOURS = 4
+#: Control characters other than tabs and line breaks, surrogates, and the two non-characters that XML excludes.
+FORBIDDEN = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\ud800-\udfff\ufffe\uffff]")
 
 LIGHT = (
     "--c0:#0072b2;--c1:#e69f00;--c2:#009e73;--c3:#cc79a7;--bad:#d55e00;--band:#f0e442;--shade:.3;--halo:#fff"
@@ -28,8 +31,7 @@ LIGHT = (
 DARK = (
     "--c0:#56b4e9;--c1:#e69f00;--c2:#009e73;--c3:#cc79a7;--bad:#ff7a2f;--band:#f0e442;--shade:.16;--halo:#111"
 )
-STYLE = (
-    f"""
+STYLE = f"""
 &{{{LIGHT};max-width:none;height:auto;font:11px system-ui,sans-serif}}
 @media(prefers-color-scheme:dark){{&{{{DARK}}}}}
 [data-jp-theme-light=true] &,[data-theme=light] &,.vscode-light &{{{LIGHT};--halo:var(--jp-layout-color0,#fff)}}
@@ -56,11 +58,8 @@ STYLE = (
 & .h{{stroke:var(--c2);stroke-width:1.5;stroke-dasharray:6 3;fill:none}}
 & .j{{stroke:var(--bad);stroke-width:1.6;stroke-dasharray:5 3;fill:none}}
 & .j+text,& .b1{{fill:var(--bad);font-weight:600}}
-& .1{{fill:currentColor;opacity:.35}}
+& .bar{{fill:currentColor;opacity:.35}}
 """.replace("\n", "")
-    .replace(".1{", ".bar{")
-    .strip()
-)
 SCOPE = f"coterie-{blake2b(STYLE.encode(), digest_size=4).hexdigest()}"
 ALONE = "&{color:#1a1a1a;background:#fff}@media(prefers-color-scheme:dark){&{color:#e8e8e8;background:#111}}"
 
@@ -128,7 +127,7 @@ class Drawing:
         behind = [*self.grid(), *self.draw_bands(), *self.draw_lives(), *self.draw_parts()]
         front = [*self.draw_moments(), *self.draw_mark()]
         labels = [*self.label_parts(), *self.label_bands()]
-        middle = [part for item in self.choice.drawn for part in self.item(item)]
+        middle = [self.item(item) for item in self.choice.drawn]
         names = [*self.label_messages()]
         below = [*self.strip(), *self.explain()]
         height = round(self.bottom + self.below)
@@ -190,8 +189,8 @@ class Drawing:
                 words = f"{part.role}, term {part.term}" if part.role != "Follower" else ""
             told[part.node] = part.term
             room = self.x(part.end) - self.x(part.start)
-            if words and (leads or stands or room > measure(words, 10)):
-                yield self.put(self.x(part.start) + 2, self.y[part.node] - 7, words, "w")
+            if words and (leads or stands or room > measure(words)):
+                yield self.put(self.x(part.start) + 2, self.y[part.node] - 7, words)
 
     # --- Faults ---
 
@@ -227,8 +226,7 @@ class Drawing:
         for band in self.choice.bands:
             for rows in self.runs(band):
                 x = max(self.x(band.start) + 3, LEFT + 4)
-                label = self.put(x, rows[0] - HALF + 9, band.label, "w")
-                if label:
+                if label := self.put(x, rows[0] - HALF + 9, band.label):
                     yield label
                     break
 
@@ -236,7 +234,7 @@ class Drawing:
         for moment in self.choice.moments:
             yield self.moment(moment)
             words = {"crash": "crashes", "start": "starts again"}.get(moment.kind, "stays down")
-            yield self.put(self.x(moment.at) + 7, self.y[moment.node] + 15, words, "w")
+            yield self.put(self.x(moment.at) + 7, self.y[moment.node] + 15, words)
 
     def moment(self, moment: Moment) -> str:
         x, y = self.x(moment.at), self.y[moment.node]
@@ -255,7 +253,6 @@ class Drawing:
             return
         step, at, node, words = self.choice.mark
         x = self.x(at)
-        last = node in self.y
         anchor = "end" if x > self.width / 2 else "start"
         yield "<g>"
         yield f"<title>{clean(f'step {step}, {told(at)}: {words}')}</title>"
@@ -263,19 +260,16 @@ class Drawing:
         yield text(
             x + (-4 if anchor == "end" else 4), 14, short(words, int(self.width / 7)), "b1", anchor=anchor
         )
-        if last:
+        if node in self.y:
             yield f'<circle class="j" cx="{x:.1f}" cy="{self.y[node]}" r="11"/>'
         yield "</g>"
 
     # --- Events ---
 
-    def item(self, item: Message | Mark) -> Iterator[str]:
+    def item(self, item: Message | Mark) -> str:
         if isinstance(item, Mark):
-            yield self.mark(item)
-        elif item.sender == item.receiver:
-            yield self.own(item)
-        else:
-            yield self.arrow(item)
+            return self.mark(item)
+        return self.own(item) if item.sender == item.receiver else self.arrow(item)
 
     def arrow(self, message: Message) -> str:
         choice = self.choice
@@ -374,9 +368,8 @@ class Drawing:
         for message in sorted(messages, key=lambda message: counts[name_of(message.words)]):
             name = name_of(message.words)
             # Write a frequent name only a few times; after that, readers recognize the arrow.
-            if written[name] < (3 if shape_of(message) in self.beats else 16) and (
-                label := self.label(message, name)
-            ):
+            most = 3 if shape_of(message) in self.beats else 16
+            if written[name] < most and (label := self.label(message, name)):
                 written[name] += 1
                 yield label
 
@@ -389,10 +382,7 @@ class Drawing:
         for part in sorted(range(parts), key=lambda part: abs(part + 0.5 - parts / 2)):
             share = (part + 0.5) / parts
             at, level = x + (to - x) * share, y + (down - y) * share + 4
-            found = self.put(at + 4, level, name, "w") or self.put(
-                at - 4 - measure(name, 10), level, name, "w"
-            )
-            if found:
+            if found := self.put(at + 4, level, name) or self.put(at - 4 - measure(name), level, name):
                 return found
         return ""
 
@@ -415,7 +405,7 @@ class Drawing:
         listed = ", ".join(f"{count} {kind}" for kind, count in kinds)
         others = len(left_out) - sum(count for _, count in kinds)
         listed += f", {others} other{'' if others == 1 else 's'}" if others else ""
-        words = f"… {len(left_out)} more" + (f": {listed}" if listed else "")
+        words = f"… {len(left_out)} more: {listed}"
         yield text(LEFT + 8, base + 12, short(words, int(self.width / 6)), "q left-out")
         self.below = 64.0
 
@@ -427,7 +417,7 @@ class Drawing:
         x, y = float(LEFT + 8), self.bottom + self.below + 8
         for key in [key for key in SAMPLES if key in words]:
             sample, size = SAMPLES[key]
-            length = size + 6 + measure(words[key], 10)
+            length = size + 6 + measure(words[key])
             if x + length > self.width - 8 and x > LEFT + 8:
                 x, y = LEFT + 8, y + 18
             if sample:
@@ -436,14 +426,14 @@ class Drawing:
             x += length + 16
         self.below = y + 14 - self.bottom
 
-    def put(self, x: float, y: float, words: str, kind: str) -> str:
+    def put(self, x: float, y: float, words: str) -> str:
         """Return a label, or an empty text if it would cover another label."""
-        x = min(x, self.width - 4 - measure(words, 10))
-        box = (x - 2, y - 8, x + measure(words, 10) + 2, y + 1.5)
+        x = min(x, self.width - 4 - measure(words))
+        box = (x - 2, y - 8, x + measure(words) + 2, y + 1.5)
         if box[0] < LEFT - 6 or any(overlap(box, other) for other in self.boxes):
             return ""
         self.boxes.append(box)
-        return text(x, y, words, kind)
+        return text(x, y, words, "w")
 
 
 #: The sample symbol of each entry in the legend, with its width, in the order of the legend.
@@ -495,24 +485,12 @@ def text(x: float, y: float, words: str, kind: str, anchor: str = "") -> str:
 
 def clean(words: str) -> str:
     """Return text for XML: escaped, and without characters that XML does not allow."""
-    words = short(words, 2_000)
-    return escape("".join(letter if allowed(letter) else "�" for letter in words))
+    return escape(FORBIDDEN.sub("�", short(words, 2_000)))
 
 
-def allowed(letter: str) -> bool:
-    code = ord(letter)
-    return (
-        letter in "\t\n\r"
-        or 0x20 <= code < 0x7F
-        or 0xA0 <= code < 0xD800
-        or 0xE000 <= code < 0xFFFE
-        or code >= 0x10000
-    )
-
-
-def measure(words: str, size: float) -> float:
-    """Estimate the width of a text, because the font is not known."""
-    return size * sum(1.0 if east_asian_width(letter) in "WF" else 0.62 for letter in words)
+def measure(words: str) -> float:
+    """Estimate the width of a label, because of its font only the size is known: 10 pixels."""
+    return 10 * sum(1.0 if east_asian_width(letter) in "WF" else 0.62 for letter in words)
 
 
 def overlap(one: Iterable[float], other: Iterable[float]) -> bool:

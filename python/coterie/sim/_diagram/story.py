@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from math import inf
 from typing import TYPE_CHECKING
@@ -117,7 +117,6 @@ class Story:
     lives: dict[int, list[tuple[float, float]]] = field(default_factory=dict)
     parts: list[Part] = field(default_factory=list)
     bands: list[Band] = field(default_factory=list)
-    recorded: bool = False
 
 
 #: The kinds of rows that become a `Mark`. Notifications about roles are left out: the line shows roles.
@@ -171,7 +170,6 @@ class Reader:
         elif verb == "lost":
             self.lose(row)
         elif verb in {"send", "promise"} and row.node is not None and row.peer is not None:
-            self.story.recorded = True
             self.sent[row.node, row.peer, row.text].append((row.at, verb == "promise", self.place))
         elif verb in MARKS and row.node is not None:
             # Requests of a process's own application have a peer, the process itself. They are left out.
@@ -340,7 +338,7 @@ def fault(words: str, everybody: list[int]) -> Band:
         label, of_links = f"{LINK_FAULTS.get(kind, kind)}{measured(fields)}{linked(fields['on'])}", True
     elif kind in NODE_FAULTS:
         label = NODE_FAULTS[kind] + measured(fields)
-    if kind == "Heal":
+    elif kind == "Heal":
         core = frozenset(named.get("core", ())) or everyone
         nodes, label = core, f"healed: {'all' if core == everyone else listed(core)}"
     return Band(kind, label, words, nodes, 0.0, 0, of_links=of_links)
@@ -379,12 +377,8 @@ def measured(fields: dict[str, str]) -> str:
 
 
 def linked(on: str) -> str:
-    ends = dict(re.findall(r"(from|to): Some\(n(\d+)\)", on))
-    if not ends:
-        return ""
-    return (
-        f" {'n' + ends['from'] if 'from' in ends else 'all'} → {'n' + ends['to'] if 'to' in ends else 'all'}"
-    )
+    ends = dict(re.findall(r"(from|to): Some\((n\d+)\)", on))
+    return f" {ends.get('from', 'all')} → {ends.get('to', 'all')}" if ends else ""
 
 
 def listed(nodes: Iterable[int]) -> str:
@@ -425,7 +419,7 @@ def shape_of(item: Message | Mark) -> str:
 DIGITS = str.maketrans("", "", "0123456789")
 
 
-def ordered(story: Story) -> Iterator[Message | Mark]:
+def ordered(story: Story) -> list[Message | Mark]:
     """Return messages and marks, sorted by time."""
     items: list[Message | Mark] = [*story.messages, *story.marks]
-    return iter(sorted(items, key=lambda item: (item.at, item.place)))
+    return sorted(items, key=lambda item: (item.at, item.place))

@@ -54,8 +54,7 @@ Event = Message | Mark | Moment | Part | Band | Ended | Marked
 
 def events(choice: Choice) -> list[tuple[float, Event]]:
     """Return all events with their times, in order."""
-    told: list[tuple[float, float, Event]] = []
-    told += [(item.at, item.place, item) for item in choice.drawn]
+    told: list[tuple[float, float, Event]] = [(item.at, item.place, item) for item in choice.drawn]
     told += [(moment.at, moment.place, moment) for moment in choice.moments]
     told += [(part.start, part.place, part) for part in choice.parts if part.start > choice.start]
     told += [(band.start, band.place, band) for band in choice.bands]
