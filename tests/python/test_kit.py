@@ -623,3 +623,22 @@ with coterie.connect("memory:", timeout=30) as client:
         print(len(numbers), job.value)
 """
     assert run(code) == (0, "20 b'job'\n", "")
+
+
+def test_a_consumer_that_is_interrupted_before_its_turn_can_still_take_the_item(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt(_seconds: float) -> None:
+        raise KeyboardInterrupt
+
+    # With two idle consumers for one item, each pauses before it tries to take the item.
+    jobs, rival = connect().queue("jobs"), connect().queue("jobs")
+    for consumer in (jobs, rival):
+        with pytest.raises(queue.Empty):
+            consumer.get(timeout=0)
+    jobs.put("job")
+    with monkeypatch.context() as patch:
+        patch.setattr("coterie._client.synchronous.queues.sleep", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            jobs.get(timeout=5)
+    assert take(jobs) == b"job"

@@ -237,9 +237,14 @@ class WorkQueue(Follower):
             item, pause = await self._choose(end)
             if item is None:
                 raise queue.Empty(f"there was no item in {self._name!r} for {wait:g} seconds")
-            if pause:
-                await sleep(pause)
-            taken = await self._claim(item)
+            try:
+                if pause:
+                    await sleep(pause)
+                taken = await self._claim(item)
+            except BaseException:
+                # Or this consumer would pass over the item for ever.
+                self._unreserve(item)
+                raise
             if taken is not None:
                 return taken
 
@@ -320,11 +325,7 @@ class WorkQueue(Follower):
         else:
             change.require(session, exists=True).put(item.key, taken.record())
         change.otherwise.get(session)
-        try:
-            result = await change.commit()
-        except BaseException:
-            self._passed.pop(item.key, None)
-            raise
+        result = await change.commit()
         if result.succeeded and item.tries < self._tries:
             return WorkItem(self, taken._replace(revision=result.revision))
         if not result.succeeded and result.results == [None]:
@@ -371,10 +372,14 @@ class WorkQueue(Follower):
     async def _give_back(self, item: _Stored) -> None:
         try:
             await self._finish(item, is_done=False)
-        except CoterieError:  # then at least this consumer may take it again
-            with self._changed:
-                self._passed.pop(item.key, None)
-                self._changed.notify_all()
+        except CoterieError:
+            self._unreserve(item)
+
+    def _unreserve(self, item: _Stored) -> None:
+        """Let this consumer take an item again."""
+        with self._changed:
+            self._passed.pop(item.key, None)
+            self._changed.notify_all()
 
     def _add_failure(self, change: Transaction, item: _Stored) -> None:
         name = item.key.rpartition(b"/")[2].decode()
