@@ -642,3 +642,25 @@ def test_a_consumer_that_is_interrupted_before_its_turn_can_still_take_the_item(
         with pytest.raises(KeyboardInterrupt):
             jobs.get(timeout=5)
     assert take(jobs) == b"job"
+
+
+@pytest.mark.parametrize("kind", ["service", "barrier"])
+def test_a_task_that_is_cancelled_while_it_sets_its_key_leaves_none(
+    kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def main() -> None:
+        async with coterie.aio.connect("memory:") as client:
+            web, put = await client.service("web"), client._core.put
+
+            async def put_without_answer(*arguments: Any) -> None:
+                await put(*arguments)
+                raise asyncio.CancelledError
+
+            monkeypatch.setattr(client._core, "put", put_without_answer)
+            with pytest.raises(asyncio.CancelledError):
+                await (web.register("a:80") if kind == "service" else client.barrier("start", 2).wait())
+            async with asyncio.timeout(20):
+                while await client.kv.count(f"coterie/{kind}/"):
+                    await asyncio.sleep(0.001)
+
+    asyncio.run(main())

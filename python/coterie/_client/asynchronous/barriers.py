@@ -71,7 +71,7 @@ class ClusterBarrier(Follower):
             me, lease = uuid.uuid4().hex, await open_lease(self._core, self._ttl, self._timeout)
             self._places[me] = None
             try:
-                await self._wait(await lease.put(self._key(me), str(self._parties)), None)
+                await self._wait(await lease._put_unique(self._key(me), str(self._parties)), None)
                 if await self._is_complete(me, end):
                     return self._places[me] or 0
                 # The key of this participant is gone.

@@ -37,7 +37,8 @@ class KeyLease:
     def __init__(self, core: ClientCore, name: str, hold: ClientHold, timeout: float) -> None:
         self._core, self._name, self._hold, self._timeout = core, name, hold, timeout
         # The revisions in which this lease has set its keys. A key that somebody else has set since is not ours.
-        self._revisions: dict[Key, int] = {}
+        # None: the answer has not come, but the key is ours whatever its revision is.
+        self._revisions: dict[Key, int | None] = {}
 
     @property
     def lost(self) -> Lost:
@@ -59,11 +60,19 @@ class KeyLease:
         self._revisions[key] = revision
         return revision
 
+    async def _put_unique(self, key: Key, value: Value) -> int:
+        """Set a key that nobody else sets. `release` deletes it even if this call fails or is interrupted."""
+        self._revisions[key] = None
+        return await self.put(key, value)
+
     async def release(self) -> None:
         """Delete the keys, except those that somebody else has set since."""
         while self._revisions:
             key, revision = self._revisions.popitem()
-            await self._core.compare_and_swap(key, None, revision, None, self._timeout)
+            if revision is None:
+                await self._core.delete(key, False, self._timeout)
+            else:
+                await self._core.compare_and_swap(key, None, revision, None, self._timeout)
         await self._hold.release(self._timeout)
 
     async def __aenter__(self) -> Self:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import uuid
 import weakref
@@ -92,7 +93,13 @@ class Service(Follower):
     async def _add(self, address: str) -> None:
         lease = await open_lease(self._core, self._ttl, self._timeout)
         key = self._prefix + uuid.uuid4().hex.encode()
-        await self._wait(await lease.put(key, address), None)
+        try:
+            await self._wait(await lease._put_unique(key, address), None)
+        except BaseException:
+            # The key may be set, and `unregister` would not know it. An interrupted caller must not wait for this.
+            with contextlib.suppress(RuntimeError):  # the program ends
+                run_beside(lease.release)
+            raise
         with self._changed:
             is_wanted = address in self._own
             if is_wanted:

@@ -68,7 +68,7 @@ class ClusterBarrier(Follower):
             me, lease = uuid.uuid4().hex, open_lease(self._core, self._ttl, self._timeout)
             self._places[me] = None
             try:
-                self._wait(lease.put(self._key(me), str(self._parties)), None)
+                self._wait(lease._put_unique(self._key(me), str(self._parties)), None)
                 if self._is_complete(me, end):
                     return self._places[me] or 0
                 # The key of this participant is gone.

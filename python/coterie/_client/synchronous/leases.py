@@ -34,7 +34,8 @@ class KeyLease:
     def __init__(self, core: ClientCore, name: str, hold: ClientHold, timeout: float) -> None:
         self._core, self._name, self._hold, self._timeout = core, name, hold, timeout
         # The revisions in which this lease has set its keys. A key that somebody else has set since is not ours.
-        self._revisions: dict[Key, int] = {}
+        # None: the answer has not come, but the key is ours whatever its revision is.
+        self._revisions: dict[Key, int | None] = {}
 
     @property
     def lost(self) -> Lost:
@@ -56,11 +57,19 @@ class KeyLease:
         self._revisions[key] = revision
         return revision
 
+    def _put_unique(self, key: Key, value: Value) -> int:
+        """Set a key that nobody else sets. `release` deletes it even if this call fails or is interrupted."""
+        self._revisions[key] = None
+        return self.put(key, value)
+
     def release(self) -> None:
         """Delete the keys, except those that somebody else has set since."""
         while self._revisions:
             key, revision = self._revisions.popitem()
-            self._core.compare_and_swap(key, None, revision, None, self._timeout)
+            if revision is None:
+                self._core.delete(key, False, self._timeout)
+            else:
+                self._core.compare_and_swap(key, None, revision, None, self._timeout)
         self._hold.release(self._timeout)
 
     def __enter__(self) -> Self:
