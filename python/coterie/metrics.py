@@ -166,6 +166,8 @@ class MetricsServer:
 
     def __init__(self, address: str, sources: Iterable[Source]) -> None:
         host, _, port = checked_address("address", address).rpartition(":")
+        if not (port.isdecimal() and int(port) <= 65_535):
+            raise refused("address", address, "'host:port', with a port from 0 to 65535")
         readers = [_process, *(_reader(source, "") for source in sources)]
         members = [source for source in sources if isinstance(source, Member)]
 

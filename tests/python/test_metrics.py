@@ -149,3 +149,9 @@ def test_a_registry_of_prometheus_client_has_several_sources() -> None:
         for member in members:
             assert registry.get_sample_value("etcd_server_has_leader", {"member": member.name}) == 1
         assert registry.get_sample_value("coterie_disk_syncs_total", {"member": "n0"}) > 0
+
+
+@pytest.mark.parametrize("address", ["127.0.0.1", "127.0.0.1:http", "127.0.0.1:65536"])
+def test_an_address_without_a_valid_port_is_refused(address: str) -> None:
+    with pytest.raises(coterie.ConfigError, match="host:port"):
+        metrics.serve(address)
