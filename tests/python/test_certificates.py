@@ -171,3 +171,9 @@ def test_strict_verifiers_take_the_certificates(folder: Path) -> None:
         ]
         done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
         assert done.returncode == 0, done.stderr
+
+
+def test_members_in_child_processes_take_certificates_as_bytes(folder: Path) -> None:
+    tls = tuple(path.read_bytes() for path in files(folder, "member"))
+    with Cluster(1, processes=True, tls=tls) as cluster, cluster.connect() as client:
+        assert client.members.leader() is not None

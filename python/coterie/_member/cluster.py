@@ -470,11 +470,11 @@ _Host: TypeAlias = _Thread | _Child
 
 
 def _plain(value: object) -> Any:
-    """Return a path or bytes as text, for `json.dumps`."""
+    """Return a path or bytes in a form for `json.dumps`. Bytes are marked, because text stands for a path."""
     if isinstance(value, os.PathLike):
         return os.fspath(value)
     if isinstance(value, bytes):
-        return value.decode("ascii")
+        return {"$bytes": value.hex()}
     raise TypeError(f"{value!r} cannot be passed to a member's process")
 
 

@@ -241,8 +241,7 @@ def _serve_parent(name: str) -> int:
     # Only the parent process reacts to Ctrl-C.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
-    settings = json.loads(sys.stdin.readline())
-    settings["secret"] = settings["secret"].encode()
+    settings = json.loads(sys.stdin.readline(), object_hook=_with_bytes)
     try:
         member = Member(name, **settings)
     except Exception as error:  # noqa: BLE001 - the parent process raises it
@@ -253,6 +252,10 @@ def _serve_parent(name: str) -> int:
         for line in sys.stdin:
             print(json.dumps(_run_command(member, line.split())), flush=True)
     return 0
+
+
+def _with_bytes(found: dict[str, Any]) -> Any:
+    return bytes.fromhex(found["$bytes"]) if "$bytes" in found else found
 
 
 def _run_command(member: Member, words: list[str]) -> dict[str, Any]:
