@@ -34,7 +34,7 @@ import shlex
 import sys
 import traceback
 from collections import OrderedDict
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable, Iterator
 from dataclasses import dataclass, replace
 from math import inf
 from pathlib import Path
@@ -159,6 +159,8 @@ def worlds(
     if isinstance(plan, Swarm):
         early = EARLY if plan.early is None else plan.early
         plan = replace(plan, horizon=plan._horizon(seconds), early=early)
+    elif isinstance(plan, Iterator):
+        plan = list(plan)  # the first world would use it up
     made = {"members": members, "faults": plan, "trace_rows": 2 * SHORT, **settings}
 
     def decorate(test: Callable[..., None]) -> Callable[..., None]:

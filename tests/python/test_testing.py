@@ -646,3 +646,15 @@ def test_the_shell_command_of_a_failure_names_the_test_from_here(project: Projec
     tests = [shlex.split(command)[1:-2] for command in commands]
     assert {test.partition("::")[0] for [test] in tests} == {"unit/test_text.py"}
     assert "7 failed" in elsewhere.pytest(*(test for [test] in tests)).stdout
+
+
+def test_faults_from_a_generator_are_in_every_world() -> None:
+    counts = []
+
+    @coterie.testing.worlds(seeds=3, faults=(sim.Crash(node=node, length=0.1) for node in (1, 2)))
+    def test(world: sim.World) -> None:
+        counts.append(len(world.faults))
+        world.run(1)
+
+    test()
+    assert counts == [2, 2, 2]
