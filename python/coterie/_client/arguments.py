@@ -38,6 +38,7 @@ def duration(name: str, value: SupportsFloat) -> timedelta:
         found = timedelta(seconds=seconds(name, value))
     except OverflowError:
         found = timedelta()
+    # A duration under half a microsecond is rounded to zero, and is refused like one that is too long.
     if found:
         return found
     raise refused(name, value, "a positive number of seconds, from a microsecond to a billion days")
@@ -79,6 +80,7 @@ def wait_timeout(timeout: float | None) -> float | None:
 def whole_number(name: str, value: SupportsIndex, least: int = 0) -> int:
     """Return a whole number that is at least `least`, and fits into 64 bits."""
     try:
+        # Unlike `int`, this refuses 1.5 and "1", and still accepts NumPy's integers.
         number = operator.index(value)
     except TypeError:
         number = -1
@@ -120,6 +122,7 @@ def folder(name: str, value: str | os.PathLike[str]) -> str:
     if not isinstance(value, (str, os.PathLike)):
         raise refused(name, value, "the path of a folder")
     path = os.fspath(value)
+    # Otherwise the error would come only when the folder is created, without the argument's name.
     for each in (Path(path), *Path(path).parents):
         if os.path.isfile(each):  # noqa: PTH113 - `Path.is_file` raises exceptions for unreadable folders
             raise ConfigError(f"{name}: {each} is a file, not a folder")
@@ -130,6 +133,7 @@ def certificates(tls: Iterable[File] | None) -> tuple[File, File, File] | None:
     """Return certificate, private key and certificate of the authority. Errors never show a key."""
     if tls is None:
         return None
+    # A single path is iterable, too, and must not pass as a sequence of characters.
     files = tuple(tls) if isinstance(tls, Iterable) and not isinstance(tls, (str, bytes)) else ()
     if len(files) == 3 and all(isinstance(file, (str, bytes, os.PathLike)) for file in files):
         return files

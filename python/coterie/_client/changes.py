@@ -40,6 +40,7 @@ class Retries:
 
     def are_over(self, refusal: RequestError | ConfigError) -> bool:
         """Return whether to give up: the refusal is permanent, or the time for such retries has passed."""
+        # The exact types, because the other subclasses, such as `AuthError`, do not go away by waiting.
         if type(refusal) not in (NotLeaderError, RequestError, ConfigError):
             return True
         # The member that was asked may not have heard of a name that was added a moment ago.

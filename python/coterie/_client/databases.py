@@ -122,6 +122,7 @@ class Tasks:
             if late := [task for task in tasks if task.cancel()]:
                 with contextlib.suppress(asyncio.CancelledError):
                     await asyncio.wait(late, timeout=_UNWINDING)
+        # A call that has not ended even now counts as interrupted: its database may have done it or not.
         failures = [
             task.exception() if task.done() and not task.cancelled() else asyncio.CancelledError()
             for task in tasks
@@ -135,12 +136,14 @@ class Threads:
 
     def __init__(self) -> None:
         self._idle, self._all = deque[SimpleQueue[Any]](), list[SimpleQueue[Any]]()
+        # The helpers do not refer to this object, so it can be collected, and then they end.
         weakref.finalize(self, _dismiss, self._all).atexit = False
 
     def together(
         self, calls: Sequence[Callable[[], object]], grace: Grace | None = None
     ) -> list[BaseException | None]:
         """Make the calls, the first one in this thread, and return what each has raised."""
+        # The helpers begin first, so that they work while this thread makes its own call.
         results = [self._start(call) for call in calls[1:]]
         failures = [_raised(calls[0]), *(result() for result in results)]
         if grace is not None:
@@ -168,6 +171,7 @@ class Threads:
 def _help(inbox: SimpleQueue[Any], idle: deque[SimpleQueue[Any]]) -> None:
     for call, reply in iter(inbox.get, None):
         failure = _raised(call)
+        # Before the reply, so that the caller's next call finds this thread and starts no other.
         idle.append(inbox)
         reply.put(failure)
         del call, failure  # they refer to a connection

@@ -84,6 +84,7 @@ class Fence:
         """Record a token, and return whether no greater token was seen."""
         whole_number("token", token)
         with self._lock:
+            # Tokens only grow, so one that is older than the local copy needs no request.
             if token < max(self._latest, 1):
                 return False
             if self._kv is not None and self._key is not None:
@@ -101,5 +102,6 @@ def _raise_to(kv: KeyValue, key: Key, token: int) -> int:
             raise refused(f"the value of the key {shown(key)}", entry.value, "a fencing token")
         if entry is not None and int(entry.value) >= token:
             return int(entry.value)
+        # If another process has changed the key since the read, its token may be the greater one.
         if kv.compare_and_swap(key, entry, str(token)):
             return token

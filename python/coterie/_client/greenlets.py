@@ -14,6 +14,7 @@ _COMPILED = (_coterie.ClientCore, _coterie.ClientHold, _coterie.ClientQueue, _co
 
 def beside_greenlets(core: _coterie.ClientCore) -> _coterie.ClientCore:
     """Return the core as it is; or, under gevent's patch, a wrapper that makes its calls in threads."""
+    # No import: a program that has applied the patch has loaded this module already.
     monkey = sys.modules.get("gevent.monkey")
     if monkey is None or not monkey.is_module_patched("threading"):
         return core
@@ -39,6 +40,7 @@ class _Waiting:
             result, error = self._threads.apply(_outcome, (found, args, named))
             if error is not None:
                 raise error
+            # Locks and watches have methods that block, too.
             return _Waiting(result, self._threads) if isinstance(result, _COMPILED) else result
 
         return call

@@ -34,6 +34,8 @@ class Holds(Generic[_H]):
 
     def add(self, owner: object, hold: _H) -> None:
         """Record that `owner` has acquired the lock."""
+        # An owner may acquire a lost lock again without a release, and its old acquisitions must not pile up.
+        # The loop runs over a copy, because other threads change the dict without a lock.
         for key, before in [*self._held.items()]:
             if key[0] == owner and before.is_lost():
                 self._held.pop(key, None)
@@ -82,6 +84,7 @@ def checked_ttl(ttl: float) -> float:
 
 def lock_timeout(timeout: float | None, *, blocking: bool) -> float | None:
     """Return the seconds to wait for a lock, from the arguments of `acquire`; None: no limit."""
+    # The value -1 and the message below are those of `threading.Lock.acquire`.
     if timeout is None or timeout == -1:
         return None if blocking else 0.0
     if not blocking:

@@ -14,6 +14,7 @@ class Uninterrupted:
     def __enter__(self) -> None:
         self._came: tuple[Any, ...] | None = None
         self._handler: Any = None
+        # A handler that is not callable (the default action, or none) raises nothing in Python code.
         if threading.current_thread() is threading.main_thread() and callable(
             signal.getsignal(signal.SIGINT)
         ):

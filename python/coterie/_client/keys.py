@@ -62,8 +62,10 @@ def keys_after(
     last: bytes, begin: Key, end: Key | None, *, is_prefix: bool, descending: bool
 ) -> tuple[Key, Key | None, bool]:
     """Return the arguments for the rest of a range after the key `last` was read."""
+    # The end of a range is exclusive, so `last` itself is not read again.
     if descending:
         return begin, last, False
+    # No key lies between a key and the same key with a zero byte after it.
     if not is_prefix:
         return last + b"\0", end, False
     return last + b"\0", prefix_end(_encoded(begin)), False
@@ -76,5 +78,6 @@ def _encoded(key: Key) -> bytes:
 
 def prefix_end(prefix: bytes) -> bytes | None:
     """Return the first key after all keys with this prefix; None if there is no such key."""
+    # The byte 0xff cannot be incremented, so the carry goes to the byte before it.
     kept = prefix.rstrip(b"\xff")
     return kept[:-1] + bytes([kept[-1] + 1]) if kept else None

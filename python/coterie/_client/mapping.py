@@ -55,6 +55,7 @@ class KeyValue(keyvalue.KeyValue):
 
     def pop(self, key: Key, default: Any = _MISSING) -> Any:
         """Delete a key and return its value. Only one client can pop the same value."""
+        # The swap fails if another client has set or popped the key since the read.
         while (entry := self.entry(key)) is not None:
             if self.compare_and_swap(key, entry, None):
                 return entry.value
@@ -97,6 +98,7 @@ class KeyValue(keyvalue.KeyValue):
         return isinstance(key, (str, bytes)) and self.get(key) is not None
 
     def __iter__(self) -> Iterator[bytes]:
+        # All keys as of one revision, so that the loop's body may change the store.
         return iter([entry.key for entry in self.range(keys_only=True)])
 
     def __len__(self) -> int:

@@ -32,9 +32,11 @@ def loads(data: bytes, kind: type) -> Any:
 
 
 def _shown(value: Any, kind: type) -> Any:
+    # Exact types only: an instance of a subclass would come back as one of its base class.
     its = type(value)
     if its in _AS_IT_IS:
         return value
+    # JSON would turn other keys into text, and a key with a dollar sign could be taken for a marker.
     if its is dict and all(type(key) is str and key[:1] != "$" for key in value):
         return {key: _shown(each, kind) for key, each in value.items()}
     if its is dict:

@@ -112,6 +112,7 @@ def is_read(kind: type, name: str) -> bool:
     found = class_attribute(kind, name)
     if name == "__getitem__" and class_attribute(kind, "__missing__") is not None:
         return found in _READS and is_read(kind, "__missing__")  # a defaultdict adds the missing key
+    # What is no descriptor runs no code when it is looked up, and a slot is only an attribute.
     if not hasattr(found, "__get__") or isinstance(found, MemberDescriptorType):
         return True
     return hasattr(getattr(found, "fget", found), "_coterie_reads") or found in _READS
@@ -132,6 +133,7 @@ def _iterates(kind: type, name: str, first: Any) -> bool:
     """Return whether a call is one of a built-in method whose effect depends on the order of its last argument."""
     if issubclass(kind, set) or not (name in _ITERATING or (name == "__setitem__" and type(first) is slice)):
         return False
+    # A method of the user's own may want a set, and gets it unchanged.
     home = next(base for base in kind.__mro__ if name in vars(base)).__module__
     return home in ("array", "builtins", "collections", "collections.abc")
 
@@ -146,6 +148,7 @@ def _pop(elements: set[Any], home: str) -> Any:
 def _rank(home: str, value: Any) -> tuple[str, Any]:
     """Return a key by which values of any types have the same order in all processes."""
     kind = type(value)
+    # The type's name comes first, so that values of different types are never compared. NaN has no order.
     if kind in (str, int, bytes) or (kind is float and not math.isnan(value)):
         return kind.__name__, value
     if kind is tuple:
@@ -233,6 +236,7 @@ class Replica:
 
     def kind_name(self) -> str:
         """Return what all processes have to agree on: the codec and, for built-in classes, the class."""
+        # The name of a user's class is left out, so it need not be the same in all programs.
         is_own = self.kind.__module__ not in ("builtins", "collections")
         return f"{'object' if is_own else self.kind.__name__} with codec={self._codec!r}"
 
@@ -265,12 +269,14 @@ class Replica:
             outcome = self._apply(revision, command)
             if is_ours:
                 outcomes.append(self._outside(outcome))
+        # Every process computes the digest, and not only the one that saves the state: `adopt` compares them.
         if self.commands // self.interval > before:
             self._digests[revision] = digest_of(self.state, self.kind.__module__)
         return outcomes
 
     def _apply(self, revision: int, command: bytes) -> Outcome:
         try:
+            # Skipping a command would let this copy differ from all others, so a failure here stops it.
             method, args, named = self._loads(command, self.kind)
         except Exception as error:
             raise StoppedError(
@@ -282,6 +288,7 @@ class Replica:
             )
         self._called[method] = revision
         self.commands += 1
+        # While the name is set, this thread's requests to the cluster are refused.
         applying.name = f"{self.name!r}.{method}"
         try:
             value = self._call(method, args, named)
@@ -318,11 +325,14 @@ class Replica:
         StoppedError
             If they differ, so that some command does not do the same in all processes.
         """
+        # A process that has joined after that revision has no digest for it, and so nothing to compare.
         digest, called = self._digests.get(snapshot.revision, snapshot.digest), sorted(self._called)
         if digest != snapshot.digest:
             raise StoppedError(
                 f"{self.name!r} differs between processes, because a method (or what creates the object) does not do the same in all of them: {' or '.join(called)}; it must not use the time, random numbers, files or other things of one process: pass them as arguments"
             )
+        # All processes take the interval from the header, at the same revision, so they agree on the next
+        # snapshot.
         self.interval = snapshot.interval
         saved = snapshot.revision
         self._digests = {revision: digest for revision, digest in self._digests.items() if revision > saved}
@@ -367,6 +377,7 @@ class Replica:
         if value is self.state:
             return WHOLE
         if isinstance(value, Iterator):
+            # An iterator would read the state later, while other commands change it.
             return iter(copy.deepcopy(list(value)))
         if isinstance(value, (KeysView, ItemsView, ValuesView)):
             return _view_of(value)
@@ -375,6 +386,7 @@ class Replica:
 
 def _view_of(view: KeysView[Any] | ItemsView[Any, Any] | ValuesView[Any]) -> Any:
     """Return the same view of a copy."""
+    # The views of a dict cannot be copied, and a list would lack their set operations.
     parts = copy.deepcopy(list(view))
     if isinstance(view, KeysView):
         return dict.fromkeys(parts).keys()
@@ -412,6 +424,8 @@ class _DigestPickler(pickle.Pickler):
 
     def __init__(self, stream: io.BytesIO, home: str | None) -> None:
         super().__init__(stream, 4)
+        # Fast mode turns off the memo, with which the bytes would depend on which equal parts are the same
+        # object.
         self.fast, self._home = True, home
 
     def persistent_id(self, value: Any) -> Any:
@@ -420,6 +434,7 @@ class _DigestPickler(pickle.Pickler):
         if isinstance(value, type):
             name = value.__qualname__
             return name if value.__module__ == self._home else (value.__module__, name)
+        # Digests can always be sorted, unlike the elements themselves.
         kind, elements = type(value), sorted(digest_of(each, self._home) for each in value)
         return (
             (kind.__name__, elements) if kind in (set, frozenset) else (kind, elements, value.__getstate__())

@@ -64,6 +64,7 @@ class Rules:
     def of(cls, value: bytes) -> Rules:
         """Return the rules in the value of `ROLES_KEY`."""
         state, *lines = value.decode().split("\n")
+        # The user comes last in a line, because a name may contain spaces.
         parts = (line.split(" ", 2) for line in lines)
         rules = {
             (user, _RIGHTS[right], bytes.fromhex(prefix))
@@ -107,6 +108,7 @@ class Rules:
 
 def user_name(user: str) -> str:
     """Return the name of a user; an empty one stands for all clients without a name."""
+    # A line break in a name would begin another rule in the stored text.
     if not (isinstance(user, str) and user.isprintable() and len(user.encode()) <= _NAME_MAX):
         raise refused("user", user, f"a name of at most {_NAME_MAX} bytes, without control characters")
     return user
@@ -127,6 +129,7 @@ def rules_for(user: str, *, administer: bool | None, **prefixes: Prefixes | None
             if not isinstance(prefix, (str, bytes)):
                 raise refused(right, given, "a prefix or a list of prefixes; '' stands for all keys")
             rules.add(
+                # Python decodes arguments of the command line that are not UTF-8 to surrogates.
                 (user, right, prefix.encode(errors="surrogateescape") if isinstance(prefix, str) else prefix)
             )
     return rules

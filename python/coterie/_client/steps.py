@@ -89,6 +89,7 @@ class Conditional(Steps):
                 raise ConfigError(
                     "exists cannot be combined with other conditions; use another require() for them"
                 )
+            # A key has version 0 exactly when it does not exist.
             given, comparison = {"version": 0}, ">" if exists else "=="
         if len(given) != 1:
             raise ConfigError(

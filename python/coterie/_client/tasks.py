@@ -80,6 +80,7 @@ class ClientCore:
     def expect(self) -> _To:
         """Return where an answer goes: the queue of the running event loop, and a new future."""
         loop = asyncio.get_running_loop()
+        # The loop is chosen at the first request, because `connect` may be called before any loop runs.
         if loop is not self._loop:
             self._enter(loop)
         if self._queue is None:
@@ -92,6 +93,8 @@ class ClientCore:
                 "this client belongs to another event loop; connect in each loop that needs one"
             )
         self._loop, self._queue = loop, _coterie.ClientQueue()
+        # Answers come through a pipe. `call_soon_threadsafe` would make the client's thread wait for the GIL,
+        # and that thread must renew leases in time.
         loop.add_reader(self._queue.fileno(), self._queue.resolve)
 
     async def acquire(
@@ -110,6 +113,8 @@ class ClientCore:
         queueing = self.compiled.acquire(name, value, ttl, wait, (timeout, *to), purpose=purpose)
         try:
             if wait is not None and wait > 0:
+                # Unlike `wait_for`, this leaves the future alone when the time is up. If it is too late to
+                # leave the queue, the result is on its way, and must not be dropped.
                 done, _ = await asyncio.wait([future], timeout=wait)
                 if not done and queueing.cancel():
                     return None
@@ -204,6 +209,7 @@ class ClientWatch:
         try:
             done, _ = await asyncio.wait([future], timeout=timeout)
             if not done:
+                # If it is too late to cancel, a batch is on its way, and dropping it would lose its events.
                 if self._compiled.cancel():
                     self._late = None
                     return []
@@ -265,6 +271,7 @@ class _Scope:
 
     def close(self, kind: type[BaseException] | None) -> bool:
         """Stop watching the lock, and return whether this object alone has cancelled the task."""
+        # First, so that a loss from now on cancels nothing outside of the block.
         self._lost.remove_done_callback(self._lose)
         self._lost.cancel()
         if not self._cancelled:
@@ -289,6 +296,7 @@ class Condition:
     def notify_all(self) -> None:
         """Let all waiting tasks look again."""
         for future in self._waiting:
+            # A waiter stays in the set until it runs again, also after an earlier notification.
             if not future.done():
                 future.set_result(None)
 
@@ -314,6 +322,7 @@ class Reply:
 
     def give(self, value: Any) -> None:
         """Give the value to the task that waits for it."""
+        # The caller may have run out of time or been cancelled, or have got the value already.
         if not self._future.done():
             self._future.set_result(value)
 
@@ -353,4 +362,5 @@ def run_beside(
     _beside.add(task)
     task.add_done_callback(_beside.discard)
     if end is not None:
+        # A callback and not a `finally` in `run`, which is skipped if the task is cancelled before it begins.
         task.add_done_callback(lambda _: end())

@@ -107,6 +107,7 @@ def run_beside(function: Callable[..., None], *arguments: Any, end: Callable[[],
     if _ends[0]:
         raise RuntimeError("the program ends: a new thread would never begin")
     thread = Thread(target=run, name="coterie-follower", daemon=True)
+    # Before the start, or a thread that ends at once would remove its entry before it is there.
     _beside[thread] = end
     thread.start()
 
@@ -117,6 +118,7 @@ def _end_beside() -> None:
     for thread, end in [*_beside.items()]:
         if end is not None:
             end()
+        # With a limit, because a request to a cluster that does not answer must not delay the exit for long.
         thread.join(1)
 
 

@@ -59,6 +59,7 @@ def open_core(
     cluster, secret, tls = text("cluster", cluster), secret_source(secret), certificates(tls)
     scheme, colon, rest = str(url).partition(":")
     if rest.startswith("//") and scheme in _ENGINES:
+        # Ignoring these would let the user believe that they protect the connection.
         if secret is not None or cluster != "coterie":
             raise ConfigError(
                 f"secret= and cluster= cannot be used with {scheme}://; put credentials into the address"

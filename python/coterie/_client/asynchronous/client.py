@@ -124,6 +124,8 @@ class Client:
 
     def __init__(self, url: str, core: ClientCore, timeout: float) -> None:
         self._url, self._core, self._timeout = url, core, timeout
+        # Weak, so that a program that uses many names keeps no state for each. `_reentered` keeps those alive
+        # that are held.
         self._reentrances: weakref.WeakValueDictionary[bytes, Reentrance] = weakref.WeakValueDictionary()
         self._reentrances_lock = threading.Lock()
         self._reentered: set[Reentrance] = set()
@@ -156,6 +158,7 @@ class Client:
         call.
         """
         fresh = Reentrance(Lock(self._core, name, ttl, None, self._timeout), self._reentered)
+        # A name as text and the same name as bytes are one lock.
         key = name.encode() if isinstance(name, str) else name
         with self._reentrances_lock:  # a weak dictionary's `setdefault` is not atomic
             return RLock(self._reentrances.setdefault(key, fresh), timeout)

@@ -76,6 +76,7 @@ class Election:
             Seconds to wait; None: no limit.
             A task that is cancelled meanwhile gives up its place in the queue.
         """
+        # A second campaign would wait for ever behind this object's own leadership.
         if self._holds.is_held():
             raise RuntimeError(f"this object is already the leader of {shown(self._name)}")
         hold = await self._core.acquire(
@@ -96,6 +97,7 @@ class Election:
             If the leadership was lost already.
         """
         hold = self._leading()
+        # Before the request: this object no longer leads, even if no member answers.
         self._holds.take(owner())
         if await hold.release(self._request_seconds) is False:
             raise lost_error(self._name, hold.token)
@@ -110,11 +112,13 @@ class Election:
         Leaders of very short terms may be skipped. An outage is waited out. The watch ends when the iterator is
         closed or discarded.
         """
+        # The watch begins before the first read, so that no change falls between the two.
         start = first_revision(self._core, None, self._request_seconds)
         async with Watch(self._core.watch_queue(self._name, start)) as watch:
             known = await self.leader()
             yield known
             while await watch.next_batch():
+                # Events also tell of candidates that come and go, so they only prompt another read.
                 leader = await self._leader_after_outage()
                 if leader != known:
                     known = leader

@@ -67,6 +67,8 @@ class KeyLease:
 
     async def release(self) -> None:
         """Delete the keys, except those that somebody else has set since."""
+        # Releasing the lock does not delete the keys: the cluster's lease lives on, and may serve other
+        # locks.
         while self._revisions:
             key, revision = self._revisions.popitem()
             if revision is None:

@@ -96,6 +96,8 @@ class Members:
         retries = Retries(wait, settles=settles)
         while True:
             try:
+                # A new member has no id yet. For the others it is looked up anew, because the list may be out
+                # of date.
                 member = name if change == "add" else id_among(await self.list(), name)
                 await self._ask_leader(change, member, *more, wait)
             except (RequestError, ConfigError) as refusal:

@@ -63,7 +63,9 @@ class Follower(Uncopied):
     async def _follow(self) -> Self:
         """Read all keys, and begin to follow their changes."""
         await self._read()
+        # From the revision after the read, so that no change is missed or applied twice.
         watch = Watch(self._core.watch(self._prefix, True, self._revision + 1, False))
+        # With a weak reference, so that a copy that nobody uses is collected, which closes its watch.
         run_beside(_apply_events, weakref.ref(self), watch, end=watch.close)
         weakref.finalize(self, watch.close).atexit = False
         _followers.add(self)
@@ -88,6 +90,7 @@ class Follower(Uncopied):
         elif isinstance(failure, UnavailableError):
             await sleep(_RETRY_INTERVAL)
         elif isinstance(failure, CompactedError):
+            # This starts another reader with a new watch, so the present one ends.
             await self._follow_again()
             return False
         elif failure is None and not self._core.is_closed():
@@ -99,7 +102,9 @@ class Follower(Uncopied):
 
     def _take_events(self, events: list[Event]) -> None:
         """Apply events. If that fails, this copy is out of date for good."""
+        # Ctrl-C in the middle would leave events applied that `_revision` does not count.
         with self._changed, Uninterrupted():
+            # A read may have brought the copy beyond some of these events.
             events = [event for event in events if event.revision > self._revision]
             if not events:
                 return
@@ -120,6 +125,7 @@ class Follower(Uncopied):
 
     def _check(self) -> None:
         if self._failure is not None:
+            # The same exception is raised at each use, and its traceback would grow each time.
             raise self._failure.with_traceback(None)
 
     async def _wait(self, revision: int, timeout: float | None) -> None:
@@ -154,6 +160,7 @@ async def _apply_events(follower_of: Callable[[], Follower | None], watch: Watch
             events, failure = [], error
         follower = follower_of()
         goes_on = follower is not None and await follower._goes_on(events, failure)
+        # Or this variable would keep the follower alive during the next wait.
         del follower
     watch.close()
 
@@ -161,6 +168,7 @@ async def _apply_events(follower_of: Callable[[], Follower | None], watch: Watch
 def _leave_parent() -> None:
     """Stop all copies in a forked child, where nothing keeps them current."""
     for follower in _followers:
+        # The old condition may have been locked at the moment of the fork, and nothing would ever unlock it.
         follower._changed = Condition()
         follower._fail(
             StoppedError("this object belongs to the process that this one was forked from; connect again")
@@ -259,6 +267,7 @@ class Mirror(Follower, Mapping[Any, bytes]):
         return len(self._present())
 
     def __iter__(self) -> Iterator[Any]:
+        # Over a copy, because the keys change in the background.
         return iter(self.copy())
 
     def items(self) -> Any:

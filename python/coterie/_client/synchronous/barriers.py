@@ -62,16 +62,20 @@ class ClusterBarrier(Follower):
         wait = wait_timeout(timeout)
         end = None if wait is None else time.monotonic() + wait
         with self._beginning:
+            # The barrier is followed from its first use on, because its constructor cannot wait for the
+            # cluster.
             if not self._revision:
                 self._follow()
         while True:
             me, lease = uuid.uuid4().hex, open_lease(self._core, self._ttl, self._timeout)
             self._places[me] = None
             try:
+                # Until the copy has this arrival, the key would seem to have vanished.
                 self._wait(lease._put_unique(self._key(me), str(self._parties)), None)
                 if self._is_complete(me, end):
                     return self._places[me] or 0
-                # The key of this participant is gone.
+                # The key of this participant is gone. If its lease was lost, it arrives anew. If not, the group
+                # may have opened in history that this copy has missed.
                 if not lease.lost.wait(self._ttl):
                     raise UnknownOutcomeError(
                         f"the barrier {self._name!r} may have opened or not: its history is gone"
@@ -85,6 +89,7 @@ class ClusterBarrier(Follower):
 
     def _is_complete(self, me: str, end: float | None) -> bool:
         """Wait until the group of a participant is complete; return False if the participant's key has vanished."""
+        # The group of the last attempt, which is not tried again while the copy has not heard of the result.
         tried = list[str]()
 
         def is_over() -> bool:
@@ -104,6 +109,7 @@ class ClusterBarrier(Follower):
                 if is_over():
                     self._check()
                     return self._places[me] is not None
+                # The earliest arrival decides how many parties there are.
                 wanted = min(self._arrived.values())[1]
                 if wanted != self._parties:
                     raise ConfigError(
@@ -112,6 +118,7 @@ class ClusterBarrier(Follower):
                 group, count = self._group(me), len(self._arrived)
             if group and group != tried:
                 tried = group if self._open(group) else []
+            # Leaving and opening both require this participant's key, so only one of them succeeds.
             elif end is not None and self._leave(me):
                 raise LockTimeoutError(
                     f"only {count} of {self._parties} have arrived at the barrier {self._name!r} in time"
@@ -122,6 +129,7 @@ class ClusterBarrier(Follower):
     def _group(self, me: str) -> list[str]:
         """Return the group that a participant completes; an empty list if it does not."""
         group = sorted(self._arrived, key=self._arrived.__getitem__)[: self._parties]
+        # Only the last of a group opens it, so that the others need not send transactions that would fail.
         return group if len(group) == self._parties and group[-1] == me else []
 
     def _open(self, group: list[str]) -> bool:

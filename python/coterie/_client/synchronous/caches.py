@@ -30,6 +30,8 @@ def cached(client: Client, name: str, ttl: float, stale: float) -> Callable[[Any
     ttl, stale = seconds("ttl", ttl), seconds("stale", stale, or_zero=True)
 
     def decorate(function: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
+        # Operators wait only in the client whose methods are plain functions, so this tells the two clients
+        # apart.
         if inspect.iscoroutinefunction(function) is OPERATORS_WAIT:
             plain = "a plain function; event loops have another client"
             raise refused("function", function, plain if OPERATORS_WAIT else "a coroutine function")
@@ -46,6 +48,7 @@ def cached(client: Client, name: str, ttl: float, stale: float) -> Callable[[Any
             if not lock.acquire(blocking=age >= ttl + stale):
                 return _result_in(stored)
             try:
+                # The previous holder of the lock may have stored a result meanwhile.
                 stored = client.kv.get(key)
                 if _age_of(stored) < ttl:
                     return _result_in(stored)
@@ -64,6 +67,7 @@ def cached(client: Client, name: str, ttl: float, stale: float) -> Callable[[Any
 
 
 def _name_of(args: tuple[Any, ...], named: dict[str, Any]) -> str:
+    # Sorted, so that the order of keyword arguments does not matter.
     digest = digest_of((args, sorted(named.items())))
     if not digest:
         raise ConfigError(
@@ -86,4 +90,5 @@ def _delete_old(client: Client, home: str, key: str, age: float) -> None:
     """Delete those of the next results that are too old, so that results which nobody asks for again do not stay."""
     for entry in client.kv.range(home, start=f"{key}\0", limit=_NEIGHBOURS):
         if _age_of(entry.value) >= age:
+            # Not a plain deletion: another process may have stored a new result since the read.
             client.kv.compare_and_swap(entry.key, entry, None)

@@ -77,6 +77,7 @@ class _Coordinator:
         Nobody waits for this: the next decision does it, or else a thread. If it fails, the decision stays, which does no harm.
         """
         self._ended.append(name)
+        # The lock only says that `_delete` runs, which releases it.
         if self._deleting.acquire(blocking=False):
             with contextlib.suppress(RuntimeError):  # the program ends
                 run_beside(self._delete, kv)
@@ -109,6 +110,8 @@ def _coordinator_of(client: Client) -> _Coordinator:
     with _choosing.get(client) or _choosing.setdefault(client, Mutex()):
         coordinator = _coordinators.get(client)
         if coordinator is None or not coordinator.lock.locked():
+            # A lost lock is not acquired again under the same id: `recover` may have rolled back that id's
+            # parts.
             coordinator = _Coordinator(client, _cluster_of(client))
             # Nobody else knows this lock, so only an outage can delay it.
             if not coordinator.lock.acquire(timeout=client._timeout):
@@ -127,6 +130,7 @@ def _cluster_of(client: Client) -> str:
     """Return a name for the data of the cluster. Another cluster does not know what was decided in this one."""
     key = f"{_HOME}cluster"
     while (name := client.kv.get(key)) is None:
+        # Of several first clients one wins, and all read its name.
         client.kv.compare_and_swap(key, None, uuid.uuid4().hex[:12])
     return name.decode()
 
@@ -241,17 +245,20 @@ def _end(client: Client, connection: Any, xid: Any) -> Any:
         return "of another cluster"
     key = _HOME + xid[1]
     decision = client.kv.get(key)
+    # With these two decisions, the coordinator has given the part up. Otherwise it may still be at work.
     if decision not in (_LEFT, _ROLL_BACK):
         lock = _lock_of(client, coordinator)
         if not lock.acquire(blocking=False):
             return "in progress"
         # From here on, its former holder cannot decide any more.
         lock.release()
+        # Read again: the coordinator may have decided after the first read, just before it died.
         decision = client.kv.get(key)
     is_committed = decision in (_COMMIT, _LEFT)
     try:
         (connection.tpc_commit if is_committed else connection.tpc_rollback)(xid)
     except Exception:
+        # Drivers report a missing part in different ways, so look whether it is still there.
         if tuple(xid) in map(tuple, _prepared_in(connection)):
             raise
         return "ended by hand"
@@ -293,6 +300,7 @@ class DatabaseTransaction:
         self.name = self._coordinator.next_name()
         for number, connection in enumerate(self._connections):
             try:
+                # The number keeps the ids of the parts apart if two databases are on one server.
                 connection.tpc_begin(connection.xid(_FORMAT, self.name, str(number)))
             except BaseException as error:
                 # A connection that has refused may be in a transaction of the program's; one that was interrupted is in ours.
@@ -322,6 +330,7 @@ class DatabaseTransaction:
             raise
         except BaseException as unknown:  # noqa: BLE001 - raised when all have done what was decided
             self._grace.notice(unknown)
+            # The decision may be stored or not. A rollback now could contradict what `recover` does later.
             is_decided = self._settle(end)
             unexpected = None if isinstance(unknown, UnknownOutcomeError) else unknown
         if not is_decided:
@@ -353,6 +362,7 @@ class DatabaseTransaction:
                 raise RequestError(
                     f"everything was rolled back, because a statement has failed in database {number}"
                 )
+        # Before the calls, because a database may prepare its part although the answer is lost.
         self._may_be_prepared = [True] * len(self._connections)
         failures = self._together("tpc_prepare", self._connections)
         if self._grace.interruption is not None:
@@ -367,6 +377,7 @@ class DatabaseTransaction:
     def _decide(self) -> bool:
         """Store the decision to commit, unless this process has lost its lock; return whether it is stored."""
         key, lock = _HOME + self.name, self._coordinator.lock
+        # If this request is delayed, `_settle` may have stored the opposite decision, which must stay.
         decision = self._client.kv.transaction().put(key, _COMMIT).require(key, exists=False)
         decision.require(lock.key, create_revision=lock.token)
         result = self._coordinator.with_deletions(decision).commit(timeout=self._request_timeout)
@@ -382,6 +393,8 @@ class DatabaseTransaction:
         while (timeout := left()) > 0:
             try:
                 with contextlib.suppress(UnavailableError, UnknownOutcomeError):
+                    # A read alone would prove nothing, because the delayed decision could arrive after it.
+                    # Once the key exists, it cannot.
                     kv.compare_and_swap(key, None, _ROLL_BACK, timeout=timeout)
                     return kv.get(key, timeout=max(left(), LAST_STEP)) == _COMMIT
                 sleep(max(min(left(), _RETRY_INTERVAL), 0))
@@ -390,6 +403,7 @@ class DatabaseTransaction:
                 if error is not grace.interruption:  # only the first interruption leaves some time
                     cause = error
                     break
+        # Neither a commit nor a rollback is safe. The prepared parts outlive their connections.
         for connection in self._connections:
             _close(connection)
         self._release()
@@ -410,6 +424,7 @@ class DatabaseTransaction:
             raise
         left = [failure for failure in failures if failure is not None]
         if not left:
+            # Only now may the decision go: `recover` rolls back a part for which it finds none.
             self._coordinator.forget(self._client.kv, self.name)
             return
         self._hand_over(_LEFT)
@@ -463,6 +478,7 @@ class DatabaseTransaction:
             self._client.kv.put(_HOME + self.name, decision, timeout=timeout)
         except BaseException as error:  # noqa: BLE001 - the caller raises an interruption
             self._grace.notice(error)
+            # Without the lock, `recover` ends the parts by the decision that is stored, or by its absence.
             self._release()
 
     def _release(self) -> None:

@@ -73,6 +73,7 @@ class Election:
             Seconds to wait; None: no limit.
             Ctrl-C ends the waiting, and gives up its place in the queue.
         """
+        # A second campaign would wait for ever behind this object's own leadership.
         if self._holds.is_held():
             raise RuntimeError(f"this object is already the leader of {shown(self._name)}")
         hold = self._core.acquire(
@@ -93,6 +94,7 @@ class Election:
             If the leadership was lost already.
         """
         hold = self._leading()
+        # Before the request: this object no longer leads, even if no member answers.
         self._holds.take(owner())
         if hold.release(self._request_seconds) is False:
             raise lost_error(self._name, hold.token)
@@ -107,11 +109,13 @@ class Election:
         Leaders of very short terms may be skipped. An outage is waited out. The watch ends when the iterator is
         closed or discarded.
         """
+        # The watch begins before the first read, so that no change falls between the two.
         start = first_revision(self._core, None, self._request_seconds)
         with Watch(self._core.watch_queue(self._name, start)) as watch:
             known = self.leader()
             yield known
             while watch.next_batch():
+                # Events also tell of candidates that come and go, so they only prompt another read.
                 leader = self._leader_after_outage()
                 if leader != known:
                     known = leader

@@ -124,6 +124,7 @@ class KeyValue:
         found = Entries()
         begin, stop, is_prefix = range_arguments(prefix, start, end)
         while True:
+            # In a request, the limit 0 means no limit. So for a caller's 0, the request only counts the keys.
             left = 0 if limit is None else limit - len(found)
             part, more, _, seen = self._core.range(
                 begin, stop, is_prefix, left, descending, keys_only, limit == 0, revision, self._wait(timeout)

@@ -41,6 +41,7 @@ class Lost:
         return lost
 
     def __bool__(self) -> bool:
+        # Otherwise `if lock.lost:` would always be true.
         raise TypeError("an event is neither true nor false; ask lost.is_set()")
 
     def __repr__(self) -> str:
@@ -193,10 +194,13 @@ class Lock:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        # Read the token first: after the release, it may be that of another thread that shares this object.
         token, was_cancelled = self.token, self._scopes.leave(kind)
         try:
             self.release()
         except CoterieError as problem:
+            # An exception of the block says more than the failed release, unless the loss of the lock has
+            # caused it.
             if error is None or was_cancelled:
                 raise
             error.add_note(f"releasing the lock failed, too: {problem}")
@@ -237,6 +241,7 @@ class Semaphore(Lock):
     ) -> None:
         super().__init__(core, name, ttl, timeout, request_seconds)
         self._permits = whole_number("permits", permits, least=1)
+        # The members compare this number with that of the other holders.
         self._value = str(self._permits).encode()
 
     @property
@@ -391,6 +396,7 @@ class RLock:
         """
         state, me = self._state, owner()
         if me in state.counts:
+            # Counting up would report success for a lock that another client may hold.
             if state.lock.lost.is_set():
                 raise lost_error(state.lock.name, state.lock.token)
         elif not state.lock.acquire(blocking, timeout):
@@ -412,6 +418,7 @@ class RLock:
             self.acquire()
         elif not self.acquire(timeout=self._timeout):
             raise timeout_error(self.name, self._timeout, lock._core.trouble())
+        # Only the outermost block is a scope, because only its end releases the lock.
         if self._state.counts[owner()] == 1:
             lock._scopes.enter(lock._acquired())
         return self

@@ -68,6 +68,8 @@ class ObjectFollower(Follower):
         with self._changed:
             self._unsent.append((command, reply))
             is_first, self._is_sending = not self._is_sending, True
+        # The first caller sends its call itself, which saves a switch. What has piled up meanwhile is sent in
+        # the background, so that this caller does not work for the others for ever.
         if is_first:
             try:
                 self._send()
@@ -85,6 +87,8 @@ class ObjectFollower(Follower):
                 f"{method} may have changed {self._replica.name!r}: its result did not arrive here within {2 * self._timeout:g} seconds"
             ) from None
         if saved is not None:
+            # The caller stores the snapshot, because waiting for the cluster would hold up the reader of the
+            # events.
             self._save(*saved)
         if outcome.error is not None:
             raise outcome.error
@@ -102,10 +106,12 @@ class ObjectFollower(Follower):
         """Send the calls that wait, as many as fit into one key."""
         batch, size = list[tuple[bytes, Reply]](), 0
         with self._changed:
+            # The first call is always taken, even if it alone is larger than a part.
             while self._unsent and (not batch or size + len(self._unsent[0][0]) < _PART):
                 batch.append(self._unsent.popleft())
                 size += len(batch[-1][0])
         key = self._prefix + f"{self._id}-{next(self._numbers)}".encode()
+        # Before the request, because the event may come earlier than the answer.
         self._replies[key] = replies = [reply for _, reply in batch]
         value = packed(command for command, _ in batch)
         try:
@@ -151,10 +157,13 @@ class ObjectFollower(Follower):
     def _take_entries(self, entries: Entries, parts: Entries) -> bool:
         """Bring the copy up to the revision of the entries, and return whether the parts are complete."""
         with self._changed, Uninterrupted():
+            # The key of the kind is deleted only together with the whole object.
             if self._has_kind and all(entry.key != self._kind_key for entry in entries):
                 raise self._deletion()
             snapshot = self._snapshot_in(entries)
             if snapshot is not None and snapshot.revision > self._revision:
+                # The parts were read after the header, and the writer of a later snapshot may have deleted
+                # them.
                 if len(parts) < snapshot.parts:
                     return False
                 self._replica.restore(snapshot, b"".join(part.value for part in parts))
@@ -166,6 +175,7 @@ class ObjectFollower(Follower):
             return True
 
     def _install(self, entries: Entries) -> None:
+        # A range is in the order of the keys, but calls take effect in the order of their revisions.
         for entry in sorted(entries, key=lambda entry: entry.mod_revision):
             if entry.mod_revision > self._revision:
                 self._take_entry(entry)
@@ -187,6 +197,7 @@ class ObjectFollower(Follower):
         self._follow()
         if not self._has_kind:
             self._core.compare_and_swap(self._kind_key, None, None, self._replica.kind_name(), self._timeout)
+            # Another process may have been first, with another kind. Reading the key checks that.
             self._read()
             self._check()
 
@@ -214,6 +225,8 @@ class ObjectFollower(Follower):
         replies = self._replies.pop(key, [])
         outcomes = self._replica.apply(revision, batch, is_ours=bool(replies))
         saved = None
+        # Only the process whose call has reached the interval saves the state, so usually there is one
+        # writer.
         if replies and self._replica.is_at_snapshot(revision):
             try:
                 saved = (*self._replica.snapshot(revision), self._announced)
@@ -225,10 +238,12 @@ class ObjectFollower(Follower):
 
     def _save(self, snapshot: Snapshot, data: bytes, announced: int) -> None:
         """Store a state, and delete the calls that it contains. If this fails, the calls stay, and nothing is lost."""
+        # With leading zeros, the order of the keys is that of the revisions, on which `_delete_until` relies.
         folder = f"state/{snapshot.revision:020}-{self._id}/"
         parts = [data[at : at + _PART] for at in range(0, len(data), _PART)]
         header = snapshot._replace(folder=folder, parts=len(parts)).header()
         try:
+            # The parts come before the header, so that a header never names a state that is incomplete.
             for number, part in enumerate(parts):
                 self._kv.put(f"{self._home}{folder}{number:010}", part)
             # Of several processes that save a state, the first one wins.
@@ -286,6 +301,7 @@ class SharedObject:
     _reads_locally: bool
 
     def __init__(self, follower: ObjectFollower, *, reads_locally: bool) -> None:
+        # Past `__setattr__`, which refuses all attributes.
         vars(self).update(_follower=follower, _reads_locally=reads_locally)
 
     def __getattr__(self, name: str) -> Any:
@@ -327,6 +343,7 @@ def _call(shared: SharedObject, name: str, /, *args: Any, **named: Any) -> Any:
     if shared._reads_locally and is_read(follower._replica.kind, name):
         return follower.read(shared, name, args, named)
     if class_attribute(follower._replica.kind, name) is None:
+        # A linearizable read of an attribute goes through the log like a change.
         name, args = "__getattribute__", (name,)
     return follower.change(shared, name, args, named)
 
@@ -355,6 +372,7 @@ def _operator(name: str) -> Callable[..., Any]:
 @functools.cache
 def _class_for(kind: type) -> type[SharedObject]:
     """Return a class of shared objects with the methods and operators of `kind`."""
+    # Python looks up operators in the class, and never asks `__getattr__` for them.
     operators = {name: _operator(name) for name in OPERATORS if class_attribute(kind, name) is not None}
     methods = {
         name: _method(kind, name)

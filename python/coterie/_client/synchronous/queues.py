@@ -115,6 +115,8 @@ class WorkItem(Uncopied):
         try:
             self._queue._finish(self._stored, is_done=is_done)
         except LockLostError:
+            # The item is another consumer's. After other errors it is still ours, and the call may be
+            # repeated.
             self._is_over = True
             raise
         self._is_over = True
@@ -203,6 +205,7 @@ class WorkQueue(Follower):
         """
         if not isfinite(seconds("delay", delay, or_zero=True)):
             raise refused("delay", delay, "a number of seconds")
+        # Without a delay no time is stored, so that a consumer whose clock is behind need not wait.
         due = time.time() + delay if delay else 0.0
         if not isinstance(value, (str, bytes, bytearray, memoryview)):
             raise TypeError(
@@ -251,6 +254,8 @@ class WorkQueue(Follower):
         """Put all failures back into the queue, with as many tries as at first, and return their number."""
         count = 0
         for entry in self._kv.range(f"{self._home}failed/"):
+            # A new key, so the item goes to the end of the queue. The condition lets only one of several
+            # callers move it.
             key = f"{self._home}live/item/{uuid.uuid4().hex}"
             change = self._kv.transaction().require(entry.key, mod_revision=entry.mod_revision)
             change.delete(entry.key).put(key, _Stored.of(entry).record(tries=0, consumer=""))
@@ -264,6 +269,7 @@ class WorkQueue(Follower):
                 self._follow()
             self._check()
             if self._lease is None or self._lease.lost.is_set():
+                # A new id, so that the items which were taken under the old one are free for everybody.
                 consumer, lease = uuid.uuid4().hex, open_lease(self._core, self._ttl, self._timeout)
                 lease.put(self._consumer_key(consumer), b"")
                 self._consumer, self._lease = consumer, lease
@@ -288,6 +294,7 @@ class WorkQueue(Follower):
             items, rivals = free
             # A few consumers that take different items do not disturb each other.
             item = random.choice(items)  # noqa: S311 - no secret
+            # Reserved, so that other threads that use this object do not choose the same item.
             self._passed[item.key] = inf
             return item, random.random() * _SPREAD * (rivals if rivals > len(items) else 0)  # noqa: S311 - no secret
 
@@ -300,6 +307,7 @@ class WorkQueue(Follower):
         free, busy = list[_Stored](), set[str]()
         for *_, key in self._order:
             item = self._items[key]
+            # An item that names a vanished consumer is free. `_passed` tells which of our own are in use.
             if item.consumer in self._consumers and item.consumer != self._consumer:
                 busy.add(item.consumer)
             elif item.revision > self._passed.get(key, 0):
@@ -314,10 +322,13 @@ class WorkQueue(Follower):
         taken = item._replace(tries=item.tries + 1, consumer=self._consumer)
         session = self._consumer_key(self._consumer)
         change = self._kv.transaction().require(item.key, mod_revision=item.revision)
+        # The consumer of its last try has died, so nobody has moved the item to the failures.
         if item.tries >= self._tries:
             self._add_failure(change, item)
         else:
+            # Without this consumer's key, all others would take the item for free at once.
             change.require(session, exists=True).put(item.key, taken.record())
+        # To tell which condition has failed.
         change.otherwise.get(session)
         result = change.commit()
         if result.succeeded and item.tries < self._tries:
@@ -327,6 +338,7 @@ class WorkQueue(Follower):
             self._lease = None
             self._passed.pop(item.key, None)
         else:
+            # The copy is behind: leave the item alone until an event tells what has become of it.
             self._passed[item.key] = item.revision
         return None
 
@@ -399,6 +411,7 @@ class WorkQueue(Follower):
         item = _Stored.of(entry)
         before = self._items.get(item.key)
         if before is not None:  # it keeps its place
+            # `_finish` has put a newer state here, ahead of the events.
             if before.revision > item.revision:
                 return
         elif item.due > time.time():
@@ -413,5 +426,6 @@ class WorkQueue(Follower):
         item = self._items.pop(key, None)
         if item is not None:
             place = bisect.bisect_left(self._order, item[:3])
+            # An item that is not due yet is in `_later`, where `_free_items` skips it.
             if self._order[place : place + 1] == [item[:3]]:
                 del self._order[place]

@@ -132,6 +132,7 @@ class Roles:
     def _semantics(self) -> int:
         """Return the version of the semantics, which a new cluster raises a moment after its first election."""
         version = _ROLES_FROM if self._scheme == "memory" else 0
+        # About a second in all. If the version is still lower then, some member runs an earlier format.
         for _ in range(20):
             if version >= _ROLES_FROM:
                 break

@@ -69,6 +69,7 @@ class Service(Follower):
             raise refused("address", address, "the address of this process")
         if address in self._own:
             return
+        # Before the first request, so that a second call meanwhile does not register the address twice.
         self._own[address] = None
         try:
             self._add(address)
@@ -98,9 +99,11 @@ class Service(Follower):
                 run_beside(lease.release)
             raise
         with self._changed:
+            # `unregister` may have been called meanwhile, and has found no key to delete.
             is_wanted = address in self._own
             if is_wanted:
                 self._own[address] = key, lease
+                # If the key has vanished already, its event came before it was known as ours.
                 self._find_vanished()
         if not is_wanted:
             lease.release()
@@ -125,10 +128,12 @@ class Service(Follower):
                 return
 
     def _install(self, entries: Entries) -> None:
+        # In the order of the registrations, as events would have given them.
         found = sorted(entries, key=lambda entry: entry.create_revision)
         self._change({entry.key: entry.value.decode() for entry in found})
 
     def _apply(self, events: list[Event]) -> None:
+        # A new dict, because readers iterate over the present one without a lock.
         addresses = dict(self._addresses)
         for event in events:
             if event.value is None:
@@ -148,6 +153,7 @@ class Service(Follower):
     def _update(self, balancer: Balancer[Any], before: set[str]) -> None:
         """Add new addresses to a balancer, and remove those that are gone. Other backends of it stay."""
         now, known = dict.fromkeys(self._addresses.values()), balancer.backends
+        # Additions come first, so that the balancer is not empty while one address replaces another.
         changes: list[tuple[Callable[[str], None], str]] = [
             *((balancer.add, address) for address in now if address not in known),
             *((balancer.remove, address) for address in before - {*now} if address in known),
@@ -171,6 +177,7 @@ class Service(Follower):
 
     def _present(self) -> list[str]:
         self._check()
+        # An address has two keys if its process has restarted before the old lease has expired.
         return list(dict.fromkeys(self._addresses.values()))
 
     def __iter__(self) -> Iterator[str]:

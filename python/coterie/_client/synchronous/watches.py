@@ -42,6 +42,7 @@ class Watch:
 
         If only some events of a revision were read, the new watch repeats all events of that revision.
         """
+        # The core has gone past the buffered events, but the reader has not seen them.
         return self._ready[0].revision if self._ready else self._core.next_revision
 
     def __iter__(self) -> Self:
