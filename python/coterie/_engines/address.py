@@ -35,6 +35,7 @@ class Address(NamedTuple):
         parts = _PARTS.fullmatch(url)
         if parts is None:
             raise wrong_address(url, form, "it has no scheme")
+        # At the last @, because a password may contain one.
         user, at, hosts = parts["authority"].rpartition("@")
         found = []
         for each in hosts.split(","):
@@ -55,6 +56,7 @@ class Address(NamedTuple):
 def wrong_address(url: str, form: str, why: str) -> ConfigError:
     """Return the exception for an address that has another form. It does not show the password."""
     user, at, rest = url.partition("//")[2].rpartition("@")
+    # Such a character ends the host part too early, and the usual reason would quote a piece of the password.
     if at and re.search("[/?#]", user):
         why = "in a name or a password, write / as %2F, ? as %3F and # as %23"
     shown = f"{url.partition(':')[0]}://{'***@' if at else ''}{rest}"

@@ -75,8 +75,11 @@ class Claims(Server):
                         return hold
                     answered = True
                     if not should_stop(until, stop):
+                        # The wait cannot be interrupted, so it ends from time to time for a look at `stop`.
                         claim.wait(until if stop is None else min(until, now() + STOP_EVERY))
                 except UnavailableError:
+                    # A caller that waits tries again through an outage. For one that does not, None would
+                    # wrongly say that the lock is held.
                     if wait == 0:
                         raise
                 if should_stop(until, stop):
@@ -85,6 +88,8 @@ class Claims(Server):
             # An interrupted caller must not wait for a server that may not answer.
             self.chores.add(claim.withdraw)
             raise
+        # If the server answers, leave at once, so that the claim does not block others after this call has
+        # returned.
         if answered:
             with contextlib.suppress(CoterieError):
                 claim.withdraw(_LEAVE_TIMEOUT)
@@ -94,5 +99,6 @@ class Claims(Server):
 
     def close(self) -> None:
         """Release all locks, and close the client."""
+        # First, because a closed client sends no requests.
         self.renewals.release_all()
         super().close()

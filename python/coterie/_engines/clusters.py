@@ -83,6 +83,7 @@ def open_cluster(engine: object, processes: int | None) -> Cluster:
         engine = f"{scheme}://{parts.hosts[0]}"
     cluster: Cluster = getattr(import_module(module), name)(engine, processes)
     try:
+        # A batch without items, so that workers that cannot run Coterie fail here and not at the first map.
         cluster.submit(run, "", None, b"", CALL, packed(Dumper(Main()), [])).result()
     except Exception as error:
         cluster.close()
@@ -106,6 +107,7 @@ class _Argument:
         """Return what to give to a task: the argument, or a reference to it."""
         if not self._is_large:
             return self._thing
+        # Threads that need the same argument wait for the first one's upload.
         with self._sending:
             if self._reference is None:
                 self._reference = self._cluster.place(self._thing)
@@ -129,6 +131,7 @@ class _Attempt:
         """Record the task for which the thread waits from now on."""
         with self._changing:
             self._task = task
+            # The cancellation may have come while the task was submitted.
             if self._is_cancelled:
                 task.cancel()
 
@@ -165,6 +168,7 @@ class Elsewhere(Threads):
         self._attempts: dict[int, _Attempt] = {}
 
     def _work(self, worker: int, desk: PoolDesk) -> None:
+        # `_run` is called with nothing but the items, and must know its thread for `cancel`.
         self._here.worker = worker
         super()._work(worker, desk)
 

@@ -109,6 +109,7 @@ class DaskCluster(Cluster):
 
     def close(self) -> None:
         while self._ours:
+            # In reverse order: a client is closed before its cluster.
             self._ours.pop().close()
 
 

@@ -82,6 +82,7 @@ class Hold:
     def holds_until(self, until: float) -> None:
         """Set when the lock expires. A time in the past means that it is lost. A lost lock stays lost."""
         with self._news:
+            # A late answer to a renewal must not revive the lock: the program may have been told of the loss.
             if now() < self._until:
                 self._until = until
             self._news.notify_all()
@@ -95,6 +96,7 @@ class Hold:
         end = inf if timeout is None else now() + timeout
         with self._news:
             while not self.is_lost() and (left := min(end, self._until) - now()) > 0:
+                # A lock may never expire, and waiting for an infinite time raises `OverflowError`.
                 self._news.wait(min(left, threading.TIMEOUT_MAX))
         return self.is_lost()
 
@@ -143,6 +145,7 @@ class Engine:
         )
 
     def __getattr__(self, name: str) -> Any:
+        # Python probes for special methods, and must not get a function that refuses.
         if name.startswith("_"):
             raise AttributeError(name)
         return lambda *_arguments, **_named: self.refuse(name.replace("_", " "))

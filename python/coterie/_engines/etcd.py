@@ -40,11 +40,13 @@ class _EtcdHold(RenewedHold):
         super().__init__(core, key, token, lease.ttl, asked)
         self._etcd, self.of = core, lease
         self.lease = lease.id
+        # A lease that is used again has less time left than a new one, and needs its renewal earlier.
         self.holds_until(lease.until)
         self.renew_at = min(self.renew_at, lease.until - lease.ttl * 2 / 3)
 
     def free(self, timeout: float) -> bool:
         freed = self._etcd.free(self.key, self.token, timeout)
+        # Only if the key is known to be gone: the next lock with this lease could have the same key.
         if freed:
             self._etcd.reuse(self.of)
         return freed
@@ -97,6 +99,7 @@ class EtcdCore(EtcdKeys, Queues):
 
     def lend(self, ttl: float, timeout: float) -> _Lease:
         """Return an unused lease for this `ttl` with at least half of its time left, or a new one."""
+        # Leases in etcd last whole seconds.
         wanted, asked = ceil(ttl), now()
         with self._leasing:
             for lease in self._free_leases:
@@ -105,6 +108,8 @@ class EtcdCore(EtcdKeys, Queues):
                     return lease
         told = self.request("lease/grant", {"TTL": str(wanted)}, timeout)
         granted = float(told["TTL"])
+        # The server may grant more than was asked for. The time counts from the request, which is no later
+        # than the server's own start.
         return _Lease(int(told["ID"]), wanted, granted, asked + granted * (1 - DRIFT))
 
     def reuse(self, lease: _Lease) -> None:
@@ -141,6 +146,7 @@ class EtcdCore(EtcdKeys, Queues):
         try:
             told = self.request("kv/txn", question, timeout)
         finally:
+            # The count also rises with requests of other threads, which at worst costs a lease.
             lease.is_doubtful = lease.is_doubtful or troubles != self.troubles
         places = _places(queue, told["responses"][-1]["response_range"])
         token = next(entry[2] for entry in places if entry[0] == key)
@@ -149,6 +155,7 @@ class EtcdCore(EtcdKeys, Queues):
         return place, places
 
     def await_change(self, place: Found, until: float) -> None:
+        # From the revision after the one that was read, so that a deletion in between is seen.
         watch, until = self.watch(place[0], False, place[3] + 1, False), min(until, now() + _LOOK_EVERY)
         try:
             while events := watch.next(max(0.0, until - now())):
@@ -171,6 +178,8 @@ class EtcdCore(EtcdKeys, Queues):
     def free(self, key: bytes, token: int, timeout: float) -> bool:
         """Delete the key of a place in a queue, and return whether it existed."""
         name, revision = text_of(key), str(token)
+        # The revision keeps a late copy of this request from deleting a later place with the same lease and
+        # key.
         same = {"key": name, "target": "CREATE", "result": "EQUAL", "create_revision": revision}
         question = {"compare": [same], "success": [{"request_delete_range": {"key": name}}]}
         return bool(self.request("kv/txn", question, timeout).get("succeeded", False))
@@ -182,11 +191,13 @@ class EtcdCore(EtcdKeys, Queues):
             try:
                 self.revoke(lease, CLOSE_TIMEOUT)
             except CoterieError:
+                # The other leases expire by themselves, and waiting for each would delay the close.
                 break
         super().close()
 
 
 def _place_question(name: bytes) -> dict[str, str]:
+    # The byte "0" follows "/", so this is the range of all keys with that prefix.
     return key_question(name + b"/", name + b"0")
 
 

@@ -24,6 +24,7 @@ def key_question(low: bytes, high: bytes | None) -> dict[str, str]:
     """Return the request fields for all keys from `low` on and before `high`."""
     if high in (b"", b"\0"):  # an empty range; in etcd these ends have special meanings
         low = high = b"\1"
+    # Keys in etcd are not empty, and the end "\0" stands for no end.
     return {"key": text_of(low or b"\0"), "range_end": text_of(b"\0" if high is None else high)}
 
 
@@ -71,6 +72,7 @@ class EtcdKeys(EtcdServer, Keys):
         }
         until = now() + timeout
         self.knock(timeout)
+        # Not repeated once it was sent: etcd cannot tell a copy from a new transaction.
         told = self.request("kv/txn", question, until - now(), changes=True, repeatable=False)
         succeeded = told.get("succeeded", False)
         steps, results = success if succeeded else failure, list[Any]()

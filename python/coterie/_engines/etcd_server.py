@@ -78,6 +78,7 @@ class EtcdServer(Server):
         self._token: str | None = None
         self._logging_in = threading.Lock()
         files: Any = dict(zip(("cert_file", "key_file", "ca_certs"), self.files, strict=False))
+        # No retries by urllib3: only `ask` knows whether a request may be repeated.
         self._http = urllib3.PoolManager(maxsize=1000, retries=False, **files)
         self._errors, self._timeout_of = urllib3.exceptions, urllib3.Timeout
         self._heard_at = 0.0
@@ -109,10 +110,12 @@ class EtcdServer(Server):
             return call(member, {} if token is None else {"Authorization": token})
         except OldLoginError as error:
             with self._logging_in:
+                # Another thread may have logged in again already.
                 if self._token == token:
                     self._token = None
             raise NoAnswer(error, sent=False) from error
         except (NoAnswer, OSError):
+            # Try the next member, unless another thread has moved on already.
             if member == self._members[0]:
                 self._members = [*self._members[1:], member]
             raise
@@ -147,6 +150,7 @@ class EtcdServer(Server):
             self._http.clear()  # other idle connections may have failed, too
             if isinstance(error, errors.ReadTimeoutError):
                 raise NoAnswer(SILENT, sent=True) from error
+            # Only a connection that was never opened proves that the request has not arrived.
             sent = not isinstance(error, (errors.NewConnectionError, errors.ConnectTimeoutError))
             raise self.failure(error, sent=sent) from error
         self._heard_at = now()
@@ -189,6 +193,7 @@ class EtcdServer(Server):
             if status >= 500:
                 raise NoAnswer(f"the answer is not from an etcd server: {text!r}", sent=True) from None
             raise RequestError(f"{self._shown}: the answer is not from an etcd server: {text!r}") from None
+        # In a stream, the gateway nests the error in an object of its own.
         if "error" in told and isinstance(told["error"], dict):
             told = told["error"]
         if "code" in told or "error" in told:
@@ -201,6 +206,7 @@ class EtcdServer(Server):
         if code == _OUT_OF_RANGE and "compacted" in message:
             return CompactedError(message, revision=self._begins(question))
         if code in (_UNAVAILABLE, _CANCELLED):  # a member that shuts down cancels what it has begun
+            # A member without a leader refuses a request before it proposes it.
             return NoAnswer(message, sent="no leader" not in message)
         for kind, signs in _ERRORS.items():
             if any(sign in message for sign in signs):

@@ -80,6 +80,7 @@ class Stream:
         until = now() + limit
         while True:
             left = until - now()
+            # A time-out of 0 would make the socket non-blocking, and raise another exception.
             self._socket.settimeout(max(0.001, min(left, _QUIET)))
             try:
                 data = self._socket.recv(1 << 16)
@@ -100,6 +101,7 @@ class Stream:
             raise NoAnswer("the connection has gone silent", sent=True)
         # A member does not answer as long as it has not caught up, so ask again and again.
         if now() - self._heard_at >= _QUIET * 0.9:
+            # The silence counts from the first question that has no answer.
             self._asked_at = min(self._asked_at, now())
             self.send({"progress_request": {}})
 
@@ -113,6 +115,7 @@ class Stream:
         while b"\r\n" in self._received:
             size, _, rest = self._received.partition(b"\r\n")
             length = int(size, 16)
+            # A chunk ends with a line break that its size does not include.
             if len(rest) < length + 2:
                 break
             self._line += rest[:length]
@@ -126,6 +129,7 @@ class Stream:
     def interrupt(self) -> None:
         """End the connection for a thread that waits for data."""
         with contextlib.suppress(OSError):
+            # Closing the socket would not wake a thread in `recv`.
             self._socket.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
@@ -183,6 +187,7 @@ class EtcdWatch:
 
     def _open(self, until: float) -> Stream:
         if self._stream is None:
+            # What the old connection has left unread is sent again, from `_next` on.
             self._told.clear()
             self._reached = 0
             limit = max(_OPENING, min(self._server.timeout, until - now()))

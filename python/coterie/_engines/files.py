@@ -148,6 +148,7 @@ _OPEN: set[_FileHold] = set()
 
 def _close_in_child() -> None:
     for hold in _OPEN:
+        # Without unlocking: parent and child share the lock, so that would take it from the parent.
         hold.close_copy()
     _OPEN.clear()
 
@@ -204,7 +205,9 @@ class FilesCore(Engine):
                 # Read the count before trying the lock, so that the wait below cannot miss a release.
                 rung = file.bell.count()
                 is_locked = file.lock()
+                # After the attempt, because the file may be deleted at any moment before it.
                 if not file.is_there():  # it was deleted, and others lock a new file
+                    # Open first: if that fails, the handler below must not close the old file twice.
                     stale, file = file, _File(path)
                     stale.close()
                     continue
@@ -263,4 +266,5 @@ def _file_name(name: str | bytes, *, elects: bool) -> str:
     if len(quoted) <= _NAME_MAX:
         return f"{quoted}.{ending}"
     digest = sha256(key_bytes(name)).hexdigest()
+    # The hyphen and the hash take 65 characters.
     return f"{quoted[: _NAME_MAX - 65]}-{digest}.{ending}"

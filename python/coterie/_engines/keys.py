@@ -51,6 +51,7 @@ class Keys(Engine):
 
     def put_many(self, items: Sequence[tuple[str | bytes, Any]], timeout: float) -> list[int]:
         """Set many keys in transactions of limited size, which each may take `timeout`; return the revisions."""
+        # A transaction may not set a key twice, so only its last value is sent.
         latest = {key_bytes(key): value_bytes(value) for key, value in items}
         revisions, some, size = list[int](), list[Step](), 0
         for key, value in latest.items():
@@ -102,6 +103,8 @@ class Keys(Engine):
     ) -> bool:
         """Set or delete a key if its value or revision is as expected, and return whether it was."""
         compare: Compare = ("value", "==", key, False, expected)
+        # A missing key has revision 0, so one condition serves for an entry and for a key that must not
+        # exist.
         if expected is None:
             compare = ("mod_revision", "==", key, False, revision or 0)
         step = ("delete", key, False) if value is None else ("put", key, value)

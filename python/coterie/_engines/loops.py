@@ -18,6 +18,7 @@ def _in_thread(call: Callable[..., Any], *arguments: Any, **named: Any) -> async
     future: asyncio.Future[Any] = loop.create_future()
 
     def settle(result: Any, error: BaseException | None) -> None:
+        # The task may have been cancelled while the call went on.
         if future.done():
             return
         if error is None:
@@ -64,6 +65,8 @@ class LoopCore:
             await asyncio.wait(self._abandoned)
         change = _in_thread(method, *arguments)
         try:
+            # The thread cannot be stopped, so its future must survive a cancellation to tell when it has
+            # ended.
             return await asyncio.shield(change)
         except asyncio.CancelledError:
             if not change.done():
@@ -105,6 +108,7 @@ class LoopCore:
             hold = await asyncio.shield(acquiring)
         except asyncio.CancelledError:
             stop.set()
+            # The thread may have looked at `stop` just before it was set, and still return the lock.
             acquiring.add_done_callback(give_back)
             raise
         return None if hold is None else _LoopHold(hold)
@@ -167,6 +171,7 @@ class _LoopWatch:
     async def next(self, timeout: float | None) -> Any:
         """Return the next batch of events; an empty list after `timeout`; None when the watch was closed."""
         await self.begun()
+        # The thread waits without a limit, and outlasts this call. Its batch then goes to the next call.
         if self._late is None:
             self._late = _in_thread(self._watch.next, None)
         done, _ = await asyncio.wait([self._late], timeout=timeout)

@@ -44,6 +44,7 @@ class Ticket(Claim):
             self.place.release(timeout)
             self.place = None
         earlier = places[: keys.index(self.place.key)]
+        # Wait only for the place just before this one, so that a release wakes one client and not all.
         self._before = earlier[-1] if earlier else None
         return None if earlier else self.place
 

@@ -75,6 +75,7 @@ class RayCluster(Cluster):
             if self._is_open:
                 self._is_open = False
                 _pools -= 1
+                # A connection that the program has opened itself stays open.
                 if _pools == 0 and _opened is not None:
                     _opened = None
                     self._ray.shutdown()
@@ -98,6 +99,7 @@ class _RayTask:
             raise WorkerDiedError(f"the node that had the arguments of this ended: {error}") from error
 
     def cancel(self) -> None:
+        # With force, Ray kills the worker, and so also ends a task that is in compiled code.
         self._ray.cancel(self._reference, force=True)
 
 

@@ -94,12 +94,14 @@ class RecordWatch:
             left = until - now()
             events: list[Event] = []
             for revision, changes in self._keys.changes_after(self.next_revision - 1, max(0.0, left)):
+                # Each revision has a record, so a gap means that the oldest ones were discarded.
                 if revision != self.next_revision:
                     raise CompactedError(
                         f"the requested revision was compacted; history begins at revision {revision}",
                         revision=revision,
                     )
                 self.next_revision += 1
+                # By key within a revision, as Coterie's members send them.
                 events += sorted(self._events(revision, changes), key=lambda event: event[1][0])
             if events or left <= 0:
                 return events

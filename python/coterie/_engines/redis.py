@@ -68,6 +68,7 @@ class _RedisClaim(Claim):
 
     def attempt(self, timeout: float) -> RenewedHold | None:
         arguments = [self._owner, _milliseconds(self._ttl), self._value]
+        # Stays set if the request raises, so that `withdraw` frees what it may have acquired.
         self._is_unsure = True
         asked, (token, left) = self._core.run_timed(_ACQUIRE, timeout, [self._key, _TOKENS], arguments)
         self._is_unsure = False
@@ -101,6 +102,7 @@ class RedisCore(RedisKeys, Claims):
 
     def await_release(self, key: bytes, seconds: float) -> None:
         """Wait until a lock is released, for at most `seconds`."""
+        # For `BLPOP`, 0 means no limit.
         seconds = max(0.01, seconds)
         self._wait_for(seconds, "BLPOP", FREED + key, seconds)
 
@@ -119,4 +121,5 @@ class RedisCore(RedisKeys, Claims):
 
 
 def _milliseconds(ttl: float) -> int:
+    # Redis refuses a time to live of 0.
     return max(1, round(ttl * 1000))

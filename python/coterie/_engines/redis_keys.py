@@ -266,6 +266,7 @@ class RedisKeys(RedisServer, Keys):
 
         def send(limit: float) -> Any:
             nonlocal may_have_arrived
+            # Searching the history takes time, so the script does it only for a request that is repeated.
             again = seen if may_have_arrived else b""
             try:
                 return self.run(_COMMIT, limit, _KEYS, [id, again, *arguments])
@@ -275,6 +276,8 @@ class RedisKeys(RedisServer, Keys):
 
         until, size = now() + timeout, sum(len(part) for part in arguments if isinstance(part, bytes))
         try:
+            # A large request gets only one attempt, so a small one first replaces a connection that has gone
+            # silent.
             if size > LARGE:
                 self.ask(lambda limit: self._execute(limit, "PING"), timeout)
             succeeded, results, revision = self.ask(send, until - now(), changes=True, size=size)
@@ -297,6 +300,7 @@ class RedisKeys(RedisServer, Keys):
         """Delete a key, or all keys with a prefix, and return their number. Many keys take several scripts."""
         if not prefix:
             return super().delete(key, prefix, timeout)
+        # The script returns a negative count while more keys may be left.
         total, count = 0, -1
         while count < 0:
             count = self._commit([], [("delete some", key, True)], [], timeout)[1][0]
@@ -311,13 +315,16 @@ class RedisKeys(RedisServer, Keys):
     def changes_after(self, revision: int, seconds: float) -> list[tuple[int, bytes]]:
         """Return the revisions after `revision` with their changes; an empty list if `seconds` pass first."""
         block = min(seconds, LOOK_EVERY)
+        # For `BLOCK`, 0 means no limit.
         question = ("XREAD", "COUNT", 100, "BLOCK", max(1, round(1000 * block)), "STREAMS", _CHANGES)
         answer = self._wait_for(block, *question, f"{revision}-0")
         if not answer:
+            # If the server has lost data, its revisions begin lower, and the watch would silently miss them.
             self._check_age(revision)
             return []
         # The answer is a mapping with protocol RESP3, and a list of pairs with RESP2.
         [changes] = answer.values() if isinstance(answer, dict) else [part for _, part in answer]
+        # Names and values alternate, and "events" is the third field that the script adds.
         return [(int(id.partition(b"-")[0]), fields[5]) for id, fields in changes]
 
     def _check_age(self, revision: int) -> None:
@@ -339,6 +346,7 @@ def _steps(steps: Sequence[Step]) -> list[Any]:
     arguments: list[Any] = []
     for kind, key, more in steps:
         if kind == "put":
+            # The script takes any change of such a key for its deletion.
             if key_bytes(key).startswith((LOCK, ELECTION)):
                 raise RequestError(f"{key!r} is the key of a lock or an election, and cannot be set")
             arguments += [kind, key_bytes(key), value_bytes(more)]

@@ -35,6 +35,7 @@ _OPTIONS = re.compile("db|client_name|username|password|ssl_.*")
 
 def _check_address(url: str) -> None:
     """Raise an exception if redis-py or this client would ignore a part of an address."""
+    # Redis-py allows an address without a host.
     address = Address.of(re.sub("//(?=[/?]|$)", "//localhost", url, count=1), _FORM, 6379)
     if len(address.hosts) > 1:
         raise wrong_address(url, _FORM, "a client uses one server")
@@ -63,6 +64,7 @@ class RedisServer(Server):
             raise ConfigError(f"{url} needs redis-py: pip install 'coterie[redis]'") from None
         _check_address(url)
         self._errors, files = redis.exceptions, tls_files(tls)
+        # No retries by redis-py: only `ask` knows whether a request may be repeated.
         settings: dict[str, Any] = {
             "protocol": 2,
             "retry": Retry(NoBackoff(), 0),
@@ -100,10 +102,12 @@ class RedisServer(Server):
                 f"{self._shown} belongs to a Redis Cluster, where the keys of one transaction may be on several servers; use a server that is not in cluster mode"
             )
         if about.get(b"role") == b"slave":
+            # This counts as an outage: after a failover, the address may soon lead to the primary.
             raise self._errors.ReadOnlyError("it is a replica at present")
         policy = about.get(b"maxmemory_policy", b"").decode()
         if not policy:
             self._warn("it does not say whether it evicts keys")
+        # Without a memory limit, the policy never applies.
         elif policy != "noeviction" and about.get(b"maxmemory") != b"0":
             raise ConfigError(
                 f"{self._shown} deletes keys when its memory is full (maxmemory-policy {policy}), and with them locks that are held; set maxmemory-policy noeviction, or use another server than the cache"
@@ -148,11 +152,13 @@ class RedisServer(Server):
             connection = self._connection(limit)
             answer = self._exchange(connection, limit, command)
         except self._errors.NoScriptError:
+            # The connection is in order, and `run` sends the script's text next.
             self._idle.append(connection)
             raise
         except self._errors.RedisError as error:
             raise self._sorted(error, connection) from error
         except BaseException as error:
+            # The answer may still come, and the next command would take it for its own.
             self._drop(connection)
             if isinstance(error, OSError):
                 raise NoAnswer(error, sent=connection is not None) from error
@@ -172,6 +178,8 @@ class RedisServer(Server):
         """Return the exception for an error of redis-py, and keep or end the connection on which it came."""
         errors, message = self._errors, str(error)
         is_elsewhere = isinstance(error, errors.ReadOnlyError) or _ELSEWHERE.search(message)
+        # A refusal leaves the connection in step. But if its server is no longer the primary, a new
+        # connection may reach the right one.
         if isinstance(error, errors.ResponseError) and connection and not is_elsewhere:
             self._idle.append(connection)
         else:
@@ -185,6 +193,7 @@ class RedisServer(Server):
             return self.refused(message)
         is_later = isinstance(error, (errors.BusyLoadingError, errors.TryAgainError, errors.ClusterDownError))
         if is_elsewhere or is_later or _LATER.search(message):
+            # The server has refused the command, so it had no effect.
             return NoAnswer(message, sent=False)
         if isinstance(error, (errors.ConnectionError, errors.TimeoutError)):
             return NoAnswer(message, sent=connection is not None)
@@ -212,6 +221,7 @@ class RedisServer(Server):
         try:
             return self._execute(limit, "EVALSHA", _digest(script), *rest)
         except self._errors.NoScriptError:
+            # The server forgets its scripts at a restart. This also stores the script again.
             return self._execute(limit, "EVAL", script, *rest)
 
     def close(self) -> None:

@@ -33,6 +33,7 @@ class RenewedHold(Hold):
 
     def __init__(self, core: Claims, key: bytes, token: int, ttl: float, asked: float) -> None:
         super().__init__(key, token, asked + ttl * (1 - DRIFT))
+        # Renewing after a third of the time leaves two thirds for attempts through an outage.
         self.core, self.ttl, self.renew_at = core, ttl, asked + ttl / 3
         self._is_released = False
 
@@ -66,7 +67,9 @@ class RenewedHold(Hold):
         was_lost = self.is_lost()
         if not self.core.renewals.discard(self):
             return False  # it was lost, and is being freed already
+        # Before the request: once the server has it, another client may hold the lock.
         self.holds_until(0.0)
+        # The likely cause is an outage, for which the caller need not wait.
         if was_lost:
             self.free_later()
             return False
@@ -118,6 +121,7 @@ class Background:
 def _work_all(reference: weakref.ref[Background], news: threading.Event, pause: float) -> None:
     news.wait(pause)
     while (background := reference()) is not None:
+        # Before the work, so that news that comes during it ends the wait below.
         news.clear()
         seconds = background._work()  # noqa: SLF001 - this belongs to the class
         del background  # so that a client to which nobody refers disappears, and its locks expire
@@ -163,6 +167,7 @@ class Renewals(Background):
             due = [hold for hold in self._held if hold.renew_at <= now()]
             # While a lock with a long time to live is renewed through an outage, one with a short time must not expire.
             limit = min((hold.ttl for hold in self._held), default=0.0) / 3
+        # The most urgent lock is last, where `_renew_all` begins.
         due.sort(key=lambda hold: hold.renew_at, reverse=True)
         helpers = [
             threading.Thread(target=self._renew_all, args=(due, limit), daemon=True)
@@ -175,6 +180,7 @@ class Renewals(Background):
             helper.join()
         with self._lock:
             if not self._held and now() >= self._wakes_at:
+                # Under the lock, so that `add` either has its lock seen above or starts a new thread.
                 self._thread = None
                 return None
             # Without locks, wait for the next one until the last one would have been renewed.
@@ -187,6 +193,7 @@ class Renewals(Background):
             try:
                 hold = due.pop()
             except IndexError:
+                # Another thread has taken the last one.
                 return
             hold.renew_at = now() + hold.ttl / 3
             if not hold.is_lost():
@@ -204,6 +211,7 @@ class Renewals(Background):
             try:
                 hold.release(CLOSE_TIMEOUT)
             except CoterieError:
+                # Waiting for each of the others would delay the close.
                 break
         self._held.clear()
 
@@ -239,6 +247,7 @@ class Chores(Background):
                 return None
             present = self._left[0]
         try:
+            # Without the lock, so that `add` does not wait for a server.
             present[0](CLOSE_TIMEOUT)
         except (UnavailableError, UnknownOutcomeError, OverloadedError):
             return _RETRY_EVERY

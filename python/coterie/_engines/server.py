@@ -82,15 +82,20 @@ class Server(Engine):
                 answer = call(max(_LEAST, min(limit, until - now())))
             except NoAnswer as error:
                 self._failed(error)
+                # A refused certificate can look like an outage, which no repetition would end.
                 self._check_certificate(min(1.0, until - now()))
+                # One attempt that may have arrived makes the outcome unknown, whatever becomes of the later
+                # ones.
                 sent = sent or error.sent
                 if now() + PAUSE >= until or (sent and not repeatable):
                     if changes and sent:
                         raise UnknownOutcomeError(f"no answer came in time: {error}") from error
                     raise UnavailableError(f"no server answers at {self._shown}: {error}") from error
                 time.sleep(PAUSE)
+                # The server may only be slow, so later attempts get all the time that is left.
                 limit = inf
             else:
+                # A server that has answered has accepted the certificate.
                 self._is_doubtful = False
                 if self._trouble is not None:
                     self._answered()

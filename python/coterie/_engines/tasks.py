@@ -26,6 +26,7 @@ def packed(dump: Dumper, thing: object) -> Parcel:
     """Pickle an object."""
     made = dump(thing)
     body, views = made if isinstance(made, tuple) else (made, [])
+    # An array is writable only if the buffer from which it is unpickled is.
     return bytes(body), [bytearray(view) for view in views]
 
 
@@ -40,6 +41,7 @@ def run(pool: str, initializer: bytes | None, definition: bytes, style: int, ite
     Before the first call for a pool in this process, the pool's initializer is called.
     """
     codec = Codec()
+    # A worker may have several threads, and none may begin before the initializer has returned.
     with _lock:
         if initializer is not None and pool not in _set_up:
             try:
@@ -52,6 +54,7 @@ def run(pool: str, initializer: bytes | None, definition: bytes, style: int, ite
 
 def _told(codec: Codec, definition: bytes, style: int, item: Any) -> Told:
     try:
+        # Inside the `try`, so that a function that cannot be unpickled fails its items and not the task.
         function = _loaded(definition)
         if style == ONE:
             result = function(item)

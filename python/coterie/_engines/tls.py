@@ -24,6 +24,7 @@ def tls_files(tls: Any) -> tuple[str, ...]:
             "tls= must be the paths of three files: the certificate, its key, and the authority. The client libraries of other engines do not accept bytes"
         )
     files = tuple(map(os.fspath, tls))
+    # So that wrong files are refused by `connect`, and not at the first request.
     tls_context(files)
     return files
 
@@ -53,6 +54,7 @@ def is_refusal(message: str) -> bool:
 
 def refused_certificate(error: BaseException | None) -> bool:
     """Return whether a connection failed because of a certificate, so that another attempt would fail, too."""
+    # Client libraries wrap the error of the module `ssl` in their own.
     while error is not None:
         if isinstance(error, OSError) and is_refusal(str(error)):
             return True

@@ -61,11 +61,14 @@ class _Ticket(Ticket):
         path, stat = core.ask(lambda limit: self._create(session, limit), timeout)
         place = _Place(core, session, path, stat.czxid, self._asked)
         core.renewals.add(place)
+        # If this place is lost, the next one needs another id, or `_find` could return the old node.
         self._begin()
         return place, None
 
     def _create(self, session: Session, limit: float) -> tuple[str, Any]:
         core, until = self._zookeeper, now() + limit
+        # Creating a sequential node is not idempotent: a second one would block the queue until the session
+        # ends.
         if self._is_unsure and (found := self._find(session, limit)) is not None:
             return found
         path = f"{self._above}/{self._mine}"
@@ -78,6 +81,7 @@ class _Ticket(Ticket):
                     lambda client: client.create_async(path, self.value, **named), left, session
                 )
             except core.errors.NoNodeError:
+                # The queue does not exist yet, or a client has deleted it when it closed.
                 self._is_unsure = False
                 core.make(self._above, left)
             except NoAnswer as error:
@@ -133,12 +137,14 @@ class ZookeeperCore(ZookeeperKeys, Queues):
             nodes = self.read(lambda client: client.get_children_async(above), timeout)
         except self.errors.NoNodeError:
             return []
+        # By sequence number, because the names begin with random ids.
         numbered = sorted((int(node.rpartition(_MARK)[2]), node) for node in nodes if _MARK in node)
         return [(f"{above}/{node}".encode(), b"", number, number, 1, 0) for number, node in numbered]
 
     def await_change(self, place: Found, until: float) -> None:
         path = place[0].decode()
         while (left := until - now()) > 0 and not self.is_closed():
+            # The count is read before the watch is set, so that the wait below cannot miss its notification.
             count, timeout = self.news.count, min(left, self.timeout)
             if self.request(lambda client: client.exists_async(path, self.news.tell), timeout) is None:
                 return
@@ -171,6 +177,7 @@ class ZookeeperCore(ZookeeperKeys, Queues):
             nonlocal asked
             asked = now()
             transaction = client.transaction()
+            # Version -1 matches any version, so this only checks that the node exists.
             transaction.check(hold.path, -1)
             return transaction.commit_async()
 
@@ -197,6 +204,7 @@ class ZookeeperCore(ZookeeperKeys, Queues):
     def close(self) -> None:
         """Release all locks, and close the client."""
         self.renewals.release_all()
+        # In an outage, each deletion would wait for its whole time-out.
         for above in self._queues if self.trouble() is None else ():
             with contextlib.suppress(self.errors.NoNodeError, CoterieError):  # others may have places there
                 self.request(lambda client: client.delete_async(above), CLOSE_TIMEOUT)  # noqa: B023 - called at once

@@ -84,6 +84,8 @@ class Commits(Background):
 
     def claim(self, transaction: Transaction) -> bool:
         """Mark a transaction as sent, and return True; return False if nobody waits for it any more."""
+        # Under the lock with which a caller gives up. So a caller that finds its transaction unsent knows
+        # that it will never be sent.
         with self._lock:
             transaction.is_sent = not transaction.is_given_up
         return transaction.is_sent
@@ -128,6 +130,8 @@ class Batch:
         told = packed(changes)
         # Names are quoted in paths, where a byte may need three.
         size = len(told) + sum(3 * len(key) + len(after) + BYTES_PER_KEY for key, after, _ in changes)
+        # A transaction that is too large by itself fails. One that only does not fit waits for the next
+        # batch.
         check_size(size)
         if self.size + size > _BYTES_MAX:
             return False
@@ -135,6 +139,7 @@ class Batch:
         if draft.after:
             self.revision += 1
             self.history.append(told)
+            # A new dict, because `_old` is the same object at first and must stay as it is.
             self._new = self._new | draft.after
         self.answers.append((transaction, (succeeded, results, self.revision)))
         return True
@@ -148,6 +153,7 @@ class Batch:
 
     def locks(self) -> Iterator[tuple[bytes, bool]]:
         """Return the locks that must be held until the commit, and whether each is then taken from its holder."""
+        # Locks change without a new revision, so the version of the revision's node does not cover them.
         return ((key, not self._new[key]) for key in self._locks if self._old[key])
 
 
@@ -163,6 +169,7 @@ class _Draft:
 
     def holds(self, what: str, comparison: str, key: bytes, expected: Any) -> bool:
         """Return whether a condition holds."""
+        # As in Coterie's members, a missing key has version and revisions 0, and no value to compare.
         record = self._before.get(key, b"")
         if what == "value" and not record:
             return False

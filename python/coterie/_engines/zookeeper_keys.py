@@ -124,6 +124,8 @@ class ZookeeperKeys(ZookeeperServer, Keys):
             records = dict[bytes, bytes]()
             for at in range(0, 0 if count_only else len(chosen), _AT_ONCE):
                 records |= self._records(chosen[at : at + _AT_ONCE], timeout)
+            # ZooKeeper reads no consistent set of nodes. But each change sets the revision's node, so if that
+            # is as before, nothing has changed in between.
             if self._present(timeout) == present:
                 entries = [found(name, record) for name, record in records.items()]
                 if keys_only:
@@ -152,6 +154,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
         conditions = [condition(*compare) for compare in compares]
         transaction = Transaction(conditions, success, failure, now() + timeout)
         if self._commits.answers(transaction):
+            # If conflicts have used up the time, the message below names the cause better.
             if not (transaction.was_late and isinstance(transaction.answer.exception(), UnavailableError)):
                 return transaction.answer.result()
         elif transaction.is_sent:
@@ -195,6 +198,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
         for each in some:
             try:
                 if self._commits.claim(each) and not batch.add(each):
+                    # The batch is full. This transaction and the later ones wait for the next.
                     each.is_sent = False
                     break
             except RequestError as error:
@@ -204,11 +208,13 @@ class ZookeeperKeys(ZookeeperServer, Keys):
             if is_made:
                 each.answer.set_result(answer)
             else:
+                # Nothing of the batch took effect, so `Commits` may try it again, on new records.
                 each.is_sent, each.was_late = False, True
                 self._crowded_until = now() + _CROWDED
 
     def _is_made(self, present: _Present, batch: Batch, until: float, turn: RenewedHold | None) -> bool:
         """Commit a batch; return False if another client has changed the store first."""
+        # Nothing is written, but the results hold only if all records are of one revision.
         if not batch.history:
             return not batch.answers or self._present(until - now()) == present
         id, may_be_done = secrets.token_bytes(_ID_SIZE), False
@@ -226,6 +232,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
             # Its place has ended with its session, during an outage. Nothing else was wrong.
             return self._is_made(present, batch, until, None)
         if any(isinstance(result, Exception) for result in done):
+            # The conflict may be with this request's own first copy, whose answer was lost.
             return may_be_done and self._has_made(present.revision + 1, id)
         if turn is not None:
             turn.was_freed()
@@ -242,6 +249,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
         if turn is not None:
             transaction.delete(turn.key.decode())
         for number, changes in enumerate(batch.history, present.revision + 1):
+            # The id lets `_has_made` recognize this request.
             transaction.create(f"{self._changes}/{number}", id + changes)
         for lock, is_freed in batch.locks():
             if is_freed:
@@ -279,6 +287,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
             except self.errors.NoNodeError:
                 for path in (self._keys, self._changes):
                     self.make(path, until - now())
+                # Last, so that whoever finds this node finds the other two. An empty store is at revision 1.
                 self.make(self._revision, until - now(), b"1")
 
     def _names(self, low: bytes, high: bytes | None, timeout: float) -> list[bytes]:
@@ -315,6 +324,8 @@ class ZookeeperKeys(ZookeeperServer, Keys):
             records[name] = b"" if node is None else node[0]
             if node is not None and self.is_lock(name):
                 stat = node[1]
+                # A lock's node has no record. Its `czxid` becomes the creating revision, and so equals the
+                # fencing token.
                 records[name] = b"%d %d %d " % (stat.czxid, stat.mzxid, stat.version + 1) + node[0]
         return records
 
@@ -352,7 +363,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
                 return []
             numbers = range(revision + 1, min(last, revision + _AT_ONCE) + 1)
             if last - revision > HISTORY:
-                # Older changes were deleted already.
+                # Older changes were deleted already. The watch notices the gap, and raises `CompactedError`.
                 numbers = range(last - HISTORY + 1, last + 1)
             paths = [f"{self._changes}/{number}" for number in numbers]
             found = self.request(lambda client: _Together(self, client, paths), self.timeout)

@@ -85,6 +85,7 @@ class ZookeeperServer(Server):
 
     def session(self, ttl: float = SESSION_TTL) -> Session:
         """Return a session that ends `ttl` seconds after its process, or a little later."""
+        # Round up to a step. The 0.001 keeps a rounding error from lifting an exact step to the next one.
         ttl = SESSION_TTL * _STEP ** ceil(log(ttl / SESSION_TTL, _STEP) - 0.001)
         with self._opening:
             self._check_open()
@@ -108,6 +109,7 @@ class ZookeeperServer(Server):
         except (self.errors.NoAuthError, self.errors.AuthFailedError) as error:
             raise AuthError(f"{self._shown} does not let this client in: {error!r}") from error
         except (self.errors.NoNodeError, self.errors.NodeExistsError):
+            # These are answers that the callers expect, and no failures.
             raise
         except self.errors.ZookeeperError as error:
             raise RequestError(f"{self._shown}: {error!r}") from error
@@ -155,6 +157,7 @@ class ZookeeperServer(Server):
 
 def _end(sessions: dict[float, Session], process: int) -> None:
     """End sessions, unless they belong to the parent of this process."""
+    # A forked child shares the parent's sockets, and would end the parent's sessions with their locks.
     while sessions and os.getpid() == process:
         sessions.popitem()[1].end()
 

@@ -84,6 +84,7 @@ class Session(logging.LoggerAdapter[logging.Logger]):
         self.heard_at = 0.0
         self._connecting_took = 0.0
         self._connected_at = now()
+        # With this limit for each attempt, trying all servers takes half of the time to live.
         self._handler = _Handler(
             ttl / (2 * len(settings["hosts"].split(","))), self._forget_history, self._hears
         )
@@ -96,6 +97,7 @@ class Session(logging.LoggerAdapter[logging.Logger]):
     def log(self, level: int, msg: object, *args: object, **named: Any) -> None:
         """Take what kazoo tells only here, and log the message."""
         if str(msg).startswith("Session created") and isinstance(args[2], int):
+            # The granted time is in milliseconds.
             self.ttl = _RELIED * args[2] / 1000
         elif str(msg).startswith("Connection dropped") and is_refusal(str(args)):
             self.refused = str(args[0])
@@ -140,6 +142,7 @@ class Session(logging.LoggerAdapter[logging.Logger]):
 
     def doubt(self) -> None:
         """Replace the connection if no data has come for long, unless the server is only slow."""
+        # The time that connecting took stands for the latency of the line.
         if now() - self._unanswered_since > max(_SILENT, 3 * self._connecting_took):
             self._unanswered_since = inf
             self.reconnect()
@@ -159,6 +162,7 @@ class Session(logging.LoggerAdapter[logging.Logger]):
                 self.client.stop()
                 self.client.close()
 
+        # In a thread, because kazoo's `stop` takes no time-out.
         ending = threading.Thread(target=end, name="coterie-close", daemon=True)
         ending.start()
         ending.join(_END_TIMEOUT)

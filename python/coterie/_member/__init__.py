@@ -3,7 +3,7 @@
 - `member.py`: a member in this process.
 - `cluster.py`: a whole cluster on one machine, for experiments, for tests, and for programs of one machine.
 - `certificates.py`: certificates that are signed by a test authority.
-- `command.py`: `coterie member`, `coterie status` and `coterie certs`.
+- `command.py`, `access.py`, `backups.py`: the commands of `coterie`, whose work the other modules do.
 """
 
 from __future__ import annotations

@@ -61,6 +61,7 @@ def add(commands: Any) -> None:
 
 def run_roles(chosen: argparse.Namespace) -> int:
     """Run `coterie roles`: change the roles if asked to, and print them."""
+    # The URL is optional and comes before the action, which argparse cannot tell apart by position.
     url = next((word for word in chosen.words if "://" in word), DEFAULT_URL)
     action, *names = [word for word in chosen.words if word != url] or ["list"]
     if _ACTIONS.get(action) != len(names):
@@ -72,6 +73,7 @@ def run_roles(chosen: argparse.Namespace) -> int:
     if action == "secret":
         if not user_name(names[0]).strip() or chosen.json:
             raise ConfigError("a named secret needs a name, and is printed as it is")
+        # Named secrets are derived from the cluster's own, so no member is asked.
         print(_coterie.named_secret(names[0], chosen.cluster, chosen.secret_file))
         return 0
     core = open_core(url, chosen.timeout, None, chosen.cluster, **trust(chosen), waits=False)

@@ -82,6 +82,7 @@ class _Piece(NamedTuple):
 
     @property
     def name(self) -> str:
+        # With leading zeros, a listing of the folder is in the order of the revisions.
         return f"{self.kind}-{self.after:016}-{self.revision:016}-{self.time:014}-{self.checksum}"
 
     @classmethod
@@ -95,10 +96,12 @@ class _Piece(NamedTuple):
 
 def write_durably(path: Path, content: bytes) -> None:
     """Write a file that only this user can read. It is there as a whole, or not at all."""
+    # In the same folder, because a rename is atomic only within one file system.
     beside = path.with_name(f".{path.name}")
     with os.fdopen(os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
         file.write(content)
         file.flush()
+        # Before the rename, or a power loss could leave the name without its content.
         os.fsync(file.fileno())
     beside.replace(path)
     descriptor = os.open(path.parent, os.O_RDONLY)
@@ -126,6 +129,7 @@ class _Place:
     def names(self) -> list[str]:
         if self._files is None:
             return [file.name for file in Path(self._path).iterdir()] if Path(self._path).is_dir() else []
+        # Fsspec caches listings, and another process may have written files since.
         self._files.invalidate_cache()
         if not self._files.exists(self._path):
             return []
@@ -213,6 +217,7 @@ def follow(url: str, address: str, every: float, keep: float | None, **trust: An
     """
     place = _Place(address)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that both end it in order
+    # A write that hangs cannot be interrupted from within, so `_add` sets an alarm.
     signal.signal(
         signal.SIGALRM, lambda *_: sys.exit(f"coterie archive: {address} has taken no file for {_WRITING} s")
     )
@@ -220,6 +225,7 @@ def follow(url: str, address: str, every: float, keep: float | None, **trust: An
         identity = _identify(client, place)
         while True:
             try:
+                # One process archives at a time. The doctor also tells by this lock whether one runs.
                 lock = client.lock(f"{ARCHIVE}{identity}")
                 if not lock.acquire(timeout=_PAUSE):
                     _log.info(
@@ -227,6 +233,8 @@ def follow(url: str, address: str, every: float, keep: float | None, **trust: An
                     )
                     lock.acquire()
                 with contextlib.ExitStack() as held:
+                    # The lock is held already. Its `__exit__` releases it without hiding an exception of the
+                    # block.
                     held.push(lock)
                     _Archiver(client, place, identity, every, keep).run(lock)
             except (LockLostError, UnavailableError, UnknownOutcomeError) as outage:
@@ -238,6 +246,7 @@ def _identify(client: Client, place: _Place) -> str:
     """Return the identity of the cluster, which must be that of the archive."""
     client.kv.get(ROLES_KEY)  # which only administrators may, so that others learn at once what they lack
     while (found := client.kv.get(_IDENTITY)) is None:
+        # Of several first processes one wins, and all read its value.
         client.kv.compare_and_swap(_IDENTITY, None, uuid.uuid4().hex)
     if place.has("identity") and place.identity()["cluster"] != found.decode():
         raise ConfigError(
@@ -267,6 +276,7 @@ class _Archiver:
     def run(self, lock: Lock) -> None:
         """Archive changes until the lock is lost."""
         if not self._revision:
+            # A new archive begins with a full copy, to which the changes apply.
             self._note(self._copy())
         self._announce()
         while not lock.lost.is_set():
@@ -303,6 +313,7 @@ class _Archiver:
             contextlib.suppress(CoterieError),
             self._client.watch(start_revision=self._revision + 1) as watch,
         ):
+            # When the event of this write has come, all earlier ones have.
             last = self._client.kv.put(_IDENTITY, self._identity, timeout=_FINISHING)
             while (not events or events[-1].revision < last) and (more := watch.next_batch(_FINISHING)):
                 events += more
@@ -351,6 +362,7 @@ class _Archiver:
         with self._client.watch(start_revision=self._revision + 1) as watch:
             while not lock.lost.is_set():
                 events = watch.next_batch(_COLLECTING)
+                # Collect for a moment, so that a busy cluster does not get a file for each batch.
                 end = time.monotonic() + _COLLECTING
                 while events and (left := end - time.monotonic()) > 0:
                     events += watch.next_batch(left)
@@ -383,6 +395,7 @@ class _Archiver:
         ]
         signal.alarm(_WRITING)
         try:
+            # The file comes before the note, so that the note never promises more than is there.
             self._place.add("changes", self._revision, revision, zlib.compress("\n".join(changes).encode()))
             self._note(revision)
         finally:
@@ -392,6 +405,7 @@ class _Archiver:
         """Return the versions of the roles up to a revision that the archive lacks. No watch of all keys shows them."""
         found: list[Entry] = []
         while revision is None or revision > self._revision:
+            # Backwards through the history: each entry tells in which revision it was set.
             entry = self._client.kv.entry(ROLES_KEY, revision=revision)
             if entry is None or entry.mod_revision <= self._revision:
                 break
@@ -405,8 +419,10 @@ class _Archiver:
             return
         limit = (time.time() - self._keep) * 1000
         copies = [piece for piece in self._place.pieces("full") if piece.time <= limit]
+        # The newest copy before the limit stays, because the states just after the limit follow from it.
         oldest_kept = copies[-1].revision if copies else 0
         self._copies = [revision for revision in self._copies if revision >= oldest_kept]
+        # Before the deletions, or after a crash in between, `verify` would report the copies as missing.
         self._note(self._revision)
         for piece in [*copies[:-1], *self._place.pieces("changes")] if copies else ():
             if piece.revision <= oldest_kept:
@@ -441,6 +457,7 @@ def _last_revision(place: _Place, at: str | None) -> int:
         )
     pieces = [*place.pieces("full"), *place.pieces("changes")]
     revision = max((piece.revision for piece in pieces if piece.time <= limit), default=0)
+    # If no file goes on from that revision, the time lies in a gap, where the state is unknown.
     if revision < end["revision"] and not any(
         piece.after <= revision < piece.revision for piece in place.pieces("changes")
     ):
@@ -455,6 +472,7 @@ def _needed(place: _Place, revision: int) -> tuple[_Piece, list[_Piece]]:
         raise ConfigError(f"{place.address} has no full copy of revision {revision} or before")
     reached, needed = copies[-1].revision, []
     for piece in place.pieces("changes"):
+        # Files may overlap: a process that is killed before its note writes the same changes again.
         if piece.after <= reached < piece.revision and reached < revision:
             needed.append(piece)
             reached = piece.revision
@@ -473,6 +491,7 @@ def extract(address: str, at: str | None, folder: Path) -> tuple[Path, int]:
     place = _Place(address)
     revision = _last_revision(place, at)
     copy, pieces = _needed(place, revision)
+    # Only the last change of each key matters for the state.
     changes: dict[bytes, bytes | None] = {}
     for piece in pieces:
         for line in zlib.decompress(place.content(piece)).splitlines():
@@ -482,6 +501,7 @@ def extract(address: str, at: str | None, folder: Path) -> tuple[Path, int]:
     # The new cluster is another one, and gets an archive of its own.
     changes |= dict.fromkeys((*_OWN_KEYS, f"{ARCHIVE}gap".encode()))
     (folder / "copy").write_bytes(place.content(copy))
+    # The changes are applied by a real member, whose folder is then backed up.
     _coterie.restore(str(folder / "copy"), str(folder / "member"), "coterie", "restoring", {}, _QUOTA)
     with Member(
         "restoring",
@@ -519,6 +539,7 @@ def verify(address: str, *, accepts_gaps: bool = False) -> tuple[list[str], str]
     lost = sorted({*end.get("copies", ())} - {copy.revision for copy in copies})
     problems += [f"the full copy of revision {revision} is missing" for revision in lost]
     reached, accepted = copies[0].revision if copies else 0, ""
+    # The last pair stands for the end that `identity` promises, so that missing files at the end show, too.
     for after, revision in [*((piece.after, piece.revision) for piece in changes), (end["revision"], 0)]:
         if after > reached:
             gap = f"after revision {reached}, up to revision {after}"

@@ -70,10 +70,12 @@ def verify(paths: list[str]) -> Verdict:
             if other_head != head and (file.path, other.path) not in parted:
                 parted.add((file.path, other.path))
                 verdict.complain(f"{file.path} and {other.path} differ in line {number} of the trail")
+        # One file with the line is enough, even if the others have a gap there.
         is_there = any(is_line for *_, is_line in found)
         if number - last.line > is_there:
             verdict.notes.append(f"no file has the lines {last.line + 1} to {number - is_there} of the trail")
         last, count = head, count + is_there
+    # A file may end early if another one begins where it ends, as after a rotation.
     continued = {file.begins_after for file in files} - {0}
     for file in files:
         if file.head.line < last.line and file.head.line not in continued:
@@ -86,6 +88,7 @@ def verify(paths: list[str]) -> Verdict:
             "there is no line: the files were emptied, or nothing was written to the cluster yet"
         )
     if len(files) == 1:
+        # No later line has the hash of the last one.
         verdict.notes.append("a changed last line or a cut end shows only beside the file of another member")
     verdict.summary = (
         f"{count:,} lines up to revision {last.revision}; line {last.line} has the hash {last.hash}"
@@ -129,10 +132,12 @@ def _parse(text: bytes) -> tuple[_Head | None, str | None]:
     try:
         told = json.loads(text)
         previous = None if "missing_lines" in told else str(told["previous"])
+        # Of the bytes as they are in the file, so that any change shows, even one that gives the same JSON.
         hash = told["hash"] if previous is None else hashlib.sha256(text.removesuffix(b"\n")).hexdigest()
         head = _Head(told["line"], told["revision"], hash)
     except (ValueError, KeyError, TypeError, RecursionError):
         return None, None
+    # Other types would make the comparisons of lines raise an exception.
     return head if [type(part) for part in head] == [int, int, str] else None, previous
 
 
@@ -158,6 +163,7 @@ def _rows(path: str, verdict: Verdict) -> Iterator[bytes]:
     """Yield the lines of a file, which logrotate may have compressed."""
     with Path(path).open("rb") as file:
         try:
+            # By the magic number, because a rotated file may have any name.
             yield from gzip.GzipFile(fileobj=file) if file.peek(2).startswith(b"\x1f\x8b") else file
         except (gzip.BadGzipFile, EOFError, zlib.error) as error:
             verdict.complain(f"{path} is damaged: {error}")

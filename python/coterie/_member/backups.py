@@ -156,6 +156,7 @@ def _back_up(chosen: argparse.Namespace, file: str) -> tuple[int, int, int]:
 def _back_up_folder(chosen: argparse.Namespace, file: str) -> tuple[int, int, int]:
     """Back up the folder of a stopped member, and say first what may be lost."""
     unused = ("cluster", "timeout", "secret_file", "tls_certificate", "tls_key", "tls_authority")
+    # An option that has no effect shows that the user may have meant a running cluster.
     for name in unused:
         if getattr(chosen, name) is not None:
             option = "--" + name.replace("_", "-")
@@ -203,6 +204,8 @@ def run_restore(chosen: argparse.Namespace) -> int:
                 )
             file, restored = archive.extract(file, chosen.at, Path(folder))
             print(
+                # The archive may grow before the next member is restored, and all must begin with the same
+                # state.
                 f"{chosen.file}: revision {restored}. For the other members of the new cluster, use --at {restored}"
             )
         elif chosen.at is not None:

@@ -38,6 +38,7 @@ def issue(folder: Path, name: str, hosts: Sequence[str] = HERE) -> tuple[Path, P
     ConfigError
         The name or a host is invalid, or the folder has an authority that this function did not create.
     """
+    # The name becomes that of two files, so it must not leave the folder or replace the authority's.
     if not re.fullmatch(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}", name) or name == _AUTHORITY:
         raise ConfigError(
             f"{name!r} cannot name a certificate: use at most 64 letters, digits and '_', after the first also '.' and '-', and not {_AUTHORITY!r}"
@@ -53,6 +54,7 @@ def issue(folder: Path, name: str, hosts: Sequence[str] = HERE) -> tuple[Path, P
 
 def _kept_authority(folder: Path) -> tuple[Path, Path]:
     certificate, key = folder / f"{_AUTHORITY}.pem", folder / f"{_AUTHORITY}-key.pem"
+    # A new authority would silently make all certificates of the old one useless.
     if certificate.exists() != key.exists():
         there, missing = (certificate, key) if certificate.exists() else (key, certificate)
         raise ConfigError(f"{there} exists, but {missing.name} is missing: restore it, or use another folder")
@@ -66,6 +68,7 @@ def _kept_authority(folder: Path) -> tuple[Path, Path]:
 def _write(path: Path, text: str, mode: int) -> None:
     """Write a file atomically. It has this mode from the start, so that no other user can read a key."""
     beside = path.with_name(f".{path.name}.{os.getpid()}")
+    # The mode applies only to a new file, and an old one may be readable for others.
     beside.unlink(missing_ok=True)
     descriptor = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     with open(descriptor, "w", encoding="ascii") as file:  # noqa: PTH123 - a descriptor

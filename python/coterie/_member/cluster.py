@@ -112,6 +112,7 @@ class Cluster:
         self._host: type[_Host] = _Child if processes else _Thread
         self._members: list[_Host | None] = [None] * members
         self._paused: set[int] = set()
+        # Also ends the members if the cluster is dropped without `close`, or at the end of the program.
         self._end = weakref.finalize(self, _end, self._members, self._folder, data_dir is None, os.getpid())
         try:
             for number in range(members):
@@ -145,6 +146,7 @@ class Cluster:
     @property
     def leader(self) -> int | None:
         """The number of the leader; None while there is none."""
+        # A leader that is cut off may not know yet that it was replaced, so the latest term decides.
         terms = {
             told["term"]: number
             for number, told in enumerate(self._statuses())
@@ -174,6 +176,7 @@ class Cluster:
         while (leader := self.leader) is None:
             for member in self._members:
                 if member is not None:
+                    # A member that has failed says why, which is better than a time-out.
                     member.check()
             if time.monotonic() > until:
                 raise UnavailableError(f"there is no leader after {timeout:g} s: {self!r}")
@@ -286,6 +289,7 @@ class Cluster:
 
     def close(self) -> None:
         """Shut all members down in order, and delete the folder if it is temporary."""
+        # A suspended process does not handle SIGTERM, and would have to be killed.
         for number in tuple(self._paused):
             self.resume(number)
         self._end()
@@ -314,6 +318,7 @@ class Cluster:
         if name in self.names:
             return self.names.index(name)
         with contextlib.suppress(TypeError, IndexError):
+            # This also accepts negative numbers, which count from the end, and NumPy's integers.
             return range(len(self.names))[name]  # type: ignore[index]
         raise ConfigError(
             f"no member is named {name!r}; there are {', '.join(self.names)}, or 0 to {len(self.names) - 1}"
@@ -328,6 +333,7 @@ class Cluster:
 
     def _statuses(self) -> list[dict[str, Any] | None]:
         return [
+            # A paused member would not answer.
             None if member is None or number in self._paused else member.status()
             for number, member in enumerate(self._members)
         ]
@@ -403,6 +409,7 @@ class _Child:
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True
         )
         self.pid = self._process.pid
+        # Through the pipe, because other users can read a command line, and the settings contain the secret.
         self._say(json.dumps(settings, default=_plain))
 
     def status(self) -> dict[str, Any] | None:
@@ -428,6 +435,7 @@ class _Child:
         self._process.wait()
         for pipe in (self._process.stdin, self._process.stdout):
             if pipe is not None:
+                # Closing flushes what the child has not read.
                 with contextlib.suppress(BrokenPipeError):
                     pipe.close()
 
@@ -453,6 +461,7 @@ class _Child:
         self._say(line)
         pipe = self._process.stdout
         assert pipe is not None  # noqa: S101 - it was asked for
+        # Reading from a pipe has no time-out of its own.
         ready, _, _ = select.select([pipe], [], [], _ANSWER_TIMEOUT)
         answer = pipe.readline() if ready else b""
         if not answer:
@@ -460,6 +469,7 @@ class _Child:
             raise UnavailableError(f"a member's process gave no answer within {_ANSWER_TIMEOUT:g} s")
         told: dict[str, Any] | None = json.loads(answer)
         if told is not None and "error" in told:
+            # The same exception as a member in this process would raise.
             kind = getattr(exceptions, told["error"], None) or getattr(builtins, told["error"], CoterieError)
             raise kind(told["complaint"])
         return told
@@ -481,6 +491,7 @@ def _plain(value: object) -> Any:
 def _keep_secret(folder: Path) -> bytes:
     """Return the cluster's secret from a file that only this user can read, creating it if it is missing."""
     file = folder / "secret"
+    # A cluster that is started again in the same folder keeps its secret.
     with contextlib.suppress(FileExistsError):
         descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with open(descriptor, "w") as out:  # noqa: PTH123 - a descriptor

@@ -127,7 +127,9 @@ def _add_cluster(command: argparse.ArgumentParser, *, timeout: float) -> None:
 def add_settings(command: argparse.ArgumentParser, module: str, of: str, *, without: tuple[str, ...]) -> None:
     """Add an option for each setting of a class, with the setting's type, default and documentation."""
     described = getattr(importlib.import_module(module), of)
+    # Annotations are text here, because they are not evaluated.
     types = {"float": positive, "float | None": _seconds, "int": whole_number, "int | None": whole_number}
+    # In numpydoc, a parameter is a line "name : type", and indented lines of text.
     rows = re.findall(r"^ {4}(\w+) : .*\n((?: {8}.*\n)+)", described.__doc__ or "", re.MULTILINE)
     first_sentences = {name: re.split(r"\.\s", text.replace("``", ""))[0] for name, text in rows}
     for name, parameter in inspect.signature(described).parameters.items():
@@ -185,6 +187,7 @@ def run_member(chosen: argparse.Namespace) -> int:
 
             stack.enter_context(metrics.serve(chosen.metrics, member))
         print(f"{member.name} listens on {member.address}", flush=True)
+        # The handler only sets a flag, so that the member is closed in order by the `with` statement.
         told = threading.Event()
         signal.signal(signal.SIGTERM, lambda *_: told.set())
         with contextlib.suppress(KeyboardInterrupt):
@@ -199,6 +202,7 @@ def positive(text: str, unit: str = "seconds") -> float:
         value = float(text)
     except ValueError:
         value = 0.0
+    # Written this way round, it also refuses NaN.
     if not 0 < value < math.inf:
         raise argparse.ArgumentTypeError(f"{text!r} is not a positive number of {unit}")
     return value
@@ -245,6 +249,7 @@ def _serve_parent(name: str) -> int:
     try:
         member = Member(name, **settings)
     except Exception as error:  # noqa: BLE001 - the parent process raises it
+        # The parent reads only after a command, and would find a closed pipe instead of this error.
         sys.stdin.readline()
         print(json.dumps({"error": type(error).__name__, "complaint": str(error)}), flush=True)
         return 1

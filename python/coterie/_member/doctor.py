@@ -81,6 +81,7 @@ def examine(
     facts.upgrade_time = upgrade_time
     found = [finding for rule in _RULES for finding in rule(facts)]
     leader = facts.leader
+    # The cluster is healthy only if a majority has proved it, even if no rule has found a cause.
     if not found and (facts.store is None or leader is None):
         found = [
             Finding("no majority", None, "no majority has confirmed the leader in time", "coterie status")
@@ -140,6 +141,7 @@ def _gone(facts: Facts) -> Iterator[Finding]:
         follows = f". Writes need {len(voters) // 2 + 1} of {len(voters)} voters, and {up} of them answered"
     for member in facts.members:
         silence = facts.silences.get(member.address)
+        # Other rules report those that have moved, refuse this client, or still lead.
         if member.id in answering or silence is None or silence.fault in REFUSALS or _leads(facts, member):
             continue
         fault, why, command = silence.fault, silence.why, _remedy(silence, member.address, member.name)
@@ -153,6 +155,7 @@ def _gone(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             fault, member.name, f"{member.name} ({member.address}) does not answer: {why}{follows}", command
         )
+        # The lost majority is mentioned once, with the first member.
         follows = ""
 
 
@@ -342,6 +345,7 @@ def _disk(facts: Facts) -> Iterator[Finding]:
 def _slow_disk(facts: Facts) -> Iterator[Finding]:
     for told in facts.reports:
         name, running, last = told["name"], told["syncing_for"] or 0, told["sync_seconds"] or 0
+        # On a disk that is always slow, a long sync is no sign that it hangs.
         if running > max(_HANGING_SYNC, 2 * last):
             fault, what = "hanging disk", f"has not finished a sync for {running:.1f} s"
         elif last > _SLOW_SYNC:

@@ -103,6 +103,7 @@ class Facts:
     @property
     def members(self) -> list[MemberInfo]:
         """The members, as known to the one that knows most."""
+        # A leader knows the latest membership; among the others, the one whose log is furthest.
         latest = max(
             self.answers.values(),
             key=lambda answer: (answer.leader == answer.id, answer.term, answer.committed),
@@ -165,6 +166,7 @@ class Facts:
                     broken.add((peer["id"], told["id"]))
                 if not peer["connected"]:
                     broken.add((told["id"], peer["id"]))
+        # Only what was broken at every look counts, so that a moment of reconnecting is no finding.
         self.broken = broken if self.broken is None else self.broken & broken
 
     @property
@@ -182,6 +184,7 @@ def gather(url: str, timeout: float, cluster: str, trust: dict[str, Any], data_d
 
     until = time.monotonic() + max(timeout, _ELECTION)
     _ask_all(facts, member_addresses(url), ask)
+    # A fixed goal: under load, followers are always a little behind the present commit index.
     facts.committed = max((answer.committed for answer in facts.answers_of(facts.members)), default=0)
     is_late = False
     while facts.has_majority:
@@ -204,6 +207,7 @@ def gather(url: str, timeout: float, cluster: str, trust: dict[str, Any], data_d
 def _ask_all(facts: Facts, addresses: list[str], ask: Callable[[str], _Answer | Silence]) -> None:
     """Ask the members at these addresses, and all other members that they name."""
     with ThreadPoolExecutor(_THREADS) as threads:
+        # A silent member is not asked again, because each attempt may take the whole time-out.
         known = {*addresses, *facts.silences}
         asked = {threads.submit(ask, address): address for address in dict.fromkeys(addresses)}
         while asked:
@@ -222,6 +226,7 @@ def _ask_all(facts: Facts, addresses: list[str], ask: Callable[[str], _Answer | 
 def _ask(address: str, timeout: float, cluster: str, trust: dict[str, Any]) -> _Answer | Silence:
     until = time.monotonic() + timeout
     while True:
+        # The client must not move to the leader, or the answers would be those of another member.
         core = open_core(f"coterie://{address}", timeout, None, cluster, **trust, waits=False, stays=True)
         try:
             _, id, name, _, term, leader, (_, committed, applied, _) = core.member_status(timeout)
@@ -231,6 +236,7 @@ def _ask(address: str, timeout: float, cluster: str, trust: dict[str, Any]) -> _
             return Silence(next(fault for fault, (word, _) in REFUSALS.items() if word in why), why)
         except CoterieError as error:
             silence = _explain(address, core.trouble() or str(error))
+            # Only a member whose port is open may still answer within the time.
             if silence.fault != "silent" or time.monotonic() > until:
                 return silence
         else:
@@ -284,6 +290,7 @@ def _certificate_at(address: str, tls: tuple[str, str, str], timeout: float) -> 
     """Return the certificate of a member, which a client has just verified."""
     host, _, port = address.rpartition(":")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    # Only the date is read, and nothing is sent over this connection.
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     try:
         context.load_cert_chain(tls[0], tls[1])
@@ -297,6 +304,7 @@ def _certificate_at(address: str, tls: tuple[str, str, str], timeout: float) -> 
 
 
 def _read(certificate: str) -> bytes:
+    # The file may contain a chain, whose first certificate is the client's own.
     return ssl.PEM_cert_to_DER_cert(Path(certificate).read_text().partition("-----END")[0] + ssl.PEM_FOOTER)
 
 
@@ -320,6 +328,7 @@ def _find_local(ids: set[int], data_dirs: Iterable[str]) -> dict[int, _Local]:
     for held in (Path(folder, "LOCK").resolve() for folder in data_dirs):
         with contextlib.suppress(OSError, ValueError, KeyError):
             found[_member_id(held.parent)] = _measure(held.parent, held.parent, None)
+    # A running member holds a lock on the file LOCK in its folder.
     for file in _locked_files():
         # The process may end meanwhile, or be no member.
         with contextlib.suppress(OSError, ValueError, KeyError):
@@ -349,6 +358,7 @@ def _measure(folder: Path, path: Path, process: int | None) -> _Local:
     disk = os.statvfs(folder)
     free = disk.f_bavail * disk.f_frsize
     sizes = [[file.stat().st_size for file in (folder / part).iterdir()] for part in ("wal", "snap")]
+    # The next file of the journal and the next snapshot will be about as large as the largest ones.
     needed = sum(max(each, default=0) for each in sizes)
     is_suspended = process is not None and "State:\tT" in Path("/proc", str(process), "status").read_text()
     return _Local(path, free, needed, process, is_suspended)

@@ -25,6 +25,7 @@ def read(member: Member) -> dict[str, Any] | None:
         return None
     told |= {name: report.get(name) for name in ("quota", "disk_free", "sync_seconds", "syncing_for")}
     told |= {"store": None, "archive": None}
+    # These need a majority. Without one, the member's own figures are needed all the more.
     with contextlib.suppress(CoterieError):
         told["store"] = member._core.store_status(_TIMEOUT)
         told["archive"] = reports.archive_state(member._core, _TIMEOUT)

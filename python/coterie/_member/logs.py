@@ -57,12 +57,14 @@ class _Reader:
         if told["records"] is None:
             raise AuthError("only administrators may read the logs, because they name keys and users")
         self.name, start = told["name"], (told["id"], told["start"])
+        # The member has restarted, so the request has skipped the first records of its new log.
         if start != self._start and self._next:
             self._start, self._next = start, 0
             return self.read(timeout)
         records = told["records"]
         found = [_Record(at - told["ahead"], self.name, level, text) for _, at, level, text in records]
         if records:
+            # Records are numbered without gaps. Those that were discarded before the first read are no news.
             lost = records[-1][0] + 1 - self._next - len(records)
             if lost and self._next:
                 _say(f"{self.name} has discarded {lost:,} records before they could be read")
@@ -84,6 +86,7 @@ class _Logs:
     def read(self, *, is_patient: bool) -> list[_Record]:
         """Return the new records, in order. Without patience, a member that is slow has its turn the next time."""
         records, unasked = [], [reader for reader in self.readers.values() if reader not in self._asked]
+        # Each answer may name further members.
         while unasked:
             self._asked |= {reader: self._threads.submit(reader.read, self._timeout) for reader in unasked}
             wait(self._asked.values(), None if is_patient else _EVERY)
@@ -104,6 +107,7 @@ class _Logs:
         except CoterieError as error:
             reader.trouble = error
             return []
+        # Only the first address of a member counts, or its records would be printed twice.
         return records if self._read_at.setdefault(reader.name, reader.address) == reader.address else []
 
     def close(self) -> None:
@@ -128,6 +132,7 @@ def show(chosen: argparse.Namespace, trust: dict[str, Any]) -> None:
         troubles = [reader.trouble for reader in logs.readers.values()]
         may_come_back = chosen.follow and all(isinstance(each, UnavailableError) for each in troubles)
         if all(troubles) and not may_come_back:
+            # A refusal says more than a silence.
             raise max(filter(None, troubles), key=lambda trouble: isinstance(trouble, AuthError))
         while True:
             _print([record for record in records if is_wanted(record)], chosen)
@@ -194,6 +199,7 @@ def _print(records: list[_Record], chosen: argparse.Namespace) -> None:
             print(
                 f"{at:%Y-%m-%d %H:%M:%S}.{at.microsecond // 1000:03} {record.level:7} {record.member}: {record.text}"
             )
+    # For `--follow` into a pipe, where the output is buffered.
     sys.stdout.flush()
 
 

@@ -333,6 +333,7 @@ class Member(Client):
         This takes two seconds at most. Closing a member twice is allowed.
         """
         _living.discard(self)
+        # The client is closed before the member, because releasing its locks needs a running member.
         super().close()
         self._member.close()
 

@@ -23,6 +23,7 @@ def with_options(message: str, command: argparse.ArgumentParser) -> str:
     """Return an error message of `Member` or `connect` with the command's options in place of parameters."""
     arguments = {action.dest: action for action in command._actions}
     names = {name: action.option_strings[-1] for name, action in arguments.items() if action.option_strings}
+    # Only if this command has such an option.
     names |= {name: option for name, option in _OTHER_NAMES.items() if option.split(",")[0] in names.values()}
 
     def option(found: re.Match[str]) -> str:
@@ -80,6 +81,7 @@ def _bash(commands: Mapping[str, argparse.ArgumentParser]) -> str:
         files = [f"{name}:{action.option_strings[-1]}:*" for action in valued if not action.choices]
         if files:
             cases.append(("|".join(files), ()))
+        # The shell takes the first pattern that matches, so the general ones come last.
         cases.append((f"{name}:*:-*", [action.option_strings[-1] for action in options]))
         cases.append((f"{name}:*", _positional_choices(command)))
     lines = "\n".join(

@@ -15,6 +15,7 @@ def free_ports(count: int) -> list[int]:
     server listens there, or while a server restarts.
     """
     ports: list[int] = []
+    # All probes stay open until the end, so that no port is chosen twice.
     with contextlib.ExitStack() as probes:
         while len(ports) < count:
             # Not the shared generator: programs with the same seed would look at the same ports.

@@ -57,4 +57,5 @@ def archive_state(core: ClientCore, timeout: float) -> ArchiveState | None:
         return None
     if "place" not in noted:
         return None
+    # The archiving process holds a lock, whose keys are in the store's namespace for queues.
     return ArchiveState(noted["place"], bool(under(f"\0queue/lock/{ARCHIVE}")), noted.get("gap", ""))

@@ -30,11 +30,13 @@ def show(chosen: argparse.Namespace, trust: dict[str, Any]) -> list[str]:
 
     status, keys, trouble = None, 0, None
     with connect(chosen.url) as client:
+        # The list needs no majority, so the table is printed in an outage, too.
         members = sorted(client.members, key=lambda member: member.name)
         try:
             status, keys = client.status(), client.kv.count()
         except UnavailableError as error:
             trouble = error
+    # All at once, so that silent members cost one time-out in all.
     with ThreadPoolExecutor(max(1, len(members))) as threads:
         logs = list(threads.map(lambda member: _log(partial(connect, stays=True), member), members))
     silent = [member.name for member, log in zip(members, logs, strict=True) if log is None]
@@ -84,6 +86,7 @@ def _log(connect: Callable[[str], Client], member: MemberInfo) -> tuple[int, int
             _, id, *_, (last, _, applied, _) = client._core.member_status(client._timeout)
     except CoterieError:
         return None
+    # Another member may listen at this address by now.
     return (last, applied) if id == member.id else None
 
 
