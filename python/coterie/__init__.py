@@ -184,6 +184,7 @@ def __getattr__(name: str) -> Any:
         found = import_module("coterie._coterie").version()
     else:
         raise AttributeError(f"module 'coterie' has no attribute {name!r}")
+    # The next access finds the name without this function.
     globals()[name] = found
     return found
 

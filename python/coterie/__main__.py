@@ -48,6 +48,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     command.add(commands)
     access.add(commands)
     backups.add(commands)
+    # Declaring the proxy's options loads its modules, so other commands go without them.
     named = sys.argv[1:2] if arguments is None else list(arguments[:1])
     _proxy_command.add(commands, is_wanted=named in (["proxy"], ["completion"]))
     complete = commands.add_parser(

@@ -114,6 +114,7 @@ def three_phase_commit(
 def _decide(
     coordinator: Any, participants: Sequence[Any], timeout: float | None, *, three_phases: bool
 ) -> bool:
+    # Written this way round, it also refuses NaN.
     if timeout is not None and not timeout > 0:
         raise ConfigError(f"timeout is {timeout!r}; it must be a positive number of seconds, or None")
     if not participants:
@@ -121,6 +122,7 @@ def _decide(
     core = TextbookCommit(len(participants), three_phases)
     words = core.begin()
     while core.outcome() is None:
+        # Before the decision, a participant that cannot be reached is a reason to abort.
         if _send(coordinator, participants, words, timeout):
             words = core.abort()
             break
@@ -136,6 +138,7 @@ def _decide(
             words = core.abort()
     untold = _send(coordinator, participants, words, timeout)
     committed = core.outcome() is True
+    # A lost abort is only logged: the result is right all the same, because nobody has committed.
     if committed and untold:
         names = ", ".join(repr(participants[place]) for place in untold)
         raise UnavailableError(
@@ -166,6 +169,7 @@ def _answers(coordinator: Any, participants: Sequence[Any], timeout: float | Non
     except Exception as error:  # noqa: BLE001 - no answer is no answer
         _warn("the coordinator has not received all answers", error)
         received = None
+    # One answer for all. A text must not be taken for a list of its letters.
     if received is None or isinstance(received, str | bool):
         return [received] * len(participants)
     if isinstance(received, Mapping):
@@ -195,10 +199,12 @@ def _in_time(call: Callable[[], Any], timeout: float | None) -> Any:
     try:
         return done.result(timeout)
     except TimeoutError:
+        # The call itself may have raised this.
         if done.done():
             raise
         raise TimeoutError(f"there was no answer within {timeout} seconds") from None
 
 
 def _agrees(answer: Any) -> bool:
+    # Any other true value, such as an error message or "no", must not count as agreement.
     return answer is True or (isinstance(answer, str) and answer.strip().casefold() in AGREED)

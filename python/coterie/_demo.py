@@ -71,11 +71,13 @@ def pickers() -> Output:
         nonlocal now
         free_at, picked, waits = dict.fromkeys(names, 0.0), Counter[str](), list[float]()
         running: list[tuple[float, str, float]] = []
+        # Each balancer gets the same arrivals.
         gaps, arrival = random.Random(7), 0.0  # noqa: S311 - seeded, so that the tour is the same each time
         for number in range(60 * 66):
             arrival += gaps.expovariate(66)
             while running and running[0][0] <= arrival:
                 now, backend, latency = heapq.heappop(running)
+                # The balancer hears of answers in the order of their times, with its clock set to each.
                 picker.done(backend, latency, latency < 0.2)  # slower requests count as failed
             now = arrival
             backend = picker.pick(f"user:{number % 100}")
@@ -217,6 +219,7 @@ def members() -> Output:
                 waits[key] = began, time.perf_counter()
 
     def wait_for(count: int) -> None:
+        # A writer ends early only by an exception, and then the count might never be reached.
         while len(waits) < count and not any(writer.done() for writer in writers):
             time.sleep(0.005)
 
@@ -233,6 +236,7 @@ def members() -> Output:
                 heir, elected = cluster.wait_for_leader(WRITE_TIMEOUT), time.perf_counter()
                 wait_for(len(waits) + ENOUGH)
             finally:
+                # Also after an exception, or the executor would wait for the writers for ever.
                 is_over = True
             token, held = lock.token, not lock.lost.is_set()
         with client.lock("printer") as other:

@@ -49,8 +49,10 @@ def pytest_configure(config: pytest.Config) -> None:
     if seeds is not None and seeds < 1:
         raise pytest.UsageError(f"--coterie-seeds {seeds}: a test needs at least one world")
     shrink = given("--coterie-shrink")
+    # Written this way round, it also refuses NaN.
     if shrink is not None and not shrink >= 0:
         raise pytest.UsageError(f"--coterie-shrink is {shrink}; it must be a number of seconds, 0 or more")
+    # The other fields stay: `coterie.testing.replay` sets its world before it starts this session.
     _options.current = replace(
         _options.current,
         seed=given("--coterie-seed"),

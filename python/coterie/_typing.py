@@ -20,6 +20,7 @@ Weights: TypeAlias = Mapping[Item, SupportsFloat] | Sequence[SupportsFloat]
 
 def check_int(name: str, value: object, least: int, most: int) -> None:
     """Raise a `ConfigError` unless a setting is an int within these bounds."""
+    # A bool is an int in Python, but as a count it is a mistake.
     if isinstance(value, bool) or not isinstance(value, int) or not least <= value <= most:
         raise ConfigError(f"{name} is {value!r}; it must be an int from {least:,} to {most:,}")
 
@@ -49,6 +50,7 @@ def weighed(
     items: Iterable[Item] | Mapping[Item, float], weights: Weights[Item] | None, kind: str
 ) -> list[tuple[Item, SupportsFloat]]:
     """Return pairs of an item and its unchecked weight. `kind` is what error messages call an item."""
+    # Each character would become an item.
     if isinstance(items, (str, bytes)):
         raise TypeError(f"{kind}s is one {type(items).__name__}, not several {kind}s; put it into a list")
     if isinstance(items, Mapping):

@@ -85,6 +85,7 @@ class CoterieError(Exception):
         return str(self.args[0]) if self.args else ""
 
     def __reduce__(self) -> tuple[Any, ...]:
+        # Without a call of `__init__`, so that it works for all subclasses, whatever their constructors take.
         return _rebuild, (type(self), self.args, self.__dict__.copy())
 
 

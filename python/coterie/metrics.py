@@ -230,6 +230,7 @@ def _reader(source: Source, name: str) -> _Reader:
             if name:
                 raise ConfigError("name= is for pools and balancers: a member has its own name")
             status = figures.read(source)
+            # Like a counter of Prometheus, the number of leader changes begins at 0.
             read = partial(_member, first_term=status["term"] if status else 0)
         case Pool() | AsyncPool() | Executor():
             read = partial(_pool, name=name)
@@ -239,6 +240,7 @@ def _reader(source: Source, name: str) -> _Reader:
             read = partial(_proxy, name=name)
         case _:
             raise refused("source", source, "a Member, a Pool, an Executor, a Balancer or a Proxy")
+    # A registry lives as long as the program, and must not keep a pool's processes alive.
     found = weakref.ref(source)
     return lambda: () if (living := found()) is None else read(living)
 
@@ -370,6 +372,7 @@ def _text(metric: _Metric) -> str:
 
 
 def _escaped(text: str) -> str:
+    # Backslashes first, or those of the other two replacements would be doubled.
     return text.replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\"")
 
 

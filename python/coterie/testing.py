@@ -158,9 +158,11 @@ def worlds(
     plan = Swarm() if faults is None else faults
     if isinstance(plan, Swarm):
         early = EARLY if plan.early is None else plan.early
+        # Fixed here, because a world would assume a run of 60 seconds.
         plan = replace(plan, horizon=plan._horizon(seconds), early=early)
     elif isinstance(plan, Iterator):
         plan = list(plan)  # the first world would use it up
+    # The trace keeps all steps of a short world, because `aimed` chooses among them.
     made = {"members": members, "faults": plan, "trace_rows": 2 * SHORT, **settings}
 
     def decorate(test: Callable[..., None]) -> Callable[..., None]:
@@ -178,6 +180,7 @@ def worlds(
             given = shown.bind(*arguments, **keywords).arguments
 
             def body(world: World) -> Any:
+                # So `world` may stand anywhere among the parameters, also after `self`.
                 call = inspect.BoundArguments(signature, OrderedDict(given, world=world))
                 return test(*call.args, **call.kwargs)
 
@@ -248,6 +251,7 @@ def replay(
             status = int(pytest.main([test, "-q", "-W", known], plugins=[_Alone()]))
     finally:
         _options.current = before
+    # Pytest catches the test's exception, so it comes back through the options.
     if wanted.failure is not None:
         raise wanted.failure
     if status != 0:
@@ -368,12 +372,15 @@ class _Test:
                 world.run(self.seconds)
             world.check()
         except TimeIsUp:
+            # The run was cut short for shrinking, and has not failed by then.
             return world, None
         except _NotRunError:
+            # A mistake in the test's definition, which no seed or shrinking would explain.
             raise
         except Exception as error:  # noqa: BLE001 - whatever a test raises is its failure
             return world, error
         except BaseException as error:
+            # `pytest.fail` raises no `Exception`, and is a failure all the same. Skips and Ctrl-C pass.
             outcomes = sys.modules.get("_pytest.outcomes")
             if outcomes is not None and isinstance(error, outcomes.fail.Exception):
                 return world, error
@@ -407,7 +414,10 @@ class _Test:
                 raise raised
         least = found.faults if found else plan
         until = found.seconds if found else length
+        # Recording is slow, so only the smallest run is recorded.
         small, again = self.attempt(seed, least, until, record=True)
+        # The smallest run's exception fits the events in the report, but only the same kind may replace the
+        # first.
         failure = raised if again is None or kind_of(again) != kind else again
         story = _Story(small)
         counts = small.statistics
@@ -421,6 +431,7 @@ class _Test:
             told.append(f"{counts['disturbed']} of {counts['sent']} messages met a fault")
         told += story.events()
         rest = f"seed={seed}, faults={source(least)}"
+        # Only a failure of the world itself has a time. For one of the test, an early end could be the cause.
         if small._failure() is not None:
             rest += f", seconds={seconds_above(until)!r}"
         here = _options.shown(_options.current.test)
@@ -428,6 +439,7 @@ class _Test:
         told += ["replay, after `import coterie.testing; from coterie import sim`:", f"  {line}"]
         if here:
             told.append(f"the whole world: pytest {shlex.quote(here)} --coterie-seed {seed}")
+        # The saved script starts in pytest's root folder, and the printed line in the current one.
         told += story.save("\n".join(told), f"coterie.testing.replay({_from_root()!r}, {rest})")
         failure.add_note("\n".join(told))
         raise failure

@@ -41,6 +41,7 @@ def read(text: str) -> Iterator[tuple[int, Mapping[str, Any]]]:
         record: dict[str, Any] = {}
         for name, place in places.items():
             cell = cells[place].strip() if place < len(cells) else ""
+            # In a required column, such a word is a name: a process may be called None.
             if cell.casefold() in MISSING and name not in REQUIRED:
                 cell = ""
             if not cell and name in REQUIRED:
@@ -52,11 +53,13 @@ def read(text: str) -> Iterator[tuple[int, Mapping[str, Any]]]:
             except ValueError as error:
                 raise ConfigError(f"line {line}, column {name!r}: {error}") from None
         yield line, record
+    # Only all times together show whether a mark separates decimals or thousands.
     times.check()
 
 
 def _table(text: str) -> tuple[Iterator[tuple[int, list[str]]], dict[str, int]]:
     """Return the rows below the header with their line numbers, and the place of each column."""
+    # The separator is the one with which some line splits into the required titles.
     for separator in ",;\t|":
         reader = csv.reader(text.splitlines(keepends=True), delimiter=separator)
         rows = ((reader.line_num, cells) for cells in reader)
@@ -111,7 +114,9 @@ class _Times:
     def read(self, cell: str) -> Decimal | datetime:
         if not (number := NUMBER.fullmatch(cell)):
             return _date(cell)
+        # Not a float, which would round nanoseconds since 1970, and could make operations overlap.
         value = Decimal(cell.replace(",", "."))
+        # Spreadsheets save a long number as 1.7E+18, without its last digits.
         if value and int(value.as_tuple().exponent) > 0:
             raise ValueError(f"{cell!r} was rounded; save the times as numbers with all their digits")
         may_be_thousands = re.fullmatch(r"[1-9]\d{0,2}[.,]\d{3}", cell)

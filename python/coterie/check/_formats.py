@@ -62,6 +62,8 @@ def columns_of_rows(rows: Iterable[Any], operation: type) -> Columns:
     columns: Columns = {name: [] for name in COLUMNS}
     appends = [columns[name].append for name in COLUMNS]
     for number, row in enumerate(rows):
+        # The usual case first: tests against abstract classes are slow, and a history may have millions of
+        # rows.
         if type(row) is operation:
             values = fields(row)
         else:
@@ -107,6 +109,7 @@ def columns_of_table(table: Any) -> Columns:
         column = columns.setdefault(name, [DEFAULTS.get(name)] * length)
         if len(column) != length:
             raise ConfigError(f"the column {name!r} has {len(column)} rows, and 'process' has {length}")
+    # In this order, because rows are built from the columns by position.
     return {name: columns[name] for name in COLUMNS}
 
 
@@ -130,6 +133,7 @@ def _is_missing(value: Any) -> bool:
 
 def without_empty_cells(columns: Columns) -> Columns:
     """In a table of texts, as `csv.DictReader` reads it, replace empty cells by the default values."""
+    # If the times are no texts, the table has types, and an empty text is a real value.
     if not any(isinstance(time, str) for time in columns["start"]):
         return columns
     return {
@@ -140,6 +144,7 @@ def without_empty_cells(columns: Columns) -> Columns:
 
 def ranked(times: Sequence[Any]) -> Sequence[Any]:
     """Return numeric times as they are, and all other times (datetimes, fractions, texts) as their ranks."""
+    # The check needs only the order of the times, and the core takes only numbers.
     if all(time is None or isinstance(time, int | float) for time in times):
         return times
     read = [_time(time) for time in times]
@@ -177,6 +182,7 @@ def to_json(columns: Columns) -> str:
             if name not in DEFAULTS or value != DEFAULTS[name]
         }
         try:
+            # NaN and Infinity are not JSON, and other programs could not read them.
             lines.append(json.dumps(record, default=_encoded, allow_nan=False))
         except (TypeError, ValueError) as error:
             raise ConfigError(f"record {number} cannot be written as JSON: {error}") from error
@@ -185,6 +191,7 @@ def to_json(columns: Columns) -> str:
 
 def _encoded(value: Any) -> dict[str, Any]:
     if isinstance(value, set | frozenset):
+        # Sorted, so that equal histories give equal text; by `repr`, because the types may be mixed.
         return {"$set": sorted(value, key=repr)}
     if isinstance(value, bytes):
         return {"$bytes": value.hex()}
@@ -223,6 +230,7 @@ def _from_array(text: str) -> Sequence[Mapping[str, Any]]:
 def _decoded(value: dict[str, Any]) -> Any:
     match value:
         case {"$set": list(members), **rest} if not rest:
+            # Tuples were written as lists, which cannot be in a set.
             return frozenset(tuple(member) if isinstance(member, list) else member for member in members)
         case {"$bytes": str(digits), **rest} if not rest:
             return bytes.fromhex(digits)

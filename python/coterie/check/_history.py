@@ -117,6 +117,7 @@ class History(Sequence[Operation]):
             self._places = operations._places
             return
         is_table = isinstance(operations, Mapping) or hasattr(operations, "columns")
+        # A text is iterable, and would be reported as a malformed first record.
         if isinstance(operations, str) or not (is_table or isinstance(operations, Iterable)):
             raise ConfigError(
                 f"expected operations or columns, not {type(operations).__name__}; a text or a file is read with "
@@ -127,6 +128,7 @@ class History(Sequence[Operation]):
         else:
             self._columns = _formats.columns_of_rows(operations, Operation)
         columns = self._columns = _formats.without_empty_cells(self._columns)
+        # Starts and ends are ranked together, because they are compared with each other.
         times = [*columns["start"], *columns["end"]]
         ranks, count = _formats.ranked(times), len(columns["start"])
         starts, ends = list(ranks[:count]), list(ranks[count:])
@@ -302,6 +304,7 @@ class History(Sequence[Operation]):
         return f"History({len(self)} operations)"
 
     def __reduce__(self) -> tuple[Any, ...]:
+        # The compiled table is built again from the columns.
         return type(self), (self._columns,)
 
 

@@ -43,11 +43,13 @@ def _operations(events: Sequence[Event]) -> Sequence[Mapping[str, Any]]:
     pending: dict[int, dict[str, Any]] = {}
     time = 0
     for event in events:
+        # Events on one line must keep their order, or their operations would overlap.
         time = max(event.line, time + 1)
         process = event.process
         if event.kind == "invoke":
             if process in pending:
                 raise ConfigError(f"line {event.line}: process {process} has not finished its last operation")
+            # The outcome stays unknown unless the log says otherwise, as when it ends early.
             record = {
                 "process": process,
                 "operation": event.operation,
@@ -66,6 +68,7 @@ def _operations(events: Sequence[Event]) -> Sequence[Mapping[str, Any]]:
 
 
 def _answer(record: dict[str, Any], time: int, event: Event) -> None:
+    # The operation may take effect at any later time, so it gets no end.
     if event.kind == "info":
         return
     record["end"] = time
@@ -78,6 +81,7 @@ def _answer(record: dict[str, Any], time: int, event: Event) -> None:
         # A swap that fails without an error has returned a result: the value was not the expected one.
         record["result"] = event.kind == "ok"
     elif record["operation"] in _READS:
+        # Jepsen reports what was read as the value of the completion.
         record["result"], record["value"] = event.value, None
     elif record["operation"] == "txn":
         record["result"] = event.value
@@ -96,6 +100,7 @@ def _is_independent(events: Sequence[Event]) -> bool:
         return False
     reads = [event for event in asked if event.operation in _READS]
     swaps = [event for event in asked if event.operation == "cas"]
+    # Pairs alone prove nothing, because a swap's value is one anyway. Only a read of [key nil] does.
     return (
         bool(reads)
         and all(event.value[1] is None for event in reads)
@@ -112,6 +117,7 @@ def _of_key(event: Event) -> Event:
         return replace(event, key=event.value[0], value=event.value[1])
     if event.kind == "invoke":
         raise ConfigError(f"line {event.line}: {event.value!r} is not a pair [key value]")
+    # A completion with an error may have another value. Its operation has the key already.
     return event
 
 
@@ -219,6 +225,7 @@ class _values:  # noqa: N801 - it is called like a generator
         return self
 
     def __next__(self) -> tuple[int, Any]:
+        # A stack and no recursion, so that deep nesting cannot exceed Python's limit.
         opened: list[_Open] = []
         whole = _Open("", self._line, [])
         while not whole.items:
@@ -279,6 +286,7 @@ def _closed(found: _Open) -> Any:
 
 def _text(line: int, token: str) -> str:
     try:
+        # EDN escapes as JSON does, but allows line breaks in a string.
         return str(json.loads(token, strict=False))
     except ValueError as error:
         raise ConfigError(f"line {line}: {token[:40]} is not an EDN string: {error}") from error

@@ -34,6 +34,7 @@ class _Word:
         return f"check.{self._name}"
 
     def __reduce__(self) -> str:
+        # For pickle, a text is the name of a global in this module.
         return self._name
 
 
@@ -393,6 +394,7 @@ def choose(model: Any) -> Chosen:
         if isinstance(model, Counter) and not isinstance(model.initial, int):
             raise ConfigError(f"initial is {model.initial!r}; a counter begins with an int")
         return Chosen(model._kind, model._settings, model._kind)
+    # A class has the two methods, too, and would pass for a model.
     if isinstance(model, type) or not isinstance(model, Model):
         hint = "; make an object of it" if isinstance(model, type) else ""
         raise ConfigError(f"{model!r} is not a model: a model needs initial() and step(){hint}")

@@ -81,6 +81,8 @@ class Recording:
         if kind is None:
             self._end("ok")
         else:
+            # Unknown is the safe choice: calling an operation failed that took effect would give a false
+            # violation.
             self._end("fail" if issubclass(kind, self._failures) else "unknown")
 
 
@@ -142,6 +144,7 @@ class Recorder:
         Recording
             The context manager, with methods to record the outcome.
         """
+        # The fields are those of `Operation`, in order. The outcome is unknown until the operation ends.
         return Recording(self, [process, operation, value, None, None, None, "unknown", key], self._failures)
 
     def history(self) -> History:
@@ -167,6 +170,7 @@ class Recorder:
         # Copy first: what is added to the result after the end of the operation must not be part of it.
         result = _copied(result)
         now = self._clock()
+        # Under the lock, so that `history` never sees an outcome without its result and its end.
         with self._lock:
             row[3], row[6] = result, outcome
             row[5] = None if outcome == "unknown" else now

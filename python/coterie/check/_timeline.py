@@ -50,6 +50,7 @@ def bars(
     operations: Sequence[Operation], roles: Sequence[str], times: Sequence[tuple[Any, Any]]
 ) -> list[Bar]:
     """Assign lanes and columns to operations, which are sorted by their starts. ``times`` are numbers."""
+    # At equal times a start comes before an end, because such operations overlap.
     marks = sorted({(start, 0) for start, _ in times} | {(end, 1) for _, end in times if end is not None})
     column = {mark: place for place, mark in enumerate(marks)}
     made = []
@@ -60,6 +61,7 @@ def bars(
         last = None if end is None or role == "perhaps" else column[end, 1]
         own = taken[operation.process]
         until = len(marks) if last is None else last
+        # A process needs another lane if it goes on after an operation without an end.
         row = next((row for row, busy in enumerate(own) if busy < first), len(own))
         if row == len(own):
             own.append(until)
@@ -131,6 +133,7 @@ def svg(made: Sequence[Bar], *, title: str, origin: Any = None) -> str:
     y = TOP + LANE * lanes + 14
     free = 0.0
     for x, text in sorted(ticks.items()):
+        # A time that would cover the one before it is left out.
         if x >= free:
             parts.append(f'<text class="time" x="{x:.1f}" y="{y}">{escape(text)}</text>')
             free = x + CHARACTER * len(text) + 8

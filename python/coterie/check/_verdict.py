@@ -115,6 +115,7 @@ class Verdict:
     def _conflict(self) -> tuple[list[int], list[Role], bool]:
         if self._part is None:
             return [], [], True
+        # On first use, because reducing the conflict takes further searches.
         if self._found is None:
             kind, settings, _ = self._chosen
             found = self._history._table._conflict(self._part, kind, settings, *self._limits)
@@ -212,6 +213,7 @@ def _words(verdict: Verdict, name: str, count: int) -> str:
     if is_long:
         lines.append(f"  … the attribute `conflict` has all of them; these are the last {SHOWN}:")
     for number, (operation, role) in enumerate(zip(operations, roles, strict=True), start=1):
+        # The operation that cannot be explained is always shown.
         if number <= len(operations) - SHOWN and number != last:
             continue
         until = f"to {operation.end}" if operation.end is not None else "on"
@@ -246,6 +248,7 @@ def _order(operations: Sequence[Operation], roles: Sequence[Role]) -> str:
     places = range(len(operations))
 
     def precedes(one: int, two: int) -> bool:
+        # Such an operation may take effect at any later time, so its end orders nothing.
         return roles[one] != "perhaps" and ends[one] is not None and ends[one] < starts[two]
 
     pairs = [
@@ -337,6 +340,7 @@ def linearizable(
     chosen = choose(model)
     if not isinstance(history, History):
         history = History(history)
+    # Written this way round, it also refuses NaN.
     if not timeout > 0:
         raise ConfigError(f"timeout: seconds must be more than 0, not {timeout!r}")
     if not 0 < memory_limit < 1 << 63:

@@ -552,6 +552,7 @@ class Swarm:
             # One lost message finds most bugs. If many were lost, nothing of the protocol would be left to test.
             rate = 0.1 + 0.3 * random.unit() * random.unit()
             on = Links(process(), process())
+            # The lowest bit is set, because the key 0 stands for the position in the plan.
             return kind(rate=rate, on=on, start=start, length=horizon, key=random.word() | 1, **settings)
 
         if random.below(8) > 0:
@@ -579,6 +580,7 @@ class Swarm:
             )
 
     def _horizon(self, seconds: float) -> float:
+        # The last sixth has no new faults, so that the protocol can show that it recovers.
         return seconds * 5 / 6 if self.horizon is None else self.horizon
 
 
@@ -590,6 +592,8 @@ def aimed(trace: Trace, seed: int) -> Fault | None:
     inputs = [row for row in trace if row.verb in {"receive", "request", "expire"}]
     if not inputs:
         return None
+    # Six choices for each input: three crash its process, and the others delay, lose or repeat its message.
+    # An input that is no message can only be met by a crash.
     # Multiples of the square root of 2 spread evenly, and independently of the choice in `Swarm._early`.
     number = seed_of(seed * 0x6A09_E667_F3BC_C908) * 6 * len(inputs) >> 64
     row, kind = inputs[number // 6], number % 6
@@ -646,6 +650,7 @@ def plan_of(
 
 def healed_at(plan: Faults, members: int) -> float:
     """Return from when on a quorum has no more faults; inf if the plan does not end with its healing."""
+    # Only the last one counts, because faults after a `Heal` in the plan still begin.
     last = plan[-1] if plan else None
     if isinstance(last, Heal) and (not last.core or 2 * len(last.core) > members):
         return last.start
@@ -655,4 +660,5 @@ def healed_at(plan: Faults, members: int) -> float:
 def seed_of(seed: int) -> int:
     if isinstance(seed, bool) or not isinstance(seed, int):
         raise ConfigError(f"seed is {seed!r}; it must be an int")
+    # Any int is a seed, also a negative one, but the core takes 64 bits.
     return seed % (1 << 64)

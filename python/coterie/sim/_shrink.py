@@ -100,10 +100,12 @@ def kind_of(error: BaseException) -> tuple[str, ...]:
 
 
 def _pattern(text: str) -> str:
+    # Ids, terms and times differ between two runs that fail for the same reason.
     return re.sub(r"[\w.\\]*\d[\w.\\]*", "#", text)
 
 
 def _place(error: BaseException) -> tuple[str, ...]:
+    # The innermost frame is the line that has raised, such as the failed `assert`.
     frames = traceback.extract_tb(error.__traceback__)
     return (frames[-1].filename, str(frames[-1].lineno)) if frames else ()
 
@@ -132,12 +134,14 @@ def smallest(
 
     def fails(plan: Iterable[Fault], within: float) -> World | None:
         world, raised = attempt(Faults(plan), within)
+        # Another kind of failure does not count, or shrinking could slip to a different bug.
         return world if raised is not None and kind_of(raised) == kind else None
 
     def trial(plan: Sequence[Fault], within: float) -> float | None:
         nonlocal begun, end
         # The first run repeats the failing one. It always runs, because its result is needed.
         if begun and monotonic() > end:
+            # This tells the compiled search to end with the smallest run so far.
             raise StopIteration
         begun = True
         try:
@@ -157,6 +161,7 @@ def smallest(
 
     found = _coterie.sim_shrink(tuple(faults), seconds, trial)
     if found is None:
+        # After Ctrl-C in the first run, nothing shows that the failure cannot be repeated.
         return Smallest(faults, seconds, 0, exhausted=False) if end < 0 else None
     plan, at, trials, exhausted = found
     world = fails(plan, at)
@@ -183,6 +188,7 @@ def source(value: object) -> str:
         name = getattr(value, "__qualname__", type(value).__qualname__)
         if getattr(value, "__module__", None) == "coterie.raft":
             return f"raft.{name}"
+        # A lambda or a local function has no name that the printed line could use.
         return name if name.isidentifier() else "factory"
     return repr(value)
 

@@ -124,6 +124,7 @@ class Trace(Sequence[Row]):
         before: Mapping[str, list[Any]] | None = None,
         violation: tuple[int, float, int, str] | None = None,
     ) -> None:
+        # In the order of the fields of `Row`, because rows are built by position.
         self._columns = {name: list(columns[name]) for name in COLUMNS}
         self._before = {name: list(before[name]) if before else [] for name in COLUMNS}
         self._violation = violation

@@ -85,6 +85,8 @@ class Clients:
     def _arguments(self) -> tuple[int, float, list[str], int, float, tuple[bool, bool]]:
         does = set(self.operations)
         orders = ("transfer" in does, "change" in does)
+        # Sorted, because the order of a set of strings differs between processes, and the run would differ
+        # with it.
         return self.count, self.rate, sorted(does & _OPERATIONS), self.keys, self.timeout, orders
 
 
@@ -209,6 +211,8 @@ class World(_coterie.SimWorld):
                 "membership cannot be combined with clients: with clients, all members begin as voters"
             )
         given = {"latency": latency, "sync": sync, "skew": skew}
+        # If the voters change, a quorum that was drawn beforehand may be none in the end, so all members must
+        # heal.
         changes = clients is not None and "change" in clients.operations
         plan = plan_of(faults, seed_of(seed), members, 60.0, 0.0, everybody=changes)
         world = super().__new__(
@@ -309,6 +313,7 @@ class World(_coterie.SimWorld):
         __tracebackhide__ = True
         end = self.now + _span(seconds)
         while not predicate(self):
+            # While a failure is shrunk, time stops at `_until`, and this loop would never end.
             if self.now >= min(end, self._until):
                 return False
             self._advance(min(self.now + every, end))
@@ -325,6 +330,7 @@ class World(_coterie.SimWorld):
         end = min(end, self._until)
         if self._violated is not None:
             raise self._violated
+        # The compiled world knows nothing of the user's invariants, so it runs from one check to the next.
         while self._invariants:
             following = min(self._invariants, key=lambda invariant: invariant.due)
             if following.due > end:
@@ -347,6 +353,7 @@ class World(_coterie.SimWorld):
             cause, detail = error, f"{type(error).__name__}: {error}"
         trace = self.trace
         trace._violation = (self.steps, self.now, 0, f"{invariant.name}: {detail}")
+        # Kept, so that the world stays at its failure even if the caller catches the exception.
         self._violated = InvariantViolated(
             f"seed {self.seed}, step {self.steps}, {self.now:.6f} s: {invariant.name}: {detail}",
             seed=self.seed,
@@ -456,6 +463,7 @@ class World(_coterie.SimWorld):
             raise ConfigError(
                 f"the failure could not be repeated: {OUTSIDE}; coterie.sim.replay finds the place"
             )
+        # Recording is slow, so only the smallest run is recorded.
         world = self._again(found.faults, record=True)
         again = world._replay_calls(self._calls, found.seconds)
         line = self._line(found.faults, found.seconds)
@@ -539,6 +547,7 @@ class World(_coterie.SimWorld):
             self._inject((Crash(node=node, key=node),))
             return
         self._calls.append((self.now, verb, (node,)))
+        # The world cannot know when the user will undo this, so it no longer demands progress.
         self._expect_progress(inf)
         self._act(verb, node)
 
@@ -744,10 +753,12 @@ def replay(build: Callable[[], World], seconds: float) -> str:
     runs = []
     for _ in range(2):
         world = build() if callable(build) else None
+        # The same object twice would always agree with itself.
         if not isinstance(world, World) or world in runs:
             raise ConfigError(
                 "build must be a function that creates a new world, such as `lambda: sim.World(…)`"
             )
+        # A failure is part of the run, and the digest covers the run up to there.
         with suppress(InvariantViolated):
             world.run(seconds)
         runs.append(world)
@@ -784,6 +795,7 @@ def _taking_id(factory: Callable[..., Any]) -> Callable[[int], Any]:
         needed = ", ".join(signature.parameters)
         raise ConfigError(f"{name}({needed}) needs more than the id of the member; {advice}") from None
     parameter = signature.parameters[given]
+    # A parameter such as `timeout=0.5` would silently get 1, 2, 3.
     if given != "id" and parameter.default is not None and parameter.default is not parameter.empty:
         default = f"{given}={parameter.default!r}"
         raise ConfigError(f"{name} would get the id of the member instead of `{default}`; {advice}")

@@ -165,8 +165,10 @@ class Ledger(Group):
             Fewer than two thirds of the nodes run and are honest. The entry is written once enough of them are.
         """
         place = self._honest()[0]
+        # The number keeps equal entries apart.
         self._count += 1
         height = self._members.append(place + 1, self._count, entry)
+        # Comparing the last blocks is cheap, and the whole chains are compared only if those differ.
         if len({self._members.last(place + 1) for place in self._honest()}) > 1:
             _ = self.blocks  # raises unless some nodes are only late
         if height is None:
@@ -191,6 +193,7 @@ class Ledger(Group):
         chains = [(self._names[place], self._chain(place)) for place in self._honest()]
         longest, most = max(chains, key=lambda chain: len(chain[1]))
         for name, chain in chains:
+            # A shorter chain is no conflict, as long as it is the beginning of the longest.
             for one, other in zip(chain, most, strict=False):
                 if one != other:
                     raise InvariantViolated(
@@ -307,8 +310,10 @@ class Ledger(Group):
             Honest nodes have different final blocks.
         """
         count = len(self.blocks)
+        # From a node that has the longest chain, with the signatures that make its last block final.
         rows, last = next(rows for rows in map(self._rows, self._honest()) if len(rows[0]) == count)
         members = list(zip(self._names, self._members.keys(), strict=True))
+        # Without the count, a file whose last lines are cut off would look like a shorter ledger.
         first = [members, count, last]
         lines = [dict(zip(_FIRST, [_checksum(_line(first)), *first], strict=True))]
         lines += [dict(zip(_BLOCK, row, strict=True)) for row in rows]
@@ -440,6 +445,7 @@ def verify_ledger(path: str | PathLike[str]) -> list[LedgerBlock]:
         blocks.append(_block(row, names))
     if len(blocks) != count:
         raise damaged(len(blocks) + 1, f"is missing: there were {count}")
+    # The last block has the hash of the one before, and so on. If it is final, all are.
     if before is not None and not keys.is_final(before[0], before[1], last):
         raise damaged(count, "is not final: the signatures in the first line do not belong to it")
     return blocks

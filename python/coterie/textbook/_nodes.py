@@ -104,6 +104,7 @@ class Node:
             if other_node._told is _NOTHING or other_node._told != new_data:
                 other_node.update_data(new_data)
             before = self.data
+            # The core compares versions only; the values stay in Python.
             if other_node._core.tell(self._core) is not None:
                 self.data = other_node.data
                 if self.data != before:
@@ -139,6 +140,7 @@ class Node:
             is_new = other_node not in self._known
             if is_new:
                 known = [*self._known, *other_node._known]
+                # All share one list, so that each takes part in the elections of the whole group.
                 for node in known:
                     node._known = known
             if is_new or other_node.weight != new_weight:
@@ -211,12 +213,14 @@ _NOTHING: Any = object()
 
 def _elect(nodes: Sequence[Node]) -> Node | None:
     """Let the running nodes elect the heaviest of them; return None if fewer than a majority are running."""
+    # The core gets ranks, so that any comparable weights work.
     order = sorted({node.weight for node in nodes})
     core = TextbookElection([order.index(node.weight) for node in nodes], 0)
     for place, node in enumerate(nodes, 1):
         if not node.running:
             core.crash(place)
     elected = core.elect()
+    # Each election runs in a new core, whose terms begin anew.
     before = max(node.term for node in nodes)
     leader = None if elected is None else nodes[elected[0] - 1]
     for node in nodes:
@@ -351,6 +355,7 @@ class DistributedSystem:
         for place, node in enumerate(self.nodes):
             if not node.running:
                 group.crash(place)
+        # Counting has chosen the value, and Paxos makes a majority agree on it.
         decided = group.propose(winner)
         for node in running:
             node.votes = [node.votes[0], *votes] if node.voted else votes
@@ -455,6 +460,7 @@ class _Copies:
         self._values[self._written] = value
         if not self._core.write(self._view[0], self._written):
             raise UnavailableError("the value could not be copied to all backups")
+        # All running nodes have the new number now, so older values are no longer read.
         self._values = {self._written: value}
         self._copy()
 
@@ -462,6 +468,7 @@ class _Copies:
         """Make the running nodes the view. The primary comes from the previous view, so it has the data."""
         nodes = self._system.nodes
         view = [place for place, node in enumerate(nodes, 1) if node.running]
+        # A node that was stopped may have missed writes. Before the first view, there were none.
         able = [place for place in self._view or view if place in view]
         if not able:
             raise UnavailableError("no node that is running has the data")

@@ -126,6 +126,7 @@ class Paxos(Group):
         """
         numbered = []
         for place, value in proposals:
+            # The core agrees on the number of a value, so that values may be any objects.
             self._values.append(value)
             number = len(self._values)
             numbered.append((place + 1, number))
@@ -312,6 +313,7 @@ class PaxosAcceptor:
             Fewer than a majority of the nodes accepted the chosen value without an exception.
         """
         values = enumerate(request)
+        # Each value is proposed by one of the members, and there may be more values than members.
         chosen = self._group.propose_all([(place % len(self.nodes), value) for place, value in values])
         self._accepted = [chosen for node in self.nodes if _accepts(node, chosen)]
         if 2 * len(self._accepted) <= len(self.nodes):

@@ -104,6 +104,7 @@ class Raft(Group):
     def voted_for(self) -> Any:
         """The node that a majority has elected in the current term; None if there is none."""
         leader = self._world.leader
+        # A leader that is cut off may still lead in an earlier term.
         is_current = leader is not None and self._world.nodes[leader].term == self.current_term
         return self.leader if is_current else None
 
@@ -217,6 +218,7 @@ class Raft(Group):
         command = str(len(self._commands)).encode()
         self._commands[command] = value
         end = self._world.now + TIMEOUT
+        # A refused command is in no log, so proposing it again cannot append it twice.
         while (index := self._propose(command)) is None:
             if self._world.now >= end:
                 raise UnavailableError(f"no leader accepted the value within {TIMEOUT:.0f} simulated seconds")
@@ -230,6 +232,7 @@ class Raft(Group):
         leader = self._world.leader
         if leader is None:
             return None
+        # A deadline is a time on the member's own clock, which differs from the world's.
         deadline = self._world.clock(leader) + TIMEOUT
         asked = self._world.request(leader, requests.Propose((command,), deadline))
         self._world.run_until(lambda world: world.answer(asked) is not None, TIMEOUT)

@@ -40,6 +40,7 @@ class _Machines:
         self._alarms: dict[str, float] = {}
         self._sent: list[Sent] = []
         self._logs: dict[int, list[Any]] = {place: [] for place in everybody[places]}
+        # Without pre-votes, the first message is RequestVote, as in the Raft paper.
         self._machines = {place: Node(place, pre_vote=False) for place in self._logs}
         for place, machine in self._machines.items():
             self._act(machine, machine.start(self._now, seed=place))
@@ -49,6 +50,7 @@ class _Machines:
         """Do what a machine asks for: keep its messages, its alarms and the committed values."""
         for effect in [*effects, *machine.flush(self._now)]:
             match effect:
+                # A machine learns that its records are durable when its promise to itself comes back.
                 case protocol.Promise(to, message) if to == machine.id:
                     self._act(machine, machine.receive(self._now, to, message))
                 case protocol.Send(to, message) | protocol.Promise(to, message):
@@ -142,6 +144,7 @@ class RaftLeader(_Machines):
                 tell(node, "receive_vote", self.nodes[0])
             if self._value is not None:
                 propose = requests.Propose((_encoded(self._value),))
+                # Proposed once, even if this node is elected again.
                 self._value = None
                 self._act(self._machine, self._machine.request(self._now, 1, propose))
 

@@ -111,6 +111,7 @@ class Diagram:
             # Some invariants are checked only at intervals, so a violation can be later than the last row.
             end = told.end if mark is None else max(told.end, mark[1])
         end = float(end)
+        # Written this way round, it also refuses NaN.
         if not start <= end:
             raise ConfigError(f"start is {start!r} and end is {end!r}; start must not be after end")
         if step is not None:

@@ -26,10 +26,13 @@ class Axis:
     """Maps times to horizontal positions between two borders."""
 
     def __init__(self, times: Iterable[float], left: float, right: float, *, linear: bool) -> None:
+        # Whole nanoseconds, as in the world, so that rounding errors make no gaps.
         self.times = sorted({round(time / NANOSECOND) for time in times})
         self.left, self.right = left, right
         gaps = [after - before for before, after in pairwise(self.times)]
+        # The median, because a few long waits would dominate the mean.
         typical = median(gaps) if gaps else 1
+        # The constant keeps even the closest events apart.
         widths = [float(gap) if linear else 0.7 + log1p(gap / typical) for gap in gaps]
         scale = (right - left) / sum(widths) if widths else 0.0
         self.places = list(accumulate((width * scale for width in widths), initial=left))
@@ -102,6 +105,7 @@ def roundest(low: float, high: float, middle: float) -> int:
         nearest = round(middle / step) * step
         if low <= nearest <= high:
             return nearest
+        # Rounds up in whole numbers, which stay exact where floats would not.
         above = -(-int(low) // step) * step
         if low <= above <= high:
             return above

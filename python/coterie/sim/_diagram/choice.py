@@ -92,6 +92,7 @@ def telling(
     shapes = [shape_of(item) for item in items]
     counts = Counter(shapes)
     most = log(len(items) + 1)
+    # Distances count events and not seconds, like the axis.
     moments = [item.at for item in items]
     turning = [bisect(moments, time) for time in times]
     marked = None if mark is None else bisect(moments, mark[1])
@@ -107,6 +108,7 @@ def telling(
         value += 10.0 * max((1.0 - distance / NEAR for distance in near if distance < NEAR), default=0.0)
         if marked is not None:
             value += 20.0 * max(0.0, 1.0 - abs(marked - place) / (2 * NEAR))
+        # The last digits of a logarithm may differ between platforms, and must not change the picture.
         return round(value, 6)
 
     # Of equally informative events, take the last ones: they are neighbours, and so show a whole exchange.

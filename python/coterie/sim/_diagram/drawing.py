@@ -124,6 +124,8 @@ class Drawing:
 
     def all(self, *, alone: bool) -> str:
         """Return the whole picture."""
+        # The order of these steps matters. Labels that are placed first keep their room, and the legend comes
+        # last, because it lists only what was drawn.
         behind = [*self.grid(), *self.draw_bands(), *self.draw_lives(), *self.draw_parts()]
         front = [*self.draw_moments(), *self.draw_mark()]
         labels = [*self.label_parts(), *self.label_bands()]
@@ -131,6 +133,7 @@ class Drawing:
         names = [*self.label_messages()]
         below = [*self.strip(), *self.explain()]
         height = round(self.bottom + self.below)
+        # The style of an inline picture applies to the whole page, so each rule is limited to this class.
         style = (STYLE + ALONE if alone else STYLE).replace("&", f".{SCOPE}")
         count = len(self.choice.nodes)
         said = f"Space-time diagram of {count} process{'' if count == 1 else 'es'}"
@@ -138,6 +141,7 @@ class Drawing:
             f'<svg xmlns="http://www.w3.org/2000/svg" class="{SCOPE}" role="img" aria-label="{said}" '
             f'width="{self.width}" height="{height}" viewBox="0 0 {self.width} {height}"><style>{style}</style>'
         )
+        # In SVG, later elements cover earlier ones.
         parts = (*behind, *middle, *front, *names, *labels, *below)
         return "\n".join((head, *parts, "</svg>"))
 
@@ -165,6 +169,7 @@ class Drawing:
     def draw_parts(self) -> Iterator[str]:
         for part in self.choice.parts:
             x, to = self.x(part.start), self.x(part.end)
+            # Matches "Candidate" and "PreCandidate".
             kind = "f" if part.leads else "k" if "andidate" in part.role else ""
             if part.leads:
                 self.legend["leads"] = "leader"
@@ -180,6 +185,7 @@ class Drawing:
 
     def label_parts(self) -> Iterator[str]:
         told: dict[int, int] = {}
+        # Leaders come first, so that their labels get the room.
         for part in sorted(self.choice.parts, key=lambda part: (not part.leads, part.start)):
             leads, stands = part.leads, "andidate" in part.role
             words = f"leads term {part.term}" if leads else f"term {part.term}"
@@ -196,6 +202,7 @@ class Drawing:
 
     def draw_bands(self) -> Iterator[str]:
         for band in self.choice.bands:
+            # At least two pixels, so that a short fault can be seen.
             x, to = self.x(band.start), max(self.x(band.end), self.x(band.start) + 2)
             title = f"{band.label}, {spanned(band.start, band.end)}"
             if band.kind == "Heal":
@@ -219,6 +226,7 @@ class Drawing:
     def runs(self, band: Band) -> list[list[int]]:
         """Return the vertical positions of the processes that a fault affects, grouped by neighbours."""
         places = sorted(place for place, node in enumerate(self.choice.nodes) if node in band.nodes)
+        # Within a run of neighbours, a place and its index differ by the same number.
         runs = groupby(enumerate(places), key=lambda pair: pair[1] - pair[0])
         return [[self.y[self.choice.nodes[place]] for _, place in run] for _, run in runs]
 
@@ -253,6 +261,7 @@ class Drawing:
             return
         step, at, node, words = self.choice.mark
         x = self.x(at)
+        # The text runs towards the middle, so that it stays inside the picture.
         anchor = "end" if x > self.width / 2 else "start"
         yield "<g>"
         yield f"<title>{clean(f'step {step}, {told(at)}: {words}')}</title>"
@@ -306,6 +315,7 @@ class Drawing:
             since = self.x(self.clip(message.promised))
             extra += f'<path class="v" d="M{since:.1f} {y - 3:.1f}H{x:.1f}"/><path class="s" d="M{x - 2.5:.1f} {y - 2.5:.1f}h5v5h-5z"/>'
         line = f"M{x:.1f} {y:.1f}L{to:.1f} {down:.1f}"
+        # The second, wide and transparent line makes the tooltip easier to hit.
         path = f'<path d="{line}"/>{extra}<path class="t" d="{line}"/>'
         return titled(" ".join(kinds), self.title(message), path)
 
@@ -379,6 +389,7 @@ class Drawing:
         if message.fate == "lost" and message.arrived == message.sent:
             to, down = self.nowhere(message)
         parts = max(round(abs(down - y) / ROW), 1)
+        # Between two processes' lines, as near to the middle of the arrow as there is room.
         for part in sorted(range(parts), key=lambda part: abs(part + 0.5 - parts / 2)):
             share = (part + 0.5) / parts
             at, level = x + (to - x) * share, y + (down - y) * share + 4
@@ -398,6 +409,7 @@ class Drawing:
         size = max((self.axis.right - self.axis.left) / 120, 6.0)
         bars = Counter(int((self.x(self.clip(item.at)) - self.axis.left) / size) for item in left_out)
         for place, count in sorted(bars.items()):
+            # By the square root, so that a single event shows beside a hundred.
             x, height = self.axis.left + place * size, min(2 + 2.5 * sqrt(count), 22)
             bar = f'<rect class="bar" x="{x:.1f}" y="{base - height:.1f}" width="{size - 1:.1f}" height="{height:.1f}" data-count="{count}"/>'
             yield titled("", f"{count} more here", bar)
@@ -505,6 +517,7 @@ def crossed(x: float, y: float, size: float) -> str:
 
 def pointed(x: float, y: float, to: float, down: float) -> str:
     """Return the head of an arrow."""
+    # An arrow that is cut at the border can have no length.
     length = hypot(to - x, down - y) or 1.0
     east, south = (to - x) / length, (down - y) / length
     back, side = 7.0, 2.9

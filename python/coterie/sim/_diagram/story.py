@@ -180,6 +180,7 @@ class Reader:
 
     def state(self, row: Row, *, told: bool = False) -> None:
         """Read a row that changes a lasting state. `told` is false for earlier rows, which are not drawn."""
+        # A state from before the trace is drawn from its beginning on.
         node, at = row.node, max(row.at, self.story.start)
         if row.verb == "become" and node is not None:
             self.ends(node, at)
@@ -191,11 +192,13 @@ class Reader:
         elif row.verb == "begin":
             self.begin(row, at)
         elif row.verb == "end":
+            # The rows for the beginning and the end of a fault have the same text.
             open_ = next((band for band in self.bands if band.words == row.text), None)
             if open_ is not None:
                 self.close(open_, at)
 
     def start(self, row: Row, node: int, at: float, *, told: bool) -> None:
+        # For starts and crashes, the fingerprint is the number of the process's start.
         life = int(row.fingerprint, 16)
         # A process that cannot read its journal stays down, and the number of its starts does not increase.
         begins = life > self.life.get(node, 0)
@@ -209,6 +212,7 @@ class Reader:
     def crash(self, row: Row, node: int, at: float, *, told: bool) -> None:
         self.ends(node, at)
         lives = self.story.lives
+        # If its start is not in the trace, the process was up from the beginning.
         since = self.up.pop(node, self.story.start if node not in lives else None)
         self.life[node] = int(row.fingerprint, 16)
         lives.setdefault(node, [])
@@ -229,6 +233,7 @@ class Reader:
         sent = row.at if row.sent is None else row.sent
         message = Message(peer, node, sent, row.at, "received", row.text, self.place)
         found, message.promised = self.left(peer, node, row.text, sent)
+        # A world that does not record has no texts, only fingerprints.
         key = (peer, node, sent, row.text or row.fingerprint)
         # A process may send equal messages twice. A message with a recorded send is no duplicate.
         message.again = node != peer and key in self.arrived and not found
@@ -239,7 +244,9 @@ class Reader:
         node, peer = row.node, row.peer
         if node is None or peer is None:
             return
+        # The row belongs to the process where the message was lost: the sender, or else the receiver.
         sender, receiver, sent = (node, peer, row.at) if row.sent is None else (peer, node, row.sent)
+        # Without the reason for the loss, the text is that of the row in which the message was sent.
         said = re.sub(r"^(damaged|receiver down): ", "", row.text)
         _, promised = self.left(sender, receiver, said, sent)
         message = Message(sender, receiver, sent, row.at, "lost", row.text, self.place, promised)
@@ -252,6 +259,7 @@ class Reader:
         Returns whether it was found, and, for a promise, when it was made.
         """
         waiting = self.sent[sender, receiver, words]
+        # A promise leaves only after the disk has synced, so it was made before it was sent.
         fitting = (
             place for place, (at, promise, _) in enumerate(waiting) if at == sent or (promise and at < sent)
         )
@@ -279,6 +287,7 @@ class Reader:
     def heal(self, core: frozenset[int], at: float) -> None:
         self.healed |= core
         for band in list(self.bands):
+            # A fault of links goes on between the healed processes and all others.
             left = (frozenset(self.story.nodes) if band.of_links else band.nodes) - core
             if left == band.nodes:
                 continue
@@ -305,6 +314,7 @@ class Reader:
             self.close(band, inf)
         for (sender, receiver, words), waiting in self.sent.items():
             for at, promise, step in waiting:
+                # A promise may never have left its process.
                 if not promise and receiver in story.lives and sender != receiver:
                     message = Message(sender, receiver, at, story.end, "under way", words, step)
                     story.messages.append(message)
@@ -323,11 +333,13 @@ def fault(words: str, everybody: list[int]) -> Band:
     fields = dict(FIELD.findall(words))
     named = {name: tuple(map(int, re.findall(r"n(\d+)", value))) for name, value in fields.items()}
     everyone = frozenset(everybody)
+    # A fault that names no process affects all.
     nodes = frozenset(node for ids in named.values() for node in ids) & everyone or everyone
     label, of_links = kind, False
     if kind == "Partition":
         side = frozenset(named.get("side", ()))
         rest, of_links = everyone - side, True
+        # The band covers the smaller side, which reads as the one that is cut off.
         nodes = side if len(side) <= len(rest) else rest
         label = f"cut: {listed(side)} | {listed(rest)}"
     elif kind == "OneWay":
