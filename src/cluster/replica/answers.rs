@@ -39,6 +39,10 @@ pub(super) struct CommandWaiter {
 }
 
 impl CommandWaiter {
+    pub(super) const fn new(asker: CommandSource, deadline: Instant, repeatable: bool) -> Self {
+        Self { asker, deadline, repeatable, uncertain: false, tries: 0 }
+    }
+
     #[inline]
     pub(super) fn is_gone(&self) -> bool {
         self.asker == CommandSource::Gone
@@ -46,18 +50,7 @@ impl CommandWaiter {
 }
 
 /// The result of a command, as reported to its caller.
-#[derive(Clone, Debug, PartialEq)]
-pub(super) enum Completion {
-    Applied(EntryAnswer),
-    /// The command was refused: it was not applied.
-    Refused {
-        term: Term,
-        leader: Option<NodeId>,
-    },
-    /// The command failed: it was not applied.
-    Failed(ReplicaError),
-    Unknown,
-}
+pub(super) type Completion = Result<EntryAnswer, ReplicaError>;
 
 /// Gives each request exactly one answer, and counts the pending requests.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -65,6 +58,7 @@ pub(super) struct PendingAnswers {
     pub(super) pending: usize,
     /// The number of pending commands that the leader has proposed itself.
     pub(super) own: usize,
+    /// The replies to other members, which are sent at the end of the batch of inputs.
     replies: BTreeMap<NodeId, Vec<(RequestToken, ForwardReply)>>,
     lease_replies: BTreeMap<NodeId, Vec<(RequestToken, LeaseReply)>>,
 }
@@ -82,24 +76,18 @@ impl PendingAnswers {
             CommandSource::Gone => return,
             CommandSource::Own(_) => self.own -= 1,
             CommandSource::Client(id) => {
-                let answer = completion.into_answer();
+                let answer = completion.and_then(client_answer);
                 let answer =
                     if waiter.uncertain { answer.map_err(|_| ReplicaError::Unknown) } else { answer };
                 out.answer(id, answer);
             }
             CommandSource::Peer(node, token) => {
-                if let Some(reply) = completion.into_reply() {
-                    self.reply(node, token, reply);
+                if let Some(reply) = peer_reply(completion) {
+                    self.replies.entry(node).or_default().push((token, reply));
                 }
             }
         }
         self.pending -= 1;
-    }
-
-    /// Queues a reply to a forwarded command, to send at the end of the batch of inputs.
-    #[inline]
-    pub(super) fn reply(&mut self, to: NodeId, token: RequestToken, reply: ForwardReply) {
-        self.replies.entry(to).or_default().push((token, reply));
     }
 
     /// Queues a reply to another member's lease request, to send at the end of the batch of inputs.
@@ -155,38 +143,32 @@ fn fitting(replies: &[(RequestToken, ForwardReply)], bytes_max: usize) -> usize 
     fits.count()
 }
 
-impl Completion {
-    #[inline]
-    fn into_answer(self) -> Result<MemberAnswer, ReplicaError> {
-        match self {
-            Self::Applied(EntryAnswer::Result { index, result }) => {
-                Ok(MemberAnswer::Result { index, result })
-            }
-            Self::Applied(EntryAnswer::Opened(session)) => Ok(MemberAnswer::Session(session)),
-            Self::Applied(EntryAnswer::Closed) => Ok(MemberAnswer::Done),
-            Self::Applied(EntryAnswer::SessionExpired) => Err(ReplicaError::SessionExpired),
-            Self::Applied(EntryAnswer::TooManyResults) => {
-                Err(ReplicaError::Overloaded { limit: "results_max".into() })
-            }
-            Self::Applied(EntryAnswer::Malformed) => Err(ReplicaError::Malformed),
-            // The client has acknowledged this answer long ago, so the result is no longer kept; and a
-            // waiting command has no result yet.
-            Self::Applied(EntryAnswer::Answered | EntryAnswer::Nothing | EntryAnswer::Waiting { .. })
-            | Self::Unknown => Err(ReplicaError::Unknown),
-            Self::Refused { term, leader } => Err(ReplicaError::NotLeader { term, leader }),
-            Self::Failed(error) => Err(error),
+/// Returns the answer for a client whose entry was applied.
+#[inline]
+fn client_answer(outcome: EntryAnswer) -> Result<MemberAnswer, ReplicaError> {
+    match outcome {
+        EntryAnswer::Result { index, result } => Ok(MemberAnswer::Result { index, result }),
+        EntryAnswer::Opened(session) => Ok(MemberAnswer::Session(session)),
+        EntryAnswer::Closed => Ok(MemberAnswer::Done),
+        EntryAnswer::SessionExpired => Err(ReplicaError::SessionExpired),
+        EntryAnswer::TooManyResults => Err(ReplicaError::Overloaded { limit: "results_max".into() }),
+        EntryAnswer::Malformed => Err(ReplicaError::Malformed),
+        // The client has acknowledged this answer long ago, so the result is no longer kept; and a waiting
+        // command has no result yet.
+        EntryAnswer::Answered | EntryAnswer::Nothing | EntryAnswer::Waiting { .. } => {
+            Err(ReplicaError::Unknown)
         }
     }
+}
 
-    /// Returns the reply for the member that forwarded the command. `None` after a time-out, because that
-    /// member keeps its own deadline.
-    fn into_reply(self) -> Option<ForwardReply> {
-        match self {
-            Self::Applied(outcome) => Some(ForwardReply::Applied(outcome)),
-            Self::Refused { term, leader } => Some(ForwardReply::Refused { term, leader }),
-            Self::Failed(ReplicaError::TimedOut) => None,
-            Self::Failed(_) => Some(ForwardReply::Overloaded),
-            Self::Unknown => Some(ForwardReply::Unknown),
-        }
+/// Returns the reply for the member that forwarded the command. `None` after a time-out, because that member
+/// keeps its own deadline.
+fn peer_reply(completion: Completion) -> Option<ForwardReply> {
+    match completion {
+        Ok(outcome) => Some(ForwardReply::Applied(outcome)),
+        Err(ReplicaError::NotLeader { term, leader }) => Some(ForwardReply::Refused { term, leader }),
+        Err(ReplicaError::TimedOut) => None,
+        Err(ReplicaError::Unknown) => Some(ForwardReply::Unknown),
+        Err(_) => Some(ForwardReply::Overloaded),
     }
 }

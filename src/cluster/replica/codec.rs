@@ -46,37 +46,23 @@ pub const HEADER_BYTES: usize = 2 + 3 * 8;
 impl<'a> LogCommand<'a> {
     /// Appends the entry's bytes to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        match self {
-            Self::Plain(command) => {
-                out.extend_from_slice(&[VERSION, PLAIN]);
-                out.extend_from_slice(command);
+        let mut write = |kind: u8, words: &[u64], rest: &[u8]| {
+            out.extend_from_slice(&[VERSION, kind]);
+            for word in words {
+                out.extend_from_slice(&word.to_le_bytes());
             }
+            out.extend_from_slice(rest);
+        };
+        match *self {
+            Self::Plain(command) => write(PLAIN, &[], command),
             Self::Stamped(stamp, command) => {
-                out.extend_from_slice(&[VERSION, STAMPED]);
-                for word in [stamp.session, stamp.sequence, stamp.answered_below] {
-                    out.extend_from_slice(&word.to_le_bytes());
-                }
-                out.extend_from_slice(command);
+                write(STAMPED, &[stamp.session, stamp.sequence, stamp.answered_below], command);
             }
-            Self::Open => out.extend_from_slice(&[VERSION, OPEN]),
-            Self::Close(session) => {
-                out.extend_from_slice(&[VERSION, CLOSE]);
-                out.extend_from_slice(&session.to_le_bytes());
-            }
-            Self::Expire { lease, attachment } => {
-                out.extend_from_slice(&[VERSION, EXPIRE]);
-                for word in [lease, attachment] {
-                    out.extend_from_slice(&word.to_le_bytes());
-                }
-            }
-            Self::Compact(revision) => {
-                out.extend_from_slice(&[VERSION, COMPACT]);
-                out.extend_from_slice(&revision.to_le_bytes());
-            }
-            Self::Upgrade { semantics } => {
-                out.extend_from_slice(&[VERSION, UPGRADE]);
-                out.extend_from_slice(&semantics.to_le_bytes());
-            }
+            Self::Open => write(OPEN, &[], &[]),
+            Self::Close(session) => write(CLOSE, &[session], &[]),
+            Self::Expire { lease, attachment } => write(EXPIRE, &[lease, attachment], &[]),
+            Self::Compact(revision) => write(COMPACT, &[revision], &[]),
+            Self::Upgrade { semantics } => write(UPGRADE, &[], &semantics.to_le_bytes()),
         }
     }
 

@@ -71,7 +71,7 @@ pub struct Replica {
     history_at: Option<Instant>,
     halted: Option<&'static str>,
     nonsense: u64,
-    /// A reused buffer for encoding entries.
+    /// A reused buffer for encoding entries; empty between two calls.
     scratch: Vec<u8>,
 }
 
@@ -284,91 +284,73 @@ impl Protocol for Replica {
             return;
         }
         match request {
+            // These requests get answers of their own, most of them later.
             ReplicaRequest::Command { session, command, deadline } => {
                 let command =
                     session.map_or(LogCommand::Plain(&command), |stamp| LogCommand::Stamped(stamp, &command));
-                self.take_command(now, id, command, deadline, out);
+                return self.take_command(now, id, command, deadline, out);
             }
             ReplicaRequest::OpenSession { deadline } => {
-                self.take_command(now, id, LogCommand::Open, deadline, out);
+                return self.take_command(now, id, LogCommand::Open, deadline, out);
             }
             ReplicaRequest::CloseSession { session, deadline } => {
-                self.take_command(now, id, LogCommand::Close(session), deadline, out);
+                return self.take_command(now, id, LogCommand::Close(session), deadline, out);
             }
             ReplicaRequest::Query { query, consistency, deadline } => {
-                self.take_query(now, PendingQuery { id, bytes: query, deadline }, consistency, out);
+                return self.take_query(now, PendingQuery { id, bytes: query, deadline }, consistency, out);
             }
+            ReplicaRequest::Lease { lease, renew, deadline } => {
+                return self.take_lease(now, id, (lease, renew), deadline, out);
+            }
+            ReplicaRequest::Raft(request) => return self.pass(now, id, request, out),
+            // All others are reports, which are acknowledged at once unless they are out of date.
             ReplicaRequest::Applied { through, outcomes } => {
-                let answer = self.take_applied(through, outcomes, out);
-                out.answer(id, answer);
+                // The application cannot have applied more than it was handed, or less than before.
+                if through > self.handed || through < self.applied || outcomes.len() as u64 > through {
+                    return out.answer(id, Err(raft::RaftError::Stale.into()));
+                }
+                self.take_applied(through, outcomes, out);
             }
             ReplicaRequest::Queried { token, result } => {
                 // The caller may have given up in the meantime; then nobody gets the answer.
-                let asker = self.queries.answered(token);
-                if let Some(asker) = asker {
-                    self.answers.pending -= 1;
-                    out.answer(asker, Ok(MemberAnswer::Queried(result)));
-                }
-                out.answer(
-                    id,
-                    asker.map(|_| MemberAnswer::Done).ok_or(ReplicaError::from(raft::RaftError::Stale)),
-                );
+                let Some(asker) = self.queries.answered(token) else {
+                    return out.answer(id, Err(raft::RaftError::Stale.into()));
+                };
+                self.answers.pending -= 1;
+                out.answer(asker, Ok(MemberAnswer::Queried(result)));
             }
             ReplicaRequest::Held { token } => {
                 // The caller has given up, so the application need not keep the query.
                 if !self.queries.hold(token) {
                     out.notify(ReplicaEvent::Forget(token));
                 }
-                out.answer(id, Ok(MemberAnswer::Done));
-            }
-            ReplicaRequest::Lease { lease, renew, deadline } => {
-                self.take_lease(now, id, (lease, renew), deadline, out);
             }
             ReplicaRequest::Detached { lease, attachment } => {
                 self.update_leadership(now);
                 self.leases.detach(now, (lease, attachment), true, self.settings.grace);
-                out.answer(id, Ok(MemberAnswer::Done));
             }
-            ReplicaRequest::Abandon(asked) => {
-                self.abandon(now, &asked.into_iter().collect(), out);
-                out.answer(id, Ok(MemberAnswer::Done));
-            }
-            ReplicaRequest::Woken(woken) => {
-                self.take_woken(woken, out);
-                out.answer(id, Ok(MemberAnswer::Done));
-            }
+            ReplicaRequest::Abandon(asked) => self.abandon(now, &asked.into_iter().collect(), out),
+            ReplicaRequest::Woken(woken) => self.take_woken(woken, out),
             ReplicaRequest::Noted { anew, leases, revision } => {
                 self.update_leadership(now);
                 self.leases.note(now, anew, leases, self.settings.grace);
                 self.ages.note(now, revision, self.settings.history);
                 let undecided = self.renewals.take_undecided();
                 self.decide_leases(undecided, out);
-                out.answer(id, Ok(MemberAnswer::Done));
             }
             ReplicaRequest::Crowded(revision) => {
                 if self.raft.role() == RaftRole::Leader && self.settings.history.is_some() {
                     self.propose_own(&LogCommand::Compact(revision));
                 }
-                out.answer(id, Ok(MemberAnswer::Done));
             }
-            ReplicaRequest::Met { member, semantics } => {
-                self.releases.met(member, semantics);
-                out.answer(id, Ok(MemberAnswer::Done));
-            }
+            ReplicaRequest::Met { member, semantics } => self.releases.met(member, semantics),
             ReplicaRequest::Grace { member, grace } => {
                 self.leases.graces.insert(member, grace);
-                out.answer(id, Ok(MemberAnswer::Done));
             }
-            ReplicaRequest::WorksBy(semantics) => {
-                self.releases.works_by(semantics);
-                out.answer(id, Ok(MemberAnswer::Done));
-            }
-            ReplicaRequest::Damaged(why) => {
-                self.halt(why, out);
-                out.answer(id, Ok(MemberAnswer::Done));
-            }
-            ReplicaRequest::Raft(request) => self.pass(now, id, request, out),
+            ReplicaRequest::WorksBy(semantics) => self.releases.works_by(semantics),
+            ReplicaRequest::Damaged(why) => self.halt(why, out),
         }
+        out.answer(id, Ok(MemberAnswer::Done));
     }
 
     fn link(&mut self, now: Instant, peer: NodeId, link: PeerLink, out: &mut Outbox<Self>) {
@@ -442,14 +424,12 @@ impl Replica {
         out: &mut Outbox<Self>,
     ) {
         let mut entry = std::mem::take(&mut self.scratch);
-        entry.clear();
         command.encode(&mut entry);
         match self.may_take(now, entry.len(), deadline) {
             Ok(()) => {
                 self.answers.pending += 1;
-                let (asker, repeatable) = (CommandSource::Client(id), command.is_repeatable());
-                self.gathered
-                    .push(&entry, CommandWaiter { asker, deadline, repeatable, uncertain: false, tries: 0 });
+                let waiter = CommandWaiter::new(CommandSource::Client(id), deadline, command.is_repeatable());
+                self.gathered.push(&entry, waiter);
                 self.arm_deadline(deadline, out);
             }
             Err(error) => out.answer(id, Err(error)),
@@ -558,22 +538,29 @@ impl Replica {
         if way == CommandRoute::Wait {
             return;
         }
-        let Some(parcel) = self.gathered.seal() else { return };
-        match way {
-            CommandRoute::Propose => self.propose(now, parcel, out),
-            CommandRoute::Forward(term, leader) => self.forward(now, term, leader, parcel, out),
-            CommandRoute::Wait => unreachable!("returned above"),
+        let Some(mut parcel) = self.gathered.seal() else { return };
+        if let CommandRoute::Forward(term, leader) = way {
+            while let Some(head) = parcel.split_head(self.settings.raft.message_bytes_max) {
+                self.forward(now, term, leader, head, out);
+            }
+        } else {
+            self.propose(now, parcel, out);
         }
+    }
+
+    /// Returns the refusal of a member that does not lead.
+    fn not_leader(&self) -> ReplicaError {
+        ReplicaError::NotLeader { term: self.raft.term(), leader: self.raft.leader() }
     }
 
     /// Refuses the commands that other members have forwarded. Those members look for the leader themselves,
     /// so that no command is forwarded more than once.
     fn refuse_peers(&mut self, out: &mut Outbox<Self>) {
-        let (term, leader) = (self.raft.term(), self.raft.leader());
-        for waiter in
-            self.gathered.waiters_mut().filter(|waiter| matches!(waiter.asker, CommandSource::Peer(..)))
-        {
-            self.answers.answer_caller(waiter, Completion::Refused { term, leader }, out);
+        let refusal = self.not_leader();
+        for waiter in self.gathered.waiters_mut() {
+            if matches!(waiter.asker, CommandSource::Peer(..)) {
+                self.answers.answer_caller(waiter, Err(refusal.clone()), out);
+            }
         }
     }
 
@@ -582,7 +569,7 @@ impl Replica {
         let term = Some(self.raft.term()).filter(|_| self.raft.role() == RaftRole::Leader);
         for waiter in self.gathered.waiters_mut() {
             if matches!(waiter.asker, CommandSource::Own(wanted) if Some(wanted) != term) {
-                self.answers.answer_caller(waiter, Completion::Unknown, out);
+                self.answers.answer_caller(waiter, Err(ReplicaError::Unknown), out);
             }
         }
     }
@@ -612,7 +599,7 @@ impl Replica {
             if waits || waiter.uncertain {
                 self.gathered.push(command, *waiter);
             } else {
-                self.answers.answer_caller(waiter, Completion::Failed(error.clone().into()), out);
+                self.answers.answer_caller(waiter, Err(error.clone().into()), out);
             }
         }
         // Without this, Raft would refuse the same commands again at once, in an endless loop.
@@ -620,20 +607,6 @@ impl Replica {
     }
 
     fn forward(
-        &mut self,
-        now: Instant,
-        term: Term,
-        to: NodeId,
-        parcel: CommandParcel,
-        out: &mut Outbox<Self>,
-    ) {
-        let mut rest = parcel;
-        while let Some(head) = rest.split_head(self.settings.raft.message_bytes_max) {
-            self.forward_one(now, term, to, head, out);
-        }
-    }
-
-    fn forward_one(
         &mut self,
         now: Instant,
         term: Term,
@@ -678,18 +651,13 @@ impl Replica {
         }
         let leads = self.raft.role() == RaftRole::Leader && self.raft.term() == term;
         for (token, entry) in (first..).zip(commands.iter()) {
-            let asker = CommandSource::Peer(from, token);
-            let mut waiter = CommandWaiter { asker, deadline, repeatable: false, uncertain: false, tries: 0 };
+            let mut waiter = CommandWaiter::new(CommandSource::Peer(from, token), deadline, false);
             self.answers.pending += 1;
             if !leads {
-                let (term, leader) = (self.raft.term(), self.raft.leader());
-                self.answers.answer_caller(&mut waiter, Completion::Refused { term, leader }, out);
+                self.answers.answer_caller(&mut waiter, Err(self.not_leader()), out);
             } else if self.answers.pending > self.settings.pending_max {
-                self.answers.answer_caller(
-                    &mut waiter,
-                    Completion::Failed(ReplicaError::Overloaded { limit: "pending_max".into() }),
-                    out,
-                );
+                let error = ReplicaError::Overloaded { limit: "pending_max".into() };
+                self.answers.answer_caller(&mut waiter, Err(error), out);
             } else {
                 self.gathered.push(entry, waiter);
             }
@@ -709,14 +677,12 @@ impl Replica {
         for (token, reply) in replies {
             match reply {
                 ForwardReply::Refused { term, leader } => self.note_hint(from, term, leader),
-                ForwardReply::Applied(outcome) => {
-                    self.settle_forwarded(from, token, Completion::Applied(outcome), out);
-                }
+                ForwardReply::Applied(outcome) => self.settle_forwarded(from, token, Ok(outcome), out),
                 ForwardReply::Overloaded => {
                     let error = ReplicaError::Overloaded { limit: "the leader's limit".into() };
-                    self.settle_forwarded(from, token, Completion::Failed(error), out);
+                    self.settle_forwarded(from, token, Err(error), out);
                 }
-                ForwardReply::Unknown => self.settle_forwarded(from, token, Completion::Unknown, out),
+                ForwardReply::Unknown => self.settle_forwarded(from, token, Err(ReplicaError::Unknown), out),
             }
         }
         // The same leader would refuse again: wait until something changes or the retry timer fires.
@@ -735,7 +701,7 @@ impl Replica {
         let Some(mut waiter) = self.forwards.take(from, token) else { return };
         match completion {
             // The result comes with a later entry, and this member's own application will report it.
-            Completion::Applied(EntryAnswer::Waiting { ticket }) => {
+            Ok(EntryAnswer::Waiting { ticket }) => {
                 self.park(ticket, waiter);
                 if ticket <= self.applied {
                     out.notify(ReplicaEvent::Parked(vec![ticket]));
@@ -752,11 +718,9 @@ impl Replica {
     /// Answers callers whose commands have waited, as the application reports the results.
     fn take_woken(&mut self, woken: Vec<(Index, Option<Bytes>)>, out: &mut Outbox<Self>) {
         for (ticket, result) in woken {
+            let outcome = result.map(|result| EntryAnswer::Result { index: ticket, result });
             for mut waiter in self.parked.remove(&ticket).unwrap_or_default() {
-                let result = result.clone();
-                let completion =
-                    result.map(|result| Completion::Applied(EntryAnswer::Result { index: ticket, result }));
-                self.answers.answer_caller(&mut waiter, completion.unwrap_or(Completion::Unknown), out);
+                self.answers.answer_caller(&mut waiter, outcome.clone().ok_or(ReplicaError::Unknown), out);
             }
         }
     }
@@ -932,25 +896,14 @@ impl Replica {
                 waiter.uncertain = true;
                 gathered.push(command, waiter);
             } else {
-                answers.answer_caller(&mut waiter, Completion::Unknown, out);
+                answers.answer_caller(&mut waiter, Err(ReplicaError::Unknown), out);
             }
         });
     }
 
     /// Handles the application's report of what it has applied.
-    fn take_applied(
-        &mut self,
-        through: Index,
-        mut outcomes: Vec<EntryAnswer>,
-        out: &mut Outbox<Self>,
-    ) -> Result<MemberAnswer, ReplicaError> {
-        let told = outcomes.len() as u64;
-        // The application cannot have applied more than it was handed, or less than before: such a report is
-        // out of date.
-        if through > self.handed || through < self.applied || told > through {
-            return Err(ReplicaError::from(raft::RaftError::Stale));
-        }
-        let first = through + 1 - told;
+    fn take_applied(&mut self, through: Index, mut outcomes: Vec<EntryAnswer>, out: &mut Outbox<Self>) {
+        let first = through + 1 - outcomes.len() as u64;
         while let Some((index, mut waiter)) =
             self.committed.front().copied().filter(|(index, _)| *index <= through)
         {
@@ -964,11 +917,7 @@ impl Replica {
                     self.park(ticket, waiter);
                 }
                 (outcome, _) => {
-                    self.answers.answer_caller(
-                        &mut waiter,
-                        outcome.map_or(Completion::Unknown, Completion::Applied),
-                        out,
-                    );
+                    self.answers.answer_caller(&mut waiter, outcome.ok_or(ReplicaError::Unknown), out);
                 }
             }
         }
@@ -987,7 +936,6 @@ impl Replica {
         while let Some(queries) = self.queries.pop_ready(through) {
             self.hand_queries(queries, out);
         }
-        Ok(MemberAnswer::Done)
     }
 }
 
@@ -1039,28 +987,23 @@ impl Replica {
                 next = next.min(waiter.deadline);
             }
         };
-        self.gathered.waiters_mut().for_each(|waiter| end(waiter, Completion::Failed(error.clone())));
+        self.gathered.waiters_mut().for_each(|waiter| end(waiter, Err(error.clone())));
         self.gathered.forget_the_gone();
-        self.proposals.waiters_mut().for_each(|waiter| end(waiter, Completion::Unknown));
-        self.committed.iter_mut().for_each(|(_, waiter)| end(waiter, Completion::Unknown));
-        self.forwards.waiters_mut().for_each(|waiter| end(waiter, Completion::Unknown));
+        self.proposals.waiters_mut().for_each(|waiter| end(waiter, Err(ReplicaError::Unknown)));
+        self.committed.iter_mut().for_each(|(_, waiter)| end(waiter, Err(ReplicaError::Unknown)));
+        self.forwards.waiters_mut().for_each(|waiter| end(waiter, Err(ReplicaError::Unknown)));
         self.forwards.forget_settled();
         self.parked.retain(|_, waiters| {
             for waiter in waiters.iter_mut() {
-                end(waiter, Completion::Unknown);
+                end(waiter, Err(ReplicaError::Unknown));
             }
             waiters.retain(|waiter| !waiter.is_gone());
             !waiters.is_empty()
         });
-        let mut forgotten = Vec::new();
-        let queries = self.queries.expire(
-            now,
-            |id| {
-                answers.pending -= 1;
-                out.answer(id, Err(error.clone()));
-            },
-            &mut forgotten,
-        );
+        let (queries, forgotten) = self.queries.expire(now, |id| {
+            answers.pending -= 1;
+            out.answer(id, Err(error.clone()));
+        });
         let renewals = self.renewals.expire(now, |renewal| {
             answers.pending -= 1;
             if let CommandSource::Client(id) = renewal.asker {

@@ -58,20 +58,26 @@ impl GatheredCommands {
     pub(super) fn forget_the_gone(&mut self) {
         let gone = self.waiters.iter().filter(|waiter| waiter.is_gone()).count();
         if gone > self.waiters.len() / 2 {
-            let left = self.seal();
-            for (command, waiter) in left.iter().flat_map(CommandParcel::iter) {
-                self.push(command, *waiter);
-            }
+            self.keep_the_awaited();
         }
     }
 
     /// Takes all commands for which a caller still waits.
     pub(super) fn seal(&mut self) -> Option<CommandParcel> {
-        let parcel =
-            CommandParcel { commands: self.commands.seal(), waiters: std::mem::take(&mut self.waiters) };
-        let gone = parcel.waiters.iter().filter(|waiter| waiter.is_gone()).count();
-        let parcel = if gone == 0 { parcel } else { parcel.without_the_gone() };
-        (!parcel.waiters.is_empty()).then_some(parcel)
+        if self.waiters.iter().any(CommandWaiter::is_gone) {
+            self.keep_the_awaited();
+        }
+        (!self.is_empty()).then(|| self.take_all())
+    }
+
+    fn keep_the_awaited(&mut self) {
+        for (command, waiter) in self.take_all().iter().filter(|(_, waiter)| !waiter.is_gone()) {
+            self.push(command, *waiter);
+        }
+    }
+
+    fn take_all(&mut self) -> CommandParcel {
+        CommandParcel { commands: self.commands.seal(), waiters: std::mem::take(&mut self.waiters) }
     }
 }
 
@@ -90,16 +96,6 @@ impl CommandParcel {
 
     fn iter(&self) -> impl Iterator<Item = (&[u8], &CommandWaiter)> {
         self.commands.iter().zip(&self.waiters)
-    }
-
-    fn without_the_gone(&self) -> Self {
-        let mut left = GatheredCommands::default();
-        for (command, waiter) in self.iter() {
-            if !waiter.is_gone() {
-                left.push(command, *waiter);
-            }
-        }
-        Self { commands: left.commands.seal(), waiters: left.waiters }
     }
 }
 
@@ -265,15 +261,10 @@ impl Forwards {
         waiter.asker = CommandSource::Gone;
         forwarded.left -= usize::from(!taken.is_gone());
         if forwarded.left == 0 {
-            self.forget(first);
+            self.bytes -= forwarded.parcel.commands.bytes().len();
+            self.parcels.remove(&first);
         }
         (!taken.is_gone()).then_some(taken)
-    }
-
-    fn forget(&mut self, first: RequestToken) {
-        if let Some(forwarded) = self.parcels.remove(&first) {
-            self.bytes -= forwarded.parcel.commands.bytes().len();
-        }
     }
 
     /// Takes back the commands that `from` has refused, with their callers. Returns the terms in which they
@@ -319,10 +310,8 @@ impl Forwards {
         gathered: &mut GatheredCommands,
         mut is_lost: impl FnMut(&ForwardedParcel) -> bool,
     ) {
-        for forwarded in self.parcels.values_mut() {
-            if is_lost(forwarded) {
-                forwarded.take_repeatable(gathered);
-            }
+        for forwarded in self.parcels.values_mut().filter(|forwarded| is_lost(forwarded)) {
+            forwarded.take_repeatable(gathered);
         }
         self.forget_settled();
     }

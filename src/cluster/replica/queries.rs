@@ -90,13 +90,9 @@ impl PendingQueries {
 
     /// Notes that the application will answer later. Returns whether a caller still waits.
     pub(super) fn hold(&mut self, token: RequestToken) -> bool {
-        match self.handed.get_mut(&token) {
-            Some(handed) => {
-                handed.held = true;
-                true
-            }
-            None => false,
-        }
+        let Some(handed) = self.handed.get_mut(&token) else { return false };
+        handed.held = true;
+        true
     }
 
     /// Ends the wait for an answered query. Returns the client's request, or `None` if no caller waits or the
@@ -121,48 +117,37 @@ impl PendingQueries {
         }
     }
 
-    /// Removes all queries whose deadline has passed. Returns the next deadline.
+    /// Removes all queries whose deadline has passed. Returns the next deadline, and the tokens of the removed
+    /// queries that the application still holds.
     pub(super) fn expire(
         &mut self,
         now: Instant,
         mut expired: impl FnMut(RequestId),
-        forgotten: &mut Vec<RequestToken>,
-    ) -> Instant {
+    ) -> (Instant, Vec<RequestToken>) {
         let mut next = Instant::NEVER;
-        let mut waits =
-            |query: &PendingQuery| is_in_time(now, query.id, query.deadline, &mut next, &mut expired);
-        for queries in &mut self.gathered {
-            queries.retain(&mut waits);
-        }
-        for (_, queries) in self.asked.values_mut() {
-            queries.retain(&mut waits);
+        let mut is_in_time = |id, deadline: Instant| {
+            if deadline <= now {
+                expired(id);
+                return false;
+            }
+            next = next.min(deadline);
+            true
+        };
+        for queries in self.gathered.iter_mut().chain(self.asked.values_mut().map(|(_, queries)| queries)) {
+            queries.retain(|query| is_in_time(query.id, query.deadline));
         }
         self.barriers.retain(|_, queries| {
-            queries.retain(&mut waits);
+            queries.retain(|query| is_in_time(query.id, query.deadline));
             !queries.is_empty()
         });
+        let mut forgotten = Vec::new();
         self.handed.retain(|token, handed| {
-            let waits = is_in_time(now, handed.id, handed.deadline, &mut next, &mut expired);
+            let waits = is_in_time(handed.id, handed.deadline);
             if !waits && handed.held {
                 forgotten.push(*token);
             }
             waits
         });
-        next
+        (next, forgotten)
     }
-}
-
-fn is_in_time(
-    now: Instant,
-    id: RequestId,
-    deadline: Instant,
-    next: &mut Instant,
-    expired: &mut impl FnMut(RequestId),
-) -> bool {
-    if deadline <= now {
-        expired(id);
-        return false;
-    }
-    *next = deadline.min(*next);
-    true
 }

@@ -16,7 +16,7 @@ pub(super) struct MemberReleases {
     /// yet.
     present: u16,
     /// When the switch may be proposed again, in case the entry was lost.
-    again_at: Instant,
+    pub(super) again_at: Instant,
 }
 
 impl MemberReleases {
@@ -43,15 +43,6 @@ impl MemberReleases {
     /// Returns the semantics that this member knows, if they are later than the present ones.
     pub(super) fn later(&self, known: u16) -> Option<u16> {
         (self.present > 0 && known > self.present).then_some(known)
-    }
-
-    /// Whether the switch may be proposed now, for the first time or again.
-    pub(super) fn is_due(&self, now: Instant) -> bool {
-        now >= self.again_at
-    }
-
-    pub(super) const fn proposed(&mut self, again_at: Instant) {
-        self.again_at = again_at;
     }
 }
 

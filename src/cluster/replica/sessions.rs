@@ -98,16 +98,6 @@ impl SessionTable {
         }
     }
 
-    /// The number of open sessions.
-    pub fn len(&self) -> usize {
-        self.open.len()
-    }
-
-    /// Whether no session is open.
-    pub fn is_empty(&self) -> bool {
-        self.open.is_empty()
-    }
-
     /// Returns whether `session` is open.
     pub fn is_open(&self, session: SessionId) -> bool {
         self.open.contains_key(&session)
@@ -157,20 +147,21 @@ impl SessionTable {
             return StampVerdict::Known(EntryAnswer::SessionExpired);
         };
         session.last_used = index;
-        let waiting = &mut self.waiting;
-        self.result_bytes -= session.forget_below(stamp.answered_below, |ticket| {
-            waiting.remove(&ticket);
-        });
+        session.answered_below = session.answered_below.max(stamp.answered_below);
+        while let Some(kept) = session.results.front().filter(|kept| kept.sequence < stamp.answered_below) {
+            self.result_bytes -= kept.weight();
+            if let Some(ticket) = kept.ticket() {
+                self.waiting.remove(&ticket);
+            }
+            session.results.pop_front();
+        }
         if stamp.sequence < session.answered_below {
             return StampVerdict::Known(EntryAnswer::Answered);
         }
         if let Some(kept) = session.find(stamp.sequence) {
-            if let Some(ticket) = kept.ticket() {
-                return StampVerdict::Known(EntryAnswer::Waiting { ticket });
-            }
-            return StampVerdict::Known(EntryAnswer::Result {
-                index: kept.index,
-                result: kept.result.clone(),
+            return StampVerdict::Known(match kept.ticket() {
+                Some(ticket) => EntryAnswer::Waiting { ticket },
+                None => EntryAnswer::Result { index: kept.index, result: kept.result.clone() },
             });
         }
         if session.results.len() >= self.limits.results_max || !self.make_room(stamp.session) {
@@ -227,41 +218,21 @@ impl SessionTable {
 
     /// Expires the least recently used session other than `spared`. Returns whether there was one.
     fn expire_oldest_but(&mut self, spared: SessionId) -> bool {
-        let mut later = Vec::new();
-        let mut expired = None;
-        while let Some((queued_at, id)) = self.uses.pop_first() {
+        while let Some((&queued_at, &id)) = self.uses.iter().find(|(_, id)| **id != spared) {
+            self.uses.remove(&queued_at);
             let Some(session) = self.open.get_mut(&id) else { continue };
-            if session.last_used > queued_at {
-                session.queued_at = session.last_used;
-                self.uses.insert(session.last_used, id);
-            } else if id == spared {
-                later.push((queued_at, id));
-            } else {
-                expired = Some(id);
-                break;
+            if session.last_used <= queued_at {
+                self.close(id);
+                return true;
             }
+            session.queued_at = session.last_used;
+            self.uses.insert(session.last_used, id);
         }
-        self.uses.extend(later);
-        let Some(id) = expired else { return false };
-        self.close(id);
-        true
+        false
     }
 }
 
 impl ClientSession {
-    fn forget_below(&mut self, answered_below: u64, mut forgotten: impl FnMut(Index)) -> usize {
-        self.answered_below = self.answered_below.max(answered_below);
-        let mut freed = 0;
-        while self.results.front().is_some_and(|kept| kept.sequence < answered_below) {
-            let Some(kept) = self.results.pop_front() else { break };
-            freed += kept.weight();
-            if let Some(ticket) = kept.ticket() {
-                forgotten(ticket);
-            }
-        }
-        freed
-    }
-
     fn find(&self, sequence: u64) -> Option<&KeptResult> {
         // Usually the command is newer than all kept results.
         if self.results.back().is_none_or(|last| last.sequence < sequence) {
@@ -545,7 +516,7 @@ mod tests {
                 assert_eq!(apply(&mut sessions, index, stamp), apply(&mut twin, index, stamp), "{index}");
             }
             assert!(sessions == twin, "{index}");
-            assert!(sessions.len() <= 5);
+            assert!(sessions.open.len() <= 5);
         }
     }
 }

@@ -238,11 +238,9 @@ impl Replica {
         let mut entry = Vec::new();
         command.encode(&mut entry);
         let asker = CommandSource::Own(self.raft.term());
-        let waiter =
-            CommandWaiter { asker, deadline: Instant::NEVER, repeatable: false, uncertain: false, tries: 0 };
         self.answers.pending += 1;
         self.answers.own += 1;
-        self.gathered.push(&entry, waiter);
+        self.gathered.push(&entry, CommandWaiter::new(asker, Instant::NEVER, false));
     }
 
     pub(super) fn arm_leases(&mut self, out: &mut Outbox<Self>) {

@@ -8,7 +8,7 @@ use crate::cluster::raft::RaftRole;
 impl Replica {
     /// Proposes the switch to later semantics, if this member leads and all members know them.
     pub(super) fn propose_upgrade(&mut self, now: Instant) {
-        if self.raft.role() != RaftRole::Leader || !self.releases.is_due(now) {
+        if self.raft.role() != RaftRole::Leader || now < self.releases.again_at {
             return;
         }
         let known = self.settings.semantics;
@@ -16,7 +16,7 @@ impl Replica {
         let next = next.or_else(|| self.releases.later(known).filter(|_| mutant!(self, UpgradeOfAMajority)));
         if let Some(semantics) = next {
             // The proposal may be lost with this leader's term, so it may be repeated later.
-            self.releases.proposed(now + self.settings.raft.election_timeout * 2);
+            self.releases.again_at = now + self.settings.raft.election_timeout * 2;
             self.propose_own(&LogCommand::Upgrade { semantics });
         }
     }
