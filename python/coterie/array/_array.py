@@ -38,6 +38,26 @@ from coterie.array._deferred import Later, is_masked
 
 __all__ = ["Array"]
 
+_Operator = Callable[["Array", Any], Any]
+
+
+def _operator(name: str, ufunc: np.ufunc, is_reflected: bool = False) -> _Operator:
+    """Return the method of a binary operator that applies a ufunc; if reflected, the array is its right operand."""
+
+    def method(self: Array, other: Any) -> Any:
+        if not elementwise.is_operand(other):
+            return NotImplemented
+        operands = (other, self) if is_reflected else (self, other)
+        return elementwise.apply(ufunc, *operands)
+
+    method.__name__, method.__qualname__ = name, f"Array.{name}"
+    return method
+
+
+def _operators(name: str, ufunc: np.ufunc) -> tuple[_Operator, _Operator]:
+    """Return the methods ``__name__`` and ``__rname__`` of a binary operator."""
+    return _operator(f"__{name}__", ufunc), _operator(f"__r{name}__", ufunc, is_reflected=True)
+
 
 @_base.with_methods
 class Array:
@@ -350,47 +370,25 @@ class Array:
 
     # ── Operators ────────────────────────────────────────────────────────────────────────────────────────────────────
 
-    def _binary(self, ufunc: np.ufunc, other: Any) -> Any:
-        return elementwise.apply(ufunc, self, other) if elementwise.is_operand(other) else NotImplemented
+    __add__, __radd__ = _operators("add", np.add)
+    __sub__, __rsub__ = _operators("sub", np.subtract)
+    __mul__, __rmul__ = _operators("mul", np.multiply)
+    __truediv__, __rtruediv__ = _operators("truediv", np.true_divide)
+    __floordiv__, __rfloordiv__ = _operators("floordiv", np.floor_divide)
+    __mod__, __rmod__ = _operators("mod", np.remainder)
+    __and__, __rand__ = _operators("and", np.bitwise_and)
+    __or__, __ror__ = _operators("or", np.bitwise_or)
+    __xor__, __rxor__ = _operators("xor", np.bitwise_xor)
+    __lshift__, __rlshift__ = _operators("lshift", np.left_shift)
+    __rshift__, __rrshift__ = _operators("rshift", np.right_shift)
+    _power, __rpow__ = _operators("pow", np.power)
 
-    def _reflected(self, ufunc: np.ufunc, other: Any) -> Any:
-        return elementwise.apply(ufunc, other, self) if elementwise.is_operand(other) else NotImplemented
-
-    def __add__(self, other: Any) -> Any:
-        return self._binary(np.add, other)
-
-    def __radd__(self, other: Any) -> Any:
-        return self._reflected(np.add, other)
-
-    def __sub__(self, other: Any) -> Any:
-        return self._binary(np.subtract, other)
-
-    def __rsub__(self, other: Any) -> Any:
-        return self._reflected(np.subtract, other)
-
-    def __mul__(self, other: Any) -> Any:
-        return self._binary(np.multiply, other)
-
-    def __rmul__(self, other: Any) -> Any:
-        return self._reflected(np.multiply, other)
-
-    def __truediv__(self, other: Any) -> Any:
-        return self._binary(np.true_divide, other)
-
-    def __rtruediv__(self, other: Any) -> Any:
-        return self._reflected(np.true_divide, other)
-
-    def __floordiv__(self, other: Any) -> Any:
-        return self._binary(np.floor_divide, other)
-
-    def __rfloordiv__(self, other: Any) -> Any:
-        return self._reflected(np.floor_divide, other)
-
-    def __mod__(self, other: Any) -> Any:
-        return self._binary(np.remainder, other)
-
-    def __rmod__(self, other: Any) -> Any:
-        return self._reflected(np.remainder, other)
+    __eq__ = _operator("__eq__", np.equal)
+    __ne__ = _operator("__ne__", np.not_equal)
+    __lt__ = _operator("__lt__", np.less)
+    __le__ = _operator("__le__", np.less_equal)
+    __gt__ = _operator("__gt__", np.greater)
+    __ge__ = _operator("__ge__", np.greater_equal)
 
     def __divmod__(self, other: Any) -> Any:
         return self // other, self % other
@@ -411,64 +409,13 @@ class Array:
             if other in (1, 3, 4) and (is_float or (type(other) is int and self.dtype.kind != "b")):
                 square = elementwise.apply(np.square, self)
                 return {1: self.copy(), 3: square * self, 4: square * square}[int(other)]
-        return self._binary(np.power, other)
-
-    def __rpow__(self, other: Any) -> Any:
-        return self._reflected(np.power, other)
+        return self._power(other)
 
     def __matmul__(self, other: Any) -> Any:
         return products.matmul(self, other) if elementwise.is_operand(other) else NotImplemented
 
     def __rmatmul__(self, other: Any) -> Any:
         return products.matmul(other, self) if elementwise.is_operand(other) else NotImplemented
-
-    def __and__(self, other: Any) -> Any:
-        return self._binary(np.bitwise_and, other)
-
-    def __rand__(self, other: Any) -> Any:
-        return self._reflected(np.bitwise_and, other)
-
-    def __or__(self, other: Any) -> Any:
-        return self._binary(np.bitwise_or, other)
-
-    def __ror__(self, other: Any) -> Any:
-        return self._reflected(np.bitwise_or, other)
-
-    def __xor__(self, other: Any) -> Any:
-        return self._binary(np.bitwise_xor, other)
-
-    def __rxor__(self, other: Any) -> Any:
-        return self._reflected(np.bitwise_xor, other)
-
-    def __lshift__(self, other: Any) -> Any:
-        return self._binary(np.left_shift, other)
-
-    def __rlshift__(self, other: Any) -> Any:
-        return self._reflected(np.left_shift, other)
-
-    def __rshift__(self, other: Any) -> Any:
-        return self._binary(np.right_shift, other)
-
-    def __rrshift__(self, other: Any) -> Any:
-        return self._reflected(np.right_shift, other)
-
-    def __eq__(self, other: object) -> Any:
-        return self._binary(np.equal, other)
-
-    def __ne__(self, other: object) -> Any:
-        return self._binary(np.not_equal, other)
-
-    def __lt__(self, other: Any) -> Any:
-        return self._binary(np.less, other)
-
-    def __le__(self, other: Any) -> Any:
-        return self._binary(np.less_equal, other)
-
-    def __gt__(self, other: Any) -> Any:
-        return self._binary(np.greater, other)
-
-    def __ge__(self, other: Any) -> Any:
-        return self._binary(np.greater_equal, other)
 
     def __neg__(self) -> Array:
         return elementwise.apply(np.negative, self)
