@@ -152,8 +152,7 @@ def blockwise(
     pairs = list(zip(args[::2], args[1::2], strict=True))
     pairs = [(elementwise.asarray(arg) if letters is not None else arg, letters) for arg, letters in pairs]
     lengths = lengths_of(pairs, align_arrays)
-    for letter, length in (new_axes or {}).items():
-        lengths[letter] = tuple(length) if isinstance(length, (tuple, list)) else (length,)
+    lengths |= {letter: _parts(length) for letter, length in (new_axes or {}).items()}
     unknown = [letter for letter in out_ind if letter not in lengths]
     if unknown:
         raise ValueError(
@@ -162,10 +161,7 @@ def blockwise(
     if len(set(out_ind)) < len(out_ind):
         raise ValueError(f"out_ind must not name an axis twice: {out_ind!r}")
     if align_arrays:
-        pairs = [
-            (arg, letters) if letters is None else (arg.rechunk(aligned(arg, letters, lengths)), letters)
-            for arg, letters in pairs
-        ]
+        pairs = [(aligned(arg, letters, lengths), letters) for arg, letters in pairs]
     chunks = [_adjusted(lengths[letter], (adjust_chunks or {}).get(letter)) for letter in out_ind]
     dtype = meta.dtype if dtype is None and meta is not None else dtype
     given = [arg for arg, _ in pairs]
@@ -193,12 +189,9 @@ def lengths_of(pairs: Sequence[tuple[Any, Any]], align: bool) -> dict[Any, tuple
                 met.setdefault(letter, []).append(parts)
     if align:
         for letter, found in met.items():
-            if len({sum(parts) for parts in found} - {1}) > 1 and not any(
-                math.isnan(sum(parts)) for parts in found
-            ):
-                raise ValueError(
-                    f"axis {letter!r} has different lengths in arrays: {[sum(parts) for parts in found]}"
-                )
+            totals = [sum(parts) for parts in found]
+            if len({*totals} - {1}) > 1 and not any(map(math.isnan, totals)):
+                raise ValueError(f"axis {letter!r} has different lengths in arrays: {totals}")
         return {
             letter: _chunks.common([parts for parts in found if sum(parts) != 1] or found)
             for letter, found in met.items()
@@ -206,11 +199,12 @@ def lengths_of(pairs: Sequence[tuple[Any, Any]], align: bool) -> dict[Any, tuple
     return {letter: max(found, key=len) for letter, found in met.items()}
 
 
-def aligned(array: Array, letters: Any, lengths: dict[Any, tuple[Any, ...]]) -> tuple[Any, ...]:
-    return tuple(
-        parts if sum(parts) == 1 else lengths[letter]
-        for letter, parts in zip(letters, array.chunks, strict=True)
-    )
+def aligned(array: Array, letters: Any, lengths: dict[Any, tuple[Any, ...]]) -> Array:
+    """Return an array with the chunks of its letters; an argument without letters is returned unchanged."""
+    if letters is None:
+        return array
+    axes = zip(letters, array.chunks, strict=True)
+    return array.rechunk(tuple(parts if sum(parts) == 1 else lengths[letter] for letter, parts in axes))
 
 
 def _adjusted(parts: tuple[Any, ...], change: Any) -> tuple[Any, ...]:
@@ -247,9 +241,9 @@ def call_blocks(
     if dtype.names == MASKED or _has_mask([arg for arg, letters in pairs if letters is not None]):
         from coterie.array import _masked  # noqa: PLC0415 - which needs this module
 
-        return _masked.call_blocks(
-            call_blocks, function, name, pairs, out_ind, chunks, dtype, as_lists, kwargs
-        )
+        on_parts, parts, record = _masked.on_blocks(function, pairs, dtype)
+        result = call_blocks(on_parts, name, parts, out_ind, chunks, record, as_lists, kwargs)
+        return _masked.make(result["data"], result["mask"]) if dtype.names == MASKED else result
     if any(letters is not None and is_deferred(array) for array, letters in pairs):
         # Copies, as assignments to the caller's arrays must not change the result.
         held, settings = each_array(Array.copy, [[_copied(array) for array, _ in pairs], kwargs])
@@ -259,21 +253,19 @@ def call_blocks(
         )
         return new_array(None, tuple(chunks), dtype, Deferred(compute, (), {}))
     inputs: list[tuple[ArrayNode, list[Any]]] = []
-    dtypes: list[np.dtype[Any]] = []
+    dtypes = [array.dtype for array, letters in pairs if letters is not None]
     for array, letters in pairs:
         if letters is not None:
             held = array.array if isinstance(array, Blocks) else array
-            inputs.append(
-                (node(held), [_span(array, axis, letters[axis], out_ind) for axis in range(array.ndim)])
-            )
-            dtypes.append(array.dtype)
+            spans = [_span(array, axis, letters[axis], out_ind) for axis in range(array.ndim)]
+            inputs.append((node(held), spans))
     whole: list[Array] = []
     plain = [None if letters is not None else arg for arg, letters in pairs]
     each_array(whole.append, [plain, kwargs or {}])
     inputs += [(node(array), [None] * array.ndim) for array in whole]
     dtypes += [array.dtype for array in whole]
 
-    def call(block: tuple[int, ...], _region: Any, blocks: list[np.ndarray[Any, Any]]) -> Any:
+    def call(block: tuple[int, ...], blocks: list[np.ndarray[Any, Any]]) -> Any:
         found = iter(blocks[: len(blocks) - len(whole)])
         known = dict(zip(map(id, whole), blocks[len(blocks) - len(whole) :], strict=True))
         others, named = each_array(lambda array: known[id(array)], [plain, kwargs or {}])
@@ -284,32 +276,24 @@ def call_blocks(
         with running.inside(deep=True):
             return function(block, given, **named)
 
-    if (
-        dtype.hasobject
-        or _calls.is_open(dtype)
-        or any(math.isnan(length) for parts in chunks for length in parts)
-    ):
+    is_unknown = any(math.isnan(length) for parts in chunks for length in parts)
+    if is_unknown or dtype.hasobject or _calls.is_open(dtype):
         return _collected(call, name, dtypes, inputs, chunks, dtype)
 
     def checked(block: tuple[int, ...], region: Any, blocks: list[np.ndarray[Any, Any]]) -> Any:
         shape = tuple(end - start for start, end in region)
-        return _calls.exact(fitting(call(block, region, blocks), shape, name), dtype, name)
+        return _calls.exact(fitting(call(block, blocks), shape, name), dtype, name)
 
     adapted: Callable[..., Any] = _calls.wrap(checked, name, dtypes, dtype)
     others = [*(arg for arg, letters in pairs if letters is None), *(kwargs or {}).values()]
     is_traced = _tracing.is_traceable(users) and all(map(_tracing.is_plain, others))
     if is_traced:
-        on_any = functools.partial(_without_region, call)
-        adapted = _tracing.Traced(users, on_any, adapted, dtypes, chunks, dtype)
+        adapted = _tracing.Traced(users, call, adapted, dtypes, chunks, dtype)
     cuts = [_chunks.cuts(parts) for parts in chunks]
     found = ArrayNode.call(
         adapted, name, inputs, [cut[-1] for cut in cuts], dtype.str, cuts, elastic=False, borrows=is_traced
     )
     return from_node(found, list(chunks), dtype)
-
-
-def _without_region(call: Callable[..., Any], block: tuple[int, ...], blocks: list[Any]) -> Any:
-    return call(block, None, blocks)
 
 
 def _copied(thing: Any) -> Any:
@@ -417,8 +401,8 @@ def _collected(
     def compute() -> np.ndarray[Any, Any]:
         found = np.empty(blocks, object)
 
-        def keep(block: tuple[int, ...], region: Any, given: Any) -> Any:
-            found[block] = np.asarray(call(block, region, given))
+        def keep(block: tuple[int, ...], _region: Any, given: Any) -> Any:
+            found[block] = np.asarray(call(block, given))
             return np.zeros((1,) * len(block), bool)
 
         adapted = _calls.wrap(keep, name, dtypes, np.dtype(bool))
@@ -426,7 +410,7 @@ def _collected(
         made = ArrayNode.call(adapted, name, inputs, list(blocks), "|b1", cuts, elastic=False, borrows=False)
         from_node(made, [(1,) * count for count in blocks], bool).compute()
         joined = cast("np.ndarray[Any, Any]", np.block(found.tolist()))
-        if dtype.hasobject or _calls.is_open(dtype) or dtype.kind not in "SU":
+        if dtype.kind not in "SU" or _calls.is_open(dtype):
             return joined.astype(dtype, copy=False)
         return _calls.exact(joined, dtype, name)
 
@@ -518,17 +502,18 @@ class Plan:
             if dtype is None
             else promised(dtype, [meta, *args])
         )
-        self._dropped = _dropped(drop_axis, ndim)
-        kept = [axis for axis in range(ndim) if axis not in [one % ndim for one in self._dropped]]
+        dropped, made = _axes(drop_axis), _axes(new_axis)
+        if any(not -ndim <= axis < ndim for axis in dropped):
+            raise ValueError(f"drop_axis={drop_axis} is out of range for {ndim} axes")
+        kept = [axis for axis in range(ndim) if axis not in [one % ndim for one in dropped]]
         self.letters: list[int] = [ndim - 1 - axis for axis in kept]
         lengths = lengths_of(self.pairs, align=False)
-        made = [] if new_axis is None else [int(axis) for axis in np.atleast_1d(new_axis)]
         if new_axis is None and chunks is not None and len(self.letters) < len(chunks):
             made = list(range(len(chunks) - len(self.letters)))
         made = [shapes._axis(axis, len(self.letters) + len(made)) for axis in made]
         added = self._added(args, kwargs, made, len(self.letters)) if made and chunks is None else {}
         for axis in sorted(made):
-            letter = len(self.letters) + len(self._dropped)
+            letter = len(self.letters) + len(dropped)
             self.letters.insert(axis, letter)
             lengths[letter] = (added.get(axis, 1),) if chunks is None else _parts(chunks[axis])
         if chunks is not None and len(chunks) != len(self.letters):
@@ -551,7 +536,7 @@ class Plan:
         if "block_id" in self._extra:
             kwargs["block_id"] = block
         if "block_info" in self._extra:
-            kwargs["block_info"] = self._info[block]
+            kwargs["block_info"] = self._info(block)
         found = self.func(*blocks, **kwargs)
         if self.enforce_ndim and np.ndim(found) != len(block):
             raise ValueError(
@@ -559,9 +544,22 @@ class Plan:
             )
         return found
 
-    @functools.cached_property
-    def _info(self) -> _Places:
-        return _Places(self.pairs, self.letters, self.chunks, self.dtype, self._dropped)
+    def _info(self, block: tuple[int, ...]) -> dict[Any, Any]:
+        """Return dask's `block_info`: where a block lies in each argument, and under None in the result."""
+        location = dict(zip(self.letters, block, strict=True))
+        found: dict[Any, Any] = {}
+        for place, (array, letters) in enumerate(self.pairs):
+            if letters is None:
+                continue
+            parts = [
+                one if letter in location else (sum(one),)
+                for one, letter in zip(array.chunks, letters, strict=True)
+            ]
+            at = [location[letter] if len(one) > 1 else 0 for one, letter in zip(parts, letters, strict=True)]
+            found[place] = _position(parts, at)
+        shape = tuple(parts[place] for parts, place in zip(self.chunks, block, strict=True))
+        found[None] = {**_position(self.chunks, block), "chunk-shape": shape, "dtype": self.dtype}
+        return found
 
     def array(self, call: Callable[..., Any] | None = None) -> Array:
         """Return the array that the calls give; `call` may do more with their results."""
@@ -581,66 +579,19 @@ def _parts(length: Any) -> tuple[Any, ...]:
     return tuple(length) if isinstance(length, (tuple, list)) else (length,)
 
 
-def _dropped(drop_axis: Any, ndim: int) -> list[int]:
-    dropped = [] if drop_axis is None else [int(axis) for axis in np.atleast_1d(drop_axis)]
-    if any(not -ndim <= axis < ndim for axis in dropped):
-        raise ValueError(f"drop_axis={drop_axis} is out of range for {ndim} axes")
-    return dropped
+def _axes(given: Any) -> list[int]:
+    return [] if given is None else [int(axis) for axis in np.atleast_1d(given)]
 
 
-class _Places:
-    """The dictionary `block_info` for each block."""
-
-    def __init__(
-        self,
-        pairs: Sequence[tuple[Any, Any]],
-        letters: Sequence[int],
-        chunks: Sequence[tuple[Any, ...]],
-        dtype: np.dtype[Any],
-        dropped: Sequence[int],
-    ) -> None:
-        self._pairs, self._letters, self._chunks, self._dtype, self._dropped = (
-            pairs,
-            letters,
-            chunks,
-            dtype,
-            dropped,
-        )
-
-    def __getitem__(self, block: tuple[int, ...]) -> dict[Any, Any]:
-        location = dict(zip(self._letters, block, strict=True))
-        found: dict[Any, Any] = {}
-        for place, (array, letters) in enumerate(self._pairs):
-            if letters is None:
-                continue
-            parts = [
-                (sum(one),) if self._dropped and letter not in self._letters else one
-                for one, letter in zip(array.chunks, letters, strict=True)
-            ]
-            at = tuple(
-                location.get(letter, 0) if len(one) > 1 else 0
-                for one, letter in zip(parts, letters, strict=True)
-            )
-            found[place] = {
-                "shape": array.shape,
-                "num-chunks": tuple(map(len, parts)),
-                "array-location": _location(parts, at),
-                "chunk-location": at,
-            }
-        found[None] = {
-            "shape": tuple(map(sum, self._chunks)),
-            "num-chunks": tuple(map(len, self._chunks)),
-            "array-location": _location(self._chunks, block),
-            "chunk-location": block,
-            "chunk-shape": tuple(parts[place] for parts, place in zip(self._chunks, block, strict=True)),
-            "dtype": self._dtype,
-        }
-        return found
-
-
-def _location(chunks: Sequence[tuple[Any, ...]], block: tuple[int, ...]) -> list[tuple[int, int]]:
-    ends = [_chunks.cuts(parts)[place : place + 2] for parts, place in zip(chunks, block, strict=True)]
-    return [(start, end) for start, end in ends]
+def _position(chunks: Sequence[tuple[Any, ...]], block: Sequence[int]) -> dict[str, Any]:
+    """Return the entries of `block_info` that say where a block lies in an array with these chunks."""
+    cuts = map(_chunks.cuts, chunks)
+    return {
+        "shape": tuple(map(sum, chunks)),
+        "num-chunks": tuple(map(len, chunks)),
+        "array-location": [(cut[place], cut[place + 1]) for cut, place in zip(cuts, block, strict=True)],
+        "chunk-location": tuple(block),
+    }
 
 
 # ── Along axes ───────────────────────────────────────────────────────────────────────────────────────────────────────
@@ -669,11 +620,7 @@ def apply_along_axis(
         shape = probe.shape if shape is None else shape
     new = [(length,) for length in shape]
     pairs: list[tuple[Any, Any]] = [(arr, tuple(range(arr.ndim)))]
-    letters: list[Any] = [
-        *range(axis),
-        *(("new", place) for place in range(len(new))),
-        *range(axis + 1, arr.ndim),
-    ]
+    letters = [*range(axis), *(("new", place) for place in range(len(new))), *range(axis + 1, arr.ndim)]
     chunks = [*arr.chunks[:axis], *new, *arr.chunks[axis + 1 :]]
 
     def call(_block: Any, blocks: list[Any], /, **named: Any) -> Any:

@@ -81,6 +81,28 @@ def wrap(
     return call
 
 
+def on_blocks(
+    function: Callable[[Block, Region, list[np.ndarray[Any, Any]]], Any],
+    name: str,
+    inputs: Sequence[tuple[Array, Sequence[Any]]],
+    cuts: Sequence[list[int]],
+    dtype: Any,
+    chunks: Sequence[tuple[int, ...]] | None = None,
+    borrows: bool = True,
+) -> Array:
+    """Return an array that a function computes block by block; `cuts` are the blocks' bounds along each axis.
+
+    An input says for each of its axes what a block needs of it: all (None), the block's own range along an axis
+    of the result (`axis`), or a range for each block along such an axis (``(axis, ranges)``). Unless the function
+    `borrows` its inputs, it may change or keep them. The result has a single chunk by default.
+    """
+    shape, dtype = [cut[-1] for cut in cuts], np.dtype(dtype)
+    nodes = [(node(array), spans) for array, spans in inputs]
+    call = wrap(function, name, [array.dtype for array, _ in inputs], dtype)
+    found = ArrayNode.call(call, name, nodes, shape, dtype.str, cuts, elastic=False, borrows=borrows)
+    return from_node(found, chunks or [(length,) for length in shape], dtype)
+
+
 def elementwise(
     function: Callable[..., Any],
     name: str,
@@ -130,13 +152,9 @@ def whole(
         # The inputs may be borrowed memory of a user's array, so a result that is a view of them is copied.
         return found if found.base is None or overwrites else found.copy()
 
-    dtype = np.dtype(dtype)
-    shape = [sum(parts) for parts in chunks]
-    inputs = [(node(array), [None] * array.ndim) for array in arrays]
-    call = wrap(apply, name, [array.dtype for array in arrays], dtype)
-    cuts = [[0, length] for length in shape]
-    found = ArrayNode.call(call, name, inputs, shape, dtype.str, cuts, elastic=False, borrows=not overwrites)
-    return from_node(found, chunks, dtype)
+    inputs = [(array, [None] * array.ndim) for array in arrays]
+    cuts = [[0, sum(parts)] for parts in chunks]
+    return on_blocks(apply, name, inputs, cuts, dtype, chunks, borrows=not overwrites)
 
 
 PIECE = 1 << 19  # the number of elements in a piece, of all arrays together
@@ -177,16 +195,14 @@ def in_pieces(
         return whole(function, name, arrays, chunks, dtype)
     parts = min((node(array).cuts(axis, max(PIECE // row, 1)) for array, axis in places), key=len)
     pieces = list(pairwise(parts))
-    shape = [sum(parts) for parts in chunks]
-    cuts = [[0, length] for length in shape]
+    cuts = [[0, sum(parts)] for parts in chunks]
     if is_sum := longest not in output:
         place = 0
-        shape.insert(0, len(pieces))
         cuts.insert(0, list(range(len(pieces) + 1)))
     else:
         place = list(output).index(longest)
         cuts[place] = parts
-    inputs: list[tuple[ArrayNode, list[Any]]] = []
+    inputs: list[tuple[Array, list[Any]]] = []
     taken: list[tuple[int, bool]] = []  # for each array its input, and whether that is transposed
     for array, axes in zip(arrays, letters, strict=True):
         spans = [
@@ -199,11 +215,11 @@ def in_pieces(
             (number, turned)
             for one, ranges, turned in views
             for number, (other, others) in enumerate(inputs)
-            if ranges == others and node(one).is_same(other)
+            if ranges == others and node(one).is_same(node(other))
         ]
         if not known:
             one, ranges, turned = views[_is_transposed(array)]
-            inputs.append((node(one), ranges))
+            inputs.append((one, ranges))
             known = [(len(inputs) - 1, turned)]
         taken.append(known[0])
 
@@ -212,15 +228,10 @@ def in_pieces(
             found = function(*(blocks[number].T if turned else blocks[number] for number, turned in taken))
         return np.asarray(found)[None] if is_sum else found
 
-    kinds = [arrays[[number for number, _ in taken].index(place)].dtype for place in range(len(inputs))]
-    made = ArrayNode.call(
-        wrap(apply, name, kinds, dtype), name, inputs, shape, dtype.str, cuts, elastic=False, borrows=True
-    )
     if is_sum:
-        each = from_node(made, [(length,) for length in shape], dtype)
-        found: Array = getattr(each, joining)(axis=0)
-        return found.astype(dtype)
-    return from_node(made, chunks, dtype)
+        each = on_blocks(apply, name, inputs, cuts, dtype)
+        return getattr(each, joining)(axis=0).astype(dtype)
+    return on_blocks(apply, name, inputs, cuts, dtype, chunks)
 
 
 def _is_transposed(array: Array) -> bool:
@@ -253,15 +264,10 @@ def along(
         cuts[axis] = _chunks.cuts(_chunks.uniform(shape[axis], size))
         size = max(size // max(shape[axis], 1), 1)
     spans = [None if axis in axes else axis for axis in range(array.ndim)]
-    dtype = np.dtype(dtype)
 
     def apply(_block: Block, _region: Region, blocks: list[np.ndarray[Any, Any]]) -> Any:
         with np.errstate(all="ignore"):
             return function(blocks[0])
 
-    call = wrap(apply, name, [array.dtype], dtype)
-    found = ArrayNode.call(
-        call, name, [(node(array), spans)], new, dtype.str, cuts, elastic=False, borrows=True
-    )
     chunks = [(new[axis],) if axis in axes else parts for axis, parts in enumerate(array.chunks)]
-    return from_node(found, chunks, dtype)
+    return on_blocks(apply, name, [(array, spans)], cuts, dtype, chunks)

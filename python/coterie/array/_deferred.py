@@ -255,17 +255,11 @@ def _selected(values: Array, flags: np.ndarray[Any, Any]) -> Array:
     pieces = [(a, b) for a, b in itertools.pairwise(node(values).cuts(0, rows)) if flags[a:b].any()]
     cuts = [_chunks.cuts(tuple(int(np.count_nonzero(flags[a:b])) for a, b in pieces))]
     cuts += [[0, length] for length in values.shape[1:]]
-    shape = [one[-1] for one in cuts]
-    inputs: list[tuple[ArrayNode, list[Any]]] = [
-        (node(values), [(0, pieces), *(None for _ in shape[1:])]),
-        (ArrayNode.memory(flags), [(0, pieces)]),
-    ]
-    kinds = [values.dtype, flags.dtype]
-    pick = _calls.wrap(lambda _block, _region, both: both[0][both[1]], "x[mask]", kinds, values.dtype)
-    found = ArrayNode.call(
-        pick, "x[mask]", inputs, shape, values.dtype.str, cuts, elastic=False, borrows=True
+    mask = from_node(ArrayNode.memory(flags), [flags.shape], flags.dtype)
+    inputs = [(array, [(0, pieces), *[None] * (array.ndim - 1)]) for array in (values, mask)]
+    return _calls.on_blocks(
+        lambda _block, _region, both: both[0][both[1]], "x[mask]", inputs, cuts, values.dtype
     )
-    return from_node(found, [(length,) for length in shape], values.dtype)
 
 
 # The fields of a record that stands for an element of a masked array, as functions on chunks return them.

@@ -113,7 +113,8 @@ def apply(ufunc: np.ufunc, *operands: Any, dtype: Any = None) -> Any:
         # The operators == and != also compare records, and types that are never equal.
         if ufunc not in (np.equal, np.not_equal):
             raise
-        return _compare(operator.eq if ufunc is np.equal else operator.ne, *map(asarray, operands))
+        compare = operator.eq if ufunc is np.equal else operator.ne
+        return mapped(compare, compare.__name__, list(map(asarray, operands)), bool)
     try:
         arrays = [
             one if isinstance(one, Array) else _scalar(one, kind)
@@ -159,10 +160,11 @@ def _nodes(
     ]
 
 
-def _compare(function: Any, *arrays: Array) -> Array:
+def mapped(function: Any, name: str, arrays: Sequence[Array], dtype: Any) -> Array:
+    """Apply an elementwise function of NumPy's to arrays, which are broadcast together."""
     shape = shape_of(arrays)
-    found = _calls.elementwise(function, function.__name__, arrays, shape, np.dtype(bool))
-    return from_node(found, chunks_of(arrays, shape), bool)
+    found = _calls.elementwise(function, name, arrays, shape, np.dtype(dtype))
+    return from_node(found, chunks_of(arrays, shape), dtype)
 
 
 def _unbounded(number: int) -> Array:
@@ -225,9 +227,7 @@ def astype(array: Array, dtype: Any, casting: Any = "unsafe") -> Array:
         dtype = np.zeros(1, array.dtype).astype(dtype).dtype
     converted = cast(array, dtype)
     if converted is None:
-        converted = _calls.elementwise(
-            lambda block: block.astype(dtype), "astype", [array], array.shape, dtype
-        )
+        return mapped(lambda block: block.astype(dtype), "astype", [array], dtype)
     return from_node(converted, array.chunks, dtype)
 
 
@@ -244,7 +244,7 @@ def _with_unit(array: Array, dtype: np.dtype[Any]) -> np.dtype[Any]:
     def unit(block: Any) -> int:
         return _UNITS.index(np.datetime_data(block.astype(dtype).dtype)[0])
 
-    finest = int(_mapped(unit, "unit", array, np.int8).max(initial=0))
+    finest = int(mapped(unit, "unit", [array], np.int8).max(initial=0))
     return np.dtype(f"{dtype.kind}8[{_UNITS[finest]}]")
 
 
@@ -264,8 +264,7 @@ def view(array: Array, dtype: Any) -> Array:
     if array._deferred is not None:
         return defer(_method("view"), array, dtype)
     if dtype.itemsize == array.itemsize:
-        found = _calls.elementwise(lambda block: block.view(dtype), "view", [array], array.shape, dtype)
-        return from_node(found, array.chunks, dtype)
+        return mapped(lambda block: block.view(dtype), "view", [array], dtype)
     length, rest = divmod(array.shape[-1] * array.itemsize, dtype.itemsize) if array.ndim else (0, 1)
     if rest:
         raise ValueError(
@@ -281,11 +280,6 @@ def view(array: Array, dtype: Any) -> Array:
     )
 
 
-def _mapped(function: Any, name: str, array: Array, dtype: Any) -> Array:
-    found = _calls.elementwise(function, name, [array], array.shape, np.dtype(dtype))
-    return from_node(found, array.chunks, dtype)
-
-
 @like(np.real, elementwise=True)
 def real(x: Any) -> Array:
     """Return the real parts, as :func:`numpy.real` does.
@@ -294,7 +288,7 @@ def real(x: Any) -> Array:
     array([1.])
     """
     x = asarray(x)
-    return _mapped(np.real, "real", x, np.empty(0, x.dtype).real.dtype) if x.dtype.kind == "c" else x
+    return mapped(np.real, "real", [x], np.empty(0, x.dtype).real.dtype) if x.dtype.kind == "c" else x
 
 
 @like(np.imag, elementwise=True)
@@ -306,7 +300,7 @@ def imag(x: Any) -> Array:
     """
     x = asarray(x)
     if x.dtype.kind == "c":
-        return _mapped(np.imag, "imag", x, np.empty(0, x.dtype).real.dtype)
+        return mapped(np.imag, "imag", [x], np.empty(0, x.dtype).real.dtype)
     zero = _scalar(np.zeros((), x.dtype), x.dtype)
     return from_node(node(zero).broadcast(list(x.shape)), x.chunks, x.dtype)
 
@@ -416,7 +410,7 @@ def around(x: Any, decimals: int = 0) -> Array:
     if x.dtype.kind in "iu" and decimals >= 0:
         return x.copy()
     dtype = np.around(np.ones(1, x.dtype), decimals).dtype
-    return _mapped(lambda block: np.around(block, decimals), "around", x, dtype)
+    return mapped(lambda block: np.around(block, decimals), "around", [x], dtype)
 
 
 round = around
@@ -433,7 +427,7 @@ def nan_to_num(x: Any, copy: bool = True, nan: float = 0.0, posinf: Any = None, 
     if x.dtype.kind not in "fc":
         return x.copy() if copy else x
     change = functools.partial(np.nan_to_num, nan=nan, posinf=posinf, neginf=neginf)
-    found = _mapped(change, "nan_to_num", x, x.dtype)
+    found = mapped(change, "nan_to_num", [x], x.dtype)
     if not copy:
         x[...] = found
     return found if copy else x
@@ -444,7 +438,7 @@ def _lazily(function: Any) -> Any:
 
     def call(x: Any) -> Array:
         x = asarray(x)
-        return _mapped(function, function.__name__, x, function(np.ones(1, x.dtype)).dtype)
+        return mapped(function, function.__name__, [x], function(np.ones(1, x.dtype)).dtype)
 
     name = call.__name__ = call.__qualname__ = function.__name__
     call.__doc__ = f"Do what :func:`numpy.{name}` does, later.\n\n>>> found = da.{name}(da.ones(3))"
@@ -492,10 +486,8 @@ def isclose(a: Any, b: Any, rtol: float = 1e-5, atol: float = 1e-8, equal_nan: b
     """
     # Python's numbers take the precision of the other operand.
     a, b = _of_one_type([a, b])[0] if float in (type(a), type(b)) else (asarray(a), asarray(b))
-    shape = shape_of([a, b])
     compare = functools.partial(np.isclose, rtol=rtol, atol=atol, equal_nan=equal_nan)
-    found = _calls.elementwise(compare, "isclose", [a, b], shape, np.dtype(bool))
-    return from_node(found, chunks_of([a, b], shape), bool)
+    return mapped(compare, "isclose", [a, b], bool)
 
 
 @like(np.choose)
@@ -506,16 +498,11 @@ def choose(a: Any, choices: Any, mode: Any = "raise") -> Array:
     array([5, 8])
     """
     picked, dtype = _of_one_type(choices)
-    arrays = [asarray(a), *picked]
-    shape = shape_of(arrays)
-    found = _calls.elementwise(
-        lambda place, *picked: np.choose(place, [each.astype(dtype) for each in picked], mode=mode),
-        "choose",
-        arrays,
-        shape,
-        dtype,
-    )
-    return from_node(found, chunks_of(arrays, shape), dtype)
+
+    def pick(place: Any, *blocks: Any) -> Any:
+        return np.choose(place, [each.astype(dtype) for each in blocks], mode=mode)
+
+    return mapped(pick, "choose", [asarray(a), *picked], dtype)
 
 
 @like(np.select)

@@ -187,7 +187,7 @@ def apply_gufunc(
         for array, names in zip(arrays, inner, strict=True)
     ]
     lengths = lengths_of(pairs, align=True) | {name: (size,) for name, size in sizes.items()}
-    pairs = [(array.rechunk(aligned(array, letters, lengths)), letters) for array, letters in pairs]
+    pairs = [(aligned(array, letters, lengths), letters) for array, letters in pairs]
     lengths |= {name: (size,) for name, size in (output_sizes or {}).items()}
     results = []
     for number, (names, place, dtype) in enumerate(zip(outputs, behind, dtypes, strict=True)):

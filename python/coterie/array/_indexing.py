@@ -167,7 +167,7 @@ def _field(x: Array, key: Any) -> Array:
     read = operator.itemgetter(key)
     if inner:
         return _calls.whole(read, f"x[{key!r}]", [x], (*x.chunks, *inner), one.dtype)
-    return from_node(_calls.elementwise(read, f"x[{key!r}]", [x], x.shape, one.dtype), x.chunks, one.dtype)
+    return elementwise.mapped(read, f"x[{key!r}]", [x], one.dtype)
 
 
 def _get_by_flag(x: Array, parts: list[Any]) -> Array:
@@ -729,7 +729,7 @@ def unravel_index(indices: Any, shape: Any, order: Any = "C") -> tuple[Array, ..
     def find(axis: int) -> Any:
         return lambda block: np.unravel_index(block, shape, order)[axis]
 
-    return tuple(elementwise._mapped(find(axis), "unravel_index", x, np.int64) for axis in range(axes))
+    return tuple(elementwise.mapped(find(axis), "unravel_index", [x], np.int64) for axis in range(axes))
 
 
 @like(np.ravel_multi_index)
@@ -740,15 +740,8 @@ def ravel_multi_index(multi_index: Any, dims: Any, mode: Any = "raise", order: A
     array([1, 5])
     """
     arrays = [elementwise.asarray(one) for one in multi_index]
-    np.ravel_multi_index(
-        [np.zeros(1, one.dtype) for one in arrays], np.maximum(dims, 1), mode, order
-    )  # for NumPy's errors
-    shape = elementwise.shape_of(arrays)
-    found = _calls.elementwise(
-        lambda *blocks: np.ravel_multi_index(blocks, dims, mode, order),
-        "ravel_multi_index",
-        arrays,
-        shape,
-        np.dtype(np.int64),
+    # This raises NumPy's errors for the arguments now, and not when the array is computed.
+    np.ravel_multi_index([np.zeros(1, one.dtype) for one in arrays], np.maximum(dims, 1), mode, order)
+    return elementwise.mapped(
+        lambda *blocks: np.ravel_multi_index(blocks, dims, mode, order), "ravel_multi_index", arrays, np.int64
     )
-    return from_node(found, elementwise.chunks_of(arrays, shape), np.int64)

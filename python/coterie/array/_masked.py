@@ -248,18 +248,10 @@ def put(x: Array, key: Any, value: Any) -> Array:
 # ── Functions on chunks ──────────────────────────────────────────────────────────────────────────────────────────────
 
 
-def call_blocks(
-    call_plain: Callable[..., Array],
-    function: Callable[..., Any],
-    name: str,
-    pairs: Sequence[tuple[Any, Any]],
-    out_ind: Sequence[Any],
-    chunks: Sequence[tuple[Any, ...]],
-    dtype: np.dtype[Any],
-    as_lists: bool = False,
-    kwargs: dict[str, Any] | None = None,
-) -> Array:
-    """Call a function on chunks of masked arrays, or one that returns them.
+def on_blocks(
+    function: Callable[..., Any], pairs: Sequence[tuple[Any, Any]], dtype: np.dtype[Any]
+) -> tuple[Callable[..., Any], list[tuple[Any, Any]], np.dtype[Any]]:
+    """Return the function, the inputs and the dtype without masks that stand for a call on chunks with masks.
 
     Chunks of the elements and of the mask are joined for the function, and its results are records of both.
     """
@@ -284,8 +276,7 @@ def call_blocks(
         records["data"], records["mask"] = np.ma.getdata(found), np.ma.getmaskarray(found)
         return records
 
-    found = call_plain(call, name, inputs, out_ind, chunks, record, as_lists, kwargs)
-    return make(found["data"], found["mask"]) if has_mask else found
+    return call, inputs, record
 
 
 def _joined(data: Any, mask: Any) -> Any:

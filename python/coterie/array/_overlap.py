@@ -172,9 +172,7 @@ def _aligned(
     letters = [tuple(range(array.ndim))[::-1] for array in arrays]
     if align and len(arrays) > 1:
         common = lengths_of(list(zip(arrays, letters, strict=True)), align=True)
-        arrays = [
-            array.rechunk(aligned(array, each, common)) for array, each in zip(arrays, letters, strict=True)
-        ]
+        arrays = [aligned(array, each, common) for array, each in zip(arrays, letters, strict=True)]
     found = []
     for array, each in zip(arrays, letters, strict=True):
         array._known()

@@ -13,9 +13,10 @@ from typing import Any
 import numpy as np
 
 from coterie._pool import limits
-from coterie.array import _calls, _chunks
+from coterie.array import _calls
 from coterie.array._arguments import check_split
 from coterie.array._base import Array
+from coterie.array._blocks import lengths_of
 from coterie.array._deferred import like, node
 from coterie.array._elementwise import apply, asarray
 from coterie.array._shapes import _axis
@@ -246,18 +247,8 @@ def _einsum_axes(subscripts: str, arrays: list[Array]) -> tuple[list[str], str, 
         output = dots + "".join(
             sorted(one for one in set(letters) if letters.count(one) == 1 and one not in dots)
         )
-    met: dict[str, list[tuple[Any, ...]]] = {}
-    for term, array in zip(terms, arrays, strict=True):
-        if len(term) != array.ndim:
-            raise ValueError(f"einsum: {term!r} has {len(term)} axes, but its array has {array.ndim}")
-        for letter, parts in zip(term, array.chunks, strict=True):
-            met.setdefault(letter, []).append(parts)
-    for letter, candidates in met.items():
-        lengths = {sum(parts) for parts in candidates} - {1}
-        if len(lengths) > 1:
-            raise ValueError(f"einsum: axis {letter!r} has different lengths: {sorted(lengths)}")
-    chunks = [
-        _chunks.common([parts for parts in met[letter] if sum(parts) != 1] or met[letter])
-        for letter in output
-    ]
-    return terms, output, chunks
+    try:
+        chunks = lengths_of(list(zip(arrays, terms, strict=True)), align=True)
+    except ValueError as error:
+        raise ValueError(f"einsum: {error}") from None
+    return terms, output, [chunks[letter] for letter in output]

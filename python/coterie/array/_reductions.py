@@ -14,7 +14,6 @@ from typing import Any, Unpack
 
 import numpy as np
 
-from coterie._coterie import ArrayNode
 from coterie.array import (
     _blocks as blocks,
     _calls,
@@ -1014,13 +1013,10 @@ def _each_reduced(
     cuts = [_chunks.cuts(parts) for parts in x.chunks]
     spans = [(axis, list(pairwise(cut))) for axis, cut in enumerate(cuts)]
     places = [list(range(len(cut))) if axis in axes else cut for axis, cut in enumerate(cuts)]
-    shape = [cut[-1] for cut in places]
-    call = _calls.wrap(
-        lambda _block, _region, blocks: function(*blocks), name, [one.dtype for one in arrays], dtype
+    inputs = [(one, spans) for one in arrays]
+    return _calls.on_blocks(
+        lambda _block, _region, blocks: function(*blocks), name, inputs, places, dtype, borrows=False
     )
-    inputs = [(node(one), spans) for one in arrays]
-    found = ArrayNode.call(call, name, inputs, shape, dtype.str, places, elastic=False, borrows=False)
-    return from_node(found, tuple((length,) for length in shape), dtype)
 
 
 def _by_objects(

@@ -15,7 +15,7 @@ import numpy as np
 from coterie._coterie import ArrayNode, array_bins
 from coterie.array import _calls, _creation as creation, _order, _reductions as reductions
 from coterie.array._arguments import check_split
-from coterie.array._base import Array, from_node, new_array
+from coterie.array._base import Array, from_node
 from coterie.array._deferred import (
     Deferred,
     Later,
@@ -28,7 +28,7 @@ from coterie.array._deferred import (
     node,
     promise,
 )
-from coterie.array._elementwise import apply, asarray, astype, broadcast
+from coterie.array._elementwise import apply, asarray, astype, broadcast, mapped
 from coterie.array._shapes import concatenate, diagonal, expand_dims, moveaxis, squeeze
 
 __all__ = [
@@ -448,10 +448,7 @@ def digitize(a: Any, bins: Any, right: bool = False) -> Array:
         return _calls.in_pieces(find, "digitize", [a, bins], letters, range(a.ndim), a.chunks, np.int64)
     edges = np.array(bins)
     np.digitize(np.zeros(1, a.dtype), edges, right)  # raises NumPy's errors for edges that are not sorted
-    found = _calls.elementwise(
-        lambda block: np.digitize(block, edges, right), "digitize", [a], a.shape, np.dtype(np.int64)
-    )
-    return new_array(found, a.chunks, np.dtype(np.int64))
+    return mapped(lambda block: np.digitize(block, edges, right), "digitize", [a], np.int64)
 
 
 @like(np.bincount)

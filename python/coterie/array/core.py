@@ -103,6 +103,4 @@ def unify_chunks(*args: Any, warn: bool = True) -> tuple[dict[Any, tuple[int, ..
         for one, letters in zip(args[::2], args[1::2], strict=True)
     ]
     lengths = lengths_of(pairs, align=True)
-    return lengths, [
-        one if letters is None else one.rechunk(aligned(one, letters, lengths)) for one, letters in pairs
-    ]
+    return lengths, [aligned(one, letters, lengths) for one, letters in pairs]

@@ -26,8 +26,7 @@ import numpy as np
 from coterie._coterie import ArrayNode
 from coterie.array import _calls, _chunks
 from coterie.array._base import Array, from_node
-from coterie.array._deferred import node
-from coterie.array._elementwise import asarray, astype
+from coterie.array._elementwise import asarray, astype, broadcast
 
 __all__ = [
     "Generator",
@@ -281,15 +280,10 @@ class Generator:
             given = [next(found) if isinstance(one, Array) else one for one in parameters]
             return getattr(self._numpy(block, draw), name)(*given, size=lengths, **more)
 
-        call = _calls.wrap(fill, name, [array.dtype for array in arrays], np.dtype(dtype))
         cuts += [[0, length] for length in inner]
-        axes = list(range(len(shape)))
-        inputs = [(node(array).broadcast(list(shape)), axes) for array in arrays]
-        found = ArrayNode.call(
-            call, name, inputs, [*shape, *inner], np.dtype(dtype).str, cuts, elastic=False, borrows=True
-        )
+        inputs = [(broadcast(array, shape), list(range(len(shape)))) for array in arrays]
         parts = (*_chunks.normalize(chunks, shape, np.dtype(dtype)), *((length,) for length in inner))
-        return from_node(found, parts, dtype)
+        return _calls.on_blocks(fill, name, inputs, cuts, dtype, parts)
 
     if TYPE_CHECKING:
 

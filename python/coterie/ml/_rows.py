@@ -13,10 +13,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from coterie._coterie import ArrayNode, array_part, array_steps
+from coterie._coterie import array_part, array_steps
 from coterie._sizes import parse_bytes
 from coterie.array import Array, _calls, _chunks, compute, from_array
-from coterie.array._base import from_node
 from coterie.array._deferred import Filtered, is_deferred, node
 from coterie.array._elsewhere import _task, _work
 from coterie.array._products import one_thread
@@ -152,13 +151,9 @@ class Rows:
             found.add(place[0], call(blocks))
             return np.zeros(1, bool)
 
-        count = len(self._ranges)
-        inputs = [(node(array), [(0, self._ranges), *[None] * (array.ndim - 1)]) for array in self._arrays]
-        adapted = _calls.wrap(block, "learning", [array.dtype for array in self._arrays], np.dtype(bool))
-        done = ArrayNode.call(
-            adapted, "learning", inputs, [count], "|b1", [list(range(count + 1))], elastic=False, borrows=True
-        )
-        from_node(done, [(1,) * count], bool).compute(memory_limit=self._limit)
+        inputs = [(array, [(0, self._ranges), *[None] * (array.ndim - 1)]) for array in self._arrays]
+        cuts = [list(range(len(self._ranges) + 1))]
+        _calls.on_blocks(block, "learning", inputs, cuts, bool).compute(memory_limit=self._limit)
 
 
 def _chunked(array: Any) -> Array:
