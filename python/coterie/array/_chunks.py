@@ -222,19 +222,16 @@ def reshaped(chunks: Chunks, shape: Sequence[int], merges: bool = True) -> Chunk
     lost = len(old) - len(new)
     if not merges and all(old) and 0 < lost < len(old) and old[lost + 1 :] == new[1:]:
         return (chunks[lost] * math.prod(old[:lost]), *chunks[lost + 1 :])
-    ahead: list[tuple[Any, ...]] = []
-    behind: list[tuple[Any, ...]] = []
     first = 0
     while first < min(len(old), len(new)) and old[first] == new[first]:
-        ahead.append(chunks[first])
         first += 1
     last = 0
     while last < min(len(old), len(new)) - first and old[-1 - last] == new[-1 - last]:
-        behind.insert(0, chunks[-1 - last])
         last += 1
+    ahead, behind = chunks[:first], chunks[len(chunks) - last :]
     middle = new[first : len(new) - last]
     if not middle:
-        return tuple(ahead + behind)
+        return (*ahead, *behind)
     blocks = math.prod(len(parts) for parts in chunks[first : len(chunks) - last])
     # The first axis that has more than one element is divided.
     divided = next((axis for axis, length in enumerate(middle) if length > 1), 0)

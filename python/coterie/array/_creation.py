@@ -219,9 +219,8 @@ def arange(
     if kind.kind in "mM":
         return _dates(start, stop, step, kind, chunks)
     if kind.kind == "b":
-        return from_array(
-            np.arange(start, stop, step, dtype=bool), chunks
-        )  # which refuses more than two elements
+        # NumPy refuses more than two booleans, so this array is small.
+        return from_array(np.arange(start, stop, step, dtype=bool), chunks)
     if step == 0:
         raise ZeroDivisionError("the step of arange() is 0")
     length = max(math.ceil((stop - start) / step), 0)

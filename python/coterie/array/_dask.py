@@ -101,9 +101,8 @@ def from_delayed(value: Any, shape: Any, dtype: Any = None, meta: Any = None, na
     def call(_block: Any, blocks: list[Any], /) -> Any:
         if source is not None:
             return source.compute(int(blocks[0]))
-        return (
-            value.compute(scheduler=_tasks.ALONE) if hasattr(value, "compute") else value.result()
-        )  # a future
+        # What cannot be computed is a future.
+        return value.compute(scheduler=_tasks.ALONE) if hasattr(value, "compute") else value.result()
 
     chunks = [(length,) for length in shape]
     return call_blocks(call, "from_delayed", [(_tasks.computation(), ())], range(len(shape)), chunks, kind)
@@ -172,7 +171,7 @@ def graph(x: Array) -> Any:
     """Return the task that computes an array; None if xarray asks, which then would take it for one of Dask's."""
     # xarray has a chunk manager for Dask's arrays and another one for these, and refuses arrays that both claim.
     # But it finds out what objects are, before it writes them to a file, only in arrays that it takes for Dask's.
-    if is_xarray(sys._getframe(2)) and not (x.dtype.hasobject and _is_within("ensure_dtype_not_object")):
+    if is_xarray(sys._getframe(2)) and not (x.dtype.hasobject and is_within("ensure_dtype_not_object")):
         return None
     return {token(x): (x.copy().compute,)}
 
@@ -189,7 +188,7 @@ def is_xarray(caller: FrameType) -> bool:
     return str(caller.f_globals.get("__name__")).startswith("xarray.")
 
 
-def _is_within(function: str) -> bool:
+def is_within(function: str) -> bool:
     """Whether a function of xarray with this name is running on this thread."""
     frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
     return any(frame.f_code.co_name == function and is_xarray(frame) for frame in frames)

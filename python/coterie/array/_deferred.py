@@ -50,11 +50,6 @@ class Later:
         """Return the array, which may be deferred in turn; `run` knows the arrays that this one needs."""
         raise NotImplementedError
 
-    def result(self, settings: dict[str, Any]) -> np.ndarray[Any, Any]:
-        """Compute the array; `settings` are those of :func:`coterie.array.compute`."""
-        run = Run(settings)
-        return np.asarray(run.compute(run.find(self)))
-
 
 class Run:
     """One computation. It finds out what deferred arrays are, and each of them only once.
@@ -276,9 +271,7 @@ class Masked(Later):
 
     def step(self, run: Run) -> Array:
         data, mask = run.known(self.inputs)
-        return new_array(
-            None, data.chunks, data.dtype, Masked(data, mask, self.fill_value) if self.needs else self
-        )
+        return promise(Masked(data, mask, self.fill_value) if self.needs else self, data.chunks, data.dtype)
 
     def joined(self, data: Any, mask: Any) -> Any:
         """Return the masked array of NumPy's for computed elements and their masks; of one element, that or `masked`."""

@@ -91,22 +91,18 @@ def chunks_of(arrays: Sequence[Array], shape: Sequence[int]) -> _chunks.Chunks:
 
 @functools.lru_cache(4096)
 def _resolved(ufunc: np.ufunc, *kinds: Any) -> tuple[np.dtype[Any], ...]:
-    found = ufunc.resolve_dtypes((*kinds, *(None,) * ufunc.nout))
-    return tuple(found)
+    return ufunc.resolve_dtypes((*kinds, *(None,) * ufunc.nout))
 
 
-def apply(ufunc: np.ufunc, *operands: Any, dtype: Any = None) -> Any:
+def apply(ufunc: np.ufunc, *operands: Any) -> Any:
     """Apply a NumPy ufunc lazily."""
     operands = tuple(
         one if isinstance(one, Array) or type(one) in _WEAK else asarray(one) for one in operands
     )
     if is_deferred(operands):
-        settings = {} if dtype is None else {"dtype": dtype}
-        found = before_mask(functools.partial(apply, ufunc), operands, settings)
-        return defer(ufunc, *operands, **settings) if found is None else found
+        found = before_mask(functools.partial(apply, ufunc), operands, {})
+        return defer(ufunc, *operands) if found is None else found
     kinds: tuple[Any, ...] = tuple(one.dtype if isinstance(one, Array) else type(one) for one in operands)
-    if dtype is not None:
-        kinds = tuple(np.dtype(dtype) if kind in _WEAK else kind for kind in kinds)
     try:
         resolved = _resolved(ufunc, *kinds)
     except TypeError:
@@ -134,9 +130,7 @@ def apply(ufunc: np.ufunc, *operands: Any, dtype: Any = None) -> Any:
         return objects if ufunc.nout > 1 else objects[0]
     nodes = _nodes(ufunc, arrays, resolved, shape)
     found = [from_node(one, chunks, kind) for one, kind in zip(nodes, resolved[ufunc.nin :], strict=True)]
-    if ufunc.nout > 1:
-        return tuple(found)
-    return found[0] if dtype is None else astype(found[0], dtype)
+    return tuple(found) if ufunc.nout > 1 else found[0]
 
 
 def _nodes(
@@ -270,14 +264,11 @@ def view(array: Array, dtype: Any) -> Array:
         raise ValueError(
             f"the last axis of an array of shape {array.shape} and {array.dtype} cannot be divided into {dtype}"
         )
-    return _calls.along(
-        lambda block: np.ascontiguousarray(block).view(dtype),
-        "view",
-        array,
-        [array.ndim - 1],
-        [length],
-        dtype,
-    )
+
+    def viewed(block: Any) -> Any:
+        return np.ascontiguousarray(block).view(dtype)
+
+    return _calls.along(viewed, "view", array, [array.ndim - 1], [length], dtype)
 
 
 @like(np.real, elementwise=True)
@@ -372,9 +363,10 @@ def _of_one_type(things: Sequence[Any]) -> tuple[list[Array], np.dtype[Any]]:
     given = [one if isinstance(one, Array) or type(one) in _WEAK else asarray(one) for one in things]
     dtype = np.result_type(*(one.dtype if isinstance(one, Array) else one for one in given))
     # As in NumPy, a number that does not fit the type is cut off.
-    return [
+    arrays = [
         one if isinstance(one, Array) else _scalar(np.asarray(one).astype(dtype), dtype) for one in given
-    ], dtype
+    ]
+    return arrays, dtype
 
 
 @like(np.clip, elementwise=True)
@@ -522,9 +514,7 @@ def select(condlist: Sequence[Any], choicelist: Sequence[Any], default: Any = 0)
         if asarray(condition).dtype != bool:
             raise TypeError("the conditions of select() must be boolean arrays")
         found = where(condition, choice, found)
-    kinds = (
-        one if type(one) in (int, float, complex) else asarray(one).dtype for one in (*choicelist, default)
-    )
+    kinds = (one if type(one) in _WEAK else asarray(one).dtype for one in (*choicelist, default))
     return astype(asarray(found), np.result_type(*kinds))
 
 

@@ -40,16 +40,10 @@ def _whole(node: ArrayNode, shape: tuple[int, ...], pool: Pool) -> _Array:
         return np.asarray(array_compute([node], 1)[0])
     axis = int(np.argmax(shape))
     ranges = _ranges(shape[axis], _PIECES_PER_WORKER * pool._processes)
-    result: _Array | None = None
-    for (start, end), (piece,) in zip(
-        ranges,
-        pool.imap(_work, (_task([array_part(node, _box(shape, axis, at))]) for at in ranges)),
-        strict=True,
-    ):
-        if result is None:
-            result = np.empty(shape, piece.dtype)
+    tasks = (_task([array_part(node, _box(shape, axis, at))]) for at in ranges)
+    result = np.empty(shape, node.kind)
+    for (start, end), (piece,) in zip(ranges, pool.imap(_work, tasks), strict=True):
         result[(slice(None),) * axis + (slice(start, end),)] = piece
-    assert result is not None  # noqa: S101 - there is one range at least
     return result
 
 

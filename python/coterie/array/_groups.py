@@ -20,14 +20,14 @@ from coterie.array._deferred import is_masked, refuse_mask
 
 __all__ = ["groupby_reduce"]
 
-# For each function that combines two elements to one: the ufunc, what changes nothing, and the method that joins pieces.
-_FOLDS: dict[str, tuple[np.ufunc, float, str]] = {
-    "all": (np.logical_and, 1, "all"),
-    "any": (np.logical_or, 0, "any"),
-    "max": (np.maximum, -1, "max"),
-    "min": (np.minimum, 1, "min"),
-    "prod": (np.multiply, 1, "prod"),
-    "sum": (np.add, 0, "sum"),
+# For each reduction: the ufunc that combines two elements, and its identity; for extremes, the sign of the identity.
+_FOLDS: dict[str, tuple[np.ufunc, float]] = {
+    "all": (np.logical_and, 1),
+    "any": (np.logical_or, 0),
+    "max": (np.maximum, -1),
+    "min": (np.minimum, 1),
+    "prod": (np.multiply, 1),
+    "sum": (np.add, 0),
 }
 _NAMES = (
     *_FOLDS,
@@ -146,7 +146,7 @@ class _Groups:
                 squares = self._fold("sum", elementwise.astype(abs(off) ** 2, float), numbers)
                 found = squares / elementwise.apply(np.maximum, sizes - ddof, 0)
             found = elementwise.apply(np.sqrt, found) if name == "std" else found
-            return elementwise.astype(found, x.dtype) if is_inexact and x.dtype.kind == "f" else found
+            return elementwise.astype(found, x.dtype) if x.dtype.kind == "f" else found
         if name in ("sum", "prod"):
             x = elementwise.astype(x, reductions._sum_type(x.dtype))
         found = self._fold(name, elementwise.astype(x, bool) if name in ("any", "all") else x, numbers)
@@ -179,7 +179,7 @@ class _Groups:
         return self._fold("sum", elementwise.astype(x, wide), numbers) / sizes
 
     def _fold(self, name: str, x: Array, numbers: Array | None = None) -> Array:
-        ufunc, neutral, joining = _FOLDS[name]
+        ufunc, neutral = _FOLDS[name]
         if name in ("min", "max"):
             neutral = reductions._limit(x.dtype, int(neutral))
         if numbers is not None:
@@ -203,5 +203,5 @@ class _Groups:
             [*ahead, "group"],
             (*x.chunks[:-1], (self._count,)),
             x.dtype,
-            joining,
+            joining=name,
         )

@@ -21,9 +21,7 @@ _REMEDY = "the signature says which axes the function returns, and output_sizes=
 
 def _signature(text: str) -> tuple[list[tuple[str, ...]], list[tuple[str, ...]] | tuple[str, ...]]:
     """Return the names of the core axes of inputs and outputs in a signature like ``"(i,j),(j)->(i)"``."""
-    ahead, arrow, behind = text.replace(" ", "").partition("->")
-    if not arrow:
-        raise ValueError(f"not a valid gufunc signature: {text!r}; it looks like '(i,j),(j)->(i)'")
+    ahead, _, behind = text.replace(" ", "").partition("->")
 
     def groups(text: str) -> list[tuple[str, ...]]:
         return [tuple(one for one in part.split(",") if one) for part in re.findall(r"\(([^)]*)\)", text)]
@@ -173,10 +171,8 @@ def apply_gufunc(
         called: Callable[..., Any] = functools.partial(func, **kwargs)
         called = np.vectorize(called, signature=signature) if vectorize else called
         found = _types(called, arrays, inner, sizes) if meta is None else meta
-        output_dtypes = (
-            [np.asarray(one).dtype for one in found] if isinstance(found, (list, tuple)) else found
-        )
-        output_dtypes = output_dtypes if isinstance(output_dtypes, list) else np.asarray(found).dtype
+        is_listed = isinstance(found, (list, tuple))
+        output_dtypes = [np.asarray(one).dtype for one in found] if is_listed else np.asarray(found).dtype
     single = not isinstance(output_dtypes, (list, tuple))
     dtypes = [np.dtype(one) for one in ([output_dtypes] if single else output_dtypes)]
     if len(dtypes) != len(outputs) or (single and several):
@@ -194,20 +190,19 @@ def apply_gufunc(
         missing = [name for name in names if name not in lengths]
         if missing:
             raise ValueError(f"output_sizes= must have the length of the new axis {missing[0]!r}")
-        chunks = [lengths[letter] for letter in (*range(loops)[::-1], *names)]
+        letters = (*range(loops)[::-1], *names)
+        chunks = [lengths[letter] for letter in letters]
 
         def call(
             block: Any, blocks: list[Any], /, *, _number: int = number, _chunks: Any = chunks, **named: Any
         ) -> Any:
-            called: Callable[..., Any] = functools.partial(
-                func, **named
-            )  # np.vectorize() has no keyword arguments
+            # Keyword arguments are bound first, or np.vectorize() would loop over them, too.
+            called: Callable[..., Any] = functools.partial(func, **named)
             called = _vectorized(called, signature, dtypes) if vectorize else called
             result = called(*blocks)
             shape = tuple(parts[place] for parts, place in zip(_chunks, block, strict=True))
             return fitting(result[_number] if several else result, shape, name_of(func), _REMEDY)
 
-        letters = (*range(loops)[::-1], *names)
         one = call_blocks(call, name_of(func), pairs, letters, chunks, dtype, kwargs=kwargs)
         if keepdims:
             one = one[(..., *(None,) * len(place))]

@@ -80,8 +80,8 @@ def _is_whole(part: Any) -> bool:
 
 
 def _is_everything(part: Any, length: Any) -> bool:
-    if not isinstance(part, slice) or part == slice(None) or math.isnan(length):
-        return isinstance(part, slice) and part == slice(None)
+    if not isinstance(part, slice) or math.isnan(length):
+        return _is_whole(part)
     return part.indices(length) == (0, length, 1)
 
 
@@ -198,7 +198,7 @@ def _get_lazy(x: Array, parts: list[Any]) -> Array:
             return found
     elif isinstance(later, Filtered) and not pointers and parts and _is_whole(parts[0]):
         # Two index arrays, or one and a number, could move the masked axis.
-        if sum(part is not None and not isinstance(part, slice) for part in parts) < 2:
+        if sum(map(_is_pointer, parts)) < 2:
             values = get(later.values, tuple(parts))
             return elementwise.apply_mask(values, later.mask, (x.chunks[0], *values.chunks[1:]))
     elif not has_mask and not is_deferred([x, parts]):
@@ -212,7 +212,7 @@ def _get_lazy(x: Array, parts: list[Any]) -> Array:
         arrays = [x, *(parts[place] for place in pointers)]
         chunks = list(_alike(x, *parts).chunks)
         first = pointers[0]
-        if all(isinstance(part, slice) or part is None for part in parts[:first] + parts[first + 1 :]):
+        if sum(map(_is_pointer, parts)) == 1:
             chunks[first : first + arrays[1].ndim] = arrays[1].chunks
         return _calls.whole(pick, "x[places]", arrays, tuple(chunks), x.dtype)
     # The arrays of the index are computed first, and then only the elements that they select.
@@ -229,14 +229,18 @@ def _get_masked(x: Array, mask: Array) -> Array | None:
             return elementwise.apply_mask(outer.values, outer.mask & inner.values, x.chunks)
     if is_deferred([x, mask]):
         return None
-    if mask.shape != x.shape[: mask.ndim]:
-        raise IndexError(
-            f"boolean index of shape {mask.shape} did not match indexed array of shape {x.shape}"
-        )
+    _check_mask(x, mask)
     blocks = math.prod(x.numblocks[: mask.ndim])
     if mask.ndim > 1:
         x, mask = x.reshape(-1, *x.shape[mask.ndim :]), mask.reshape(-1)
     return elementwise.apply_mask(x, mask, ((np.nan,) * blocks, *x.chunks[1:]))
+
+
+def _check_mask(x: Array, mask: Array) -> None:
+    if mask.shape != x.shape[: mask.ndim]:
+        raise IndexError(
+            f"boolean index of shape {mask.shape} did not match indexed array of shape {x.shape}"
+        )
 
 
 def _unknown(parts: list[Any]) -> list[Any]:
@@ -307,12 +311,9 @@ def _pick(x: Array, parts: list[Any], ahead: bool) -> Array:
     found = from_node(node(x).view(shape, axes), chunks, x.dtype)
     if len(together) == 1:
         return found
-    inner = [(length,) for length in together]
-    return from_node(
-        node(found).reshape([*shape[:first], *together, *shape[first + 1 :]]),
-        [*chunks[:first], *inner, *chunks[first + 1 :]],
-        x.dtype,
-    )
+    chunks[first : first + 1] = [(length,) for length in together]
+    shape[first : first + 1] = together
+    return from_node(node(found).reshape(shape), chunks, x.dtype)
 
 
 def _without_masks(parts: list[Any], x: Array) -> list[Any]:
@@ -410,9 +411,8 @@ def put(x: Array, key: Any, value: Any) -> Array:
     given = value if isinstance(value, (Array, np.ndarray)) else np.asarray(value, x.dtype)
     value = elementwise.astype(elementwise.asarray(given), x.dtype)
     parts = _each_axis(key, x.ndim)
-    first = parts[0] if parts and _is_mask(parts[0]) and all(map(_is_whole, parts[1:])) else None
-    if first is not None:
-        found = _put_masked(x, elementwise.asarray(first), value)
+    if parts and _is_mask(parts[0]) and all(map(_is_whole, parts[1:])):
+        found = _put_masked(x, elementwise.asarray(parts[0]), value)
         if found is not None:
             return found
     if is_deferred([x, parts, value]):
@@ -459,10 +459,7 @@ def _put_masked(x: Array, mask: Array, value: Array) -> Array | None:
         if value.ndim or x.ndim != mask.ndim:
             return None
         return cast("Array | None", before_mask(elementwise.where, [mask, value, x], {}))
-    if mask.shape != x.shape[: mask.ndim]:
-        raise IndexError(
-            f"boolean index of shape {mask.shape} did not match indexed array of shape {x.shape}"
-        )
+    _check_mask(x, mask)
     if isinstance(value._deferred, Filtered):
         chosen, inner = value._deferred, x.shape[mask.ndim :]
         if chosen.values.shape != (mask.size, *inner) or not is_same(chosen.mask, mask.reshape(-1)):
@@ -539,7 +536,7 @@ def take(a: Any, indices: Any, axis: int | None = 0, mode: Any = "raise") -> Arr
 
 def _in_order(value: Array, parts: Sequence[Any]) -> ArrayNode:
     """Return the value of an assignment with its axes in the order of the index."""
-    pointers = [place for place, part in enumerate(parts) if part is not None and not isinstance(part, slice)]
+    pointers = [place for place, part in enumerate(parts) if _is_pointer(part)]
     tables = [place for place in pointers if np.ndim(parts[place])]
     # NumPy puts the axis of an index array first if a slice separates it from an integer.
     if tables and pointers[-1] - pointers[0] >= len(pointers):

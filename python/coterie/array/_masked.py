@@ -142,13 +142,8 @@ def _like(_: Any, own: Any, x: Array, *args: Any, **kwargs: Any) -> Array:
 
 
 def _padded(function: Any, own: Any, x: Array, width: Any, mode: Any = "constant", **kwargs: Any) -> Array:
-    if mode not in (
-        "constant",
-        "edge",
-        "reflect",
-        "symmetric",
-        "wrap",
-    ):  # others compute with masked elements
+    # Other modes compute the border, and would use masked elements for that.
+    if mode not in ("constant", "edge", "reflect", "symmetric", "wrap"):
         raise refuse_mask(function)
     settings = {} if mode == "constant" else kwargs
     return make(own(data_of(x), width, mode, **kwargs), own(mask_of(x), width, mode, **settings))

@@ -11,12 +11,13 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice, pairwise
-from typing import Any, cast
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from coterie.array import _calls
 from coterie.array._base import Array
+from coterie.array._running import _threads
 
 __all__ = ["TooManyError", "distinct", "find", "first_places", "is_for", "sort", "sorts"]
 
@@ -54,8 +55,6 @@ def _fold(
     function: Callable[[_Elements, int], Any], merge: Callable[[Any, Any], Any], array: _Elements
 ) -> Any:
     """Call a function for the elements of each piece, and join the results in their order."""
-    from coterie.array._running import _threads  # noqa: PLC0415 - which needs this module
-
     count, pieces = max(_threads(None, None, None), 1), _pieces(array)
     # Like the digits of a binary counter: only results of equally many pieces are joined, so none is copied often.
     joined: list[tuple[int, Any]] = []
@@ -70,9 +69,15 @@ def _fold(
 
 # ── Quantiles ────────────────────────────────────────────────────────────────────────────────────────────────────────
 
-# A span of values: its least and greatest one, how many elements are less than it, how many are in it, and some or all
-# of the latter, in order.
-_Span = tuple[Any, Any, int, int, _Elements]
+
+class _Span(NamedTuple):
+    """A range of values, with both of its ends."""
+
+    low: Any
+    high: Any
+    below: int  # how many elements are less than `low`
+    size: int  # how many are in the range
+    known: _Elements  # some or all of these, in order
 
 
 def sorts(dtype: np.dtype[Any]) -> bool:
@@ -96,7 +101,7 @@ def find(array: _Elements, name: str, q: Any, method: str, keepdims: bool) -> An
 def quantiles(array: _Elements, q: Any, method: str, skips_nan: bool) -> Any:
     """Return what :func:`numpy.quantile` returns for all elements; with the method "median", :func:`numpy.median`."""
     span = _whole(array)
-    count = span[3]
+    count = span.size
     if not count or (count < array.size and not skips_nan):
         return np.full(np.shape(q), np.nan)
     if method == "median":
@@ -127,8 +132,8 @@ def _whole(array: _Elements) -> _Span:
 
 def _at(array: _Elements, span: _Span, ranks: list[int]) -> _Elements:
     """Return the elements that have these ranks in the sorted array, all of which are in `span`."""
-    if len(span[4]) == span[3]:  # all are known
-        return span[4][ranks]
+    if len(span.known) == span.size:
+        return span.known[ranks]
     found: dict[int, Any] = {}
     near = dict.fromkeys(ranks, span)
     while near:
@@ -139,14 +144,12 @@ def _at(array: _Elements, span: _Span, ranks: list[int]) -> _Elements:
         for rank, ends in wanted.items():
             place = spans.index(ends)
             one = seen[place]
-            if rank < one[2]:
-                near[rank] = _outside(near[rank], one, is_below=True)
-            elif rank >= one[2] + one[3]:
-                near[rank] = _outside(near[rank], one, is_below=False)
-            elif one[0] == one[1]:
-                found[rank] = one[0]
+            if not one.below <= rank < one.below + one.size:
+                near[rank] = _outside(near[rank], one, is_below=rank < one.below)
+            elif one.low == one.high:
+                found[rank] = one.low
             elif shares[place] == 1:
-                found[rank] = one[4][rank - one[2]]
+                found[rank] = one.known[rank - one.below]
             else:
                 near[rank] = one
         near = {rank: one for rank, one in near.items() if rank not in found}
@@ -155,8 +158,7 @@ def _at(array: _Elements, span: _Span, ranks: list[int]) -> _Elements:
 
 def _count(span: _Span, low: Any, high: Any) -> float:
     """Estimate how many elements of a span are between two values."""
-    known = span[4]
-    return span[3] * float(np.mean((known >= low) & (known <= high)))
+    return span.size * float(np.mean((span.known >= low) & (span.known <= high)))
 
 
 def _share(count: float, spans: int) -> float:
@@ -185,9 +187,9 @@ def _outside(span: _Span, one: _Span, is_below: bool) -> _Span:
     """Return the part of a span that is below, or above, another one within it."""
     low, high, below, count, known = span
     if is_below:
-        return low, _next(one[0], low), below, one[2] - below, known[known < one[0]]
-    passed = one[2] + one[3]
-    return _next(one[1], high), high, passed, below + count - passed, known[known > one[1]]
+        return _Span(low, _next(one.low, low), below, one.below - below, known[known < one.low])
+    passed = one.below + one.size
+    return _Span(_next(one.high, high), high, passed, below + count - passed, known[known > one.high])
 
 
 def _next(value: Any, towards: Any) -> Any:
@@ -225,7 +227,7 @@ def _look(array: _Elements, spans: Sequence[tuple[Any, Any]], shares: Sequence[f
 
     found = _fold(look, merge, array)
     return [
-        (*span, below, count, np.sort(np.concatenate(inside)))
+        _Span(*span, below, count, np.sort(np.concatenate(inside)))
         for span, (below, count, inside) in zip(spans, found, strict=True)
     ]
 
@@ -235,8 +237,6 @@ def _look(array: _Elements, spans: Sequence[tuple[Any, Any]], shares: Sequence[f
 
 def sort(array: _Elements) -> _Elements:
     """Sort all elements in place, with all processors."""
-    from coterie.array._running import _threads  # noqa: PLC0415 - which needs this module
-
     count = max(_threads(None, None, None), 1)
     cuts = [len(array) * part // count for part in range(count + 1)]
     if count > 1:
@@ -289,4 +289,4 @@ def distinct(
             merged.append(counts)
         return merged
 
-    return cast("list[_Elements]", _fold(find, merge, array))
+    return _fold(find, merge, array)

@@ -127,23 +127,21 @@ def _removed(border: tuple[int, int, Any] | None, place: int, count: int) -> tup
     if border is None:
         return 0, 0
     before, after, edge = border
-    return (0 if edge is None and place == 0 else before), (
-        0 if edge is None and place == count - 1 else after
-    )
+    if edge is not None:
+        return before, after
+    return (0 if place == 0 else before), (0 if place == count - 1 else after)
 
 
 def _keeps(plan: Plan, edges: dict[int, tuple[int, int, Any]]) -> bool:
     """Whether a function that should remove the results for added elements keeps them: small blocks tell it."""
 
-    def small(array: Any) -> np.ndarray[Any, Any]:
-        letters = range(array.ndim)[::-1]
-        return np.zeros([2 * sum(edges[one][:2]) + 3 if one in edges else 1 for one in letters], array.dtype)
+    def shape(letters: Sequence[int]) -> tuple[int, ...]:
+        return tuple(2 * sum(edges[one][:2]) + 3 if one in edges else 1 for one in letters)
 
-    given = [small(arg) if letters is not None else arg for arg, letters in plan.pairs]
-    sizes = [2 * sum(edges[one][:2]) + 3 if one in edges else 1 for one in plan.letters]
+    given = [arg if letters is None else np.zeros(shape(letters), arg.dtype) for arg, letters in plan.pairs]
     try:
         with np.errstate(all="ignore"):
-            return np.shape(plan.call((0,) * len(sizes), given, **plan.kwargs)) == tuple(sizes)
+            return np.shape(plan.call((0,) * len(plan.letters), given, **plan.kwargs)) == shape(plan.letters)
     except Exception:  # noqa: BLE001 - a function may not like such blocks; it is taken at its word
         return False
 

@@ -21,7 +21,7 @@ from coterie.array import (
 )
 from coterie.array._arguments import write
 from coterie.array._base import Array
-from coterie.array._dask import is_xarray
+from coterie.array._dask import is_within
 from coterie.array._deferred import _each, counterpart, defer, is_deferred
 
 # ── Ufuncs ───────────────────────────────────────────────────────────────────────────────────────────────────────────
@@ -213,17 +213,9 @@ def function(
     call = None if ours is None else _translated(given, ours)
     found = _computed(function, given.args, given.kwargs) if call is None else call()
     if out is None:
-        return found.compute() if function in _INDEXING and _is_within(_INDEXING[function]) else found
+        return found.compute() if function in _INDEXING and is_within(_INDEXING[function]) else found
     is_reduction = ours is not None and ours.__module__ == reductions.__name__
     return write(out, elementwise.asarray(found), "unsafe" if is_reduction else "same_kind")
-
-
-def _is_within(name: str) -> bool:
-    """Whether xarray's function of this name is among the callers."""
-    frame = inspect.currentframe()
-    while frame is not None and not (frame.f_code.co_name == name and is_xarray(frame)):
-        frame = frame.f_back
-    return frame is not None
 
 
 def _translated(given: inspect.BoundArguments, ours: Callable[..., Any]) -> Callable[..., Any] | None:

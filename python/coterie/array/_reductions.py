@@ -141,11 +141,8 @@ def _over_windows(
     """Reduce windows that slide over an array without building them; return None if `x` has none in these axes."""
     if function is np.mean and x._windows is not None and x.size and dtype is None:
         total = _over_windows(np.sum, x, axes, float)
-        return (
-            None
-            if total is None
-            else astype(total / _count(x, axes), x.dtype if x.dtype.kind == "f" else float)
-        )
+        kind = x.dtype if x.dtype.kind == "f" else float
+        return None if total is None else astype(total / _count(x, axes), kind)
     if x._windows is None or function not in _JOINING or x.dtype.kind not in "biuf":
         return None
     found, windows = x._windows
@@ -237,11 +234,8 @@ def _fold(
     axes = axes_of(axis, x.ndim)
     chunks = _kept(x, axes, keepdims)
     dtype = np.dtype(dtype)
-    found = (
-        node(x).fold(name, [place in axes for place in range(x.ndim)])
-        if x.dtype.isnative and x.dtype.kind in "biuf"
-        else None
-    )
+    is_native = x.dtype.isnative and x.dtype.kind in "biuf"
+    found = node(x).fold(name, [place in axes for place in range(x.ndim)]) if is_native else None
     if found is None:
         name, first = numpy_function.__name__, functools.partial(numpy_function, axis=axes, keepdims=True)
         last = functools.partial(numpy_function, axis=axes, keepdims=keepdims)
@@ -466,22 +460,16 @@ def _limit(dtype: np.dtype[Any], sign: int) -> Any:
 
 
 def _extreme(
-    ufunc: np.ufunc,
-    skips_nan: bool,
+    function: Callable[..., Any],
+    combine: np.ufunc,
     x: Array,
     axis: Any,
     keepdims: bool = False,
     initial: Any = None,
     where: Any = None,
 ) -> Array:
-    name, sign = ufunc.__name__, 1 if ufunc is np.minimum else -1
-    function = {
-        ("minimum", False): np.min,
-        ("minimum", True): np.nanmin,
-        ("maximum", False): np.max,
-        ("maximum", True): np.nanmax,
-    }[name, skips_nan]
-    combine = {"minimum": np.fmin, "maximum": np.fmax}[name] if skips_nan else ufunc
+    name, sign = ("minimum", 1) if function in (np.min, np.nanmin) else ("maximum", -1)
+    skips_nan = function in (np.nanmin, np.nanmax)
     message = f"zero-size array to reduction operation {combine.__name__} which has no identity"
     if x.dtype.kind not in "biuf" and where is not None:
         settings = {"axis": axis, "keepdims": keepdims, "initial": initial}
@@ -522,10 +510,10 @@ def _filled_like(x: Array, axis: Any, keepdims: bool, value: Any, dtype: Any = N
     return creation.full([builtins.sum(parts) for parts in chunks], value, dtype or x.dtype, chunks)
 
 
-_minimum = functools.partial(_extreme, np.minimum, False)
-_maximum = functools.partial(_extreme, np.maximum, False)
-_skip_minimum = functools.partial(_extreme, np.minimum, True)
-_skip_maximum = functools.partial(_extreme, np.maximum, True)
+_minimum = functools.partial(_extreme, np.min, np.minimum)
+_maximum = functools.partial(_extreme, np.max, np.maximum)
+_skip_minimum = functools.partial(_extreme, np.nanmin, np.fmin)
+_skip_maximum = functools.partial(_extreme, np.nanmax, np.fmax)
 
 
 def min(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
@@ -601,13 +589,8 @@ def _place(function: Callable[..., Any], x: Array, axis: Any, keepdims: bool = F
     if x.dtype.kind in "biuf" and x.dtype.isnative and x.dtype != np.float16:
         return _fold(x, name, axis, keepdims, np.int64, function)
     one = axes[0] if len(axes) == 1 else None
-    return _calls.whole(
-        lambda block: function(block, axis=one, keepdims=keepdims),
-        name,
-        [x],
-        _kept(x, axes, keepdims),
-        np.int64,
-    )
+    find = functools.partial(function, axis=one, keepdims=keepdims)
+    return _calls.whole(find, name, [x], _kept(x, axes, keepdims), np.int64)
 
 
 _least = functools.partial(_place, np.argmin)
@@ -854,20 +837,12 @@ def _scanned(x: Array, axis: int | None, dtype: Any, function: Any) -> Array:
         x = _filled(x, ~elementwise.apply(np.isnan, x), neutral)
     kind = _sum_type(x.dtype, dtype)
     wide = {"f": np.dtype(float), "i": np.dtype(np.int64), "u": np.dtype(np.uint64)}.get(kind.kind, kind)
-    found = None
-    if kind.itemsize != 2:
-        converted = astype(astype(x, kind), wide)
-        found = node(converted).scan(name, axis) if wide.kind in "iuf" else None
+    is_native = kind.itemsize != 2 and wide.kind in "iuf"
+    found = node(astype(astype(x, kind), wide)).scan(name, axis) if is_native else None
     if found is not None:
         return astype(from_node(found, x.chunks, wide), kind)
-    return _calls.along(
-        lambda block: function(block, axis=axis, dtype=kind),
-        function.__name__,
-        x,
-        [axis],
-        [x.shape[axis]],
-        kind,
-    )
+    scan = functools.partial(function, axis=axis, dtype=kind)
+    return _calls.along(scan, function.__name__, x, [axis], [x.shape[axis]], kind)
 
 
 def cumsum(

@@ -152,14 +152,11 @@ def compute(
     limit = None if memory_limit is None else parse_bytes(memory_limit)
 
     def run(arrays: list[Array]) -> list[Any]:
-        bar = bars.bar(progress, 100, "array") if progress else None
+        bar = bars.bar(progress, 100, "array")
         told = None if bar is None else lambda share: bar.to(int(share * 100))
         try:
-            blocks = (
-                array_compute([node(array) for array in arrays], workers, limit, told, _inside.spills)
-                if arrays
-                else []
-            )
+            nodes = [node(array) for array in arrays]
+            blocks = array_compute(nodes, workers, limit, told, _inside.spills) if nodes else []
             if bar is not None:
                 bar.to(100)
         finally:

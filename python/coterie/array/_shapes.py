@@ -32,6 +32,12 @@ def _axis(axis: int, ndim: int) -> int:
     return int(axis) % ndim
 
 
+def with_axis(a: Any, axis: int | None) -> tuple[Array, int]:
+    """Return an array and one of its axes, counted from 0. None stands for the only axis of the flattened array."""
+    a = asarray(a)
+    return (ravel(a), 0) if axis is None else (a, _axis(axis, a.ndim))
+
+
 def shape(array: Any) -> tuple[Any, ...]:
     """Return the length along each axis, as :func:`numpy.shape` does.
 
@@ -290,10 +296,7 @@ def coarsen(reduction: Any, x: Any, axes: dict[int, int], trim_excess: bool = Fa
 
 
 def _at_least(arrays: Sequence[Any], ndim: int, place: Any) -> Any:
-    found = []
-    for one in arrays:
-        array = asarray(one)
-        found.append(array if array.ndim >= ndim else array[place[array.ndim]])
+    found = [array if array.ndim >= ndim else array[place[array.ndim]] for array in map(asarray, arrays)]
     return found[0] if len(found) == 1 else tuple(found)
 
 
@@ -394,11 +397,8 @@ def broadcast_to(x: Any, shape: Any, chunks: Any = None, meta: Any = None) -> Ar
         parts if old != 1 else (length,)
         for parts, old, length in zip(x.chunks, x.shape, lengths[new:], strict=True)
     ]
-    found = (
-        [*((length,) for length in lengths[:new]), *kept]
-        if chunks is None
-        else _chunks.normalize(chunks, lengths, x.dtype)
-    )
+    added = [(length,) for length in lengths[:new]]
+    found = added + kept if chunks is None else _chunks.normalize(chunks, lengths, x.dtype)
     return from_node(node(x).broadcast(list(lengths)), found, x.dtype)
 
 
@@ -610,10 +610,7 @@ def insert(arr: Any, obj: Any, values: Any, axis: int | None = None) -> Array:
     >>> da.insert(da.arange(3), 1, 9).compute()
     array([0, 9, 1, 2])
     """
-    arr = asarray(arr)
-    if axis is None:
-        arr, axis = ravel(arr), 0
-    axis = _axis(axis, arr.ndim)
+    arr, axis = with_axis(arr, axis)
     length = arr.shape[axis]
     places = np.atleast_1d(np.arange(length)[obj] if isinstance(obj, slice) else np.asarray(obj))
     if places.size and (places.min() < -length or places.max() > length):
@@ -622,21 +619,16 @@ def insert(arr: Any, obj: Any, values: Any, axis: int | None = None) -> Array:
     order = np.argsort(places, kind="stable")
     wanted = (*arr.shape[:axis], len(places), *arr.shape[axis + 1 :])
     values = asarray(values, arr.dtype)  # which refuses integers that the type lacks
-    if np.ndim(obj) == 0 and values.ndim and not isinstance(obj, slice):
-        values = (
-            moveaxis(values[(None,) * (arr.ndim - values.ndim)], 0, axis)
-            if values.ndim < arr.ndim or axis
-            else values
-        )
+    is_single = np.ndim(obj) == 0 and not isinstance(obj, slice)
+    if is_single and values.ndim:
+        values = moveaxis(values[(None,) * (arr.ndim - values.ndim)], 0, axis)
     new = broadcast_to(values, wanted)
     ahead = (slice(None),) * axis
     parts, at = [], 0
-    for place in order:
-        parts += [
-            arr[(*ahead, slice(at, int(places[place])))],
-            new[(*ahead, slice(int(place), int(place) + 1))],
-        ]
-        at = int(places[place])
+    for number in order.tolist():
+        place = int(places[number])
+        parts += [arr[(*ahead, slice(at, place))], new[(*ahead, slice(number, number + 1))]]
+        at = place
     return concatenate([*parts, arr[(*ahead, slice(at, None))]], axis)
 
 
@@ -647,10 +639,7 @@ def delete(arr: Any, obj: Any, axis: int | None = None) -> Array:
     >>> da.delete(da.arange(4), [1, 2]).compute()
     array([0, 3])
     """
-    arr = asarray(arr)
-    if axis is None:
-        arr, axis = ravel(arr), 0
-    axis = _axis(axis, arr.ndim)
+    arr, axis = with_axis(arr, axis)
     left = np.delete(np.arange(arr.shape[axis]), obj)
     runs = np.split(left, np.flatnonzero(np.diff(left) != 1) + 1) if left.size else []
     ahead = (slice(None),) * axis
@@ -667,21 +656,15 @@ def repeat(a: Any, repeats: Any, axis: int | None = None) -> Array:
     >>> da.repeat(da.arange(2), 2).compute()
     array([0, 0, 1, 1])
     """
-    a = asarray(a)
-    if axis is None:
-        a, axis = ravel(a), 0
-    axis = _axis(axis, a.ndim)
+    a, axis = with_axis(a, axis)
     if np.ndim(repeats):
         return a[(slice(None),) * axis + (np.repeat(np.arange(a.shape[axis]), repeats),)]
     if repeats < 0:
         raise ValueError("repeats may not contain negative values.")
     wide = broadcast_to(expand_dims(a, axis + 1), (*a.shape[: axis + 1], repeats, *a.shape[axis + 1 :]))
-    shape = [length * repeats if place == axis else length for place, length in enumerate(a.shape)]
-    chunks = [
-        (tuple(length * repeats for length in parts) if repeats else (0,)) if place == axis else parts
-        for place, parts in enumerate(a.chunks)
-    ]
-    return from_node(node(wide).reshape(shape), chunks, a.dtype)
+    chunks = list(a.chunks)
+    chunks[axis] = tuple(length * repeats for length in chunks[axis]) if repeats else (0,)
+    return from_node(node(wide).reshape(list(map(sum, chunks))), chunks, a.dtype)
 
 
 @like(np.tile)
@@ -720,11 +703,8 @@ def roll(array: Any, shift: Any, axis: Any = None) -> Array:
         if cut:
             parts = []
             for at, start, end in ((0, cut, length), (length - cut, 0, cut)):
-                origin, size, axes = (
-                    [0] * len(shape),
-                    shape.copy(),
-                    [(one, 0, 1) for one in range(len(shape))],
-                )
+                origin, size = [0] * len(shape), shape.copy()
+                axes = [(one, 0, 1) for one in range(len(shape))]
                 origin[place], size[place], axes[place] = at, end - start, (place, start, 1)
                 parts.append((origin, found.view(size, axes)))
             found = ArrayNode.assemble(parts, shape)
@@ -755,9 +735,8 @@ def pad(array: Any, pad_width: Any, mode: Any = "constant", **kwargs: Any) -> Ar
     if any(width < 0 for pair in widths for width in pair):
         raise ValueError("index can't contain negative values")
     if not callable(mode):
-        np.pad(
-            np.ones((1,) * array.ndim, array.dtype), 0, mode, **kwargs
-        )  # refuses what the mode does not have
+        # This raises NumPy's error for an argument that the mode does not have.
+        np.pad(np.ones((1,) * array.ndim, array.dtype), 0, mode, **kwargs)
     constants = (
         np.broadcast_to(kwargs.get("constant_values", 0), (array.ndim, 2)) if mode == "constant" else None
     )
@@ -778,12 +757,9 @@ def pad(array: Any, pad_width: Any, mode: Any = "constant", **kwargs: Any) -> Ar
             if not width:
                 continue
             if mode in ("constant", "empty"):
-                shape = [width if place == axis else length for place, length in enumerate(found.shape)]
                 value = 0 if constants is None else constants[axis][side]
-                chunks = [
-                    (width,) if place == axis else lengths for place, lengths in enumerate(found.chunks)
-                ]
-                border = astype(full(shape, value, chunks=chunks), array.dtype)
+                chunks = [*found.chunks[:axis], (width,), *found.chunks[axis + 1 :]]
+                border = astype(full(list(map(sum, chunks)), value, chunks=chunks), array.dtype)
             elif mode in _SUMMARIES:
                 length = np.broadcast_to(np.asarray(kwargs.get("stat_length")), (array.ndim, 2))[axis][side]
                 border = _summary(found, axis, width, mode, length, side)

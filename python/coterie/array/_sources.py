@@ -40,17 +40,15 @@ def holding(lock: Any) -> Iterator[None]:
 
     As dask does, this calls `acquire` and `release`: all libraries' locks have them, and subclasses override them.
     """
-    if lock and not hasattr(lock, "acquire"):
-        with lock:
-            yield
-        return
-    if lock:
+    if lock and hasattr(lock, "acquire"):
         lock.acquire()
-    try:
-        yield
-    finally:
-        if lock:
+        try:
+            yield
+        finally:
             lock.release()
+    else:
+        with lock or nullcontext():
+            yield
 
 
 def takes(function: Any, name: str) -> bool:

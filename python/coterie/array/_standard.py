@@ -212,8 +212,7 @@ def unique_all(x: Any, /) -> UniqueAll:
     >>> da.unique_all(da.asarray([3, 1, 3])).counts.compute()
     array([1, 2])
     """
-    found = statistics.unique(x, True, True, True, equal_nan=False)
-    return UniqueAll(*found)
+    return UniqueAll(*statistics.unique(x, True, True, True, equal_nan=False))
 
 
 def unique_counts(x: Any, /) -> UniqueCounts:
@@ -240,8 +239,7 @@ def unique_values(x: Any, /) -> Array:
     >>> da.unique_values(da.asarray([3, 1, 3])).compute()
     array([1, 3])
     """
-    found: Array = statistics.unique(x, equal_nan=False)
-    return found
+    return statistics.unique(x, equal_nan=False)
 
 
 # ── Scans ────────────────────────────────────────────────────────────────────────────────────────────────────────────

@@ -28,8 +28,9 @@ from coterie.array._deferred import (
     node,
     promise,
 )
-from coterie.array._elementwise import apply, asarray, astype, broadcast, mapped
-from coterie.array._shapes import concatenate, diagonal, expand_dims, moveaxis, squeeze
+from coterie.array._elementwise import apply, asarray, astype, broadcast, isclose, mapped
+from coterie.array._running import compute
+from coterie.array._shapes import broadcast_to, concatenate, diagonal, expand_dims, moveaxis, squeeze
 
 __all__ = [
     "allclose", "argtopk", "bincount", "corrcoef", "cov", "diff", "digitize", "ediff1d", "gradient",
@@ -77,13 +78,8 @@ def _ranked(
             return expand_dims(found, one + 1) if keepdims else found
         return found if keepdims else squeeze(found, one)
     if _order.is_for(a, axes, weights, method):
-        return _calls.whole(
-            functools.partial(_order.find, name=name, q=q, method=method, keepdims=keepdims),
-            name,
-            [a],
-            chunks,
-            dtype,
-        )
+        find = functools.partial(_order.find, name=name, q=q, method=method, keepdims=keepdims)
+        return _calls.whole(find, name, [a], chunks, dtype)
     given = None if axis is None else axes if np.ndim(axis) else axes[0]
 
     def whole(block: Any, weights: Any = None) -> Any:
@@ -281,34 +277,22 @@ def unique(
     ar = asarray(ar)
     place = None if axis is None else reductions.axes_of(axis, ar.ndim)[0]
     wanted = {"return_index": return_index, "return_inverse": return_inverse, "return_counts": return_counts}
-    if (
-        place is None
-        and ar.size > _calls.PIECE
-        and ar.dtype.kind in "biuf"
-        and (equal_nan or ar.dtype.kind != "f")
-    ):
+    is_plain = ar.dtype.kind in "biu" or (ar.dtype.kind == "f" and equal_nan)
+    if place is None and ar.size > _calls.PIECE and is_plain:
         return _distinct(ar, **wanted)
     if _is_large(ar) and place is None and equal_nan and not any(wanted.values()):
         ar = _distinct_of_pieces(ar)
     call = Deferred(np.unique, [ar], {**wanted, "axis": place, "equal_nan": equal_nan})
     unknown = (np.nan,)
-    chunks = (
-        [unknown]
-        if place is None
-        else [unknown if one == place else (length,) for one, length in enumerate(ar.shape)]
-    )
+    chunks = [unknown if one == place else (length,) for one, length in enumerate(ar.shape)]
+    chunks = [unknown] if place is None else chunks
     if not any(wanted.values()):
         return promise(call, chunks, ar.dtype)
     # Only the inverse has a known length; NumPy's versions differ in its number of axes.
-    inverse = np.unique(np.zeros((1,) * ar.ndim), return_inverse=True, axis=place)[1].ndim
-    lengths = {
-        "return_index": [unknown],
-        "return_inverse": [(length,) for length in ar.shape]
-        if place is None and inverse == ar.ndim
-        else [(ar.size if place is None else ar.shape[place],)],
-        "return_counts": [unknown],
-    }
-    others = [lengths[name] for name, is_wanted in wanted.items() if is_wanted]
+    ndim = np.unique(np.zeros((1,) * ar.ndim), return_inverse=True, axis=place)[1].ndim
+    shape = (ar.shape[place],) if place is not None else ar.shape if ndim == ar.ndim else (ar.size,)
+    inverse = [(length,) for length in shape]
+    others = [inverse if name == "return_inverse" else [unknown] for name in wanted if wanted[name]]
     return (
         promise(Part(call, 0), chunks, ar.dtype),
         *(promise(Part(call, number), one, np.int64) for number, one in enumerate(others, 1)),
@@ -422,9 +406,8 @@ def searchsorted(a: Any, v: Any, side: Any = "left", sorter: Any = None) -> Arra
     array([2, 5])
     """
     a, v = asarray(a), asarray(v)
-    np.searchsorted(
-        np.zeros((1,) * a.ndim), 0, side
-    )  # raises NumPy's errors for `side` and for the number of axes
+    # This raises NumPy's errors for `side` and for the number of axes.
+    np.searchsorted(np.zeros((1,) * a.ndim), 0, side)
     arrays = [a, v] if sorter is None else [a, v, asarray(sorter)]
 
     def search(a: Any, v: Any, sorter: Any = None) -> Any:
@@ -556,8 +539,7 @@ def _edges(a: Array, bins: Any, limits: Any, weights: Any) -> tuple[Array, Any, 
         return a, edges, (edges[0], edges[-1])
     if np.ndim(bins) == 0 and limits is None:
         a = _countable(a)
-        ((low, high),) = _limits([a])
-        limits = (low, high)
+        (limits,) = _limits([a])
     return a, np.histogram_bin_edges(np.empty(0, a.dtype), bins, limits), limits
 
 
@@ -590,8 +572,6 @@ def _countable(a: Array) -> Array:
 
 def _limits(arrays: Sequence[Array]) -> list[Any]:
     """Compute the least and the greatest element of each array, in one pass over all."""
-    from coterie.array._running import compute  # noqa: PLC0415 - which needs this module
-
     if any(array.size == 0 for array in arrays):
         return [(0, 1)] * len(arrays)
     found = compute(*(array.min() for array in arrays), *(array.max() for array in arrays))
@@ -776,16 +756,9 @@ def diff(a: Any, n: int = 1, axis: int = -1, prepend: Any = None, append: Any = 
     if n == 0:
         return a
     (one,) = reductions.axes_of(axis, a.ndim)
-    ends = []
-    for end in (prepend, append):
-        if end is not None:
-            end = asarray(end)  # noqa: PLW2901 - the same thing
-            if end.ndim == 0:
-                from coterie.array._shapes import broadcast_to  # noqa: PLC0415 - for this alone
-
-                end = broadcast_to(end, [1 if place == one else size for place, size in enumerate(a.shape)])  # noqa: PLW2901
-        ends.append(end)
-    parts = [part for part in (ends[0], a, ends[1]) if part is not None]
+    thin = [1 if place == one else size for place, size in enumerate(a.shape)]
+    parts = [asarray(part) for part in (prepend, a, append) if part is not None]
+    parts = [part if part.ndim else broadcast_to(part, thin) for part in parts]
     a = concatenate(parts, one) if len(parts) > 1 else a
     ahead = (slice(None),) * one
     for _ in range(n):
@@ -850,6 +823,4 @@ def allclose(a: Any, b: Any, rtol: float = 1e-5, atol: float = 1e-8, equal_nan: 
     >>> da.allclose(da.ones(2), 1.0).compute()
     np.True_
     """
-    from coterie.array._elementwise import isclose  # noqa: PLC0415 - for this alone
-
     return isclose(a, b, rtol, atol, equal_nan).all()

@@ -184,13 +184,8 @@ def _stays(steps: Sequence[tuple[str, Any]], first: int, shape: tuple[int, ...])
 def _region(source: Array, target: Any, region: Any) -> list[Any]:
     """Return the indices of the target to write to: a range or an array for each axis of the source."""
     shape = getattr(target, "shape", None)
-    parts = (
-        [slice(None)] * source.ndim
-        if region is None
-        else list(region)
-        if isinstance(region, tuple)
-        else [region]
-    )
+    whole = (slice(None),) * source.ndim if region is None else region
+    parts = list(whole) if isinstance(whole, tuple) else [whole]
     if shape is None:
         # This target does not tell how long it is. What is written there is as long as the source.
         lengths = iter(source.shape)
@@ -277,12 +272,9 @@ def _written(source: Array, target: Any, region: list[Any], lock: Any, reads: bo
     def write(block: tuple[int, ...], blocks: list[Any]) -> Any:
         spans = iter([slice(cut[place], cut[place + 1]) for cut, place in zip(cuts, block, strict=True)])
         part = tuple(one if isinstance(one, int) else _slice(one[next(spans)]) for one in region)
-        if blocks[0].dtype != source.dtype and getattr(getattr(target, "dtype", None), "kind", "") in (
-            "S",
-            "U",
-        ):
+        if blocks[0].dtype != source.dtype:
             # The target may have been made for a width that was not known yet.
-            _check_fit(blocks[0], target.dtype)
+            _check_fit(blocks[0], getattr(target, "dtype", None))
         with holding(lock), lock_of(target):
             target[part] = blocks[0]
             return target[part] if reads else np.zeros((1,) * len(block), bool)
@@ -293,8 +285,9 @@ def _written(source: Array, target: Any, region: list[Any], lock: Any, reads: bo
     return call_blocks(write, "store", [(source, letters)], letters, chunks, dtype)
 
 
-def _check_fit(text: Any, dtype: np.dtype[Any]) -> None:
-    if not np.array_equal(text.astype(dtype), text.astype(dtype.kind)):
+def _check_fit(text: Any, dtype: Any) -> None:
+    kind = getattr(dtype, "kind", "")
+    if kind in ("S", "U") and not np.array_equal(text.astype(dtype), text.astype(kind)):
         raise ValueError(
             f"the text turned out to be {text.dtype}, which does not fit into the target's {dtype}; "
             "give it a width first, by x.astype('U20') for example"

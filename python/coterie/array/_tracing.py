@@ -168,22 +168,12 @@ class Traced:
     def _trace(
         self, block: Any, shape: tuple[int, ...], shapes: list[tuple[int, ...]]
     ) -> tuple[ArrayNode, list[ArrayNode]] | None:
-        inputs = [
-            ArrayNode.call(
-                _placeholder,
-                "a block",
-                [],
-                list(one),
-                kind.str,
-                [[0, length] for length in one],
-                elastic=True,
-            )
-            for one, kind in zip(shapes, self._dtypes, strict=True)
-        ]
-        arrays = [
-            from_node(node, [(length,) for length in one], kind)
-            for node, one, kind in zip(inputs, shapes, self._dtypes, strict=True)
-        ]
+        inputs, arrays = [], []
+        for lengths, kind in zip(shapes, self._dtypes, strict=True):
+            cuts = [[0, length] for length in lengths]
+            node = ArrayNode.call(_placeholder, "a block", [], list(lengths), kind.str, cuts, elastic=True)
+            inputs.append(node)
+            arrays.append(from_node(node, [(length,) for length in lengths], kind))
         try:
             with running.inside(traces=True):
                 found = self._call(block, arrays)

@@ -38,16 +38,13 @@ def __dir__() -> list[str]:
     return __all__
 
 
-# The length of a line of `n` elements after each kind of transform, and the length that it has by default before it.
-_LENGTHS: dict[str, Callable[[int], int]] = {
-    "fft": lambda n: n,
-    "ifft": lambda n: n,
-    "rfft": lambda n: n // 2 + 1,
-    "ihfft": lambda n: n // 2 + 1,
-    "irfft": lambda n: n,
-    "hfft": lambda n: n,
-}
-_FROM_HALF = ("irfft", "hfft")
+# A spectrum of real numbers is symmetric, so these kinds of transforms return, or take, only half of a line.
+_TO_HALF, _FROM_HALF = ("rfft", "ihfft"), ("irfft", "hfft")
+
+
+def _length(kind: str, points: int) -> int:
+    """Return the length of a line after a transform of so many points."""
+    return points // 2 + 1 if kind in _TO_HALF else points
 
 
 def _lines(
@@ -72,7 +69,7 @@ def _lines(
 
     if dtype is None:
         dtype = transform(np.ones((2,) * a.ndim, a.dtype), 2).dtype
-    return _calls.along(transform, kind, a, [axis], [_LENGTHS[kind](length)], dtype)
+    return _calls.along(transform, kind, a, [axis], [_length(kind, length)], dtype)
 
 
 def _boxes(
@@ -91,7 +88,7 @@ def _boxes(
     more = {} if norm is None else {"norm": norm}
     if dtype is None:
         dtype = function(np.ones((2,) * a.ndim, a.dtype), axes=axes, **more).dtype
-    new = [*lengths[:-1], _LENGTHS[kind](lengths[-1])]
+    new = [*lengths[:-1], _length(kind, lengths[-1])]
     return _calls.along(lambda block: function(block, lengths, axes, **more), kind, a, axes, new, dtype)
 
 
@@ -119,7 +116,7 @@ def fft_wrap(
     """
     kind = fft_func.__name__ if kind is None else kind
     one = kind.rstrip("2n")
-    if one not in _LENGTHS:
+    if one not in ("fft", "ifft", *_TO_HALF, *_FROM_HALF):
         raise ValueError(
             f"unknown kind of transform {kind!r}; it must be the name of a function of numpy.fft"
         )
@@ -146,9 +143,7 @@ def fft_wrap(
         if home is not np.fft:  # it may have no functions for single axes
             return _boxes(fft_func, one, a, lengths, places, norm, dtype)
         # As in NumPy, a real transform is along the last axis: the first step, or the last one on the way back.
-        kinds = [one.removeprefix("r") if one == "rfft" else one.replace("irfft", "ifft")] * (
-            len(places) - 1
-        ) + [one]
+        kinds = [one.replace("rfft", "fft")] * (len(places) - 1) + [one]
         steps = list(zip(kinds, places, lengths, strict=True))
         for name, place, length in steps if one == "irfft" else reversed(steps):
             a = _lines(getattr(home, name), name, a, length, place, norm, dtype)

@@ -19,11 +19,12 @@ import functools
 import importlib.util
 import math
 from collections.abc import Callable, Sequence
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from coterie.array import _calls, _elementwise as elementwise, _reductions as reductions, random
+from coterie.array import _calls, _chunks, _elementwise as elementwise, _reductions as reductions, random
 from coterie.array._base import Array
 from coterie.array._blocks import map_blocks
 from coterie.array._creation import arange, eye, zeros
@@ -88,28 +89,20 @@ def _results(
     """
     sizes = [math.prod(shape) for shape in shapes]
     dtype = np.result_type(*(array.dtype for array in arrays))
-    if arrays[0].ndim > 2:
-        (many,) = arrays
-        ahead = many.shape[:-2]
-
-        def each(block: Any) -> Any:
-            parts = zip(function(block), sizes, strict=True)
-            return np.concatenate([np.reshape(one, (*block.shape[:-2], 1, size)) for one, size in parts], -1)
-
-        joined = _calls.along(each, name, many, [many.ndim - 2, many.ndim - 1], [1, sum(sizes)], dtype)
-        ends = np.cumsum(sizes).tolist()
-        return [
-            joined[..., 0, end - size : end].reshape((*ahead, *shape))
-            for end, size, shape in zip(ends, sizes, shapes, strict=True)
-        ]
+    ahead = arrays[0].shape[:-2]
 
     def call(*blocks: Any) -> Any:
-        return np.concatenate([np.ravel(one) for one in function(*blocks)])
+        parts = zip(function(*blocks), sizes, strict=True)
+        return np.concatenate([np.reshape(one, (*blocks[0].shape[:-2], 1, size)) for one, size in parts], -1)
 
-    every = _calls.whole(call, name, arrays, ((sum(sizes),),), dtype)
-    ends = np.cumsum(sizes).tolist()
+    if ahead:
+        (many,) = arrays
+        joined = _calls.along(call, name, many, [many.ndim - 2, many.ndim - 1], [1, sum(sizes)], dtype)
+    else:
+        joined = _calls.whole(call, name, arrays, ((1,), (sum(sizes),)), dtype)
     return [
-        every[end - size : end].reshape(shape) for end, size, shape in zip(ends, sizes, shapes, strict=True)
+        joined[..., 0, start:end].reshape((*ahead, *shape))
+        for (start, end), shape in zip(pairwise(_chunks.cuts(sizes)), shapes, strict=True)
     ]
 
 
@@ -259,19 +252,17 @@ def svd(a: Any, coerce_signs: bool = True, full_matrices: bool = False) -> _SVDR
     a = _matrix(a, several=True)
     rows, columns = a._known()[-2:]
     least = min(rows, columns)
+    decompose = functools.partial(np.linalg.svd, full_matrices=full_matrices)
     if full_matrices:
-        shapes = [(rows, rows), (least,), (columns, columns)]
-        u, s, v = _results(np.linalg.svd, "svd", [a], shapes)
+        u, s, v = _results(decompose, "svd", [a], [(rows, rows), (least,), (columns, columns)])
     elif a.ndim > 2:
-        shapes = [(rows, least), (least,), (least, columns)]
-        u, s, v = _results(functools.partial(np.linalg.svd, full_matrices=False), "svd", [a], shapes)
+        u, s, v = _results(decompose, "svd", [a], [(rows, least), (least,), (least, columns)])
     elif rows < columns:
         right, s, left = svd(a.T, coerce_signs=False)
         u, v = left.T, right.T
     else:
         times, r = _factors(a)
-        shapes = [(least, least), (least,), (least, columns)]
-        u, s, v = _results(functools.partial(np.linalg.svd, full_matrices=False), "svd", [r], shapes)
+        u, s, v = _results(decompose, "svd", [r], [(least, least), (least,), (least, columns)])
         u = times(u)
     if coerce_signs:
         signs = elementwise.where(v.sum(axis=-1).real >= 0, 1, -1).astype(s.real.dtype)
@@ -466,8 +457,7 @@ def pinv(a: Any, *, rtol: Any = 1e-15) -> Array:
 def _is_significant(a: Array, values: Array, rtol: Any) -> Array:
     """Whether each singular value of matrices is more than a rounding error."""
     rtol = max(a._known()[-2:]) * np.finfo(a.dtype).eps if rtol is None else rtol
-    found: Array = values > values[..., :1] * elementwise.asarray(rtol)[..., None]
-    return found
+    return values > values[..., :1] * elementwise.asarray(rtol)[..., None]
 
 
 def det(a: Any) -> Array:

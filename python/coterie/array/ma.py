@@ -90,11 +90,8 @@ def masked_array(
             f"Mask and data not compatible: the data have the shape {data.shape}, and the mask {mask.shape}"
         )
     if not keep_mask:
-        data = _masked.make(
-            _masked.data_of(data),
-            creation.zeros_like(_masked.data_of(data), bool),
-            _masked.fill_of(data, data.dtype),
-        )
+        plain = _masked.data_of(data)
+        data = _masked.make(plain, creation.zeros_like(plain, bool), _masked.fill_of(data, data.dtype))
     return _with_mask(mask, data, fill_value)
 
 

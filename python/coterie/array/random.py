@@ -263,9 +263,8 @@ class Generator:
             arrays = [one for one in parameters if isinstance(one, Array)]
             shape = _shape(size, *parameters)
         if not arrays:
-            getattr(np.random.default_rng(0), name)(
-                *parameters, size=1, **more
-            )  # which checks the parameters
+            # This raises NumPy's errors for the parameters now, and not when the array is computed.
+            getattr(np.random.default_rng(0), name)(*parameters, size=1, **more)
         cuts: list[list[int]] = []
         left = max(math.prod(shape) // _BLOCK, 1)
         for length in shape:

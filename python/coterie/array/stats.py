@@ -61,16 +61,12 @@ class _Sample:
         if is_masked(a):
             raise refuse_mask()
         self.dtype: Any = a.dtype if a.dtype.kind == "f" else np.dtype(float)
-        self.axes = tuple(
-            one - a.ndim for one in reductions.axes_of(axis, a.ndim)
-        )  # from the end, to be broadcast
+        # Axes count from the end, so that they stay the same when a result is broadcast.
+        self.axes = tuple(one - a.ndim for one in reductions.axes_of(axis, a.ndim))
         self._keepdims = keepdims
         self.x = a.astype(float, casting="same_kind")
-        self.x = (
-            _checked(self.x, self.x == self.x, "The input contains nan values")
-            if nan_policy == "raise"
-            else self.x
-        )
+        if nan_policy == "raise":
+            self.x = _checked(self.x, self.x == self.x, "The input contains nan values")
         self._kept = self.x == self.x if nan_policy == "omit" else True
         self.count = self.sum(np.ones_like(self.x))
         self.mean = self.sum(self.x) / self.count
