@@ -9,7 +9,7 @@ import math
 import operator
 import random
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias
+from typing import Any, Literal, Self, TypeAlias, Unpack
 
 from coterie._sizes import parse_bytes
 from coterie.bag import _elements as each, _files, _keys as keys
@@ -17,11 +17,8 @@ from coterie.bag._explained import explained
 from coterie.bag._known import Lines
 from coterie.bag._running import Settings, running
 from coterie.bag._sharing import shared
-from coterie.bag._tasks import Call, Piece, Task, alone, call, concrete, joined
+from coterie.bag._tasks import Call, Piece, Task, call, concrete, joined, once
 from coterie.exceptions import ConfigError
-
-if TYPE_CHECKING:
-    from typing import Self, Unpack
 
 __all__ = ["Bag", "Item", "compute"]
 
@@ -386,7 +383,7 @@ class Bag(Lazy):
         """Do the same, but give `function` the partition as an iterator."""
         if not (isinstance(out_type, type) and issubclass(out_type, Lazy)):
             raise TypeError(f"out_type must be Bag or Item, not {out_type!r}")
-        parts = [Piece(Task(call(alone, call(each.reduced, function, part)))) for part in self._expressions]
+        parts = [once(call(each.reduced, function, part)) for part in self._expressions]
         parts = _tree(parts, split_every, functools.partial(call, each.merged_results, aggregate))
         result = call(each.only, call(each.merged_results, aggregate, *parts, empty=function))
         return Item(result) if issubclass(out_type, Item) else out_type([result])
@@ -474,8 +471,7 @@ class Bag(Lazy):
     def accumulate(self, binop: Function, initial: Any = MISSING) -> Self:
         """Return the running totals, with a function of two arguments, as `itertools.accumulate` does."""
         start = () if initial is MISSING else (initial,)
-        parts = [Piece(Task(call(alone, part))) for part in self._expressions]
-        task = Task(call(each.accumulated, binop, start, *parts), self.npartitions)
+        task = Task(call(each.accumulated, binop, start, *map(once, self._expressions)), self.npartitions)
         return type(self)(Piece(task, place) for place in range(self.npartitions))
 
     # Keys
@@ -535,11 +531,8 @@ class Bag(Lazy):
         >>> bag.from_sequence([("a", 1), ("b", 2), ("a", 3)]).reduce_by_key(add).compute()
         [('a', 4), ('b', 2)]
         """
-        if func is operator.add:
-            return self._chained(keys.combined, keys.add_up, are_pairs=True)._by_key(
-                keys.total, None, npartitions
-            )
-        add, merge = functools.partial(keys.add_values, func), functools.partial(each.folded, func, ())
+        add: keys.Add = keys.add_up if func is operator.add else functools.partial(keys.add_values, func)
+        merge: keys.Merge = keys.total if func is operator.add else functools.partial(each.folded, func, ())
         return self._chained(keys.combined, add, are_pairs=True)._by_key(merge, None, npartitions)
 
     def groupby(
@@ -572,7 +565,7 @@ class Bag(Lazy):
         """Merge the values that the partitions of a bag of pairs have for the same keys."""
         if _positive(npartitions, "npartitions") > 1:
             return self._shuffled(merge, npartitions)
-        parts = [Piece(Task(call(alone, part))) for part in self._expressions]
+        parts = [once(part) for part in self._expressions]
         parts = _tree(parts, split_every, functools.partial(call, keys.merged, merge))
         return Bag([call(keys.merged, merge, *parts)])
 
@@ -613,14 +606,12 @@ class Bag(Lazy):
         """
         if how not in ("inner", "left", "right", "outer"):
             raise ValueError(f"how={how!r} is not 'inner', 'left', 'right' or 'outer'")
-        mine, others = (
-            each.key_function(on_self),
-            each.key_function(on_self if on_other is None else on_other),
-        )
+        mine = each.key_function(on_self)
+        others = mine if on_other is None else each.key_function(on_other)
         if not isinstance(other, Bag):
             other = Bag([_node(other if hasattr(other, "dask") else list(other))])
         if other.npartitions == 1 and how in ("inner", "left"):
-            table = Piece(Task(call(alone, *other._expressions)))
+            table = once(other._expressions[0])
             return self._chained(keys.looked_up, table, others, mine, keeps=how == "left")
         sides = concat([other._chained(keys.sided, 0, others), self._chained(keys.sided, 1, mine)])
         groups = sides._shuffled(keys.whole, max(self.npartitions, other.npartitions))
@@ -646,11 +637,9 @@ class Bag(Lazy):
         count = self._count(npartitions)
         if count == self.npartitions == 1:
             return self._chained(each.ordered, key, reverse)
-        parts = [
-            Piece(Task(call(alone, call(each.ordered, key, reverse, part)))) for part in self._expressions
-        ]
-        samples = [Piece(Task(call(alone, call(each.sample, key, part)))) for part in parts]
-        cuts = Piece(Task(call(alone, call(each.cuts, count, *samples))))
+        parts = [once(call(each.ordered, key, reverse, part)) for part in self._expressions]
+        samples = [once(call(each.sample, key, part)) for part in parts]
+        cuts = once(call(each.cuts, count, *samples))
         tasks = [Task(call(each.ranges, key, reverse, count, cuts, part), count) for part in parts]
         whole = (call(joined, *(Piece(task, place) for task in tasks)) for place in range(count))
         return Bag(call(each.ordered, key, reverse, part) for part in whole)
@@ -715,9 +704,7 @@ def _tree(
     if width < 2 <= len(parts):
         raise ValueError(f"split_every must be at least 2, not {split_every}")
     while len(parts) > width:
-        parts = [
-            Piece(Task(call(alone, merge(*parts[at : at + width])))) for at in range(0, len(parts), width)
-        ]
+        parts = [once(merge(*parts[at : at + width])) for at in range(0, len(parts), width)]
     return parts
 
 
@@ -757,7 +744,7 @@ def _node(value: Any) -> Any:
     """Return an argument as a part of an expression."""
     if isinstance(value, Item):
         # A task of its own, so that it is computed once for all partitions.
-        return call(each.only, Piece(Task(call(alone, call(_tuple, *value._expressions)))))
+        return call(each.only, once(call(_tuple, *value._expressions)))
     return call(_computed, value) if hasattr(value, "__dask_graph__") else value
 
 
@@ -775,11 +762,8 @@ def _delayed() -> Any:
 
 def _partial(func: Function, kwargs: Mapping[str, Any]) -> Any:
     """Return a function with some arguments, as a part of an expression."""
-    return (
-        call(functools.partial, func, **{name: _node(value) for name, value in kwargs.items()})
-        if kwargs
-        else func
-    )
+    named = {name: _node(value) for name, value in kwargs.items()}
+    return call(functools.partial, func, **named) if named else func
 
 
 # Functions of bags
@@ -839,15 +823,11 @@ def map_bags(func: Function, /, *args: Any, **kwargs: Any) -> Bag:
     >>> bag.map(pow, 2, bag.range(4, npartitions=2)).compute()
     [1, 2, 4, 8]
     """
-    if (
-        args
-        and isinstance(args[0], Bag)
-        and not any(isinstance(arg, Bag) for arg in (*args[1:], *kwargs.values()))
-    ):
+    places = [place for place, arg in [*enumerate(args), *kwargs.items()] if isinstance(arg, Bag)]
+    if places == [0]:
         more = [call(itertools.repeat, _node(arg)) for arg in args[1:]]
         function = _partial(func, kwargs)
-        return type(args[0])(call(each.mapped, function, part, *more) for part in args[0]._expressions)
-    places = [place for place, arg in [*enumerate(args), *kwargs.items()] if isinstance(arg, Bag)]
+        return _together(args[:1], lambda part: call(each.mapped, function, part, *more))
     nodes = call(_tuple, *(None if isinstance(arg, Bag) else _node(arg) for arg in args))
     named = call(dict, **{name: _node(arg) for name, arg in kwargs.items() if not isinstance(arg, Bag)})
     return _together(
@@ -974,10 +954,8 @@ def bag_range(n: int, npartitions: int) -> Bag:
     >>> bag.range(5, npartitions=2).compute()
     [0, 1, 2, 3, 4]
     """
-    return Bag(
-        range(start, end)
-        for start, end in itertools.pairwise(_cuts(n, _positive(npartitions, "npartitions")))
-    )
+    cuts = _cuts(n, _positive(npartitions, "npartitions"))
+    return Bag(range(start, end) for start, end in itertools.pairwise(cuts))
 
 
 def from_delayed(values: Any) -> Bag:

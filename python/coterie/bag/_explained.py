@@ -24,7 +24,7 @@ def explained(expressions: Iterable[Any]) -> str:
 
 def _text(expression: Any) -> str:
     if type(expression) is not Call:
-        return _source(expression)
+        return "results" if isinstance(expression, Piece) else "elements"
     function, args, kwds, _ = expression
     if function is alone:
         return _text(args[0])
@@ -32,10 +32,6 @@ def _text(expression: Any) -> str:
     own = ", ".join(filter(None, map(_name, [arg for arg in (*args, *kwds.values()) if callable(arg)])))
     before = " + ".join(dict.fromkeys(map(_text, inputs)))
     return f"{before}{' → ' * bool(before)}{function.__name__}{f'({own})' * bool(own)}"
-
-
-def _source(leaf: Any) -> str:
-    return "results" if isinstance(leaf, Piece) else "elements"
 
 
 def _name(function: Any) -> str:

@@ -170,10 +170,8 @@ def lines(*texts: Text) -> Iterator[Any]:
 
 def _lines(text: Text) -> Iterator[Any]:
     with text.open() as whole:
-        file = whole if text.end is None else io.BytesIO(_part(text, whole))
-        start = file.read(4) if text.start == 0 else b""
-        file.seek(0)
-        encoding, delimiter = _encoding(text, start), text.delimiter
+        file, encoding = _part(text, whole)
+        delimiter = text.delimiter
         is_usual = delimiter in (None, "", "\r", "\n", "\r\n")
         numbers = itertools.count(1)
         here.place = counted(text, numbers)
@@ -198,13 +196,11 @@ def counted(text: Text, numbers: Iterator[int]) -> Callable[[], str]:
 def blocks(text: Text, size: int) -> Iterator[bytes | None]:
     """Yield the bytes of a file in blocks of whole lines; None if it is not to be read as plain UTF-8."""
     with text.open() as whole:
-        file = whole if text.end is None else io.BytesIO(_part(text, whole))
-        start = file.read(4) if text.start == 0 else b""
+        file, encoding = _part(text, whole)
         is_plain = text.errors == "strict" and text.delimiter is None and not text.with_path
-        if not is_plain or codecs.lookup(_encoding(text, start)).name != "utf-8":
+        if not is_plain or codecs.lookup(encoding).name != "utf-8":
             yield None
             return
-        file.seek(0)
         rest: list[bytes] = []
         while data := file.read(size):
             end = data.rfind(b"\n") + 1
@@ -216,15 +212,18 @@ def blocks(text: Text, size: int) -> Iterator[bytes | None]:
             yield b"".join(rest)
 
 
-def _part(text: Text, file: Any) -> bytes:
-    """Return the lines that begin between the start and the end of a part."""
-    assert text.end is not None  # noqa: S101 - the caller has checked it
-    if file.seek(0, os.SEEK_END) < text.end:
-        raise OSError(f"{text.path} has become shorter since the computation began")
-    delimiter = (text.delimiter or "\n").encode(text.encoding or "utf-8")
-    start, end = (_next_line(file, at, delimiter) for at in (text.start, text.end))
-    file.seek(start)
-    return bytes(file.read(end - start))
+def _part(text: Text, file: Any) -> tuple[Any, str]:
+    """Return the lines that begin between the start and the end of a part, as a file of bytes, and their encoding."""
+    if text.end is not None:
+        if file.seek(0, os.SEEK_END) < text.end:
+            raise OSError(f"{text.path} has become shorter since the computation began")
+        delimiter = (text.delimiter or "\n").encode(text.encoding or "utf-8")
+        start, end = (_next_line(file, at, delimiter) for at in (text.start, text.end))
+        file.seek(start)
+        file = io.BytesIO(file.read(end - start))
+    first = file.read(4) if text.start == 0 else b""
+    file.seek(0)
+    return file, _encoding(text, first)
 
 
 def _next_line(file: IO[bytes], at: int, delimiter: bytes) -> int:

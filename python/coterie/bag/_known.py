@@ -92,11 +92,9 @@ class Lines:
     def then(self, step: Step) -> Lines | None:
         """Return what a further function makes of this; None if only Python can tell."""
         letters = self._letters + _letter(step)
-        return (
-            Lines(*self._texts, steps=(*self._steps, step), letters=letters)
-            if _BEGUN.fullmatch(letters)
-            else None
-        )
+        if not _BEGUN.fullmatch(letters):
+            return None
+        return Lines(*self._texts, steps=(*self._steps, step), letters=letters)
 
     def __iter__(self) -> Iterator[Any]:
         is_json = re.fullmatch(_VALUES, self._letters) is not None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar, Unpack
 
 from coterie._coterie import bag_sums
 from coterie._pool import cpus
@@ -12,12 +12,8 @@ from coterie.bag import _files, _keys as keys
 from coterie.bag._bag import Bag, from_sequence
 from coterie.bag._elements import as_pairs
 from coterie.bag._known import Lines
+from coterie.bag._running import Settings
 from coterie.bag._tasks import call
-
-if TYPE_CHECKING:
-    from typing import Unpack
-
-    from coterie.bag._running import Settings
 
 __all__ = ["mapreduce"]
 

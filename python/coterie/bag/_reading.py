@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import csv
 import json
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from operator import methodcaller
 from typing import Any
 
 from coterie._sizes import parse_bytes
 from coterie.bag import _files
-from coterie.bag._bag import Bag
+from coterie.bag._bag import Bag, _positive
 from coterie.bag._known import Lines
 from coterie.bag._tasks import call
 from coterie.exceptions import ConfigError
@@ -89,9 +89,7 @@ def read_text(
                     f"{text.path} cannot be cut into blocks, because it is compressed, remote, or in an encoding such as UTF-16"
                 )
     else:
-        size = 1 if files_per_partition is None else files_per_partition
-        if size < 1:
-            raise ValueError(f"files_per_partition must be at least 1, not {size}")
+        size = 1 if files_per_partition is None else _positive(files_per_partition, "files_per_partition")
         parts = [texts[at : at + size] for at in range(0, len(texts), size)]
     bag = Bag(call(Lines, *part) for part in parts)
     return bag if collection else bag.to_delayed()
@@ -149,11 +147,7 @@ def read_csv(
         _files.Text(path, 0, None, encoding, errors, "", compression, storage_options)
         for path in _files.find(urlpath, storage_options)
     ]
-    return Bag(call(_rows, call(_files.lines, text), **settings) for text in texts)
-
-
-def _rows(lines: Iterable[str], **settings: Any) -> Iterator[dict[str | Any, str | Any]]:
-    return csv.DictReader(lines, **settings)
+    return Bag(call(csv.DictReader, call(_files.lines, text), **settings) for text in texts)
 
 
 def read_parquet(urlpath: _files.Paths, columns: Sequence[str] | None = None) -> Bag:

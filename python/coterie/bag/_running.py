@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, TypedDict
+from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
 from coterie._sizes import parse_bytes
 from coterie.bag._tasks import Run
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
-    from typing import Unpack
-
     from coterie._pool.pool import Pool
 
 __all__ = ["Settings", "running"]

@@ -8,7 +8,7 @@ from typing import Any
 
 from coterie.bag._elements import filtered, flattened, mapped
 from coterie.bag._known import Lines
-from coterie.bag._tasks import Call, Piece, Task, alone, call, evaluate
+from coterie.bag._tasks import Call, Piece, Task, evaluate, once
 
 # How many functions in a row a worker applies at once. Each takes some of the interpreter's stack.
 _DEPTH = 100
@@ -36,7 +36,7 @@ def shared(expressions: Iterable[Any]) -> list[Any]:
         again = node.changed(new)
         depth = 1 + max((depths[id(arg)] for arg in _parts(node) if type(arg) is Call), default=0)
         if node.is_partition and (depth > _DEPTH or (uses[id(node)] > 1 and not _is_known(again))):
-            again, depth = Piece(Task(call(alone, again))), 0
+            again, depth = once(again), 0
         made[id(node)], depths[id(node)] = again, depth
     return list(map(new, expressions))
 

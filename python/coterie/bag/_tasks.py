@@ -74,6 +74,11 @@ class Piece(NamedTuple):
     place: int = 0
 
 
+def once(expression: Any) -> Piece:
+    """Return the elements of an expression as those that a task of its own has stored."""
+    return Piece(Task(call(alone, expression)))
+
+
 class _Shared(NamedTuple):
     """An argument that several tasks have: it is sent to the workers once."""
 
@@ -343,18 +348,15 @@ class Run:
     def _values(self, expressions: Iterable[Any]) -> Iterator[Any]:
         shared, expressions = _share([self._bound(each) for each in expressions])
         work = functools.partial(_work, shared, None if self._file is None else self._file.path, self._budget)
-        values = iter(map(work, expressions) if self._pool is None else self._pool.imap(work, expressions))
-        failure: Failure | None = None
-        while failure is None:
-            try:
-                value, skipped = next(values)
-            except StopIteration:
-                return
-            except Failure as found:
-                failure = found
-                continue
-            self._skipped |= skipped
-            yield value
+        values = map(work, expressions) if self._pool is None else self._pool.imap(work, expressions)
+        try:
+            for value, skipped in values:
+                self._skipped |= skipped
+                yield value
+        except Failure as found:
+            failure = found
+        else:
+            return
         # Outside of the `except` block, so that the error is shown alone, with the worker's traceback as its cause.
         failure.error.add_note(failure.place)
         if failure.__cause__ is not failure.error:
@@ -399,14 +401,9 @@ def _leaves(expressions: Iterable[Any]) -> Iterator[Any]:
             yield expression
 
 
-def needs(expressions: Iterable[Any]) -> Iterator[Task]:
-    """Yield the tasks whose results are parts of these expressions."""
-    return (leaf.task for leaf in _leaves(expressions) if type(leaf) is Piece)
-
-
 def steps(expressions: Iterable[Any]) -> Iterator[list[Task]]:
     """Yield the tasks that expressions need, then those that these need, and so on."""
-    while tasks := list(dict.fromkeys(needs(expressions))):
+    while tasks := list(dict.fromkeys(leaf.task for leaf in _leaves(expressions) if type(leaf) is Piece)):
         yield tasks
         expressions = [task.expression for task in tasks]
 

@@ -3,7 +3,7 @@
 # ruff: noqa: N803, N806 - X is scikit-learn's name for the samples
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any, Self
 
 import numpy as np
 from sklearn import cluster  # type: ignore[import-untyped]
@@ -13,9 +13,6 @@ from coterie.array import Array, random
 from coterie.ml._estimator import OnChunks
 from coterie.ml._moments import joined, spread
 from coterie.ml._rows import Rows
-
-if TYPE_CHECKING:
-    from typing import Self
 
 __all__ = ["KMeans"]
 

@@ -3,16 +3,13 @@
 # ruff: noqa: N803, N806 - X is scikit-learn's name for the samples
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any, Self
 
 import numpy as np
 from sklearn import decomposition  # type: ignore[import-untyped]
 
 from coterie.ml._estimator import OnChunks
 from coterie.ml._moments import triangle
-
-if TYPE_CHECKING:
-    from typing import Self
 
 __all__ = ["PCA"]
 

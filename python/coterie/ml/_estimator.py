@@ -174,9 +174,8 @@ def _blockwise(method: Callable[..., Any]) -> Callable[..., Any]:
         def block(rows: Any) -> Any:
             return method(frozen, rows, *args, **settings)
 
-        example = block(
-            np.zeros((1, *X.shape[1:]), X.dtype)
-        )  # scikit-learn refuses here what does not fit the model
+        # One row shows the dtype and the width of the result, and scikit-learn refuses now what does not fit the model.
+        example = block(np.zeros((1, *X.shape[1:]), X.dtype))
         whole = X.rechunk({1: -1})
         if example.ndim == 1:
             return whole.map_blocks(block, dtype=example.dtype, drop_axis=1)

@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import warnings
-from typing import TYPE_CHECKING, Any
+from typing import Any, Self
 
 import numpy as np
 from scipy import optimize  # type: ignore[import-untyped]
@@ -16,9 +16,6 @@ from sklearn.utils.multiclass import check_classification_targets  # type: ignor
 from coterie.array import Array
 from coterie.ml._estimator import OnChunks
 from coterie.ml._rows import Rows
-
-if TYPE_CHECKING:
-    from typing import Self
 
 __all__ = ["LogisticRegression"]
 
@@ -135,16 +132,10 @@ class LogisticRegression(
                 )
             return latest[free.tobytes()]
 
-        if is_newton:
-            options = {"gtol": self.tol, "maxiter": self.max_iter, "max_trust_radius": np.inf}
-        else:
-            # scikit-learn's own settings, so that both stop at the same point.
-            options = {
-                "gtol": self.tol,
-                "maxiter": self.max_iter,
-                "maxls": 50,
-                "ftol": 64 * np.finfo(float).eps,
-            }
+        # Those for L-BFGS are scikit-learn's own settings, so that both stop at the same point.
+        options = (
+            {"max_trust_radius": np.inf} if is_newton else {"maxls": 50, "ftol": 64 * np.finfo(float).eps}
+        )
         self.loss_curve_ = []
         found = optimize.minimize(
             lambda free: evaluate(free)[:2],
@@ -152,7 +143,7 @@ class LogisticRegression(
             method="trust-exact" if is_newton else "L-BFGS-B",
             jac=True,
             hess=(lambda free: evaluate(free)[2]) if is_newton else None,
-            options=options,
+            options={"gtol": self.tol, "maxiter": self.max_iter, **options},
             callback=lambda intermediate_result: self.loss_curve_.append(float(intermediate_result.fun)),
         )
         self.n_iter_ = np.array([found.nit], np.int32)
@@ -191,11 +182,8 @@ def _loss(
         x = x.astype(float, copy=False)
     coef = coef.astype(x.dtype, copy=False)
     if scale is not None:
-        weight = (
-            scale[np.asarray(codes, np.intp)]
-            if weight is None
-            else scale[np.asarray(codes, np.intp)] * weight
-        )
+        of_class = scale[np.asarray(codes, np.intp)]
+        weight = of_class if weight is None else of_class * weight
     if len(coef) == 1:
         raw = x @ coef[0, :-1]
         raw += coef[0, -1]

@@ -8,8 +8,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from itertools import pairwise
-from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
 
@@ -22,8 +21,6 @@ from coterie.array._products import one_thread
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
-    from typing import Self
-
     from coterie._pool.pool import Pool
 
 __all__ = ["Rows", "add", "known"]
@@ -81,12 +78,10 @@ class Rows:
         self._engine, self._limit = engine, memory_limit
         self._is_given = [array is not None for array in arrays]
         self._arrays = [_chunked(known(array)) for array in arrays if array is not None]
-        first = self._arrays[0]
-        self.count = len(first)
-        if any(len(array) != self.count for array in self._arrays):
-            lengths = [len(array) for array in self._arrays]
+        lengths = [len(array) for array in self._arrays]
+        if len(set(lengths)) > 1:
             raise ValueError(f"Found input variables with inconsistent numbers of samples: {lengths}")
-        self._bytes = max(first.nbytes // max(self.count, 1), 1)
+        self._bytes = max(self._arrays[0].nbytes // max(lengths[0], 1), 1)
         limit = math.inf if memory_limit is None else parse_bytes(memory_limit)
         if limit <= 0:
             raise ValueError(f"memory_limit must be greater than 0, not {memory_limit!r}")
@@ -108,10 +103,8 @@ class Rows:
         self._open.enter_context(one_thread)
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._open.__exit__(kind, error, trace)
+    def __exit__(self, *error: Any) -> None:  # noqa: PYI036 - they are only passed on
+        self._open.__exit__(*error)
 
     def total(self, function: Callable[..., Any], *state: Any, merge: _Merge = add, least: int = 1) -> Any:
         """Call ``function(*blocks, *state)`` for all blocks, and join the results in the order of the rows.

@@ -3,7 +3,7 @@
 # ruff: noqa: N803, N806 - X is scikit-learn's name for the samples
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any, Self
 
 import numpy as np
 from sklearn import preprocessing  # type: ignore[import-untyped]
@@ -11,9 +11,6 @@ from sklearn import preprocessing  # type: ignore[import-untyped]
 from coterie.array import Array
 from coterie.ml._estimator import OnChunks
 from coterie.ml._moments import joined, spread
-
-if TYPE_CHECKING:
-    from typing import Self
 
 __all__ = ["StandardScaler"]
 
