@@ -169,7 +169,9 @@ def zeros_like(
     array([0, 0, 0])
     """
     check("zeros_like", Similar, layout)
-    return _like(a, 0, dtype, chunks, shape)
+    a = elementwise.asarray(a)
+    # The zero of a text is empty, whereas the number 0 would be converted to "0".
+    return _like(a, np.zeros((), dtype or a.dtype), dtype, chunks, shape)
 
 
 @like(np.empty_like)
