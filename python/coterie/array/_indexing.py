@@ -104,16 +104,16 @@ def _place(part: Any, axis: int, length: int) -> int:
 
 
 def _places(part: np.ndarray[Any, Any], axis: int, length: int) -> np.ndarray[Any, Any]:
-    if part.dtype.kind not in "iu":
-        if part.size:
-            raise IndexError(
-                f"arrays used as indices must be of integer (or boolean) type, and not {part.dtype}"
-            )
-        part = part.astype(np.int64)
+    if part.dtype.kind not in "iu" and part.size:
+        raise IndexError(f"arrays used as indices must be of integer (or boolean) type, and not {part.dtype}")
+    if not part.size:
+        return np.empty(part.shape, np.int64)
     wrong = part[(part < -length) | (part >= length)]
     if wrong.size:
         raise IndexError(f"index {wrong.flat[0]} is out of bounds for axis {axis} with size {length}")
-    return np.where(part < 0, part + length, part).astype(np.int64)
+    # The conversion comes first, as the length may not fit the type of the indices.
+    found = part.astype(np.int64)
+    return np.where(found < 0, found + length, found)
 
 
 def get(x: Array, key: Any) -> Array:
@@ -552,7 +552,9 @@ def _take(a: Any, indices: Any, axis: int | None = None, mode: Any = "raise") ->
     (axis,) = reductions.axes_of(axis, a.ndim)
     places = indices if isinstance(indices, (Array, Integral)) else np.asarray(indices)
     if mode == "wrap":
-        places = places % a.shape[axis]
+        # The length may not fit the type of the indices. NumPy would combine uint64 with int64 to floats.
+        is_unsigned = getattr(places, "dtype", np.dtype(int)).kind == "u"
+        places = places % (np.uint64 if is_unsigned else np.int64)(a.shape[axis])
     elif mode == "clip":
         places = elementwise.clip(places, 0, a.shape[axis] - 1)
     elif mode != "raise":
