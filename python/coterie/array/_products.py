@@ -213,10 +213,12 @@ def einsum(
 
 
 def _as_letters(operands: Sequence[Any]) -> list[Any]:
-    """Turn ``a, [0, 1], b, [1, 2], [0, 2]`` into ``"ab,bc->ac", a, b``."""
+    """Turn ``a, [0, 1], b, [1, 2], [0, 2]`` into ``"AB,BC->AC", a, b``."""
+    # An implicit output is sorted by its letters, so these must be in the order of the numbers.
+    alphabet = string.ascii_uppercase + string.ascii_lowercase
 
     def letters(axes: Any) -> str:
-        return "".join("..." if axis is Ellipsis else string.ascii_letters[axis] for axis in axes)
+        return "".join("..." if axis is Ellipsis else alphabet[axis] for axis in axes)
 
     arrays, axes = operands[: len(operands) // 2 * 2 : 2], operands[1::2]
     output = "->" + letters(operands[-1]) if len(operands) % 2 else ""
