@@ -616,18 +616,18 @@ def insert(arr: Any, obj: Any, values: Any, axis: int | None = None) -> Array:
     if places.size and (places.min() < -length or places.max() > length):
         raise IndexError(f"index {places} is out of bounds for axis {axis} with size {length}")
     places = np.where(places < 0, places + length, places)
-    order = np.argsort(places, kind="stable")
-    wanted = (*arr.shape[:axis], len(places), *arr.shape[axis + 1 :])
     values = asarray(values, arr.dtype)  # which refuses integers that the type lacks
-    is_single = np.ndim(obj) == 0 and not isinstance(obj, slice)
-    if is_single and values.ndim:
-        values = moveaxis(values[(None,) * (arr.ndim - values.ndim)], 0, axis)
-    new = broadcast_to(values, wanted)
+    values = values[(None,) * (arr.ndim - values.ndim)]
+    # As in NumPy, a scalar index takes the values along their first axis, and a single index takes all of them.
+    if np.ndim(obj) == 0 and not isinstance(obj, slice):
+        values = moveaxis(values, 0, axis)
+    each = values.shape[axis] if len(places) == 1 else 1
+    new = broadcast_to(values, (*arr.shape[:axis], len(places) * each, *arr.shape[axis + 1 :]))
     ahead = (slice(None),) * axis
     parts, at = [], 0
-    for number in order.tolist():
+    for number in np.argsort(places, kind="stable").tolist():
         place = int(places[number])
-        parts += [arr[(*ahead, slice(at, place))], new[(*ahead, slice(number, number + 1))]]
+        parts += [arr[(*ahead, slice(at, place))], new[(*ahead, slice(number, number + each))]]
         at = place
     return concatenate([*parts, arr[(*ahead, slice(at, None))]], axis)
 
