@@ -76,6 +76,7 @@ xp.zeros_like(b, dtype="U2") ; xp.zeros_like(b.astype("S2")) ; xp.zeros_like(b, 
 xp.arange(300)[np.array([1, -2], "i1")] ; xp.arange(300)[np.array([1, 200], "u1")] ; xp.take(xp.arange(300), np.array([1, -2], "i1"), mode="wrap") ; xp.take(xp.arange(300), np.int8(-2), mode="wrap")
 xp.einsum(a, [0, 26]) ; xp.einsum(a, [26, 0])
 xp.insert(v, 1, [8, 9]) ; xp.insert(v, [1], v) ; xp.insert(a, 2, a[:3], axis=0) ; xp.insert(a, 2, a.T[:3], axis=1) ; xp.insert(a, [-1], [8, 9], axis=1) ; xp.insert(a, 2, a[:, 0], axis=1)
+a.transpose(np.argsort([5, 3])) ; a.transpose(None) ; a.transpose(1, 0) ; v.transpose(0)
 ((a + a[:17].sum()) - a.mean(axis=0)).std() ; (xp.sin(a) ** 2 + xp.cos(a) ** 2).mean() ; ((2 * a + 1) * a - 3).sum()
 """
 

@@ -529,8 +529,10 @@ class Array:
 
     def transpose(self, *axes: Any) -> Array:
         """Permute the axes; without arguments, reverse them."""
-        order = axes[0] if len(axes) == 1 and not isinstance(axes[0], SupportsIndex) else axes
-        return shapes.transpose(self, order or None)
+        # NumPy's arrays have `__index__`, too, whatever their shape.
+        is_packed = len(axes) == 1 and (not isinstance(axes[0], SupportsIndex) or np.ndim(axes[0]))
+        order = axes[0] if is_packed else axes
+        return shapes.transpose(self, order if np.size(order) else None)
 
     def reshape(self, *shape: Any, merge_chunks: bool = True, limit: Any = None, order: str = "C") -> Array:
         """Return the same elements in another shape."""
