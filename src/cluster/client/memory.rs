@@ -1,15 +1,17 @@
 //! `memory:`: a cluster of one member, which runs in a thread of this process. The member has the same state
 //! machine as other members, but no journal on disk. Its data are gone with its last client.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
+use std::sync::mpsc::{self, Receiver, SendError, Sender};
+use std::sync::{Arc, Mutex, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use super::calls::locked;
 use super::now;
-use super::transport::{ConnectionObserver, MemberConnection, ReplyHandler, Transport};
+use super::transport::{MemberConnection, ReplyHandler, Transport};
 use crate::base::executor::{Executor, ExecutorTask, NoJournal};
 use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::Application;
@@ -20,12 +22,13 @@ use crate::cluster::replica::asks::{MemberAnswer, MemberInfo, MemberRequest, Rep
 use crate::cluster::replica::{
     Machine, Replica, ReplicaRequest, ReplicaSettings, SessionLimits, SnapshotStore,
 };
-use crate::cluster::store::{self, LeaseId, Store};
+use crate::cluster::store::{LeaseId, Store, StoreLimits};
 
 /// A member that runs in a thread of this process.
 pub struct MemoryMember {
-    inputs: Arc<MemoryInbox>,
-    thread: Mutex<Option<JoinHandle<()>>>,
+    inputs: Sender<MemoryInput>,
+    users: Mutex<MemoryUsers>,
+    thread: Option<JoinHandle<()>>,
 }
 
 /// A client's connection to a [`MemoryMember`].
@@ -36,29 +39,25 @@ struct MemoryConnection {
 }
 
 #[derive(Default)]
-struct MemoryInbox {
-    queue: Mutex<MemoryQueue>,
-    news: Condvar,
-}
-
-#[derive(Default)]
-struct MemoryQueue {
-    inputs: Vec<MemoryInput>,
+struct MemoryUsers {
+    /// The number of connections so far, which numbers the next one.
     connections: u64,
     /// The number of open connections.
     open: u64,
     /// The number of callers that have asked for this member by its name and are about to connect.
     awaited: u64,
-    stopped: bool,
 }
 
 enum MemoryInput {
     Ask { connection: u64, deadline: Instant, ask: MemberRequest, respond: ReplyHandler },
     Closed(u64),
+    Stop,
 }
 
 const MEMBER: NodeId = NodeId(1);
 const NAME: &str = "memory";
+/// The error for requests that the member will never answer.
+const STOPPED: ReplicaError = ReplicaError::Stopped(Cow::Borrowed("the cluster in memory was closed"));
 
 /// Members that have names, by process and name. The process matters because a forked child has none of its
 /// parent's threads.
@@ -67,22 +66,16 @@ static NAMED: Mutex<BTreeMap<(u32, String), Weak<MemoryMember>>> = Mutex::new(BT
 impl MemoryMember {
     /// Starts a member without a name, which only its caller can reach.
     pub fn start() -> std::io::Result<Arc<Self>> {
-        Self::with(store::StoreLimits::default())
-    }
-
-    /// Starts a member without a name, whose store has these limits.
-    pub fn with(limits: store::StoreLimits) -> std::io::Result<Arc<Self>> {
-        let inputs = Arc::new(MemoryInbox::default());
-        let theirs = Arc::clone(&inputs);
+        let (inputs, received) = mpsc::channel();
         let thread = std::thread::Builder::new().name("coterie-memory".to_owned());
-        let thread = thread.spawn(move || MemoryDriver::new(limits).drive(&theirs))?;
-        Ok(Arc::new(Self { inputs, thread: Mutex::new(Some(thread)) }))
+        let thread = thread.spawn(move || MemoryDriver::new().drive(&received))?;
+        Ok(Arc::new(Self { inputs, users: Mutex::default(), thread: Some(thread) }))
     }
 
     /// Returns the member of that name, which all callers in this process share. Starts the member if there
     /// is none.
     pub fn named(name: &str) -> std::io::Result<Arc<Self>> {
-        let mut named = NAMED.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut named = locked(&NAMED);
         named.retain(|_, memory| memory.strong_count() > 0);
         let key = (std::process::id(), name.to_owned());
         // A member that all clients have left may exist for as long as a thread handles its last answer. It
@@ -93,35 +86,34 @@ impl MemoryMember {
             return Ok(memory);
         }
         let memory = Self::start()?;
-        locked(&memory.inputs.queue).awaited += 1;
+        locked(&memory.users).awaited += 1;
         named.insert(key, Arc::downgrade(&memory));
         Ok(memory)
     }
 
     /// Opens a new connection.
     pub fn connect(self: &Arc<Self>) -> Arc<dyn Transport> {
-        let mut queue = locked(&self.inputs.queue);
-        queue.connections += 1;
-        queue.open += 1;
-        queue.awaited = queue.awaited.saturating_sub(1);
-        let (memory, number) = (Arc::clone(self), queue.connections);
+        let mut users = locked(&self.users);
+        users.connections += 1;
+        users.open += 1;
+        users.awaited = users.awaited.saturating_sub(1);
+        let (memory, number) = (Arc::clone(self), users.connections);
         Arc::new(MemoryConnection { memory, number, closed: AtomicBool::new(false) })
     }
 
     /// Returns whether the member is in use. If so, one more connection is expected.
     fn await_one_more(&self) -> bool {
-        let mut queue = locked(&self.inputs.queue);
-        let in_use = queue.open + queue.awaited > 0;
-        queue.awaited += u64::from(in_use);
+        let mut users = locked(&self.users);
+        let in_use = users.open + users.awaited > 0;
+        users.awaited += u64::from(in_use);
         in_use
     }
 }
 
 impl Drop for MemoryMember {
     fn drop(&mut self) {
-        locked(&self.inputs.queue).stopped = true;
-        self.inputs.news.notify_all();
-        let thread = self.thread.get_mut().unwrap_or_else(PoisonError::into_inner).take();
+        let _ = self.inputs.send(MemoryInput::Stop);
+        let thread = self.thread.take();
         // The last reference may be dropped by an answer on the member's own thread, which cannot join
         // itself.
         if let Some(thread) = thread.filter(|thread| thread.thread().id() != std::thread::current().id()) {
@@ -132,22 +124,20 @@ impl Drop for MemoryMember {
 
 impl Transport for MemoryConnection {
     fn submit(&self, timeout: Duration, ask: MemberRequest, respond: ReplyHandler) {
-        let deadline = now() + timeout;
-        self.memory.inputs.push(MemoryInput::Ask { connection: self.number, deadline, ask, respond });
+        let ask = MemoryInput::Ask { connection: self.number, deadline: now() + timeout, ask, respond };
+        if let Err(SendError(MemoryInput::Ask { respond, .. })) = self.memory.inputs.send(ask) {
+            respond(Err(STOPPED));
+        }
     }
 
     fn connection(&self) -> Option<MemberConnection> {
         Some(MemberConnection { member: MEMBER, number: self.number })
     }
 
-    fn listen(&self, _heard: Weak<dyn ConnectionObserver>) {
-        // The connection exists from the beginning, and does not end before its client does.
-    }
-
     fn close(&self) {
         if !self.closed.swap(true, Ordering::AcqRel) {
-            locked(&self.memory.inputs.queue).open -= 1;
-            self.memory.inputs.push(MemoryInput::Closed(self.number));
+            locked(&self.memory.users).open -= 1;
+            let _ = self.memory.inputs.send(MemoryInput::Closed(self.number));
         }
     }
 }
@@ -158,41 +148,6 @@ impl Drop for MemoryConnection {
     }
 }
 
-impl MemoryInbox {
-    fn push(&self, input: MemoryInput) {
-        let mut queue = locked(&self.queue);
-        if queue.stopped {
-            drop(queue);
-            if let MemoryInput::Ask { respond, .. } = input {
-                respond(Err(ReplicaError::Stopped("the cluster in memory was closed".into())));
-            }
-            return;
-        }
-        let first = queue.inputs.is_empty();
-        queue.inputs.push(input);
-        drop(queue);
-        if first {
-            self.news.notify_one();
-        }
-    }
-
-    /// Waits for inputs, at the latest until `until`. Returns `None` when the member is stopped.
-    fn wait(&self, until: Instant) -> Option<Vec<MemoryInput>> {
-        let mut queue = locked(&self.queue);
-        loop {
-            if queue.stopped {
-                return None;
-            }
-            let left = until - now();
-            if !queue.inputs.is_empty() || left.is_zero() {
-                return Some(std::mem::take(&mut queue.inputs));
-            }
-            let waited = self.news.wait_timeout(queue, left.min(Duration::from_secs(60)));
-            queue = waited.unwrap_or_else(PoisonError::into_inner).0;
-        }
-    }
-}
-
 /// Runs the replica and its state machine. There is no disk, so all data count as durable at once.
 struct MemoryDriver {
     executor: Executor<Replica, NoJournal>,
@@ -200,40 +155,40 @@ struct MemoryDriver {
     asked: RequestId,
     responders: BTreeMap<RequestId, (u64, ReplyHandler)>,
     /// By connection and lease: the attachment that ends with the connection.
-    holds: BTreeMap<(u64, LeaseId), u64>,
+    holds: BTreeMap<u64, BTreeMap<LeaseId, u64>>,
 }
 
 impl MemoryDriver {
-    fn new(limits: store::StoreLimits) -> Self {
+    fn new() -> Self {
         let settings = ReplicaSettings {
             raft: raft::RaftSettings { cluster: 1, ..raft::RaftSettings::default() },
             ..ReplicaSettings::default()
         };
         let replica = Replica::new(MEMBER, settings).expect("the defaults make sense");
-        let machine =
-            Machine::open(MEMBER, Store::new(limits), SessionLimits::default(), SnapshotStore::default());
+        let store = Store::new(StoreLimits::default());
         Self {
             executor: Executor::new(MEMBER, replica, NoJournal),
-            machine,
+            machine: Machine::open(MEMBER, store, SessionLimits::default(), SnapshotStore::default()),
             asked: RequestId(0),
             responders: BTreeMap::new(),
             holds: BTreeMap::new(),
         }
     }
 
-    fn drive(mut self, inputs: &MemoryInbox) {
+    fn drive(mut self, inputs: &Receiver<MemoryInput>) {
         let time = now();
         // Any seed will do: random timeouts only matter between members, and there is no other member.
         self.executor.start(time, Random::new(1), Vec::new());
-        for request in [
-            ReplicaRequest::Raft(raft::RaftRequest::Bootstrap(Membership::of([MEMBER]))),
-            ReplicaRequest::Raft(raft::RaftRequest::Campaign),
-        ] {
+        for request in [raft::RaftRequest::Bootstrap(Membership::of([MEMBER])), raft::RaftRequest::Campaign] {
             self.asked.0 += 1;
-            self.executor.request_later(self.asked, request);
+            self.executor.request_later(self.asked, ReplicaRequest::Raft(request));
         }
         self.run_effects(time);
-        while let Some(batch) = inputs.wait(self.executor.next_alarm()) {
+        loop {
+            let first =
+                inputs.recv_timeout((self.executor.next_alarm() - now()).min(Duration::from_secs(60)));
+            // The batch is complete before it is handled, so that clients which keep sending delay no answer.
+            let batch: Vec<MemoryInput> = first.into_iter().chain(inputs.try_iter()).collect();
             let time = now();
             self.executor.expire(time);
             for input in batch {
@@ -242,18 +197,12 @@ impl MemoryDriver {
                         self.ask(time, connection, deadline, ask, respond);
                     }
                     MemoryInput::Closed(connection) => self.close(time, connection),
+                    MemoryInput::Stop => {
+                        return self.responders.into_values().for_each(|(_, respond)| respond(Err(STOPPED)));
+                    }
                 }
             }
             self.run_effects(time);
-        }
-        // Requests that came after the last batch fail like those that still wait for an answer.
-        let late = std::mem::take(&mut locked(&inputs.queue).inputs);
-        let late = late.into_iter().filter_map(|input| match input {
-            MemoryInput::Ask { respond, .. } => Some(respond),
-            MemoryInput::Closed(_) => None,
-        });
-        for respond in self.responders.into_values().map(|(_, respond)| respond).chain(late) {
-            respond(Err(ReplicaError::Stopped("the cluster in memory was closed".into())));
         }
     }
 
@@ -272,7 +221,7 @@ impl MemoryDriver {
                 self.executor.request(time, self.asked, request);
             }
             Err(MemberRequest::Hold { lease, attachment }) => {
-                self.holds.insert((connection, lease), attachment);
+                self.holds.entry(connection).or_default().insert(lease, attachment);
                 respond(Ok(MemberAnswer::Done));
             }
             Err(MemberRequest::Status) => {
@@ -280,43 +229,32 @@ impl MemoryDriver {
             }
             Err(MemberRequest::Members) => {
                 let raft = self.executor.protocol.raft();
-                let info =
+                let own =
                     MemberInfo { id: MEMBER, name: NAME.to_owned(), address: String::new(), vote: Some(1) };
                 respond(Ok(MemberAnswer::Members {
                     term: raft.term(),
                     leader: raft.leader(),
-                    members: vec![info],
+                    members: vec![own],
                 }));
             }
             Err(_) => {
-                respond(Err(ReplicaError::Refused(
-                    "a cluster at memory: always has exactly one member".to_owned().into(),
-                )));
+                let why = "a cluster at memory: always has exactly one member".to_owned();
+                respond(Err(ReplicaError::Refused(why.into())));
             }
         }
     }
 
     /// Handles the end of a client's connection: its leases end soon, and its waiting requests fail.
     fn close(&mut self, time: Instant, connection: u64) {
-        let held: Vec<(LeaseId, u64)> = self
-            .holds
-            .range((connection, 0)..=(connection, LeaseId::MAX))
-            .map(|((_, lease), attachment)| (*lease, *attachment))
-            .collect();
-        for (lease, attachment) in held {
-            self.holds.remove(&(connection, lease));
+        for (lease, attachment) in self.holds.remove(&connection).unwrap_or_default() {
             self.asked.0 += 1;
             self.executor.request(time, self.asked, ReplicaRequest::Detached { lease, attachment });
         }
-        let gone: Vec<RequestId> = self
-            .responders
-            .iter()
-            .filter(|(_, (whose, _))| *whose == connection)
-            .map(|(id, _)| *id)
-            .collect();
-        for id in gone {
-            if let Some((_, respond)) = self.responders.remove(&id) {
+        for (id, (whose, respond)) in std::mem::take(&mut self.responders) {
+            if whose == connection {
                 respond(Err(ReplicaError::Stopped("the client is closed".into())));
+            } else {
+                self.responders.insert(id, (whose, respond));
             }
         }
     }

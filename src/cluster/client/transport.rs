@@ -32,21 +32,14 @@ pub trait ConnectionObserver: Send + Sync {
     /// Returns the latest revision that the client has seen, or 0 if it has seen none. After a connection was
     /// lost, the transport sends no requests to the cluster until [`ConnectionObserver::knows`] has confirmed
     /// that its history is the same.
-    fn seen(&self) -> Revision {
-        0
-    }
+    fn seen(&self) -> Revision;
 
     /// Returns whether the cluster, which is at this revision, can have the history that the client has seen.
     /// If not, the client does not use the cluster any more.
-    fn knows(&self, revision: Revision) -> bool {
-        let _ = revision;
-        true
-    }
+    fn knows(&self, revision: Revision) -> bool;
 
     /// Whether nothing depends on an earlier connection any more.
-    fn is_attached(&self) -> bool {
-        true
-    }
+    fn is_attached(&self) -> bool;
 
     /// Called when the connection has ended; [`Transport::ended`] may say when. The transport looks for
     /// another one.
@@ -100,8 +93,9 @@ pub trait Transport: Send + Sync {
         None
     }
 
-    /// Sets the observer of this transport's connections.
-    fn listen(&self, heard: std::sync::Weak<dyn ConnectionObserver>);
+    /// Sets the observer of this transport's connections. A transport has nothing to report if its connection
+    /// exists from the beginning, and does not end before its client does.
+    fn listen(&self, _heard: std::sync::Weak<dyn ConnectionObserver>) {}
 
     /// Polls `call` on this thread until it is ready or `until` has come. Returns whether it is ready. The thread may
     /// do the transport's work meanwhile.
