@@ -76,15 +76,13 @@ enum SessionState {
 }
 
 impl ClientSessions {
-    /// Retires the current session. Returns the commands that waited to be sent in it.
+    /// Retires the current session, if there is one. Returns the commands that waited to be sent in it.
     fn leave(&mut self) -> VecDeque<PendingCommand> {
         let (over, queue) = match std::mem::take(&mut self.current) {
-            SessionState::Open(stamps) => (stamps, VecDeque::new()),
+            SessionState::None => return VecDeque::new(),
+            SessionState::Opening(queue) => return queue,
             SessionState::Sending(stamps, queue) => (stamps, queue),
-            other => {
-                self.current = other;
-                return VecDeque::new();
-            }
+            SessionState::Open(stamps) => (stamps, VecDeque::new()),
         };
         self.retired.insert(over.session(), over);
         queue
@@ -171,7 +169,9 @@ impl Client {
         timeout: Duration,
         done: impl FnOnce(Result<asks::MemberAnswer, ClientFailure>) + Send + 'static,
     ) {
-        self.inner.ask(ask, timeout, done);
+        let inner = Arc::clone(&self.inner);
+        let respond = move |reply: MemberResult| done(reply.map_err(|error| inner.failure(error)));
+        self.inner.transport.submit(timeout, ask, Box::new(respond));
     }
 
     /// Polls `call` on this thread until it is ready or `until` has come. Returns whether it is ready.
@@ -219,8 +219,7 @@ pub(super) struct CloseOnDrop {
 impl Drop for CloseOnDrop {
     fn drop(&mut self) {
         self.inner.transport.close();
-        let done = self.done.get_mut().unwrap_or_else(PoisonError::into_inner).take();
-        if let Some(done) = done {
+        if let Some(done) = locked(&self.done).take() {
             done();
         }
     }
@@ -278,25 +277,8 @@ impl ClientInner {
             done(Err(self.stopped()));
             return;
         }
-        self.send(PendingCommand {
-            command: command.to_bytes(),
-            deadline,
-            tries: 0,
-            refusals: 0,
-            uncertain: false,
-            done,
-        });
-    }
-
-    pub(super) fn ask(
-        self: &Arc<Self>,
-        ask: MemberRequest,
-        timeout: Duration,
-        done: impl FnOnce(Result<asks::MemberAnswer, ClientFailure>) + Send + 'static,
-    ) {
-        let inner = Arc::clone(self);
-        let respond = move |reply: MemberResult| done(reply.map_err(|error| inner.failure(error)));
-        self.transport.submit(timeout, ask, Box::new(respond));
+        let command = command.to_bytes();
+        self.send(PendingCommand { command, deadline, tries: 0, refusals: 0, uncertain: false, done });
     }
 
     pub(super) fn query(
@@ -567,17 +549,8 @@ impl ClientInner {
 
     fn end_sessions(self: &Arc<Self>, farewell: &Arc<CloseOnDrop>) {
         let mut sessions = locked(&self.sessions);
-        let mut open: Vec<SessionId> = std::mem::take(&mut sessions.retired).into_keys().collect();
-        let mut failed = VecDeque::new();
-        match std::mem::take(&mut sessions.current) {
-            SessionState::Open(stamps) => open.push(stamps.session()),
-            SessionState::Sending(stamps, queue) => {
-                open.push(stamps.session());
-                failed = queue;
-            }
-            SessionState::Opening(queue) => failed = queue,
-            SessionState::None => {}
-        }
+        let failed = sessions.leave();
+        let open = std::mem::take(&mut sessions.retired).into_keys();
         drop(sessions);
         for waiting in failed {
             (waiting.done)(Err(self.stopped()));
@@ -588,14 +561,7 @@ impl ClientInner {
             self.transport.submit(GOODBYE, MemberRequest::CloseSession(session), Box::new(respond));
         }
     }
-}
 
-/// Returns the back-off after this many refusals.
-fn backoff(refusals: u32) -> Duration {
-    (REST_MIN * (1 << refusals.min(16))).min(REST_MAX)
-}
-
-impl ClientInner {
     /// Closes the client without revoking leases or ending sessions: their ids may belong to other clients by
     /// now.
     fn leave(&self, why: String) {
@@ -604,6 +570,11 @@ impl ClientInner {
             self.transport.close();
         }
     }
+}
+
+/// Returns the back-off after this many refusals.
+fn backoff(refusals: u32) -> Duration {
+    (REST_MIN * (1 << refusals.min(16))).min(REST_MAX)
 }
 
 impl Drop for ClientInner {
@@ -654,7 +625,6 @@ mod tests {
     use super::*;
     use crate::cluster::client::{MemberConnection, ReplyHandler};
     use crate::cluster::store::Put;
-    use std::sync::Weak;
     use std::sync::mpsc;
 
     /// A member that answers commands with the given errors, in their order.
@@ -674,8 +644,6 @@ mod tests {
         fn connection(&self) -> Option<MemberConnection> {
             None
         }
-
-        fn listen(&self, _heard: Weak<dyn ConnectionObserver>) {}
 
         fn close(&self) {}
     }
@@ -710,8 +678,6 @@ mod tests {
         fn connection(&self) -> Option<MemberConnection> {
             None
         }
-
-        fn listen(&self, _heard: Weak<dyn ConnectionObserver>) {}
 
         fn close(&self) {}
     }

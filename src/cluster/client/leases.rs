@@ -55,8 +55,6 @@ type DelayedTask = Box<dyn FnOnce(&Arc<ClientInner>) + Send>;
 
 struct ClientLease {
     ttl: Duration,
-    /// The store's number for the latest attachment of the lease to a connection of its holder.
-    attachment: u64,
     /// The client's connection to which the lease is attached.
     connection: Option<MemberConnection>,
     attaching: bool,
@@ -137,13 +135,18 @@ impl LeaseRenewer {
             return;
         }
         drop(state);
-        grant(inner, name, ttl, deadline, done);
+        if inner.transport.connection().is_some() {
+            grant(inner, name, ttl, deadline, done);
+        } else {
+            // A member must be able to report when the holder's connection ends, so the client first waits for a
+            // connection, by a request that changes nothing.
+            let again = Arc::clone(inner);
+            let respond = move |_| grant(&again, name, ttl, deadline, done);
+            inner.transport.submit(deadline - now(), MemberRequest::Members, Box::new(respond));
+        }
     }
 
     fn add(&self, inner: &Arc<ClientInner>, id: LeaseId, lease: ClientLease) {
-        if let Some(connection) = lease.connection {
-            watch_connection(inner, id, lease.attachment, connection);
-        }
         let mut state = locked(&self.shared.state);
         let renew_at = lease.renew_at;
         state.leases.insert(id, lease);
@@ -321,15 +324,8 @@ impl LeaseRenewer {
 
     /// Revokes all leases, which releases all locks, and runs the delayed tasks at once.
     pub(super) fn close(&self, inner: &Arc<ClientInner>, farewell: &Arc<CloseOnDrop>) {
-        let mut state = locked(&self.shared.state);
-        // From here on no lock is handed out: revoking the leases below passes their locks on to other
-        // clients.
-        state.is_closed = true;
-        let mut leases: Vec<(LeaseId, ClientLease)> = std::mem::take(&mut state.leases).into_iter().collect();
-        leases.append(&mut state.over);
-        let later = std::mem::take(&mut state.delayed_tasks);
-        drop(state);
-        self.shared.news.notify_all();
+        let leases = self.take_all();
+        let later = std::mem::take(&mut locked(&self.shared.state).delayed_tasks);
         for then in later.into_values() {
             then(inner);
         }
@@ -344,16 +340,20 @@ impl LeaseRenewer {
 
     /// Drops all leases without revoking them. Only the holders in this process are notified.
     pub(super) fn forget(&self) {
-        let mut state = locked(&self.shared.state);
-        state.is_closed = true;
-        let leases = std::mem::take(&mut state.leases).into_values();
-        let over = std::mem::take(&mut state.over).into_iter().map(|(_, lease)| lease);
-        let all: Vec<ClientLease> = leases.chain(over).collect();
-        drop(state);
-        self.shared.news.notify_all();
-        for lease in all {
+        for (_, lease) in self.take_all() {
             lease.notify_lost();
         }
+    }
+
+    /// Stops the thread, and takes all leases, including the lost ones whose holders were not notified yet.
+    fn take_all(&self) -> Vec<(LeaseId, ClientLease)> {
+        let mut state = locked(&self.shared.state);
+        // From here on no lock is handed out: revoking the leases passes their locks on to other clients.
+        state.is_closed = true;
+        let mut leases: Vec<(LeaseId, ClientLease)> = std::mem::take(&mut state.leases).into_iter().collect();
+        leases.append(&mut state.over);
+        self.shared.news.notify_all();
+        leases
     }
 
     /// Stops the thread of a client that was dropped without being closed.
@@ -528,25 +528,8 @@ impl LeaseActions {
     }
 }
 
-/// Requests a new lease, but not before there is a connection: a member must be able to report when that
-/// connection ends.
+/// Requests a new lease, which is attached to the current connection and reserved for `name`.
 fn grant(
-    inner: &Arc<ClientInner>,
-    name: Bytes,
-    ttl: Duration,
-    deadline: Instant,
-    done: impl FnOnce(Result<LeaseId, ClientFailure>) + Send + 'static,
-) {
-    if inner.transport.connection().is_some() {
-        grant_over_connection(inner, name, ttl, deadline, done);
-        return;
-    }
-    let again = Arc::clone(inner);
-    let respond = move |_| grant_over_connection(&again, name, ttl, deadline, done);
-    inner.transport.submit(deadline - now(), MemberRequest::Members, Box::new(respond));
-}
-
-fn grant_over_connection(
     inner: &Arc<ClientInner>,
     name: Bytes,
     ttl: Duration,
@@ -560,21 +543,20 @@ fn grant_over_connection(
         .map(|answer| answer.reply)
     {
         Ok(store::CommandAnswer::Granted { lease, attachment }) => {
-            again.leases.add(
-                &again,
-                lease,
-                ClientLease {
-                    ttl,
-                    attachment,
-                    connection,
-                    attaching: false,
-                    attach_at: asked,
-                    believed_until: asked + trusted_ttl(ttl),
-                    renew_at: asked + ttl / RENEWALS,
-                    renewing: false,
-                    names: BTreeMap::from([(name, LeaseUse { count: 1, ..LeaseUse::default() })]),
-                },
-            );
+            if let Some(connection) = connection {
+                watch_connection(&again, lease, attachment, connection);
+            }
+            let granted = ClientLease {
+                ttl,
+                connection,
+                attaching: false,
+                attach_at: asked,
+                believed_until: asked + trusted_ttl(ttl),
+                renew_at: asked + ttl / RENEWALS,
+                renewing: false,
+                names: BTreeMap::from([(name, LeaseUse { count: 1, ..LeaseUse::default() })]),
+            };
+            again.leases.add(&again, lease, granted);
             done(Ok(lease));
         }
         Ok(_) => {
@@ -630,7 +612,6 @@ fn attach(inner: &Arc<ClientInner>, lease: LeaseId, connection: MemberConnection
         attached.attaching = false;
         let mut granted = Vec::new();
         if let Ok(store::CommandAnswer::Attached { attachment }) = answer.map(|answer| answer.reply) {
-            attached.attachment = attachment;
             attached.connection = Some(connection);
             // Counted from when the request was sent: the members count from when they received it, which was
             // later.
@@ -659,11 +640,8 @@ fn attach(inner: &Arc<ClientInner>, lease: LeaseId, connection: MemberConnection
 fn watch_connection(inner: &Arc<ClientInner>, lease: LeaseId, attachment: u64, connection: MemberConnection) {
     // Sent over another connection, this would tie that connection to an attachment that is not its own.
     if inner.transport.connection() == Some(connection) {
-        inner.transport.submit(
-            Duration::from_secs(1),
-            MemberRequest::Hold { lease, attachment },
-            Box::new(|_| {}),
-        );
+        let hold = MemberRequest::Hold { lease, attachment };
+        inner.transport.submit(Duration::from_secs(1), hold, Box::new(|_| {}));
     }
 }
 
@@ -688,7 +666,6 @@ mod tests {
         let at = |seconds| Instant::ZERO + Duration::from_secs(seconds);
         let lease = ClientLease {
             ttl: Duration::from_secs(9),
-            attachment: 1,
             connection: connection(1),
             attaching: false,
             attach_at: at(0),

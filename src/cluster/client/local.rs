@@ -1,9 +1,10 @@
 //! The client's transport to a member in the same process.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use super::calls::locked;
 use super::deadlines::Deadlines;
 use super::transport::{ConnectionObserver, MemberConnection, ReplyHandler, Transport};
 use crate::cluster::node::Member;
@@ -45,7 +46,7 @@ impl Transport for Local {
     }
 
     fn listen(&self, heard: Weak<dyn ConnectionObserver>) {
-        *self.heard.lock().unwrap_or_else(PoisonError::into_inner) = Some(heard);
+        *locked(&self.heard) = Some(heard);
     }
 
     fn close(&self) {
@@ -65,7 +66,7 @@ impl Local {
         std::thread::Builder::new().name("coterie-member-end".to_owned()).spawn(move || {
             while let Some(local) = watched.upgrade() {
                 if local.member.wait(LOOK) {
-                    let heard = local.heard.lock().unwrap_or_else(PoisonError::into_inner).take();
+                    let heard = locked(&local.heard).take();
                     if let Some(heard) = heard.and_then(|heard| heard.upgrade()) {
                         heard.down();
                     }

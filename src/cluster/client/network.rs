@@ -69,13 +69,13 @@ pub struct ClientNetwork {
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
+#[derive(Default)]
 struct SharedConnection {
     inbox: Mutex<ReplyInbox>,
     wakeup: Notify,
     connection: Mutex<Option<LiveConnection>>,
     trouble: Mutex<ConnectionTrouble>,
     observer: Mutex<Option<Weak<dyn ConnectionObserver>>>,
-    connections: AtomicU64,
     /// The grace that the connected member has granted, in nanoseconds.
     grace: AtomicU64,
     counters: Counters,
@@ -191,16 +191,7 @@ impl ClientNetwork {
     /// Starts the client's thread, which dials the members. If `wait` is true, requests wait for a member
     /// until their timeouts; otherwise they fail as soon as no member could be reached.
     pub fn start(endpoints: Endpoints, wait: bool) -> std::io::Result<Arc<Self>> {
-        let shared = Arc::new(SharedConnection {
-            inbox: Mutex::default(),
-            wakeup: Notify::new(),
-            connection: Mutex::default(),
-            trouble: Mutex::default(),
-            observer: Mutex::default(),
-            connections: AtomicU64::new(0),
-            grace: AtomicU64::new(0),
-            counters: Counters::default(),
-        });
+        let shared = Arc::<SharedConnection>::default();
         let runtime = Arc::new(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
         let turns = Arc::<Turns>::default();
         let life = runtime.spawn(NetworkTask::new(endpoints, wait, Arc::clone(&shared)).run());
@@ -238,11 +229,8 @@ impl Transport for ClientNetwork {
     fn watch(&self, number: u64, watch: &WatchQuery, hear: WatchHandler) -> bool {
         let is_ours = !self.is_of_the_parent();
         if is_ours {
-            self.shared.submit(
-                Instant::NEVER,
-                MemberRequest::Watch { watch: watch.to_bytes() },
-                ReplyListener::Each(number, hear),
-            );
+            let ask = MemberRequest::Watch { watch: watch.to_bytes() };
+            self.shared.submit(Instant::NEVER, ask, ReplyListener::Each(number, hear));
         }
         is_ours
     }
@@ -313,14 +301,19 @@ impl PendingReply {
         matches!(self.hears, ReplyListener::Each(..))
     }
 
+    /// When the client gives the request up.
+    fn due(&self) -> Instant {
+        if self.sent > 0 { self.deadline + SLACK } else { self.deadline }
+    }
+
     /// Whether the request may have taken effect without a reply, after it was sent on `sent` connections.
     fn may_have_happened(&self, sent: u32) -> bool {
         sent > 0 && !self.ask.only_reads()
     }
 
-    fn give_up(self) {
-        let error =
-            if self.may_have_happened(self.sent) { ReplicaError::Unknown } else { ReplicaError::TimedOut };
+    /// Fails a request that has got no reply: with `error` if it certainly had no effect.
+    fn give_up(self, error: ReplicaError) {
+        let error = if self.may_have_happened(self.sent) { ReplicaError::Unknown } else { error };
         self.hears.last(Err(error));
     }
 
@@ -427,7 +420,7 @@ impl NetworkTask {
 
     async fn run(mut self) {
         let mut next = None;
-        loop {
+        for number in 1.. {
             let mut line = match next.take() {
                 Some(line) => line,
                 None => match self.find_member().await {
@@ -435,18 +428,17 @@ impl NetworkTask {
                     None => break,
                 },
             };
-            let number = self.shared.connections.fetch_add(1, Ordering::Relaxed) + 1;
-            self.shared.is_up(MemberConnection { member: line.hello.id, number }, line.socket);
+            self.shared.report_up(MemberConnection { member: line.hello.id, number }, line.socket);
             match self.serve_connection(&mut line).await {
                 Disconnect::Closed => {
-                    self.shared.is_down();
+                    self.shared.report_down();
                     break;
                 }
                 Disconnect::Lost => {
                     self.is_known = false;
                     // Before `line` is dropped: the kernel knows when the connection ended only while the
                     // socket is open.
-                    self.shared.is_down();
+                    self.shared.report_down();
                     // The member may have stopped, so its address is dialled last.
                     self.addresses.retain(|other| *other != line.address);
                     self.addresses.push(line.address);
@@ -467,7 +459,7 @@ impl NetworkTask {
             }
             self.forget_what_cannot_be_repeated();
         }
-        self.shared.is_down();
+        self.shared.report_down();
         let late = std::mem::take(&mut locked(&self.shared.inbox).asks);
         std::mem::take(&mut self.waiting).into_values().chain(late).for_each(PendingReply::stop);
     }
@@ -486,7 +478,7 @@ impl NetworkTask {
                         Some(Ok(Ok(line))) => return Some(line),
                         Some(Ok(Err((address, error)))) => {
                             self.note_slow_dial(&error);
-                            self.shared.note_unreached(address, &error);
+                            locked(&self.shared.trouble).unreached.insert(address, error.to_string());
                             if is_for_good(&error) {
                                 refusals += 1;
                                 why = error.to_string();
@@ -504,15 +496,14 @@ impl NetworkTask {
                 self.expire();
             }
             if refusals == self.addresses.len() {
-                self.refuse(&why);
+                self.give_up_all(&ReplicaError::Unauthorized(why));
             } else if self.waits {
                 let first = self.waiting.first_key_value();
                 if first.is_some_and(|(_, pending)| now() - pending.asked > LOGGED_AFTER) {
                     self.shared.log_unreached();
                 }
             } else {
-                self.deadlines.clear();
-                std::mem::take(&mut self.waiting).into_values().for_each(PendingReply::give_up);
+                self.give_up_all(&ReplicaError::TimedOut);
             }
             // Members may have replaced the addresses that the user gave. The user's addresses are tried
             // again too, because those from the members may be gone for good.
@@ -707,7 +698,10 @@ impl NetworkTask {
             let first = self.next;
             if !self.take_asks() {
                 if self.is_known {
-                    self.say_goodbye(&out, first, &mut writing).await;
+                    // Requests that were submitted before the close get a moment to leave.
+                    self.send(&out, first..self.next);
+                    out.out.close();
+                    let _ = tokio::time::timeout(SLACK, &mut writing).await;
                 }
                 return Disconnect::Closed;
             }
@@ -750,18 +744,6 @@ impl NetworkTask {
         (patient / 2).clamp(LOOK_EVERY, LOOK_MAX)
     }
 
-    /// Sends the last requests, and closes the connection.
-    async fn say_goodbye(
-        &mut self,
-        out: &ConnectionWriter,
-        first: u64,
-        writing: &mut (impl Future<Output = std::io::Result<()>> + Unpin),
-    ) {
-        self.send(out, first..self.next);
-        out.out.close();
-        let _ = tokio::time::timeout(SLACK, writing).await;
-    }
-
     /// Learns the members' addresses from `reply`. Returns an attempt to connect to the leader, if another
     /// member leads, or to the next address, if the member has known of no leader twice in a row.
     fn leader_elsewhere(&mut self, here: &Hello, reply: MemberResult) -> Option<DialResult> {
@@ -777,7 +759,7 @@ impl NetworkTask {
         let address = match leader {
             Some(leader) if leader == here.id => {
                 self.leaderless = 0;
-                self.shared.note_leader(None);
+                locked(&self.shared.trouble).leaderless = None;
                 return None;
             }
             Some(leader) => members.into_iter().find(|member| member.id == leader)?.address,
@@ -790,7 +772,7 @@ impl NetworkTask {
                 } else {
                     "knows of no leader: a majority of the members must run"
                 };
-                self.shared.note_leader(Some(format!("{} {missing}", here.address)));
+                locked(&self.shared.trouble).leaderless = Some(format!("{} {missing}", here.address));
                 let elsewhere = self.addresses.iter().position(|address| *address == here.address);
                 let next = elsewhere.map_or(0, |place| (place + 1) % self.addresses.len());
                 if self.leaderless < 2 {
@@ -860,9 +842,8 @@ impl NetworkTask {
         }
         for number in unwatched {
             let Some(id) = self.watches.remove(&number) else { continue };
-            self.deadlines.remove(&(Instant::NEVER, id));
             // The member knows only those watches whose requests were sent.
-            if self.waiting.remove(&id).is_some_and(|pending| pending.sent > 0) {
+            if self.remove(id).is_some_and(|pending| pending.sent > 0) {
                 self.unwanted.push(id);
             }
         }
@@ -944,33 +925,26 @@ impl NetworkTask {
         true
     }
 
-    /// Fails all waiting requests, because no member accepts this client.
-    fn refuse(&mut self, why: &str) {
+    /// Fails all waiting requests, because no member was reached or none accepts this client.
+    fn give_up_all(&mut self, error: &ReplicaError) {
         self.deadlines.clear();
         for pending in std::mem::take(&mut self.waiting).into_values() {
-            let uncertain = pending.may_have_happened(pending.sent);
-            let error =
-                if uncertain { ReplicaError::Unknown } else { ReplicaError::Unauthorized(why.to_owned()) };
-            pending.hears.last(Err(error));
+            pending.give_up(error.clone());
         }
     }
 
     /// Fails the requests that were sent over the ended connection and must not be repeated. Their outcomes
     /// are unknown.
     fn forget_what_cannot_be_repeated(&mut self) {
-        let gone: Vec<u64> = self
-            .waiting
-            .iter()
-            .filter(|(_, pending)| {
-                // A watch may have received events. Only its watcher knows from which revision to continue.
-                pending.sent > 0 && (pending.is_watch() || !pending.ask.is_repeatable())
-            })
-            .map(|(id, _)| *id)
-            .collect();
+        // A watch may have received events. Only its watcher knows from which revision to continue.
+        let ends =
+            |pending: &PendingReply| pending.sent > 0 && (pending.is_watch() || !pending.ask.is_repeatable());
+        let gone: Vec<u64> =
+            self.waiting.iter().filter(|(_, pending)| ends(pending)).map(|(id, _)| *id).collect();
         self.unwanted.clear();
         for id in gone {
             if let Some(pending) = self.remove(id) {
-                pending.give_up();
+                pending.give_up(ReplicaError::TimedOut);
             }
         }
     }
@@ -985,7 +959,7 @@ impl NetworkTask {
             }
             self.deadlines.remove(&(deadline, id));
             if let Some(pending) = self.remove(id) {
-                pending.give_up();
+                pending.give_up(ReplicaError::TimedOut);
             }
         }
     }
@@ -994,13 +968,6 @@ impl NetworkTask {
     fn next_deadline(&self, until: Instant) -> Instant {
         let first = self.deadlines.first().and_then(|(_, id)| self.waiting.get(id));
         first.map_or(until, |pending| pending.due().min(until))
-    }
-}
-
-impl PendingReply {
-    /// When the client gives the request up.
-    fn due(&self) -> Instant {
-        if self.sent > 0 { self.deadline + SLACK } else { self.deadline }
     }
 }
 
@@ -1029,7 +996,7 @@ impl SharedConnection {
         }
     }
 
-    fn is_up(&self, connection: MemberConnection, socket: RawFd) {
+    fn report_up(&self, connection: MemberConnection, socket: RawFd) {
         self.grace.store(0, Ordering::Relaxed);
         *locked(&self.connection) = Some(LiveConnection { connection, socket, ran: now() });
         let mut trouble = locked(&self.trouble);
@@ -1043,7 +1010,7 @@ impl SharedConnection {
 
     /// Reports that the connection has ended. Its socket must still be open: observers ask the kernel when
     /// the end came.
-    fn is_down(&self) {
+    fn report_down(&self) {
         let is_up = locked(&self.connection).is_some();
         if let Some(heard) = self.observer().filter(|_| is_up) {
             heard.down();
@@ -1082,15 +1049,6 @@ impl SharedConnection {
             up.ran = time;
         }
         !is_late
-    }
-
-    fn note_unreached(&self, address: String, why: &HandshakeError) {
-        locked(&self.trouble).unreached.insert(address, why.to_string());
-    }
-
-    /// Notes why the member knows of no leader, or `None` once there is a leader again.
-    fn note_leader(&self, leaderless: Option<String>) {
-        locked(&self.trouble).leaderless = leaderless;
     }
 
     /// Logs a warning for each address at which no member was reached, once per address.
@@ -1149,24 +1107,13 @@ async fn dial(
             members: Vec::new(),
         };
         let agreement = net::dial_in(&mut stream, &own, VERSION, endpoints.secret.as_ref()).await?;
-        Ok((stream, agreement, mark))
+        let parts = agreement.parts();
+        let Agreement { hello, version, .. } = agreement;
+        let (address, socket) = (address.to_owned(), stream.tcp().as_raw_fd());
+        let (receiving, sending) = stream.split();
+        Ok(OpenConnection { address, hello, socket, version, parts, receiving, sending, _mark: mark })
     };
-    let reached = tokio::time::timeout(timeout, reach).await;
-    let (stream, agreement, mark) = reached.unwrap_or(Err(HandshakeError::TooSlow))?;
-    let parts = agreement.parts();
-    let Agreement { hello, version, .. } = agreement;
-    let socket = stream.tcp().as_raw_fd();
-    let (receiving, sending) = stream.split();
-    Ok(OpenConnection {
-        address: address.to_owned(),
-        hello,
-        socket,
-        version,
-        parts,
-        receiving,
-        sending,
-        _mark: mark,
-    })
+    tokio::time::timeout(timeout, reach).await.unwrap_or(Err(HandshakeError::TooSlow))
 }
 
 /// Whether dialling again would not help.

@@ -1,9 +1,7 @@
 //! Transfers leadership to another member, and retries until that member leads.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use super::calls::ClientInner;
 use super::{Client, ClientFailure, now};
 use crate::base::id::NodeId;
 use crate::base::time::Instant;
@@ -24,14 +22,14 @@ impl Client {
         timeout: Duration,
         done: impl FnOnce(Result<MemberAnswer, ClientFailure>) + Send + 'static,
     ) {
-        look(&self.inner, to, now() + timeout, Box::new(done));
+        look(self, to, now() + timeout, Box::new(done));
     }
 }
 
 /// Requests the transfer, unless the member leads already.
-fn look(inner: &Arc<ClientInner>, to: NodeId, deadline: Instant, done: OnTransferred) {
-    let again = Arc::clone(inner);
-    inner.ask(MemberRequest::Members, deadline - now(), move |answer| match answer {
+fn look(client: &Client, to: NodeId, deadline: Instant, done: OnTransferred) {
+    let again = client.clone();
+    client.ask(MemberRequest::Members, deadline - now(), move |answer| match answer {
         Ok(MemberAnswer::Members { leader: Some(leader), .. }) if leader == to => {
             done(Ok(MemberAnswer::Done));
         }
@@ -40,9 +38,9 @@ fn look(inner: &Arc<ClientInner>, to: NodeId, deadline: Instant, done: OnTransfe
     });
 }
 
-fn hand_over(inner: &Arc<ClientInner>, to: NodeId, deadline: Instant, done: OnTransferred) {
-    let again = Arc::clone(inner);
-    inner.ask(MemberRequest::Transfer(to), deadline - now(), move |answer| {
+fn hand_over(client: &Client, to: NodeId, deadline: Instant, done: OnTransferred) {
+    let again = client.clone();
+    client.ask(MemberRequest::Transfer(to), deadline - now(), move |answer| {
         let failure = match answer {
             Ok(MemberAnswer::Transferred { leader, .. }) if leader == to => {
                 return done(Ok(MemberAnswer::Done));
@@ -56,7 +54,8 @@ fn hand_over(inner: &Arc<ClientInner>, to: NodeId, deadline: Instant, done: OnTr
         };
         let is_of_a_moment = matches!(failure, ClientFailure::Unknown | ClientFailure::Unavailable(_));
         if is_of_a_moment && deadline > now() + AGAIN && !again.is_closed() {
-            again.leases.run_later(&again, AGAIN, move |inner| look(inner, to, deadline, done));
+            let inner = again.inner.clone();
+            inner.leases.run_later(&inner, AGAIN, move |_| look(&again, to, deadline, done));
         } else {
             done(Err(failure));
         }

@@ -41,6 +41,7 @@ pub struct Watcher {
 type OnBatch = Box<dyn FnOnce(Result<Option<EventBatch>, ClientFailure>) + Send>;
 type OnBegun = Box<dyn FnOnce(Result<(), ClientFailure>) + Send>;
 
+#[derive(Default)]
 struct WatchState {
     /// The revision from which the watch goes on. `None`: the one that is current when the watch begins,
     /// which a member must tell.
@@ -89,17 +90,9 @@ impl Client {
         previous: bool,
         places: bool,
     ) -> Arc<Watcher> {
-        let progress = WatchState {
-            next: from,
-            asking: false,
-            begun: None,
-            waiter: None,
-            ready: None,
-            is_closed: false,
-        };
         let inner = Arc::clone(&self.inner);
         let number = inner.next_watch();
-        let progress = Mutex::new(progress);
+        let progress = Mutex::new(WatchState { next: from, ..WatchState::default() });
         let watcher = Arc::new(Watcher { inner, keys, previous, number, places, progress });
         watcher.ask_if_idle();
         watcher
@@ -206,21 +199,18 @@ impl Watcher {
         let from = locked(&self.progress).next;
         // Members of the first release always report the queues of locks and elections.
         let places = self.places || self.inner.is_of_first_release();
-        let watch = WatchQuery {
-            keys: self.keys.clone(),
-            from: from.unwrap_or(0),
-            previous: self.previous,
-            wait,
-            places,
-        };
         // The callback holds the watch weakly, so that a watch which was dropped ends with the current
         // request.
         let this: Weak<Self> = Arc::downgrade(self);
         // From a given revision on, each member learns the events sooner or later. The current revision must
         // come from a quorum or from a leader with a lease.
-        let (watch, consistency) = match from {
-            Some(_) => (watch, Consistency::Stale),
-            None => (WatchQuery { wait: false, ..watch }, Consistency::Lease),
+        let consistency = if from.is_some() { Consistency::Stale } else { Consistency::Lease };
+        let watch = WatchQuery {
+            keys: self.keys.clone(),
+            from: from.unwrap_or(0),
+            previous: self.previous,
+            wait: wait && from.is_some(),
+            places,
         };
         if subscribe && from.is_some() && self.subscribe(&watch) {
             return;
@@ -363,10 +353,6 @@ impl WatchState {
 }
 
 fn weight(event: &KeyEvent) -> usize {
-    let entries = [Some(&event.entry), event.previous.as_ref()];
-    entries
-        .into_iter()
-        .flatten()
-        .map(|entry| size_of::<KeyEvent>() + entry.key.len() + entry.value.len())
-        .sum()
+    let entries = std::iter::once(&event.entry).chain(&event.previous);
+    entries.map(|entry| size_of::<KeyEvent>() + entry.key.len() + entry.value.len()).sum()
 }
