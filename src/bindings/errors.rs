@@ -1,11 +1,11 @@
 //! Errors of the cores as the classes of `coterie.exceptions`, with their fields.
 
-use std::fmt::Write as _;
+use std::fmt::{Display, Write as _};
 use std::path::Path;
 
-use pyo3::import_exception;
 use pyo3::prelude::*;
-use pyo3::types::{PyDict, PyType};
+use pyo3::types::PyDict;
+use pyo3::{PyTypeInfo, import_exception};
 
 use crate::cluster::client::ClientFailure;
 use crate::cluster::store::StoreRefusal;
@@ -33,16 +33,34 @@ pub(super) fn internal(what: &str) -> PyErr {
     InternalError::new_err(format!("{what}; this is a bug in coterie, please report it"))
 }
 
+/// Returns the error for a wrong setting.
+pub(super) fn config(error: impl Display) -> PyErr {
+    ConfigError::new_err(error.to_string())
+}
+
+/// Returns the error for a thread that the system has refused.
+pub(super) fn no_thread(error: impl Display) -> PyErr {
+    config(format!("no thread can be started: {error}"))
+}
+
+/// Returns an exception of class `E` with the fields that `fill` sets, or the error of the attempt to make it.
+fn with_fields<'py, E: PyTypeInfo>(
+    py: Python<'py>,
+    message: &str,
+    fill: impl FnOnce(&Bound<'py, PyDict>) -> PyResult<()>,
+) -> PyErr {
+    let fields = PyDict::new(py);
+    let made = fill(&fields).and_then(|()| py.get_type::<E>().call((message,), Some(&fields)));
+    made.map_or_else(|error| error, PyErr::from_value)
+}
+
 /// Returns the error for an unknown `node`, which the message calls a `kind`.
 pub(super) fn unknown_node(node: &Bound<'_, PyAny>, kind: &str) -> PyErr {
-    let py = node.py();
-    let error = || -> PyResult<PyErr> {
-        let fields = PyDict::new(py);
-        fields.set_item("node", node)?;
-        let message = format!("there is no {kind} {}", node.repr()?);
-        Ok(PyErr::from_value(py.get_type::<UnknownNodeError>().call((message,), Some(&fields))?))
+    let message = match node.repr() {
+        Ok(shown) => format!("there is no {kind} {shown}"),
+        Err(error) => return error,
     };
-    error().unwrap_or_else(|error| error)
+    with_fields::<UnknownNodeError>(node.py(), &message, |fields| fields.set_item("node", node))
 }
 
 /// Returns the error for a request that no backend may take, for these reasons.
@@ -58,9 +76,7 @@ pub(super) fn no_backend(py: Python<'_>, reasons: &[(Py<PyAny>, String)]) -> PyE
             let _ = write!(message, "{}: {reason}", backend.bind(py).repr()?);
             table.set_item(backend, reason)?;
         }
-        let fields = PyDict::new(py);
-        fields.set_item("reasons", table)?;
-        Ok(PyErr::from_value(py.get_type::<NoBackendError>().call((message,), Some(&fields))?))
+        Ok(with_fields::<NoBackendError>(py, &message, |fields| fields.set_item("reasons", table)))
     };
     error().unwrap_or_else(|error| error)
 }
@@ -68,36 +84,25 @@ pub(super) fn no_backend(py: Python<'_>, reasons: &[(Py<PyAny>, String)]) -> PyE
 /// Converts the failure of a client's call.
 pub(super) fn failure(py: Python<'_>, failure: &ClientFailure) -> PyErr {
     let message = failure.to_string();
-    let with = |kind: Bound<'_, PyType>, fields: Bound<'_, PyDict>| {
-        let error = kind.call((message.clone(),), Some(&fields)).map(PyErr::from_value);
-        error.unwrap_or_else(|error| error)
-    };
-    let fields = PyDict::new(py);
-    let filled = match failure {
-        ClientFailure::Unavailable(_) => return UnavailableError::new_err(message),
-        ClientFailure::Unknown => return UnknownOutcomeError::new_err(message),
-        ClientFailure::Stopped(_) => return StoppedError::new_err(message),
-        ClientFailure::LeaseLost => return LockLostError::new_err(message),
-        ClientFailure::Auth(_) => return AuthError::new_err(message),
-        ClientFailure::Internal(what) => return internal(what),
-        ClientFailure::Refused(StoreRefusal::Quota { .. }) => return QuotaError::new_err(message),
-        ClientFailure::NotLeader { term, leader } => {
-            let filled = fields.set_item("term", term);
-            filled.and_then(|()| fields.set_item("leader", leader.map(|leader| leader.0)))
+    match failure {
+        ClientFailure::Unavailable(_) => UnavailableError::new_err(message),
+        ClientFailure::Unknown => UnknownOutcomeError::new_err(message),
+        ClientFailure::Stopped(_) => StoppedError::new_err(message),
+        ClientFailure::LeaseLost => LockLostError::new_err(message),
+        ClientFailure::Auth(_) => AuthError::new_err(message),
+        ClientFailure::Internal(what) => internal(what),
+        ClientFailure::NotLeader { term, leader } => with_fields::<NotLeaderError>(py, &message, |fields| {
+            fields.set_item("term", term)?;
+            fields.set_item("leader", leader.map(|leader| leader.0))
+        }),
+        ClientFailure::Overloaded { limit } => {
+            with_fields::<OverloadedError>(py, &message, |fields| fields.set_item("limit", limit))
         }
-        ClientFailure::Overloaded { limit } => fields.set_item("limit", limit),
+        ClientFailure::Refused(StoreRefusal::Quota { .. }) => QuotaError::new_err(message),
         ClientFailure::Refused(
             StoreRefusal::Compacted { revision } | StoreRefusal::RightsChanged { revision },
-        ) => fields.set_item("revision", revision),
-        ClientFailure::Rejected(_) | ClientFailure::Refused(_) => return RequestError::new_err(message),
-    };
-    if let Err(error) = filled {
-        return error;
-    }
-    match failure {
-        ClientFailure::NotLeader { .. } => with(py.get_type::<NotLeaderError>(), fields),
-        ClientFailure::Overloaded { .. } => with(py.get_type::<OverloadedError>(), fields),
-        _ => with(py.get_type::<CompactedError>(), fields),
+        ) => with_fields::<CompactedError>(py, &message, |fields| fields.set_item("revision", revision)),
+        ClientFailure::Rejected(_) | ClientFailure::Refused(_) => RequestError::new_err(message),
     }
 }
 
@@ -109,11 +114,8 @@ pub(super) fn unwritten(py: Python<'_>, path: &Path, error: &std::io::Error) -> 
 
 /// Returns the error for data that a disk has failed to keep.
 pub(super) fn storage(py: Python<'_>, message: &str, path: &str, offset: Option<u64>) -> PyErr {
-    let error = || -> PyResult<PyErr> {
-        let fields = PyDict::new(py);
+    with_fields::<StorageError>(py, message, |fields| {
         fields.set_item("path", path)?;
-        fields.set_item("offset", offset)?;
-        Ok(PyErr::from_value(py.get_type::<StorageError>().call((message,), Some(&fields))?))
-    };
-    error().unwrap_or_else(|error| error)
+        fields.set_item("offset", offset)
+    })
 }

@@ -46,19 +46,12 @@ impl Classes {
         if let Ok(bytes) = value.cast_exact::<PyBytes>() {
             return Ok(WireValue::Bytes(bytes.as_bytes().to_vec().into()));
         }
+        let item = |item| self.nested(&item, below);
         if let Ok(items) = value.cast_exact::<PyTuple>() {
-            return items
-                .iter()
-                .map(|item| self.nested(&item, below))
-                .collect::<PyResult<_>>()
-                .map(WireValue::Tuple);
+            return items.iter().map(item).collect::<PyResult<_>>().map(WireValue::Tuple);
         }
         if let Ok(items) = value.cast_exact::<PyList>() {
-            return items
-                .iter()
-                .map(|item| self.nested(&item, below))
-                .collect::<PyResult<_>>()
-                .map(WireValue::List);
+            return items.iter().map(item).collect::<PyResult<_>>().map(WireValue::List);
         }
         if let Ok(pairs) = value.cast_exact::<PyDict>() {
             let pair = |(key, value)| Ok((self.nested(&key, below)?, self.nested(&value, below)?));

@@ -25,26 +25,27 @@ use pyo3::exceptions::{PyResourceWarning, PyValueError};
 use pyo3::inspect::PyStaticExpr;
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
-use pyo3::{Borrowed, type_hint_union};
+use pyo3::{Borrowed, IntoPyObjectExt as _, type_hint_union};
 
 use super::member;
 use crate::base::id::NodeId;
 use crate::base::time::Instant;
 use crate::bindings::errors;
-use crate::bindings::errors::{ConfigError, StoppedError};
+use crate::bindings::errors::StoppedError;
 use crate::cluster::client::{
-    self, AcquireOptions, Client, ClientFailure, ClientNetwork, ClientSettings, EventBatch, HeldLock,
-    MemoryMember, Transport, WaitingCall, Watcher,
+    self, AcquireOptions, Client, ClientFailure, ClientNetwork, ClientSettings, MemoryMember, Transport,
+    WaitingCall,
 };
 use crate::cluster::net::forks;
 use crate::cluster::node::{Certificates, SecretSource};
-use crate::cluster::replica::asks::{self, MemberChange, MemberRequest};
+use crate::cluster::replica::asks::{MemberChange, MemberRequest};
 use crate::cluster::store::{
     ComparedValue, EntryField, KeyRange, LeaseId, Put, PutLease, QueuePurpose, RangeQuery, ReadAt, Revision,
     Sort, SortDirection, StoreAnswer, StoreCommand, StoreQuery,
 };
 use convert::{bytes, keys, text};
 pub(in crate::bindings) use handles::{ClientAcquisition, ClientHold, ClientWatch};
+use queue::AnswerTicket;
 pub(in crate::bindings) use queue::ClientQueue;
 
 /// The compiled half of a client. Use `coterie.connect`.
@@ -82,21 +83,31 @@ impl<'py> FromPyObject<'_, 'py> for CallMode<'py> {
 }
 
 /// The result of a call, not yet converted to a Python object.
-enum CallAnswer {
-    Answer(StoreAnswer),
-    Held(Option<HeldLock>),
-    Batch(Arc<Watcher>, Option<EventBatch>),
-    Member(asks::MemberAnswer),
-    Flag(bool),
-    Many(Vec<Revision>),
-    Nothing,
+type Finished<T> = Result<T, ClientFailure>;
+
+/// Converts the answer to a call to a Python object.
+type AnswerView<T> = fn(Python<'_>, T) -> PyResult<Py<PyAny>>;
+
+/// The caller that waits for the result of a call.
+enum CallWaiter<T> {
+    Thread(Arc<BlockedCall<T>>),
+    EventLoop(AnswerTicket, AnswerView<T>),
 }
 
-type Finished = Result<CallAnswer, ClientFailure>;
-type OnFinished = Box<dyn FnOnce(Finished) + Send>;
+impl<T: Send + 'static> CallWaiter<T> {
+    /// Hands the result to the caller, without the interpreter.
+    fn finish(self, finished: Finished<T>) {
+        match self {
+            Self::Thread(blocked) => blocked.finish(finished),
+            Self::EventLoop(ticket, view) => ticket.send(Box::new(move |py| show(py, finished, view))),
+        }
+    }
+}
 
-/// Converts an answer of the store to a Python object.
-type AnswerView = fn(Python<'_>, StoreAnswer) -> PyResult<Py<PyAny>>;
+/// Converts the result of a call to a Python object or an exception.
+fn show<T>(py: Python<'_>, finished: Finished<T>, view: AnswerView<T>) -> PyResult<Py<PyAny>> {
+    view(py, finished.map_err(|failure| errors::failure(py, &failure))?)
+}
 
 /// A value that only the process which created it may use.
 struct ProcessBound<T> {
@@ -131,12 +142,10 @@ impl<T> Drop for ProcessBound<T> {
 }
 
 /// The place where a blocked thread waits for the result of its call.
-#[derive(Default)]
-struct BlockedCall(Mutex<BlockedState>);
+struct BlockedCall<T>(Mutex<BlockedState<T>>);
 
-#[derive(Default)]
-struct BlockedState {
-    finished: Option<Finished>,
+struct BlockedState<T> {
+    finished: Option<Finished<T>>,
     waker: Option<Waker>,
 }
 
@@ -155,12 +164,18 @@ fn is_main_thread() -> bool {
     is_main
 }
 
-impl BlockedCall {
-    fn lock(&self) -> MutexGuard<'_, BlockedState> {
+impl<T: Send> BlockedCall<T> {
+    /// Returns an empty place, and the waiter that fills it.
+    fn new() -> (Arc<Self>, CallWaiter<T>) {
+        let blocked = Arc::new(Self(Mutex::new(BlockedState { finished: None, waker: None })));
+        (Arc::clone(&blocked), CallWaiter::Thread(blocked))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BlockedState<T>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn finish(&self, finished: Finished) {
+    fn finish(&self, finished: Finished<T>) {
         let mut state = self.lock();
         state.finished = Some(finished);
         let waker = state.waker.take();
@@ -180,18 +195,38 @@ impl BlockedCall {
     }
 
     /// Waits for the result. Returns `None` if there is none by `until`.
-    fn wait(&self, py: Python<'_>, until: Instant) -> PyResult<Option<Finished>> {
-        self.wait_by(py, until, client::park, || {})
+    fn wait(&self, py: Python<'_>, until: Instant) -> PyResult<Option<Finished<T>>> {
+        self.start_and_wait(py, None, until, || {})
     }
 
-    /// Makes a call, and waits for the result by `wait`, which may do a part of the client's work meanwhile.
-    fn wait_by(
+    /// Waits for the answer, and cancels the call at `until` or when a signal handler raises. `cancel` returns
+    /// false if it is too late for that, because the result is here or on its way.
+    fn wait_or_cancel(
         &self,
         py: Python<'_>,
         until: Instant,
-        wait: impl Fn(Instant, &mut WaitingCall<'_>) -> bool + Sync,
+        cancel: impl FnOnce() -> bool,
+    ) -> PyResult<Option<T>> {
+        let mut waited = self.wait(py, until);
+        if !matches!(waited, Ok(Some(_))) && !cancel() {
+            // After a signal the result is dropped here, which releases a lock and returns events to their watch.
+            waited = waited.and(self.wait(py, Instant::NEVER));
+        }
+        waited?.transpose().map_err(|failure| errors::failure(py, &failure))
+    }
+
+    /// Makes a call, and waits for the result. A thread that waits for a `client` does a part of its work meanwhile.
+    fn start_and_wait(
+        &self,
+        py: Python<'_>,
+        client: Option<&Client>,
+        until: Instant,
         start: impl FnOnce() + Send,
-    ) -> PyResult<Option<Finished>> {
+    ) -> PyResult<Option<Finished<T>>> {
+        let wait = |until, call: &mut WaitingCall<'_>| match client {
+            Some(client) => client.wait(until, call),
+            None => client::park(until, call),
+        };
         let look_up = if is_main_thread() { SIGNAL_CHECK_INTERVAL } else { SIGNAL_CHECK_INTERVAL_LONG };
         let mut start = Some(start);
         loop {
@@ -216,37 +251,26 @@ impl BlockedCall {
     }
 }
 
-/// Makes a call, and either waits for its result or has the result resolve a future. A thread that waits for a
-/// `client` does a part of its work meanwhile.
-fn call<'py>(
+/// Makes a call, and either waits for its result or has the result resolve a future.
+fn call<'py, T: Send + 'static>(
     py: Python<'py>,
     client: Option<&Client>,
     to: AnswerTarget<'py>,
-    show: impl FnOnce(Python<'_>, CallAnswer) -> PyResult<Py<PyAny>> + Send + 'static,
-    start: impl FnOnce(OnFinished) + Send,
+    view: AnswerView<T>,
+    start: impl FnOnce(CallWaiter<T>) + Send,
 ) -> PyResult<Py<PyAny>> {
     if let Some((queue, future)) = to {
-        let finish = queue.get().expect(py, future, Box::new(show))?;
-        start(finish);
+        start(CallWaiter::EventLoop(queue.get().expect(future)?, view));
         return Ok(py.None());
     }
-    let slot = Arc::new(BlockedCall::default());
-    let filled = Arc::clone(&slot);
-    let start = || start(Box::new(move |finished| filled.finish(finished)));
-    let wait = |until, call: &mut WaitingCall<'_>| match client {
-        Some(client) => client.wait(until, call),
-        None => client::park(until, call),
-    };
-    match slot.wait_by(py, Instant::NEVER, wait, start)? {
-        Some(Ok(outcome)) => show(py, outcome),
-        Some(Err(failure)) => Err(errors::failure(py, &failure)),
-        None => Err(errors::internal("a call has ended without a result")),
-    }
+    let (blocked, waiter) = BlockedCall::new();
+    let finished = blocked.start_and_wait(py, client, Instant::NEVER, || start(waiter))?;
+    show(py, finished.ok_or_else(|| errors::internal("a call has ended without a result"))?, view)
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "the shape of map_err")]
-fn no_thread(error: std::io::Error) -> PyErr {
-    ConfigError::new_err(format!("no thread can be started: {error}"))
+/// Returns when a wait of `timeout` seconds ends; never for `None`.
+fn deadline(timeout: Option<f64>) -> Instant {
+    timeout.map_or(Instant::NEVER, |timeout| client::now() + duration(timeout))
 }
 
 fn duration(timeout: f64) -> Duration {
@@ -272,33 +296,41 @@ impl Drop for ClientCore {
 }
 
 impl ClientCore {
-    fn command(&self, how: CallMode<'_>, command: &StoreCommand, view: AnswerView) -> PyResult<Py<PyAny>> {
+    fn command(
+        &self,
+        how: CallMode<'_>,
+        command: &StoreCommand,
+        view: AnswerView<StoreAnswer>,
+    ) -> PyResult<Py<PyAny>> {
         let client = self.client.get()?;
-        call(how.py, Some(client), how.to, convert::shaped(view), |finish| {
-            client.command(command, how.timeout, |answer| finish(answer.map(CallAnswer::Answer)));
+        call(how.py, Some(client), how.to, view, |waiter| {
+            client.command(command, how.timeout, |answer| waiter.finish(answer));
         })
     }
 
-    fn query(&self, how: CallMode<'_>, query: &StoreQuery, view: AnswerView) -> PyResult<Py<PyAny>> {
+    fn query(
+        &self,
+        how: CallMode<'_>,
+        query: &StoreQuery,
+        view: AnswerView<StoreAnswer>,
+    ) -> PyResult<Py<PyAny>> {
         let client = self.client.get()?;
-        call(how.py, Some(client), how.to, convert::shaped(view), |finish| {
-            client.query(query, how.timeout, |answer| finish(answer.map(CallAnswer::Answer)));
+        call(how.py, Some(client), how.to, view, |waiter| {
+            client.query(query, how.timeout, |answer| waiter.finish(answer));
         })
     }
 
     fn ask(&self, how: CallMode<'_>, ask: MemberRequest) -> PyResult<Py<PyAny>> {
         let client = self.client.get()?;
-        call(how.py, Some(client), how.to, convert::member, |finish| {
-            client.ask(ask, how.timeout, |answer| finish(answer.map(CallAnswer::Member)));
+        call(how.py, Some(client), how.to, convert::member, |waiter| {
+            client.ask(ask, how.timeout, |answer| waiter.finish(answer));
         })
     }
 
     fn change(&self, how: CallMode<'_>, change: MemberChange) -> PyResult<Py<PyAny>> {
         self.ask(how, MemberRequest::Change(vec![change]))
     }
-}
 
-impl ClientCore {
     /// Returns a client that sends its requests through `transport`.
     pub(in crate::bindings) fn over(transport: Arc<dyn Transport>, grace: Option<f64>) -> Self {
         let settings = ClientSettings { grace: grace.map(duration) };
@@ -327,7 +359,7 @@ impl ClientCore {
     ) -> PyResult<Self> {
         let endpoints =
             client::Endpoints { stays, ..member::endpoints(addresses, cluster, &secret, tls.as_ref())? };
-        let network = py.detach(|| ClientNetwork::start(endpoints, waits)).map_err(no_thread)?;
+        let network = py.detach(|| ClientNetwork::start(endpoints, waits)).map_err(errors::no_thread)?;
         Ok(Self::over(network, grace))
     }
 
@@ -336,7 +368,7 @@ impl ClientCore {
     #[pyo3(signature = (name, grace))]
     fn memory(name: Option<&str>, grace: Option<f64>) -> PyResult<Self> {
         let memory = name.map_or_else(MemoryMember::start, MemoryMember::named);
-        Ok(Self::over(memory.map_err(no_thread)?.connect(), grace))
+        Ok(Self::over(memory.map_err(errors::no_thread)?.connect(), grace))
     }
 
     /// Set a key, and return its revision.
@@ -363,8 +395,8 @@ impl ClientCore {
             .into_iter()
             .map(|(key, value)| Ok(StoreCommand::Put(Put::new(text(&key)?, bytes(&value)?))));
         let puts: Vec<StoreCommand> = puts.collect::<PyResult<_>>()?;
-        call(how.py, Some(client), how.to, convert::many, |finish| {
-            queue::gather(client, &puts, how.timeout, finish);
+        call(how.py, Some(client), how.to, convert::plain, |waiter| {
+            queue::gather(client, &puts, how.timeout, waiter);
         })
     }
 
@@ -504,10 +536,8 @@ impl ClientCore {
     /// Transfer leadership to another voter.
     fn transfer(&self, id: u64, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
         let client = self.client.get()?;
-        call(how.py, Some(client), how.to, convert::member, |finish| {
-            client.transfer(NodeId(id), how.timeout, |answer| {
-                finish(answer.map(CallAnswer::Member));
-            });
+        call(how.py, Some(client), how.to, convert::member, |waiter| {
+            client.transfer(NodeId(id), how.timeout, |answer| waiter.finish(answer));
         })
     }
 
@@ -553,30 +583,14 @@ impl ClientCore {
             timeout: how.timeout,
         };
         if let Some((queue, future)) = how.to {
-            let finish = queue.get().expect(py, future, Box::new(convert::held))?;
-            let under_way = client.acquire(acquire, |held| finish(held.map(CallAnswer::Held)));
-            let handle = ClientAcquisition::new(under_way);
-            return Ok(Py::new(py, handle)?.into_any());
+            let waiter = CallWaiter::EventLoop(queue.get().expect(future)?, convert::held);
+            let under_way = ProcessBound::new(client.acquire(acquire, |held| waiter.finish(held)));
+            return ClientAcquisition { under_way }.into_py_any(py);
         }
-        let slot = Arc::new(BlockedCall::default());
-        let filled = Arc::clone(&slot);
-        let until = match wait {
-            Some(wait) if wait > 0.0 => client::now() + duration(wait),
-            _ => Instant::NEVER,
-        };
-        let under_way = client.acquire(acquire, move |held| filled.finish(held.map(CallAnswer::Held)));
-        let finished = match slot.wait(py, until) {
-            Ok(Some(finished)) => finished,
-            // If it is too late to cancel, the result is in the slot, or on its way there.
-            Ok(None) if under_way.cancel() => Ok(CallAnswer::Held(None)),
-            Ok(None) => slot.wait(py, Instant::NEVER)?.unwrap_or(Ok(CallAnswer::Held(None))),
-            Err(interrupted) => {
-                // A lock that was granted in the last moment is released when it is dropped with the slot.
-                under_way.cancel();
-                return Err(interrupted);
-            }
-        };
-        finished.map_err(|failure| errors::failure(py, &failure)).and_then(|held| convert::held(py, held))
+        let until = deadline(wait.filter(|wait| *wait > 0.0));
+        let (blocked, waiter) = BlockedCall::new();
+        let under_way = client.acquire(acquire, |held| waiter.finish(held));
+        convert::held(py, blocked.wait_or_cancel(py, until, || under_way.cancel())?.flatten())
     }
 
     /// Watch keys, from a revision on, or from now on.
@@ -589,14 +603,14 @@ impl ClientCore {
         previous: bool,
     ) -> PyResult<ClientWatch> {
         let client = self.client.get()?;
-        Ok(ClientWatch::new(client.watch(keys(key, prefix)?, start, previous)))
+        Ok(ClientWatch { watcher: ProcessBound::new(client.watch(keys(key, prefix)?, start, previous)) })
     }
 
     /// Watch the queue of a lock or an election, from a revision on, or from now on.
     #[pyo3(signature = (name, start))]
     fn watch_queue(&self, name: &Bound<'_, PyAny>, start: Option<Revision>) -> PyResult<ClientWatch> {
         let client = self.client.get()?;
-        Ok(ClientWatch::new(client.watch_queue(&text(name)?, start)))
+        Ok(ClientWatch { watcher: ProcessBound::new(client.watch_queue(&text(name)?, start)) })
     }
 
     /// Write all keys, as of one revision, to a file. Return the revision, and the number of keys and bytes.
@@ -609,13 +623,7 @@ impl ClientCore {
     #[pyo3(signature = (to = None))]
     fn close<'py>(&self, py: Python<'py>, to: AnswerTarget<'py>) -> PyResult<Py<PyAny>> {
         let client = self.client.get()?;
-        call(
-            py,
-            Some(client),
-            to,
-            |py, _| Ok(py.None()),
-            |finish| client.close(|| finish(Ok(CallAnswer::Nothing))),
-        )
+        call(py, Some(client), to, convert::nothing, |waiter| client.close(|| waiter.finish(Ok(()))))
     }
 
     /// Return why no member can be reached or none leads, if that is so.

@@ -14,7 +14,7 @@ use pyo3::types::{PyBool, PyBytes, PyDict, PyList};
 use super::client::ClientCore;
 use crate::bindings::errors;
 use crate::cluster::client::{Endpoints, Local};
-use crate::cluster::net::{Authority, AuthorityError, Pem};
+use crate::cluster::net::{Authority, Pem};
 use crate::cluster::node::{
     self, Certificates, Config, Member, MemberFailure, MemberPart, SecretSource, StartError,
 };
@@ -64,15 +64,14 @@ pub(in crate::bindings) fn endpoints(
     secret: &SecretSource,
     tls: Option<&Certificates>,
 ) -> PyResult<Endpoints> {
-    let wrong = |error: node::ConfigError| errors::ConfigError::new_err(error.to_string());
-    let tls = tls.map(Certificates::load).transpose().map_err(wrong)?;
+    let tls = tls.map(Certificates::load).transpose().map_err(errors::config)?;
     // A host name that cannot be resolved now may be resolved later, so it does not count as a loopback
     // address.
     let is_loopback = |address: &String| {
         address.to_socket_addrs().is_ok_and(|mut found| found.all(|address| address.ip().is_loopback()))
     };
     let loopback = tls.is_none() && addresses.iter().all(is_loopback);
-    let secret = secret.load(&cluster, loopback).map_err(wrong)?;
+    let secret = secret.load(&cluster, loopback).map_err(errors::config)?;
     Ok(Endpoints { addresses, cluster, secret, tls, stays: false })
 }
 
@@ -95,8 +94,7 @@ impl MemberCore {
 
     /// Return a client that sends its requests to this member, within the process.
     fn client(&self, grace: Option<f64>) -> PyResult<ClientCore> {
-        let local = Local::start(&self.member)
-            .map_err(|error| errors::ConfigError::new_err(format!("no thread can be started: {error}")))?;
+        let local = Local::start(&self.member).map_err(errors::no_thread)?;
         Ok(ClientCore::over(local, grace))
     }
 
@@ -162,33 +160,29 @@ impl MemberCore {
     }
 
     /// Wait at most ``timeout`` seconds for the member's end, and return whether it has ended.
-    fn wait(&self, py: Python<'_>, timeout: f64) -> PyResult<bool> {
+    fn wait(&self, py: Python<'_>, timeout: f64) -> bool {
         let timeout = Duration::try_from_secs_f64(timeout).unwrap_or(Duration::MAX);
-        Ok(py.detach(|| self.member.wait(timeout)))
+        py.detach(|| self.member.wait(timeout))
     }
 
     /// Stop the member in order, within two seconds at most.
-    fn close(&self, py: Python<'_>) -> PyResult<()> {
+    fn close(&self, py: Python<'_>) {
         py.detach(|| self.member.close());
-        Ok(())
     }
 
     /// Stop the member as SIGKILL would.
-    fn kill(&self, py: Python<'_>) -> PyResult<()> {
+    fn kill(&self, py: Python<'_>) {
         py.detach(|| self.member.kill());
-        Ok(())
     }
 
     /// Cut the member off from the peer called ``name``.
-    fn partition(&self, py: Python<'_>, name: &str) -> PyResult<()> {
+    fn partition(&self, py: Python<'_>, name: &str) {
         py.detach(|| self.member.partition(name));
-        Ok(())
     }
 
     /// Connect the member to all its peers again.
-    fn heal(&self, py: Python<'_>) -> PyResult<()> {
+    fn heal(&self, py: Python<'_>) {
         py.detach(|| self.member.heal());
-        Ok(())
     }
 }
 
@@ -204,7 +198,7 @@ fn part(part: MemberPart) -> &'static str {
 
 fn start_error(py: Python<'_>, error: &StartError) -> PyErr {
     match error {
-        StartError::Config(error) => errors::ConfigError::new_err(error.to_string()),
+        StartError::Config(error) => errors::config(error),
         StartError::Failure(failure) => failed(py, failure),
     }
 }
@@ -214,7 +208,7 @@ fn failed(py: Python<'_>, failure: &MemberFailure) -> PyErr {
         MemberFailure::Storage { path, offset, .. } => {
             errors::storage(py, &failure.to_string(), &path.to_string_lossy(), *offset)
         }
-        MemberFailure::Refused { complaint } => errors::ConfigError::new_err(complaint.clone()),
+        MemberFailure::Refused { complaint } => errors::config(complaint),
         MemberFailure::Internal { complaint } => errors::internal(complaint),
     }
 }
@@ -275,7 +269,7 @@ pub(in crate::bindings) fn restore(
 #[shielded]
 #[pyfunction]
 pub(in crate::bindings) fn make_authority(py: Python<'_>) -> PyResult<(String, String)> {
-    let made = py.detach(Authority::new).map_err(|error| unissued(&error))?;
+    let made = py.detach(Authority::new).map_err(errors::config)?;
     Ok((made.certificate().to_owned(), made.key().to_owned()))
 }
 
@@ -292,18 +286,16 @@ pub(in crate::bindings) fn make_certificate(
     hosts: Vec<String>,
 ) -> PyResult<(String, String)> {
     let issued = py.detach(|| Authority::from_pem(certificate, key)?.issue(name, &hosts));
-    issued.map(|issued| (issued.certificate, issued.key)).map_err(|error| unissued(&error))
+    issued.map(|issued| (issued.certificate, issued.key)).map_err(errors::config)
 }
 
 /// Return the named secret of a user, from the secret of the cluster.
 #[shielded]
 #[pyfunction]
 pub(in crate::bindings) fn named_secret(user: &str, cluster: &str, secret: SecretSource) -> PyResult<String> {
-    match secret.load(cluster, true).map_err(|error| errors::ConfigError::new_err(error.to_string()))? {
+    match secret.load(cluster, true).map_err(errors::config)? {
         Some(secret) if secret.user().is_none() => Ok(secret.named(user)),
-        _ => {
-            Err(errors::ConfigError::new_err("secret: a named secret is made from the cluster's own secret"))
-        }
+        _ => Err(errors::config("secret: a named secret is made from the cluster's own secret")),
     }
 }
 
@@ -323,9 +315,5 @@ pub(in crate::bindings) fn compare_backups(
         compare(&read(&base)?.into(), &read(&other)?.into())
             .map_err(|(is_base, what)| format!("{}: {what}", if is_base { &base } else { &other }.display()))
     });
-    compared.map_err(errors::ConfigError::new_err)
-}
-
-fn unissued(error: &AuthorityError) -> PyErr {
-    errors::ConfigError::new_err(error.to_string())
+    compared.map_err(errors::config)
 }

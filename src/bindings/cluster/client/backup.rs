@@ -1,11 +1,10 @@
 //! Backups of a cluster, for Python.
 
 use std::path::Path;
-use std::sync::Arc;
 
 use pyo3::prelude::*;
 
-use super::{BlockedCall, CallAnswer, duration, errors};
+use super::{BlockedCall, duration, errors};
 use crate::base::time::Instant;
 use crate::cluster::client::Client;
 use crate::cluster::node::{BackupWriter, SavedBackup};
@@ -15,15 +14,12 @@ pub(super) fn save(py: Python<'_>, client: &Client, path: &Path, timeout: f64) -
     let failed = |error: std::io::Error| errors::unwritten(py, path, &error);
     let mut writer = BackupWriter::create(path).map_err(failed)?;
     loop {
-        let slot = Arc::new(BlockedCall::default());
-        let filled = Arc::clone(&slot);
-        client.query(&writer.query(), duration(timeout), move |answer| {
-            filled.finish(answer.map(CallAnswer::Answer));
-        });
-        let more = match slot.wait(py, Instant::NEVER)? {
-            Some(Ok(CallAnswer::Answer(answer))) => py.detach(|| writer.take(answer)).map_err(failed)?,
+        let (blocked, waiter) = BlockedCall::new();
+        client.query(&writer.query(), duration(timeout), |answer| waiter.finish(answer));
+        let more = match blocked.wait(py, Instant::NEVER)? {
+            Some(Ok(answer)) => py.detach(|| writer.take(answer)).map_err(failed)?,
             Some(Err(failure)) => return Err(errors::failure(py, &failure)),
-            _ => return Err(errors::internal("the answer to a query has the wrong type")),
+            None => return Err(errors::internal("a call has ended without a result")),
         };
         if !more {
             return py.detach(|| writer.finish()).map_err(failed);

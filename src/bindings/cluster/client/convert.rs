@@ -7,15 +7,17 @@
 )]
 
 use bytes::Bytes;
-use pyo3::BoundObject as _;
+use pyo3::IntoPyObjectExt as _;
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
-use pyo3::types::{PyBool, PyByteArray, PyBytes, PyList, PyString, PyTuple};
+use pyo3::types::{PyByteArray, PyBytes, PyList, PyString, PyTuple};
 
-use super::{AnswerView, CallAnswer, ClientHold};
+use super::ClientHold;
+use super::handles::WatchedEvents;
 use crate::bindings::errors::{self, ConfigError};
+use crate::cluster::client::HeldLock;
 use crate::cluster::raft::RaftRole;
-use crate::cluster::replica::asks;
+use crate::cluster::replica::MemberAnswer;
 use crate::cluster::store::{
     CommandAnswer, Compare, ComparedValue, Comparison, EventKind, KeyEntry, KeyRange, OperationResult, Put,
     RangeQuery, StoreAnswer, StoreOperation,
@@ -93,64 +95,54 @@ pub(super) fn operation(operation: &Bound<'_, PyAny>) -> PyResult<StoreOperation
     })
 }
 
-/// Returns a function that converts an answer of the store with `shape`.
-pub(super) fn shaped(shape: AnswerView) -> impl FnOnce(Python<'_>, CallAnswer) -> PyResult<Py<PyAny>> + Send {
-    move |py, outcome| match outcome {
-        CallAnswer::Answer(answer) => shape(py, answer),
-        _ => Err(unexpected()),
-    }
-}
-
 fn unexpected() -> PyErr {
     errors::internal("the answer to a request has the wrong type")
 }
 
-fn object<'py, T: IntoPyObject<'py>>(py: Python<'py>, value: T) -> PyResult<Py<PyAny>>
-where
-    PyErr: From<T::Error>,
-{
-    Ok(value.into_pyobject(py)?.into_any().into_bound().unbind())
+/// Converts an answer for which `PyO3` has a conversion.
+pub(super) fn plain<T: for<'py> IntoPyObject<'py>>(py: Python<'_>, answer: T) -> PyResult<Py<PyAny>> {
+    answer.into_py_any(py)
 }
 
-pub(super) fn nothing(py: Python<'_>, _answer: StoreAnswer) -> PyResult<Py<PyAny>> {
+pub(super) fn nothing<T>(py: Python<'_>, _answer: T) -> PyResult<Py<PyAny>> {
     Ok(py.None())
 }
 
 pub(super) fn revision(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> {
-    object(py, answer.revision)
+    answer.revision.into_py_any(py)
 }
 
 pub(super) fn value(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> {
     let CommandAnswer::Done(OperationResult::Range { entries, .. }) = answer.reply else {
         return Err(unexpected());
     };
-    Ok(entries.first().map_or_else(|| py.None(), |entry| PyBytes::new(py, &entry.value).into_any().unbind()))
+    entries.first().map(|entry| PyBytes::new(py, &entry.value)).into_py_any(py)
 }
 
 pub(super) fn first(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> {
     let CommandAnswer::Done(OperationResult::Range { entries, .. }) = answer.reply else {
         return Err(unexpected());
     };
-    entries.first().map_or_else(|| Ok(py.None()), |found| Ok(entry(py, found)?.into_any().unbind()))
+    entries.first().map(|found| entry(py, found)).transpose()?.into_py_any(py)
 }
 
 pub(super) fn range(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> {
     let CommandAnswer::Done(OperationResult::Range { entries, more, count }) = answer.reply else {
         return Err(unexpected());
     };
-    object(py, (entries_of(py, &entries)?, more, count, answer.revision))
+    (entries_of(py, &entries)?, more, count, answer.revision).into_py_any(py)
 }
 
 pub(super) fn count(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> {
     let CommandAnswer::Done(OperationResult::Deleted { count, .. }) = answer.reply else {
         return Err(unexpected());
     };
-    object(py, count)
+    count.into_py_any(py)
 }
 
 pub(super) fn swapped(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> {
     let CommandAnswer::Swapped { swapped, .. } = answer.reply else { return Err(unexpected()) };
-    Ok(PyBool::new(py, swapped).to_owned().into_any().unbind())
+    swapped.into_py_any(py)
 }
 
 pub(super) fn transaction(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> {
@@ -163,47 +155,22 @@ pub(super) fn transaction(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<Py
             OperationResult::Range { entries, .. } => shown.append(entries_of(py, &entries)?)?,
         }
     }
-    object(py, (succeeded, shown, answer.revision))
+    (succeeded, shown, answer.revision).into_py_any(py)
 }
 
 pub(super) fn status(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> {
     let CommandAnswer::Status(status) = answer.reply else { return Err(unexpected()) };
-    object(
-        py,
-        (
-            answer.revision,
-            status.compacted,
-            status.keys,
-            status.leases,
-            status.bytes,
-            status.alarm,
-            status.digest,
-        ),
-    )
+    (answer.revision, status.compacted, status.keys, status.leases, status.bytes, status.alarm, status.digest)
+        .into_py_any(py)
 }
 
-pub(super) fn many(py: Python<'_>, outcome: CallAnswer) -> PyResult<Py<PyAny>> {
-    let CallAnswer::Many(revisions) = outcome else { return Err(unexpected()) };
-    Ok(PyList::new(py, revisions)?.into_any().unbind())
-}
-
-pub(super) fn flag(py: Python<'_>, outcome: CallAnswer) -> PyResult<Py<PyAny>> {
-    let CallAnswer::Flag(flag) = outcome else { return Err(unexpected()) };
-    Ok(PyBool::new(py, flag).to_owned().into_any().unbind())
-}
-
-pub(super) fn held(py: Python<'_>, outcome: CallAnswer) -> PyResult<Py<PyAny>> {
-    match outcome {
-        CallAnswer::Held(Some(held)) => Ok(Py::new(py, ClientHold::new(held))?.into_any()),
-        CallAnswer::Held(None) => Ok(py.None()),
-        _ => Err(unexpected()),
-    }
+pub(super) fn held(py: Python<'_>, held: Option<HeldLock>) -> PyResult<Py<PyAny>> {
+    held.map(ClientHold::new).into_py_any(py)
 }
 
 /// Converts events to tuples `(is_put, entry, previous)`, and the end of a watch to None.
-pub(super) fn batch(py: Python<'_>, outcome: CallAnswer) -> PyResult<Py<PyAny>> {
-    let CallAnswer::Batch(_, batch) = outcome else { return Err(unexpected()) };
-    let Some(batch) = batch else { return Ok(py.None()) };
+pub(super) fn batch(py: Python<'_>, mut events: WatchedEvents) -> PyResult<Py<PyAny>> {
+    let Some(batch) = events.batch.take() else { return Ok(py.None()) };
     let shown = PyList::empty(py);
     for event in &batch.events {
         let previous = event.previous.as_ref().map(|previous| entry(py, previous)).transpose()?;
@@ -212,14 +179,10 @@ pub(super) fn batch(py: Python<'_>, outcome: CallAnswer) -> PyResult<Py<PyAny>> 
     Ok(shown.into_any().unbind())
 }
 
-pub(super) fn no_events(py: Python<'_>) -> PyResult<Py<PyAny>> {
-    Ok(PyList::empty(py).into_any().unbind())
-}
-
 /// Converts answers about members, such as a status, to tuples.
-pub(super) fn member(py: Python<'_>, outcome: CallAnswer) -> PyResult<Py<PyAny>> {
-    match outcome {
-        CallAnswer::Member(asks::MemberAnswer::Status(status)) => {
+pub(super) fn member(py: Python<'_>, answer: MemberAnswer) -> PyResult<Py<PyAny>> {
+    match answer {
+        MemberAnswer::Status(status) => {
             let role = match status.role {
                 RaftRole::Follower => "follower",
                 RaftRole::PreCandidate => "pre-candidate",
@@ -228,17 +191,17 @@ pub(super) fn member(py: Python<'_>, outcome: CallAnswer) -> PyResult<Py<PyAny>>
             };
             let log = (status.last, status.commit, status.applied, status.pending);
             let leader = status.leader.map(|leader| leader.0);
-            object(py, (status.cluster, status.id.0, status.name, role, status.term, leader, log))
+            (status.cluster, status.id.0, status.name, role, status.term, leader, log).into_py_any(py)
         }
-        CallAnswer::Member(asks::MemberAnswer::Members { term, leader, members }) => {
+        MemberAnswer::Members { term, leader, members } => {
             let members =
                 members.into_iter().map(|member| (member.id.0, member.name, member.address, member.vote));
-            object(py, (term, leader.map(|leader| leader.0), members.collect::<Vec<_>>()))
+            (term, leader.map(|leader| leader.0), members.collect::<Vec<_>>()).into_py_any(py)
         }
-        CallAnswer::Member(asks::MemberAnswer::Report(report)) => object(py, report),
-        CallAnswer::Member(asks::MemberAnswer::Changed(index)) => object(py, index),
-        CallAnswer::Member(asks::MemberAnswer::Transferred { leader, term }) => object(py, (leader.0, term)),
-        CallAnswer::Member(asks::MemberAnswer::Done) => Ok(py.None()),
+        MemberAnswer::Report(report) => report.into_py_any(py),
+        MemberAnswer::Changed(index) => index.into_py_any(py),
+        MemberAnswer::Transferred { leader, term } => (leader.0, term).into_py_any(py),
+        MemberAnswer::Done => Ok(py.None()),
         _ => Err(unexpected()),
     }
 }

@@ -4,12 +4,11 @@ use std::sync::{Arc, Mutex};
 
 use coterie_macros::shielded;
 use pyo3::prelude::*;
+use pyo3::types::PyList;
 
-use super::{AnswerTarget, BlockedCall, CallAnswer, CallMode, ProcessBound, call, convert, duration};
-use crate::base::time::Instant;
-use crate::bindings::errors;
+use super::{AnswerTarget, BlockedCall, CallMode, CallWaiter, ProcessBound, call, convert, deadline};
 use crate::bindings::guard;
-use crate::cluster::client::{self, Acquisition, HeldLock, Lost, Watcher};
+use crate::cluster::client::{Acquisition, EventBatch, HeldLock, Lost, Watcher};
 use crate::cluster::store::{LeaseId, Revision};
 
 /// A lock that is held.
@@ -72,17 +71,13 @@ impl ClientHold {
         to: AnswerTarget<'py>,
     ) -> PyResult<Py<PyAny>> {
         let lost = self.lost.get()?;
+        let listen = |waiter: CallWaiter<bool>| lost.listen(|| waiter.finish(Ok(true)));
         if to.is_some() {
-            return call(py, None, to, convert::flag, |finish| {
-                lost.listen(|| finish(Ok(CallAnswer::Flag(true))));
-            });
+            return call(py, None, to, convert::plain, listen);
         }
-        let slot = Arc::new(BlockedCall::default());
-        let filled = Arc::clone(&slot);
-        lost.listen(move || filled.finish(Ok(CallAnswer::Flag(true))));
-        let until = timeout.map_or(Instant::NEVER, |timeout| client::now() + duration(timeout));
-        let heard = slot.wait(py, until)?.is_some();
-        convert::flag(py, CallAnswer::Flag(heard || lost.is_lost()))
+        let (blocked, waiter) = BlockedCall::new();
+        listen(waiter);
+        convert::plain(py, blocked.wait(py, deadline(timeout))?.is_some() || lost.is_lost())
     }
 
     /// Release the lock, and return whether it was held until then. A second call returns None.
@@ -91,8 +86,8 @@ impl ClientHold {
             return Ok(how.py.None());
         };
         let client = held.client();
-        call(how.py, Some(&client), how.to, convert::flag, |finish| {
-            held.release(how.timeout, |released| finish(released.map(CallAnswer::Flag)));
+        call(how.py, Some(&client), how.to, convert::plain, |waiter| {
+            held.release(how.timeout, |released| waiter.finish(released));
         })
     }
 }
@@ -100,13 +95,7 @@ impl ClientHold {
 /// An acquisition that is under way.
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(in crate::bindings) struct ClientAcquisition {
-    under_way: ProcessBound<Arc<Acquisition>>,
-}
-
-impl ClientAcquisition {
-    pub(super) fn new(under_way: Arc<Acquisition>) -> Self {
-        Self { under_way: ProcessBound::new(under_way) }
-    }
+    pub(super) under_way: ProcessBound<Arc<Acquisition>>,
 }
 
 #[shielded]
@@ -121,12 +110,21 @@ impl ClientAcquisition {
 /// A watch.
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(in crate::bindings) struct ClientWatch {
-    watcher: ProcessBound<Arc<Watcher>>,
+    pub(super) watcher: ProcessBound<Arc<Watcher>>,
 }
 
-impl ClientWatch {
-    pub(super) fn new(watcher: Arc<Watcher>) -> Self {
-        Self { watcher: ProcessBound::new(watcher) }
+/// Events on their way to a caller. They return to their watch if they are dropped before they reach one.
+pub(super) struct WatchedEvents {
+    watcher: Arc<Watcher>,
+    /// `None` at the end of the watch, and once the caller has the events.
+    pub(super) batch: Option<EventBatch>,
+}
+
+impl Drop for WatchedEvents {
+    fn drop(&mut self) {
+        if let Some(batch) = self.batch.take() {
+            self.watcher.put_back(batch);
+        }
     }
 }
 
@@ -139,50 +137,26 @@ impl ClientWatch {
     #[pyo3(signature = (timeout, to = None))]
     fn next<'py>(&self, py: Python<'py>, timeout: Option<f64>, to: AnswerTarget<'py>) -> PyResult<Py<PyAny>> {
         let watcher = self.watcher.get()?;
-        let seen = Arc::clone(watcher);
-        let outcome = move |batch| CallAnswer::Batch(seen, batch);
-        if to.is_some() {
-            return call(py, None, to, convert::batch, |finish| {
-                watcher.next(|batch| finish(batch.map(outcome)));
-            });
-        }
-        let slot = Arc::new(BlockedCall::default());
-        let filled = Arc::clone(&slot);
-        watcher.next(move |batch| filled.finish(batch.map(outcome)));
-        let until = timeout.map_or(Instant::NEVER, |timeout| client::now() + duration(timeout));
-        let finished = match slot.wait(py, until) {
-            Ok(Some(finished)) => finished,
-            Ok(None) if watcher.cancel() => return convert::no_events(py),
-            // A batch has arrived in the last moment.
-            Ok(None) => match slot.wait(py, Instant::NEVER)? {
-                Some(finished) => finished,
-                None => return convert::no_events(py),
-            },
-            Err(interrupted) => {
-                if !watcher.cancel()
-                    && let Ok(Some(Ok(CallAnswer::Batch(_, Some(batch))))) = slot.wait(py, Instant::NEVER)
-                {
-                    watcher.put_back(batch);
-                }
-                return Err(interrupted);
-            }
+        let start = |waiter: CallWaiter<WatchedEvents>| {
+            let source = Arc::clone(watcher);
+            watcher.next(|batch| waiter.finish(batch.map(|batch| WatchedEvents { watcher: source, batch })));
         };
-        finished.map_err(|failure| errors::failure(py, &failure)).and_then(|batch| convert::batch(py, batch))
+        if to.is_some() {
+            return call(py, None, to, convert::batch, start);
+        }
+        let (blocked, waiter) = BlockedCall::new();
+        start(waiter);
+        match blocked.wait_or_cancel(py, deadline(timeout), || watcher.cancel())? {
+            Some(events) => convert::batch(py, events),
+            None => Ok(PyList::empty(py).into_any().unbind()),
+        }
     }
 
     /// Wait until the first revision of the watch is known.
     #[pyo3(signature = (to = None))]
     fn begun<'py>(&self, py: Python<'py>, to: AnswerTarget<'py>) -> PyResult<Py<PyAny>> {
         let watcher = self.watcher.get()?;
-        call(
-            py,
-            None,
-            to,
-            |py, _| Ok(py.None()),
-            |finish| {
-                watcher.begun(|begun| finish(begun.map(|()| CallAnswer::Nothing)));
-            },
-        )
+        call(py, None, to, convert::nothing, |waiter| watcher.begun(|begun| waiter.finish(begun)))
     }
 
     /// Stop waiting, and return whether a caller waited. Events that arrive meanwhile are kept.

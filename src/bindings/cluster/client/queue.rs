@@ -1,6 +1,7 @@
 //! Passes results from the threads of a client to an event loop.
 
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::io::{PipeReader, PipeWriter, Read, Write};
+use std::os::fd::{AsRawFd, RawFd};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -10,13 +11,13 @@ use pyo3::gc::PyVisit;
 use pyo3::intern;
 use pyo3::prelude::*;
 
-use super::{CallAnswer, Finished, OnFinished, ProcessBound};
-use crate::bindings::errors;
+use super::{CallWaiter, ProcessBound};
 use crate::bindings::guard;
 use crate::cluster::client::{Client, ClientFailure};
-use crate::cluster::store::{Revision, StoreAnswer, StoreCommand};
+use crate::cluster::store::{Revision, StoreCommand};
 
-type ShowOutcome = Box<dyn FnOnce(Python<'_>, CallAnswer) -> PyResult<Py<PyAny>> + Send>;
+/// The result of a call, which the event loop's thread converts to a Python object or an exception.
+type QueuedResult = Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>;
 
 /// The results for one event loop, which reads from a descriptor when there are some, and takes all of them
 /// at once.
@@ -27,98 +28,80 @@ pub(in crate::bindings) struct ClientQueue {
 }
 
 struct SharedFutures {
-    finished: Mutex<Vec<(usize, Option<Finished>)>>,
-    reads: OwnedFd,
-    writes: OwnedFd,
+    finished: Mutex<Vec<(usize, Option<QueuedResult>)>>,
+    reads: PipeReader,
+    writes: PipeWriter,
 }
 
 /// Futures by slot. A free slot is used again.
 #[derive(Default)]
 struct Futures {
-    expected: Vec<Option<ExpectedAnswer>>,
+    expected: Vec<Option<Py<PyAny>>>,
     free: Vec<usize>,
 }
 
-struct ExpectedAnswer {
-    future: Py<PyAny>,
-    show: ShowOutcome,
-}
-
-/// The right to send one result to the queue. If the ticket is dropped unused, the queue frees the future's
-/// slot.
-struct AnswerTicket {
+/// The right to send one result to the queue. The ticket goes to the queue when it is dropped, also without a
+/// result: then the queue only frees the future's slot.
+pub(super) struct AnswerTicket {
     shared: Arc<SharedFutures>,
     place: usize,
-    used: bool,
+    result: Option<QueuedResult>,
 }
 
 impl SharedFutures {
-    fn push(&self, place: usize, finished: Option<Finished>) {
+    fn push(&self, place: usize, finished: Option<QueuedResult>) {
         let mut all = self.finished.lock().unwrap_or_else(PoisonError::into_inner);
         let first = all.is_empty();
         all.push((place, finished));
         drop(all);
         if first {
-            let byte = 1u8;
             // If the pipe is full, the event loop has been woken already.
-            // SAFETY: the descriptor is open as long as this is, and one byte is read from where one is.
-            unsafe { libc::write(self.writes.as_raw_fd(), (&raw const byte).cast(), 1) };
+            let _ = (&self.writes).write(&[1]);
         }
     }
 
-    fn take(&self) -> Vec<(usize, Option<Finished>)> {
-        let mut bytes = [0u8; 64];
-        // SAFETY: the descriptor is open and does not block, and there is room for so many bytes.
-        unsafe { libc::read(self.reads.as_raw_fd(), bytes.as_mut_ptr().cast(), bytes.len()) };
+    fn take(&self) -> Vec<(usize, Option<QueuedResult>)> {
+        let _ = (&self.reads).read(&mut [0; 64]);
         std::mem::take(&mut *self.finished.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
 impl AnswerTicket {
-    fn send(mut self, finished: Finished) {
-        self.used = true;
-        self.shared.push(self.place, Some(finished));
+    pub(super) fn send(mut self, result: QueuedResult) {
+        self.result = Some(result);
     }
 }
 
 impl Drop for AnswerTicket {
     fn drop(&mut self) {
-        if !self.used {
-            self.shared.push(self.place, None);
-        }
+        self.shared.push(self.place, self.result.take());
     }
 }
 
 impl ClientQueue {
-    /// Returns the callback that resolves `future` with the result, converted by `show`.
-    pub(super) fn expect(
-        &self,
-        py: Python<'_>,
-        future: Bound<'_, PyAny>,
-        show: ShowOutcome,
-    ) -> PyResult<OnFinished> {
+    /// Returns the ticket for the result that resolves `future`.
+    pub(super) fn expect(&self, future: Bound<'_, PyAny>) -> PyResult<AnswerTicket> {
         let shared = Arc::clone(self.shared.get()?);
-        let expected = ExpectedAnswer { future: future.unbind(), show };
-        let place = guard::attached(py, &self.futures, |futures| futures.add(expected))?;
-        let ticket = AnswerTicket { shared, place, used: false };
-        Ok(Box::new(move |finished| ticket.send(finished)))
+        let (py, future) = (future.py(), future.unbind());
+        let place = guard::attached(py, &self.futures, |futures| futures.add(future))?;
+        Ok(AnswerTicket { shared, place, result: None })
     }
 }
 
 impl Futures {
-    fn add(&mut self, expected: ExpectedAnswer) -> usize {
+    fn add(&mut self, future: Py<PyAny>) -> usize {
         let place = self.free.pop().unwrap_or_else(|| {
             self.expected.push(None);
             self.expected.len() - 1
         });
-        self.expected[place] = Some(expected);
+        self.expected[place] = Some(future);
         place
     }
 
-    fn take(&mut self, place: usize) -> Option<ExpectedAnswer> {
-        let expected = self.expected.get_mut(place)?.take()?;
+    fn take(&mut self, place: usize) -> Option<Py<PyAny>> {
+        let future = self.expected.get_mut(place)?.take()?;
         self.free.push(place);
-        Some(expected)
+        Some(future)
     }
 }
 
@@ -127,7 +110,11 @@ impl Futures {
 impl ClientQueue {
     #[new]
     fn new() -> PyResult<Self> {
-        let (reads, writes) = pipe()?;
+        let (reads, writes) = std::io::pipe()?;
+        for end in [reads.as_raw_fd(), writes.as_raw_fd()] {
+            // SAFETY: the descriptor has just been opened, and the call changes only how it behaves.
+            unsafe { libc::fcntl(end, libc::F_SETFL, libc::O_NONBLOCK) };
+        }
         let shared = Arc::new(SharedFutures { finished: Mutex::default(), reads, writes });
         Ok(Self { shared: ProcessBound::new(shared), futures: Mutex::default() })
     }
@@ -139,46 +126,26 @@ impl ClientQueue {
 
     /// Resolve the futures whose results have arrived.
     fn resolve(&self, py: Python<'_>) -> PyResult<()> {
-        for (place, finished) in self.shared.get()?.take() {
-            let expected = guard::attached(py, &self.futures, |futures| futures.take(place))?;
-            if let (Some(expected), Some(finished)) = (expected, finished) {
-                expected.resolve(py, finished)?;
+        for (place, result) in self.shared.get()?.take() {
+            let future = guard::attached(py, &self.futures, |futures| futures.take(place))?;
+            let (Some(future), Some(result)) = (future, result) else { continue };
+            let future = future.bind(py);
+            // The result for a cancelled future is dropped, which releases a lock and returns events to their watch.
+            if future.call_method0(intern!(py, "done"))?.is_truthy()? {
+                continue;
             }
+            match result(py) {
+                Ok(value) => future.call_method1(intern!(py, "set_result"), (value,))?,
+                Err(error) => future.call_method1(intern!(py, "set_exception"), (error,))?,
+            };
         }
         Ok(())
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
         guard::collecting(&self.futures, |futures| {
-            futures.expected.iter().flatten().try_for_each(|expected| visit.call(&expected.future))
+            futures.expected.iter().flatten().try_for_each(|future| visit.call(future))
         })
-    }
-}
-
-impl ExpectedAnswer {
-    fn resolve(self, py: Python<'_>, finished: Finished) -> PyResult<()> {
-        let future = self.future.bind(py);
-        if future.call_method0(intern!(py, "done"))?.is_truthy()? {
-            undelivered(finished);
-            return Ok(());
-        }
-        let shown = match finished {
-            Ok(outcome) => (self.show)(py, outcome),
-            Err(failure) => Err(errors::failure(py, &failure)),
-        };
-        match shown {
-            Ok(value) => future.call_method1(intern!(py, "set_result"), (value,))?,
-            Err(error) => future.call_method1(intern!(py, "set_exception"), (error,))?,
-        };
-        Ok(())
-    }
-}
-
-/// Takes a result back that no caller waits for. Events return to their watch; a lock is released when it is
-/// dropped.
-fn undelivered(finished: Finished) {
-    if let Ok(CallAnswer::Batch(watcher, Some(batch))) = finished {
-        watcher.put_back(batch);
     }
 }
 
@@ -187,25 +154,30 @@ struct GatheredAnswers {
     revisions: Vec<Revision>,
     failure: Option<(usize, ClientFailure)>,
     left: usize,
-    finish: Option<OnFinished>,
+    waiter: Option<CallWaiter<Vec<Revision>>>,
 }
 
 /// Executes all commands at the same time, and gathers their revisions. If commands fail, the failure of the
 /// first one in their order is the result.
-pub(super) fn gather(client: &Client, commands: &[StoreCommand], timeout: Duration, finish: OnFinished) {
+pub(super) fn gather(
+    client: &Client,
+    commands: &[StoreCommand],
+    timeout: Duration,
+    waiter: CallWaiter<Vec<Revision>>,
+) {
     if commands.is_empty() {
-        finish(Ok(CallAnswer::Many(Vec::new())));
+        waiter.finish(Ok(Vec::new()));
         return;
     }
     let gathered = Arc::new(Mutex::new(GatheredAnswers {
         revisions: vec![0; commands.len()],
         failure: None,
         left: commands.len(),
-        finish: Some(finish),
+        waiter: Some(waiter),
     }));
     for (place, command) in commands.iter().enumerate() {
         let gathered = Arc::clone(&gathered);
-        client.command(command, timeout, move |answer: Result<StoreAnswer, ClientFailure>| {
+        client.command(command, timeout, move |answer| {
             let mut all = gathered.lock().unwrap_or_else(PoisonError::into_inner);
             match answer {
                 Ok(answer) => all.revisions[place] = answer.revision,
@@ -215,35 +187,12 @@ pub(super) fn gather(client: &Client, commands: &[StoreCommand], timeout: Durati
                 Err(_) => {}
             }
             all.left -= 1;
-            if all.left > 0 {
-                return;
-            }
-            let outcome = match all.failure.take() {
-                Some((_, failure)) => Err(failure),
-                None => Ok(CallAnswer::Many(std::mem::take(&mut all.revisions))),
-            };
-            let finish = all.finish.take();
-            drop(all);
-            if let Some(finish) = finish {
-                finish(outcome);
+            if all.left == 0
+                && let Some(waiter) = all.waiter.take()
+            {
+                let revisions = std::mem::take(&mut all.revisions);
+                waiter.finish(all.failure.take().map_or(Ok(revisions), |(_, failure)| Err(failure)));
             }
         });
     }
-}
-
-fn pipe() -> std::io::Result<(OwnedFd, OwnedFd)> {
-    let mut ends = [0; 2];
-    // SAFETY: there is room for two descriptors.
-    if unsafe { libc::pipe(ends.as_mut_ptr()) } != 0 {
-        return Err(std::io::Error::last_os_error());
-    }
-    for end in ends {
-        // SAFETY: the descriptor has just been opened, and these calls change only how it behaves.
-        unsafe {
-            libc::fcntl(end, libc::F_SETFL, libc::O_NONBLOCK);
-            libc::fcntl(end, libc::F_SETFD, libc::FD_CLOEXEC);
-        }
-    }
-    // SAFETY: both were just opened, and nobody else knows of them.
-    Ok(unsafe { (OwnedFd::from_raw_fd(ends[0]), OwnedFd::from_raw_fd(ends[1])) })
 }
