@@ -13,6 +13,7 @@ use coterie::cluster::replica::asks::{
     ASKS, AnswerEnvelope, MemberAnswer, MemberRequest, MemberResult, REPLIES, ReplicaError, RequestEnvelope,
 };
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::runtime::{Builder, Runtime};
@@ -77,6 +78,27 @@ impl Client {
         asks: impl IntoIterator<Item = MemberRequest>,
         timeout: Duration,
     ) -> Option<Vec<MemberResult>> {
+        let ids = self.send_all(asks, timeout)?;
+        let mut replies = BTreeMap::new();
+        while replies.len() < ids.clone().count() {
+            for AnswerEnvelope { id, reply } in self.hear()? {
+                assert!(ids.contains(&id) && replies.insert(id, reply).is_none(), "one reply to each ask");
+            }
+        }
+        Some(replies.into_values().collect())
+    }
+
+    /// Sends a request without waiting for the reply. Returns the request's id.
+    pub(crate) fn send(&mut self, ask: MemberRequest) -> u64 {
+        self.send_all([ask], PATIENCE).expect("a connection").start
+    }
+
+    /// Sends all requests in one frame. Returns their ids, or `None` if the connection has ended.
+    fn send_all(
+        &mut self,
+        asks: impl IntoIterator<Item = MemberRequest>,
+        timeout: Duration,
+    ) -> Option<Range<u64>> {
         let first = self.next;
         let asked = (first..).zip(asks).map(|(id, ask)| RequestEnvelope { id, timeout, ask });
         let asked: Vec<RequestEnvelope> = asked.collect();
@@ -84,56 +106,22 @@ impl Client {
         let mut bytes = Vec::new();
         frame::write_in(self.version, ASKS, 0, &mut bytes, |payload| asked.encode(payload));
         assert!(bytes.len() < CLIENT_PAYLOAD_MAX);
-        let Self { runtime, frames, sending, counters, .. } = self;
-        runtime.block_on(async {
-            sending.write_all(&bytes).await.ok()?;
-            let mut replies = BTreeMap::new();
-            while replies.len() < asked.len() {
-                while let Some(frame) = frames.take().ok()? {
-                    if frame.kind == PING {
-                        continue;
-                    }
-                    assert_eq!(frame.kind, REPLIES);
-                    for AnswerEnvelope { id, reply } in
-                        Vec::from_bytes(frame.payload, frame.version).expect("replies")
-                    {
-                        assert!(id >= first && replies.insert(id, reply).is_none(), "one reply to each ask");
-                    }
-                }
-                if replies.len() < asked.len() {
-                    frames.fill(PATIENCE * 2, counters).await.ok()?;
-                }
-            }
-            Some(replies.into_values().collect())
-        })
-    }
-
-    /// Sends a request without waiting for the reply. Returns the request's id.
-    pub(crate) fn send(&mut self, ask: MemberRequest) -> u64 {
-        let id = self.next;
-        self.next += 1;
-        let mut bytes = Vec::new();
-        let asked = vec![RequestEnvelope { id, timeout: PATIENCE, ask }];
-        frame::write_in(self.version, ASKS, 0, &mut bytes, |payload| asked.encode(payload));
-        self.send_raw(&bytes);
-        id
+        self.runtime.block_on(self.sending.write_all(&bytes)).ok()?;
+        Some(first..self.next)
     }
 
     /// Waits for the next frame, and returns its replies.
     pub(crate) fn hear(&mut self) -> Option<Vec<AnswerEnvelope>> {
-        let Self { runtime, frames, counters, .. } = self;
-        runtime.block_on(async {
-            loop {
-                if let Some(frame) = frames.take().ok()? {
-                    if frame.kind == PING {
-                        continue;
-                    }
+        loop {
+            match self.frames.take().ok()? {
+                Some(frame) if frame.kind == PING => {}
+                Some(frame) => {
                     assert_eq!(frame.kind, REPLIES);
-                    return Vec::from_bytes(frame.payload, frame.version).ok();
+                    return Some(Vec::from_bytes(frame.payload, frame.version).expect("replies"));
                 }
-                frames.fill(PATIENCE, counters).await.ok()?;
+                None => self.runtime.block_on(self.frames.fill(PATIENCE * 2, &self.counters)).ok()?,
             }
-        })
+        }
     }
 
     /// Sends bytes that are no frame, or a frame that the member does not accept.

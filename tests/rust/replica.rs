@@ -109,7 +109,6 @@ struct World {
     cut: BTreeSet<(NodeId, NodeId)>,
     faults: Faults,
     answers: BTreeMap<RequestId, Result<MemberAnswer, ReplicaError>>,
-    answered_at: BTreeMap<RequestId, Instant>,
     requests: u64,
     /// All messages that were sent while `watching` is set.
     sent: Vec<(NodeId, NodeId, ReplicaMessage)>,
@@ -129,7 +128,6 @@ impl World {
             cut: BTreeSet::new(),
             faults: Faults { loss: 0.0, duplication: 0.0, latency: ms(1), jitter: Duration::ZERO },
             answers: BTreeMap::new(),
-            answered_at: BTreeMap::new(),
             requests: 0,
             sent: Vec::new(),
             watching: false,
@@ -215,7 +213,6 @@ impl World {
                 Queued::Promise(..) => {}
             }
         }
-        member.queued.clear();
     }
 
     fn restart(&mut self, id: NodeId) {
@@ -273,7 +270,6 @@ impl World {
                 if asked.0 < 1 << 40 {
                     let before = self.answers.insert(asked, answer);
                     assert_eq!(before, None, "{asked:?} is answered twice");
-                    self.answered_at.insert(asked, self.now);
                 }
             }
             Effect::Notify(event) => self.tell(id, event),
