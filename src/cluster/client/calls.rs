@@ -706,6 +706,18 @@ mod tests {
     }
 
     #[test]
+    fn a_command_in_back_off_fails_when_the_cluster_turns_out_to_be_restored() {
+        let client = Client::new(Arc::new(SlowMember::default()), ClientSettings::default());
+        let (sender, receiver) = mpsc::channel();
+        // A command that an overloaded member has refused waits like this, but for milliseconds.
+        client.inner.leases.run_later(&client.inner, Duration::from_secs(3600), move |inner| {
+            let _ = sender.send(inner.is_closed());
+        });
+        assert!(!client.inner.knows(RESTORED_BY));
+        assert_eq!(receiver.recv_timeout(Duration::from_secs(10)), Ok(true));
+    }
+
+    #[test]
     fn what_may_have_happened_before_is_not_called_refused() {
         let stopped = || ReplicaError::Stopped("the member has ended".into());
         assert_eq!(put([stopped()]), ClientFailure::Stopped("the member has ended".to_owned()));

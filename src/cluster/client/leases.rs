@@ -432,6 +432,14 @@ impl SharedRenewer {
             let waited = self.news.wait_timeout(state, wait.max(Duration::from_micros(100)));
             state = waited.unwrap_or_else(std::sync::PoisonError::into_inner).0;
         }
+        // A client that has closed itself leaves its delayed tasks here, and callers wait for them.
+        let later = std::mem::take(&mut state.delayed_tasks);
+        drop(state);
+        if let Some(inner) = inner.upgrade() {
+            for then in later.into_values() {
+                then(&inner);
+            }
+        }
     }
 }
 
