@@ -260,6 +260,17 @@ fn a_lock_is_lost_when_its_lease_ends_and_the_next_one_gets_it() {
 }
 
 #[test]
+fn a_callback_for_a_lost_lock_may_add_another_one() {
+    let client = client(&memory());
+    let held = acquire(&client, "lock", true).expect("it is free");
+    let lost = Arc::clone(held.lost());
+    wait(|done| {
+        held.lost().listen(move || lost.listen(|| done(())));
+        thread::spawn(move || client.close(|| {}));
+    });
+}
+
+#[test]
 fn locks_of_a_client_that_goes_without_goodbye_are_free_soon() {
     let memory = memory();
     let (one, other) = (client(&memory), client(&memory));

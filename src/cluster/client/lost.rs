@@ -76,9 +76,11 @@ impl Lost {
         if self.settled.load(Ordering::Acquire) {
             return;
         }
-        let mut all = locked(&self.hear);
+        let mut listeners = locked(&self.hear);
         self.over.store(true, Ordering::Release);
-        let all = std::mem::take(&mut *all);
+        let all = std::mem::take(&mut *listeners);
+        // A callback may call `listen`.
+        drop(listeners);
         for hear in all {
             hear();
         }
