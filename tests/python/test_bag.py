@@ -513,6 +513,14 @@ def test_a_pool_can_compute_many_bags() -> None:
         )
 
 
+def test_a_file_in_utf_8_sig_is_cut_into_blocks(tmp_path: Path) -> None:
+    lines = ["one\n", "two\n", "\ufeffsix\n"]  # only the mark at the start of the file is no text
+    path = tmp_path / "a.txt"
+    path.write_text("".join(lines), "utf-8-sig")
+    parts = bag.read_text(path, blocksize=4, encoding="utf-8-sig").map_partitions(lambda part: [part])
+    assert list(filter(None, parts.compute(scheduler="sync"))) == [[line] for line in lines]
+
+
 def test_explain_names_the_steps() -> None:
     lines = bag.from_sequence(["a b", "b"], npartitions=2)
     assert lines.map(str.split).flatten().frequencies().explain() == (

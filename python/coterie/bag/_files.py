@@ -70,6 +70,12 @@ class Text(NamedTuple):
     options: Mapping[str, Any] | None = None
     with_path: bool = False
 
+    @property
+    def line_end(self) -> bytes:
+        """The bytes that end a line, without the byte-order mark with which an encoding may begin."""
+        encoding = self.encoding or "utf-8"
+        return (self.delimiter or "\n").encode(encoding).removeprefix("".encode(encoding))
+
     @contextlib.contextmanager
     def open(self) -> Iterator[Any]:
         """Open the whole file as decompressed bytes."""
@@ -159,8 +165,10 @@ def _encoding(text: Text, start: bytes) -> str:
     mark = next((name for mark, name in _MARKS.items() if start.startswith(mark)), None)
     if text.encoding is None:
         return mark or "utf-8"
-    is_marked = mark == "utf-8-sig" and codecs.lookup(text.encoding).name == "utf-8"
-    return "utf-8-sig" if is_marked else text.encoding
+    if codecs.lookup(text.encoding).name in ("utf-8", "utf-8-sig"):
+        # Only a mark at the start of the file is dropped, not a character U+FEFF at that of a later part.
+        return "utf-8-sig" if mark == "utf-8-sig" else "utf-8"
+    return text.encoding
 
 
 def lines(*texts: Text) -> Iterator[Any]:
@@ -217,8 +225,7 @@ def _part(text: Text, file: Any) -> tuple[Any, str]:
     if text.end is not None:
         if file.seek(0, os.SEEK_END) < text.end:
             raise OSError(f"{text.path} has become shorter since the computation began")
-        delimiter = (text.delimiter or "\n").encode(text.encoding or "utf-8")
-        start, end = (_next_line(file, at, delimiter) for at in (text.start, text.end))
+        start, end = (_next_line(file, at, text.line_end) for at in (text.start, text.end))
         file.seek(start)
         file = io.BytesIO(file.read(end - start))
     first = file.read(4) if text.start == 0 else b""
@@ -259,11 +266,10 @@ def _place(text: Text, line: int) -> str:
     """Say which line was read last; `line` counts from the start of the part."""
     if text.start:
         with contextlib.suppress(OSError), text.open() as file:
-            delimiter = (text.delimiter or "\n").encode(text.encoding or "utf-8")
-            left = _next_line(file, text.start, delimiter)
+            left = _next_line(file, text.start, text.line_end)
             file.seek(0)
             while left and (data := file.read(min(left, _STEP))):
-                line += data.count(delimiter)
+                line += data.count(text.line_end)
                 left -= len(data)
     return f"The last line read was line {line} of {text.path}."
 
