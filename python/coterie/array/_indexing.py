@@ -554,7 +554,7 @@ def _take(a: Any, indices: Any, axis: int | None = None, mode: Any = "raise") ->
     if mode == "wrap":
         # The length may not fit the type of the indices. NumPy would combine uint64 with int64 to floats.
         is_unsigned = getattr(places, "dtype", np.dtype(int)).kind == "u"
-        places = places % (np.uint64 if is_unsigned else np.int64)(a.shape[axis])
+        places = places % (np.uint64 if is_unsigned else np.int64)(max(a.shape[axis], 1))
     elif mode == "clip":
         places = elementwise.clip(places, 0, a.shape[axis] - 1)
     elif mode != "raise":
