@@ -46,6 +46,7 @@ def write(out: Any, found: Array, casting: Any = "same_kind", stretches: bool = 
         raise TypeError(f"out= must be an array, not {type(out).__name__}")
     shape = found._known()
     if out.shape != shape:
+        # The result may be stretched to the target, but never the target to the result.
         if not stretches or np.broadcast_shapes(shape, out.shape) != out.shape:
             raise ValueError(f"out= has the shape {out.shape}, but the result has the shape {shape}")
         found = elementwise.broadcast(found, out.shape)

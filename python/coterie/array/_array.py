@@ -45,6 +45,7 @@ def _operator(name: str, ufunc: np.ufunc, is_reflected: bool = False) -> _Operat
     """Return the method of a binary operator that applies a ufunc; if reflected, the array is its right operand."""
 
     def method(self: Array, other: Any) -> Any:
+        # Python then tries the other operand's method, so objects of xarray and pandas keep their labels.
         if not elementwise.is_operand(other):
             return NotImplemented
         operands = (other, self) if is_reflected else (self, other)
@@ -55,7 +56,7 @@ def _operator(name: str, ufunc: np.ufunc, is_reflected: bool = False) -> _Operat
 
 
 def _operators(name: str, ufunc: np.ufunc) -> tuple[_Operator, _Operator]:
-    """Return the methods ``__name__`` and ``__rname__`` of a binary operator."""
+    """Return the method of a binary operator and its reflected one: for "add", `__add__` and `__radd__`."""
     return _operator(f"__{name}__", ufunc), _operator(f"__r{name}__", ufunc, is_reflected=True)
 
 
@@ -84,7 +85,9 @@ class Array:
     np.float64(83333333333.25)
     """
 
+    # This is dask's value. is_operand() leaves an operation to a class with a higher one.
     __array_priority__ = 11
+    # As with NumPy's arrays, == compares element by element, so no hash could agree with it.
     __hash__ = None  # type: ignore[assignment]
     _baseclass = np.ndarray  # what numpy.ma finds under a mask
 
@@ -149,6 +152,7 @@ class Array:
     def __len__(self) -> int:
         if not self.chunks:
             raise TypeError("len() of a zero-dimensional array")
+        # Only the first length has to be known, so len() works if a mask selects along another axis.
         length = self.shape[0]
         return self._known()[0] if math.isnan(length) else int(length)  # which raises an error
 
@@ -247,6 +251,7 @@ class Array:
     @property
     def mask(self) -> Array:
         """Whether each element is masked. Only masked arrays have this attribute; see :mod:`coterie.array.ma`."""
+        # With an AttributeError, hasattr() tells masked arrays from others, as it does for NumPy's.
         if not is_masked(self):
             raise AttributeError("this array has no mask")
         return masked.mask_of(self)
@@ -270,6 +275,7 @@ class Array:
                 f"only an array of one element can be converted to a number; this one has the shape {self.shape}"
             )
         found = self.compute()
+        # np.asarray() would turn the constant `masked` into an ordinary number.
         return convert(found if found is np.ma.masked else np.asarray(found).item())
 
     def __bool__(self) -> bool:
@@ -350,6 +356,8 @@ class Array:
         self._node, self._deferred = other._node, other._deferred
         if self.dtype.kind in "SUMm":  # the width of text, or the unit of times, may be known only now
             self.dtype = other.dtype
+        # Both describe the old elements: Dask would take this array for the old one, and a reduction would
+        # read the old windows.
         self._token = self._windows = None
 
     def __iter__(self) -> Iterator[Array]:
@@ -404,6 +412,7 @@ class Array:
                 return elementwise.apply(np.reciprocal, self)
             if other == 0.5 and is_float:
                 return elementwise.apply(np.sqrt, self)
+            # With a float as exponent, integers have to become floats, which a square would not do.
             if other == 2 and (is_float or type(other) is int):
                 return elementwise.apply(np.square, self)
             if other in (1, 3, 4) and (is_float or (type(other) is int and self.dtype.kind != "b")):
@@ -445,6 +454,8 @@ class Array:
 
     def copy(self) -> Array:
         """Return a copy: assignments to one of the two arrays do not change the other."""
+        # Expressions never change: an assignment gives an array a new one. So a copy can share the
+        # expression.
         return _base.new_array(self._node, self.chunks, self.dtype, self._deferred)
 
     def __deepcopy__(self, _: Any) -> Array:
@@ -459,6 +470,7 @@ class Array:
 
         If its size differs, the length of the last axis changes or, with the order "F", that of the first one.
         """
+        # The first axis is the last one of the transpose.
         if order == "F":
             return self.T.view(dtype).T
         if order != "C":
@@ -477,6 +489,7 @@ class Array:
 
     def conj(self) -> Array:
         """Return the complex conjugates."""
+        # Unlike the function np.conj(), NumPy's method leaves booleans as they are.
         return self.copy() if self.dtype.kind in "biuf" else elementwise.conj(self)
 
     def clip(self, min: Any = None, max: Any = None) -> Array:  # noqa: A002 - NumPy's own names
@@ -576,6 +589,7 @@ class Array:
         if isinstance(chunks, dict):
             given = {reductions.axes_of(axis, self.ndim)[0]: wish for axis, wish in chunks.items()}
             chunks = tuple(map(given.get, range(self.ndim)))
+        # None is replaced here, because normalize() would take it for a single chunk.
         if isinstance(chunks, (tuple, list)) and len(chunks) == self.ndim:
             chunks = tuple(
                 parts if wish is None else wish for wish, parts in zip(chunks, self.chunks, strict=True)

@@ -30,6 +30,8 @@ _C = TypeVar("_C", bound=type)
 def with_methods(methods: _C) -> _C:
     """Add the methods of a class, and all that it says about itself, to the class of arrays; return that."""
     for name, member in vars(methods).items():
+        # These descriptors belong to the class that has the methods, and would refuse an instance of this
+        # one.
         if name not in ("__dict__", "__weakref__"):
             setattr(Array, name, member)
     return Array  # type: ignore[return-value]

@@ -96,10 +96,12 @@ def trial(function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, A
 
     def small(array: Any) -> np.ndarray[Any, Any]:
         found = np.zeros((1,) * array.ndim, array.dtype)
+        # Only with masked arguments does the trial show whether the function returns masks.
         return np.ma.MaskedArray(found, False) if _has_mask([array]) else found
 
     plain = [small(arg) if isinstance(arg, Blocks) else arg for arg in args]
     plain, named = each_array(small, [plain, kwargs])
+    # The elements are zeros, so a division or a logarithm would warn of data that the user never had.
     with np.errstate(all="ignore"):
         return function(*plain, **named)
 
@@ -189,6 +191,7 @@ def lengths_of(pairs: Sequence[tuple[Any, Any]], align: bool) -> dict[Any, tuple
                 met.setdefault(letter, []).append(parts)
     if align:
         for letter, found in met.items():
+            # A length of 1 is broadcast, and unknown lengths cannot be compared yet.
             totals = [sum(parts) for parts in found]
             if len({*totals} - {1}) > 1 and not any(map(math.isnan, totals)):
                 raise ValueError(f"axis {letter!r} has different lengths in arrays: {totals}")
@@ -238,6 +241,8 @@ def call_blocks(
     passed whole, as NumPy arrays. If `function` does no more than call `users`, that is the user's function, which may
     become a loop of the engine.
     """
+    # The engine knows no masks. They travel as arrays of their own on the way in, and as a field of records
+    # on the way out, so that the function still runs only once for each block.
     if dtype.names == MASKED or _has_mask([arg for arg, letters in pairs if letters is not None]):
         from coterie.array import _masked  # noqa: PLC0415 - which needs this module
 
@@ -259,6 +264,8 @@ def call_blocks(
             held = array.array if isinstance(array, Blocks) else array
             spans = [_span(array, axis, letters[axis], out_ind) for axis in range(array.ndim)]
             inputs.append((node(held), spans))
+    # Arrays among the other arguments become inputs, too, so that they are computed in the same computation
+    # and not again for each block. They follow those with letters, which `call` relies on.
     whole: list[Array] = []
     plain = [None if letters is not None else arg for arg, letters in pairs]
     each_array(whole.append, [plain, kwargs or {}])
@@ -273,9 +280,11 @@ def call_blocks(
         for (arg, letters), other in zip(pairs, others, strict=True):
             one: Any = other if letters is None else next(found)
             given.append(_listed(one, arg, letters, out_ind) if as_lists and letters is not None else one)
+        # The other processors have blocks of their own, so what the function computes itself gets no threads.
         with running.inside(deep=True):
             return function(block, given, **named)
 
+    # The engine has to know the size of the result in bytes before it calls the function.
     is_unknown = any(math.isnan(length) for parts in chunks for length in parts)
     if is_unknown or dtype.hasobject or _calls.is_open(dtype):
         return _collected(call, name, dtypes, inputs, chunks, dtype)
@@ -286,9 +295,13 @@ def call_blocks(
 
     adapted: Callable[..., Any] = _calls.wrap(checked, name, dtypes, dtype)
     others = [*(arg for arg, letters in pairs if letters is None), *(kwargs or {}).values()]
+    # A trace is reused for all blocks of a kind, which is right only if no other argument can change
+    # meanwhile.
     is_traced = _tracing.is_traceable(users) and all(map(_tracing.is_plain, others))
     if is_traced:
         adapted = _tracing.Traced(users, call, adapted, dtypes, chunks, dtype)
+    # A user's function may change its blocks, so it must not get the memory of a source. A traced one may
+    # borrow it: `Traced` copies the blocks if it has to call the function after all.
     cuts = [_chunks.cuts(parts) for parts in chunks]
     found = ArrayNode.call(
         adapted, name, inputs, [cut[-1] for cut in cuts], dtype.str, cuts, elastic=False, borrows=is_traced
@@ -309,9 +322,12 @@ def _after_inputs(
     for place, (array, letters) in enumerate(pairs):
         if letters is None or not is_deferred(array):
             continue
+        # count() stores what it finds in the array, and a later computation has to count again.
         counted = array.copy()
         if isinstance(array._deferred, Filtered):
             running.count(counted)
+        # If counting does not give an array of the engine with the promised number of blocks, NumPy computes
+        # the whole array, which is then divided.
         if is_deferred(counted) or counted.numblocks != array.numblocks:
             whole = np.asarray(counted, object if array.dtype == object else None, order="C")
             parts = tuple(map(_completed, array.chunks, whole.shape))
@@ -330,6 +346,7 @@ def _after_inputs(
         ]
         return function(block, given, **named)
 
+    # All inputs are arrays of the engine by now, so this call takes the ordinary path.
     return np.asarray(call_blocks(call, name, known, *others))
 
 
@@ -348,6 +365,7 @@ def _completed(parts: tuple[Any, ...], length: int) -> tuple[int, ...]:
 
 def _span(array: Array | Blocks, axis: int, letter: Any, out_ind: Sequence[Any]) -> Any:
     """Return which part of an axis each block of the result gets; None stands for the whole axis."""
+    # A single chunk goes to all blocks along its axis: that is how arrays are broadcast.
     if letter not in out_ind or len(array.chunks[axis]) == 1:
         return None
     ranges = array.ranges[axis] if isinstance(array, Blocks) else pairwise(_chunks.cuts(array.chunks[axis]))
@@ -363,6 +381,7 @@ REMEDY = (
 
 def fitting(found: Any, shape: tuple[int, ...], name: str, remedy: str = REMEDY) -> np.ndarray[Any, Any]:
     """Return what a function gave for a block in its promised shape, which may differ by axes of length one."""
+    # A traced function returns a lazy array, which must not be computed.
     found = found if isinstance(found, Array) else np.asanyarray(found)
     if found.shape == shape:
         return found
@@ -403,6 +422,7 @@ def _collected(
 
         def keep(block: tuple[int, ...], _region: Any, given: Any) -> Any:
             found[block] = np.asarray(call(block, given))
+            # The engine only runs the calls on its threads here. It gets a dummy element for each block.
             return np.zeros((1,) * len(block), bool)
 
         adapted = _calls.wrap(keep, name, dtypes, np.dtype(bool))
@@ -410,6 +430,7 @@ def _collected(
         made = ArrayNode.call(adapted, name, inputs, list(blocks), "|b1", cuts, elastic=False, borrows=False)
         from_node(made, [(1,) * count for count in blocks], bool).compute()
         joined = cast("np.ndarray[Any, Any]", np.block(found.tolist()))
+        # Only text of a promised width is checked, since astype() would cut it without an error.
         if dtype.kind not in "SU" or _calls.is_open(dtype):
             return joined.astype(dtype, copy=False)
         return _calls.exact(joined, dtype, name)
@@ -489,6 +510,8 @@ class Plan:
                 f"the first argument must be the function, as in map_blocks(function, x), not {type(func).__name__}"
             )
         self.func, self.kwargs, self.enforce_ndim, self.name = func, kwargs, enforce_ndim, name_of(func)
+        # As in dask, a function asks for these by having parameters of their names. The trial call passes
+        # None.
         self._extra = {key: None for key in ("block_id", "block_info") if takes(func, key)}
         # Letters count axes from the last one, where arrays of different dimensions are aligned.
         self.pairs = [
@@ -508,11 +531,14 @@ class Plan:
         kept = [axis for axis in range(ndim) if axis not in [one % ndim for one in dropped]]
         self.letters: list[int] = [ndim - 1 - axis for axis in kept]
         lengths = lengths_of(self.pairs, align=False)
+        # As in dask, further entries of chunks= stand for new axes in front.
         if new_axis is None and chunks is not None and len(self.letters) < len(chunks):
             made = list(range(len(chunks) - len(self.letters)))
         made = [shapes._axis(axis, len(self.letters) + len(made)) for axis in made]
         added = self._added(args, kwargs, made, len(self.letters)) if made and chunks is None else {}
+        # In ascending order, no insertion moves a new axis that is in its place already.
         for axis in sorted(made):
+            # The inputs' letters are below `ndim`, and this one is at least that, so no input has it.
             letter = len(self.letters) + len(dropped)
             self.letters.insert(axis, letter)
             lengths[letter] = (added.get(axis, 1),) if chunks is None else _parts(chunks[axis])
@@ -571,6 +597,8 @@ class Plan:
             self.chunks,
             self.dtype,
             kwargs=self.kwargs,
+            # A function that is told its position may compute something else for each block, so it is not
+            # traced.
             users=None if self._extra or self.enforce_ndim else self.func,
         )
 
@@ -615,6 +643,7 @@ def apply_along_axis(
     arr._known()
     axis = shapes._axis(axis, arr.ndim)
     if dtype is None or shape is None:
+        # The line has its full length, as the shape of the result may depend on it.
         probe = np.asarray(func1d(np.ones(arr.shape[axis], arr.dtype), *args, **kwargs))
         dtype = probe.dtype if dtype is None else dtype
         shape = probe.shape if shape is None else shape

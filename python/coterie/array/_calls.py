@@ -21,6 +21,7 @@ Region = tuple[tuple[int, int], ...]
 def as_numpy(block: ArrayBlock, dtype: np.dtype[Any]) -> np.ndarray[Any, Any]:
     """View memory of the engine as a NumPy array, without a copy."""
     array = np.asarray(block)
+    # The engine knows dates, text, records and complex numbers only as so many bytes.
     return array if array.dtype == dtype else array.view(dtype)
 
 
@@ -37,6 +38,7 @@ def exact(found: np.ndarray[Any, Any], dtype: np.dtype[Any], name: str) -> np.nd
         return found
     with np.errstate(all="ignore"):
         converted = found.astype(dtype)
+    # A narrower type is accepted if all elements of this block survive the conversion.
     rounds = dtype.kind in "fc" and (found.dtype.hasobject or np.can_cast(found.dtype, dtype, "same_kind"))
     if not rounds and not np.can_cast(found.dtype, dtype, "safe") and not np.array_equal(converted, found):
         raise TypeError(
@@ -73,6 +75,8 @@ def wrap(
         found = np.asarray(function(block, region, arrays))
         shape = tuple(end - start for start, end in region)
         if found.shape != shape:
+            # The engine relies on the promised shape. A single value is broadcast, and a result that lacks
+            # axes is reshaped.
             if found.ndim > len(shape) or found.size not in (1, math.prod(shape)):
                 raise ValueError(f"{name} gave an array of shape {found.shape} for a block of shape {shape}")
             found = np.broadcast_to(found, shape) if found.size == 1 else found.reshape(shape)
@@ -193,10 +197,13 @@ def in_pieces(
     row = sum(array.size // array.shape[axis] for array, axis in places)
     if longest is None or row * lengths[longest] <= PIECE:
         return whole(function, name, arrays, chunks, dtype)
+    # Each array proposes cuts between the blocks of its file or function. The coarsest proposal wins, so that
+    # its long blocks are not cut.
     parts = min((node(array).cuts(axis, max(PIECE // row, 1)) for array, axis in places), key=len)
     pieces = list(pairwise(parts))
     cuts = [[0, sum(parts)] for parts in chunks]
     if is_sum := longest not in output:
+        # The results of the pieces are stacked along a new first axis, which is reduced at the end.
         place = 0
         cuts.insert(0, list(range(len(pieces) + 1)))
     else:
@@ -230,6 +237,7 @@ def in_pieces(
 
     if is_sum:
         each = on_blocks(apply, name, inputs, cuts, dtype)
+        # A sum widens small integers and booleans, so the promised dtype is restored.
         return getattr(each, joining)(axis=0).astype(dtype)
     return on_blocks(apply, name, inputs, cuts, dtype, chunks)
 
@@ -239,6 +247,7 @@ def _is_transposed(array: Array) -> bool:
     if array.ndim != 2:
         return False
     name, arguments = array_steps([node(array)])[0][-1]
+    # Each entry is an axis of the result, a start and a step: these exchange the two axes.
     return name == "view" and list(arguments[2]) == [(1, 0, 1), (0, 0, 1)]
 
 
@@ -262,6 +271,7 @@ def along(
     cuts = [[0, length] for length in new]
     for axis in across:
         cuts[axis] = _chunks.cuts(_chunks.uniform(shape[axis], size))
+        # What this axis has not used of the block's size is left for the next ones.
         size = max(size // max(shape[axis], 1), 1)
     spans = [None if axis in axes else axis for axis in range(array.ndim)]
 

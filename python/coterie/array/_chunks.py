@@ -15,8 +15,9 @@ from coterie._sizes import parse_bytes
 # For each axis the lengths of its chunks; nan where a length is not known yet.
 Chunks: TypeAlias = tuple[tuple[Any, ...], ...]
 
-# The size of an "auto" chunk in bytes; how much longer than the mean chunk the last one may get in `taken`.
+# The size of an "auto" chunk in bytes, which is dask's default.
 TARGET = 128 << 20
+# How much longer than the mean chunk of their source the chunks of selected elements may get, as in dask.
 TOLERANCE = 1.25
 
 
@@ -111,6 +112,7 @@ def _wish_for_each_axis(chunks: Any, ndim: int) -> list[Any]:
     if isinstance(chunks, (Number, str)):
         return [chunks] * ndim
     wishes = list(chunks)
+    # As in dask, (2, 3) for a single axis stands for ((2, 3),).
     if ndim == 1 and len(wishes) > 1 and all(isinstance(wish, Number) for wish in wishes):
         return [tuple(wishes)]
     if len(wishes) != ndim:
@@ -138,6 +140,8 @@ def _fill(
             max(target, 1) / max(dtype.itemsize, 1) / max(taken, 1) / math.prod(steps[axis] for axis in free)
         )
         times = room ** (1 / len(free))
+        # An axis that is shorter than its share is taken whole. The next round divides the room that it
+        # leaves among the others.
         short = [axis for axis in free if shape[axis] < times * steps[axis]]
         for axis in short or free:
             step = steps[axis]
@@ -153,6 +157,7 @@ def common(candidates: Iterable[tuple[Any, ...]]) -> tuple[Any, ...]:
     """Return the coarsest chunks of which each candidate's chunks are unions."""
     different = set(candidates)
     divided = {chunks for chunks in different if len(chunks) > 1}
+    # Nothing has to be added up then, so this also works for unknown lengths.
     if len(divided) == 1:
         return divided.pop()
     if not divided:
@@ -180,6 +185,8 @@ def joined(chunks: Chunks, size: int) -> Chunks:
         parts = found[axis]
         if room > 1:
             found[axis] = tuple(sum(parts[start : start + room]) for start in range(0, len(parts), room))
+            # The axis ahead is joined only by the factor that remains when this one has become a single
+            # chunk.
             room //= len(parts)
     return tuple(found)
 
@@ -188,6 +195,7 @@ def selected(chunks: tuple[Any, ...], chosen: range) -> tuple[int, ...]:
     """Return how many elements of a slice come from each chunk, in the slice's order; zeros are left out."""
     found = []
     for start, end in pairwise(cuts(chunks)):
+        # `first` and `past` count elements of the slice, not of the axis. -(a // b) is -a / b rounded up.
         if chosen.step > 0:
             first = -((chosen.start - start) // chosen.step) if start > chosen.start else 0
             past = -((chosen.start - end) // chosen.step)
@@ -206,6 +214,7 @@ def taken(chunks: tuple[Any, ...], count: int) -> tuple[int, ...]:
         return (0,)
     size = max(sum(chunks) // len(chunks), 1)
     found = list(uniform(count, size))
+    # A short remainder joins the chunk before it.
     if len(found) > 1 and found[-2] + found[-1] <= int(sum(chunks) / len(chunks) * TOLERANCE):
         found[-2:] = [found[-2] + found[-1]]
     return tuple(found)
@@ -232,6 +241,7 @@ def reshaped(chunks: Chunks, shape: Sequence[int], merges: bool = True) -> Chunk
     middle = new[first : len(new) - last]
     if not middle:
         return (*ahead, *behind)
+    # In general the old chunks are not boxes in the new shape, so only their number is kept.
     blocks = math.prod(len(parts) for parts in chunks[first : len(chunks) - last])
     # The first axis that has more than one element is divided.
     divided = next((axis for axis, length in enumerate(middle) if length > 1), 0)

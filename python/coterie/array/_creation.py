@@ -63,6 +63,7 @@ def check(function: str, kind: Any, given: Any) -> None:
 
 
 def _shape(shape: Any) -> tuple[int, ...]:
+    # Iterating over it would start a computation for each length.
     if isinstance(shape, Array):
         raise TypeError("the shape must be numbers, not a chunked array; call shape.compute() first")
     lengths = (shape,) if isinstance(shape, Integral) else tuple(shape)
@@ -88,6 +89,7 @@ def full(
     found = _chunks.normalize(chunks, lengths, value.dtype)
     if value.dtype.hasobject:
         return from_objects(np.full(lengths, fill_value, value.dtype), found)
+    # Only one element is stored, whatever the shape is.
     return from_node(ArrayNode.memory(value).broadcast(list(lengths)), found, value.dtype)
 
 
@@ -280,8 +282,10 @@ def linspace(
     places = _count(num, chunks, kind)
     found = elementwise.astype(places, exact) * (step if gaps > 0 else stop - start) + start
     if endpoint and num > 1:
+        # Rounding may miss `stop`, so the last element is set to it, as in NumPy.
         found = elementwise.where(places == num - 1, stop, found)
     if kind.kind in "iu":
+        # NumPy rounds down here, whereas the conversion would round negative numbers up.
         found = elementwise.apply(np.floor, found)
     found = elementwise.astype(found, kind)
     return (found, step) if retstep else found
@@ -329,6 +333,7 @@ def _ordered(compare: np.ufunc, rows: int, columns: int | None, k: int, dtype: A
     shape = (int(rows), int(rows if columns is None else columns))
     found = _chunks.normalize(chunks, shape, np.dtype(dtype))
     row, column = _count(shape[0], -1), _count(shape[1], -1)
+    # Limiting `k` to the matrix changes no element, and keeps a huge one from overflowing.
     answer = elementwise.apply(compare, column[None, :], row[:, None] + min(max(int(k), -shape[0]), shape[1]))
     return from_node(elementwise.astype(answer, dtype)._node, found, dtype)  # type: ignore[arg-type]
 
@@ -364,6 +369,7 @@ def meshgrid(*xi: Any, sparse: bool = False, indexing: str = "xy", copy: bool = 
     arrays = [shapes.reshape(elementwise.asarray(x), -1) for x in xi]
     order = list(range(len(arrays)))
     if indexing == "xy" and len(arrays) > 1:
+        # The first coordinate, x, runs along the columns.
         order[:2] = [1, 0]
     placed = [
         array[tuple(slice(None) if axis == order[place] else None for axis in range(len(arrays)))]
@@ -451,16 +457,20 @@ def from_array(
         return x.data if isinstance(chunks, str) and chunks == "auto" else x.data.rechunk(chunks)
     x = _with_elements(x)
     shape = tuple(map(int, x.shape))
+    # With a lock or a function for reading, even a NumPy array has to be read like a file.
     memory = isinstance(x, np.ndarray) and not lock and getitem is None
     dtype = x.dtype if isinstance(x, np.ndarray) else dtype_of(x) if meta is None else np.dtype(meta.dtype)
+    # Chunks that are "auto" become multiples of those in the file, so that no stored chunk is read twice.
     previous = getattr(x, "shards", None) or getattr(x, "chunks", None)
     previous = _chunks.normalize(previous, shape) if isinstance(previous, tuple) and shape else None
+    # The size of objects is not known, so chunks cannot be chosen by bytes.
     if dtype.hasobject and isinstance(chunks, str):
         chunks = -1
     found = _chunks.normalize(chunks, shape, dtype, previous)
     if memory:
         if dtype.hasobject:
             return from_objects(x.copy() if copy else x, found)
+        # The engine's loops need aligned elements.
         held = np.array(x) if copy or not x.flags.aligned else np.asarray(x)
         return from_node(ArrayNode.memory(held), found, dtype)
     read = Reader(x, dtype, lock, getitem, asarray)
@@ -481,6 +491,7 @@ def _with_elements(x: Any) -> Any:
         known = known and (hasattr(x, "chunks") or not hasattr(x, "to_numpy"))
     except (AttributeError, TypeError):
         known = False
+    # NumPy's scalars have a shape and a dtype, too, and would be read like a file.
     if known and not isinstance(x, np.generic):
         return x
     found = np.asarray(x)
@@ -525,6 +536,7 @@ def asarray(
     if isinstance(a, Array):
         found = a if chunks is None else a.rechunk(chunks)
         found = found.copy() if copy else found
+    # np.asarray() would compute the lazy arrays in the list.
     elif isinstance(a, (list, tuple)) and any(isinstance(one, Array) for one in a):
         found = shapes.stack(a)
         found = found if chunks is None else found.rechunk(chunks)

@@ -60,6 +60,7 @@ def from_dask(x: Any) -> Array:
     """
 
     def read(source: Any, part: Any) -> Any:
+        # The engine's other threads read other chunks meanwhile, so Dask must not start threads of its own.
         return source[part].compute(scheduler=_tasks.ALONE)
 
     if isinstance(x._meta, np.ma.MaskedArray):
@@ -105,6 +106,7 @@ def from_delayed(value: Any, shape: Any, dtype: Any = None, meta: Any = None, na
         return value.compute(scheduler=_tasks.ALONE) if hasattr(value, "compute") else value.result()
 
     chunks = [(length,) for length in shape]
+    # The only input is the number of the running computation, under which shared tasks keep their results.
     return call_blocks(call, "from_delayed", [(_tasks.computation(), ())], range(len(shape)), chunks, kind)
 
 
@@ -117,6 +119,7 @@ def to_delayed(x: Array, optimize_graph: bool = True) -> Any:  # noqa: ARG001 - 
 
     found = np.empty(x.numblocks, object)
     if found.size > 1 and _shares_work(x):
+        # Otherwise the task of each chunk would repeat the shared work, such as the mean of the whole array.
         whole = delayed(functools.partial(_spilled, x.copy()))()
         cuts = [_chunks.cuts(parts) for parts in x.chunks]
         for place in np.ndindex(x.numblocks):
@@ -136,6 +139,7 @@ def _shares_work(x: Array) -> bool:
         return not is_masked(x) or _shares_work(later.data) or _shares_work(later.mask)
     steps = array_steps([x._node])[0]
     for name, parts in steps:
+        # A reduction is shared if it keeps fewer axes than `x` has, because then it is broadcast.
         if name == "scan" or (name == "fold" and x.ndim > parts[2].count(False)):
             return True
         if name == "call":
@@ -173,6 +177,7 @@ def graph(x: Array) -> Any:
     # But it finds out what objects are, before it writes them to a file, only in arrays that it takes for Dask's.
     if is_xarray(sys._getframe(2)) and not (x.dtype.hasobject and is_within("ensure_dtype_not_object")):
         return None
+    # The task gets a copy, so that a later assignment to `x` does not change it.
     return {token(x): (x.copy().compute,)}
 
 
@@ -224,6 +229,7 @@ def _rebuilt(x: Array, key: str, results: Any, rename: Any = None) -> Array:
     from dask.core import istask  # noqa: PLC0415 - only Dask's functions call this
     from dask.delayed import Delayed  # noqa: PLC0415 - the same
 
+    # Depending on the function of Dask and its scheduler, `results` has the elements, a task or a future.
     key = (rename or {}).get(key, key)
     found = results[key]
     is_task = istask(found)  # type: ignore[no-untyped-call]

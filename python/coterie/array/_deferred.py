@@ -43,6 +43,7 @@ class Later:
         # Copies, so that later assignments to the caller's arrays do not change this one.
         self.inputs: Any = _each(Array.copy, inputs)
         self.needs = [array._deferred for array in arrays_in(self.inputs) if array._deferred is not None]
+        # Operations with a rule for masks take masked arrays apart first. Any other one would lose the mask.
         if any(isinstance(one, Masked) for one in self.needs):
             raise refuse_mask()
 
@@ -69,6 +70,7 @@ class Run:
 
     def expect(self, later: Later) -> None:
         """Count how often each array is used for this one."""
+        # The inputs of a step count once, however often it is used: it runs only once.
         stack = [] if later in self._uses else [later]
         self._uses[later] += 1
         while stack:
@@ -92,6 +94,8 @@ class Run:
             if missing:
                 stack += missing
                 continue
+            # A step may return another deferred array. It then stays on the stack until that one is found,
+            # and must not run a second time.
             if top not in steps:
                 steps[top] = top.step(self)
             found = steps[top]
@@ -111,6 +115,7 @@ class Run:
     def _forget(self, later: Later) -> None:
         self._uses[later] -= 1
         if not self._uses[later]:
+            # This was the last use, so a long chain of steps holds only the arrays that are still needed.
             self._memory.pop(id(self._found.pop(later)), None)
 
     def known(self, things: Any) -> Any:
@@ -134,6 +139,7 @@ class Run:
 
     def keep(self, array: Array, elements: np.ndarray[Any, Any]) -> Array:
         """Remember the elements of an array, which need not be computed again."""
+        # Arrays cannot be hashed. The entry holds the array, so that no other object gets its id.
         self._memory[id(array)] = array, elements
         self._largest = max(self._largest, elements.size)
         return array
@@ -146,6 +152,7 @@ class Run:
         if id(array) not in self._memory or (self.limit < math.inf and not array.dtype.hasobject):
             return array
         elements = self._memory[id(array)][1]
+        # The same array may be asked for twice, and two results must not share their memory.
         self.keep(array, elements.copy())
         return elements
 
@@ -154,6 +161,7 @@ class Run:
         from coterie.array._running import compute, inside  # noqa: PLC0415 - which computes this
 
         arrays = {id(one): one for one in arrays_in(things)}
+        # They are computed together, so that inputs which they share are read once.
         missing = {key: one for key, one in arrays.items() if key not in self._memory}
         with inside(spills=True):
             found = dict(zip(missing, compute(*missing.values(), **self._settings), strict=True))
@@ -247,6 +255,7 @@ def _selected(values: Array, flags: np.ndarray[Any, Any]) -> Array:
     from coterie.array import _calls  # noqa: PLC0415 - which needs this module
 
     rows = max(_calls.PIECE * len(values) // values.size, 1)
+    # Pieces from which nothing is selected are never computed.
     pieces = [(a, b) for a, b in itertools.pairwise(node(values).cuts(0, rows)) if flags[a:b].any()]
     cuts = [_chunks.cuts(tuple(int(np.count_nonzero(flags[a:b])) for a, b in pieces))]
     cuts += [[0, length] for length in values.shape[1:]]
@@ -271,6 +280,7 @@ class Masked(Later):
 
     def step(self, run: Run) -> Array:
         data, mask = run.known(self.inputs)
+        # Run.find() knows that an array is finished by its being deferred to the very step that returned it.
         return promise(Masked(data, mask, self.fill_value) if self.needs else self, data.chunks, data.dtype)
 
     def joined(self, data: Any, mask: Any) -> Any:
@@ -316,6 +326,8 @@ def settle(arrays: Sequence[Array], settings: dict[str, Any]) -> Sequence[Any]:
     if not any(laters):
         return arrays
     run = Run(settings)
+    # All uses are counted before the first array is found, or what two of them share would be dropped too
+    # soon.
     for later in laters:
         if later is not None:
             run.expect(later)
@@ -330,6 +342,7 @@ def _each(change: Callable[[Array], Any], thing: Any) -> Any:
     """Replace the arrays among arguments by `change(array)`, in nested lists, tuples and dicts, too."""
     if isinstance(thing, Array):
         return change(thing)
+    # Subclasses are left alone, since their constructors may take other arguments.
     if type(thing) in (list, tuple):
         return type(thing)(_each(change, one) for one in thing)
     if isinstance(thing, tuple) and hasattr(thing, "_make"):  # a named tuple
@@ -377,6 +390,7 @@ def counterpart(function: Any) -> Callable[..., Any] | None:
     import coterie.array as package  # noqa: PLC0415 - which imports this module
 
     name = getattr(function, "__name__", "")
+    # The name alone is not enough: np.linalg.trace, for example, means something else than np.trace.
     if name not in package.__all__ or getattr(np, name, None) is not function:
         return None
     own: Callable[..., Any] = getattr(package, name)
@@ -393,6 +407,7 @@ def describe(
     the examples are arrays of integers.
     """
     arrays = arrays_in([args, kwargs])
+    # An unknown length may have to match a known one of another argument, so these are tried last.
     others = {length for array in arrays for length in array.shape if not math.isnan(length)}
     examples: list[Any] = []
     for length in (*_LENGTHS, *sorted(others)):
@@ -400,6 +415,7 @@ def describe(
         given, named = _each(change, [args, kwargs])
         try:
             examples.append(function(*given, **named))
+        # An AxisError is a ValueError and an IndexError, too, but no other length would mend it.
         except np.exceptions.AxisError:
             raise
         except (ValueError, IndexError, ZeroDivisionError):
@@ -414,7 +430,9 @@ def _example(array: Array, length: int, is_object: bool) -> Array:
     """Return a lazy array like another one, with `length` elements along axes of unknown length."""
     if array._deferred is None and not is_object:
         return array
+    # The engine cannot hold objects. Integers give the same shapes, and `typed` has the dtypes.
     dtype = np.dtype(int) if is_object and array.dtype.kind not in "biuf" else array.dtype
+    # The number of chunks stays, as that of the result follows from it.
     chunks = [
         (length, *(0,) * (len(parts) - 1)) if math.isnan(sum(parts)) else parts for parts in array.chunks
     ]
@@ -447,6 +465,7 @@ def _promised(examples: list[Any], later: Later, typed: Any) -> Any:
         return None
     # Some functions return fewer axes for short arrays.
     alike = [one for one in examples if np.ndim(one) == np.ndim(first)]
+    # A length counts as known only if at least two examples have succeeded, and all agree on it.
     divided = [one.chunks if isinstance(one, Array) else [(n,) for n in np.shape(one)] for one in alike]
     chunks = [
         parts
@@ -474,6 +493,8 @@ def before_mask(function: Callable[..., Any], args: Sequence[Any], kwargs: dict[
         from coterie.array import _masked as masked  # noqa: PLC0415 - which needs this module
 
         return masked.apply(function, args, kwargs)
+    # A NumPy array or a list has elements for the selected places, and would not fit the array before the
+    # mask.
     filtered = [array._deferred for array in arrays if isinstance(array._deferred, Filtered)]
     if not filtered or any(isinstance(one, (np.ndarray, list, tuple)) for one in args):
         return None

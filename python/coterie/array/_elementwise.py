@@ -46,6 +46,7 @@ def is_operand(thing: Any) -> bool:
     """Whether operators accept an object. For any other, Python tries the operators of that object."""
     # Arrays of pandas and xarray have a higher priority, and know what to do with others.
     if (
+        # NumPy's masked arrays have a higher priority, too, but would compute this array at once.
         not isinstance(thing, np.ma.MaskedArray)
         and getattr(thing, "__array_priority__", 0) > Array.__array_priority__
     ):
@@ -85,6 +86,7 @@ def chunks_of(arrays: Sequence[Array], shape: Sequence[int]) -> _chunks.Chunks:
     found = []
     for axis, length in enumerate(shape, -len(shape)):
         met = [array.chunks[axis] for array in arrays if array.ndim >= -axis]
+        # An array that is broadcast along this axis has no say in its chunks.
         found.append(_chunks.common([parts for parts in met if sum(parts) == length] or [(length,)]))
     return tuple(found)
 
@@ -96,12 +98,15 @@ def _resolved(ufunc: np.ufunc, *kinds: Any) -> tuple[np.dtype[Any], ...]:
 
 def apply(ufunc: np.ufunc, *operands: Any) -> Any:
     """Apply a NumPy ufunc lazily."""
+    # It is type() and not isinstance(): np.float64 is a subclass of float, but is not weakly typed.
     operands = tuple(
         one if isinstance(one, Array) or type(one) in _WEAK else asarray(one) for one in operands
     )
     if is_deferred(operands):
         found = before_mask(functools.partial(apply, ufunc), operands, {})
         return defer(ufunc, *operands) if found is None else found
+    # NumPy itself chooses the loop, so the dtypes and the errors are its own, without an element being
+    # computed.
     kinds: tuple[Any, ...] = tuple(one.dtype if isinstance(one, Array) else type(one) for one in operands)
     try:
         resolved = _resolved(ufunc, *kinds)
@@ -138,6 +143,7 @@ def _nodes(
 ) -> list[ArrayNode]:
     """Return an expression for each output of a ufunc."""
     name = ufunc.__name__
+    # These look only at the truth of their operands, so the loop for booleans serves all types.
     if name in _LOGICAL:
         resolved = (np.dtype(bool),) * len(resolved)
     nodes = [cast(array, kind) for array, kind in zip(arrays, resolved, strict=False)]
@@ -238,6 +244,7 @@ def _with_unit(array: Array, dtype: np.dtype[Any]) -> np.dtype[Any]:
     def unit(block: Any) -> int:
         return _UNITS.index(np.datetime_data(block.astype(dtype).dtype)[0])
 
+    # Each piece reports the unit that it needs, and the finest one holds all elements.
     finest = int(mapped(unit, "unit", [array], np.int8).max(initial=0))
     return np.dtype(f"{dtype.kind}8[{_UNITS[finest]}]")
 
@@ -268,6 +275,7 @@ def view(array: Array, dtype: Any) -> Array:
     def viewed(block: Any) -> Any:
         return np.ascontiguousarray(block).view(dtype)
 
+    # The bytes of neighbouring elements are regrouped, so a block needs whole lines of the last axis.
     return _calls.along(viewed, "view", array, [array.ndim - 1], [length], dtype)
 
 
@@ -336,6 +344,7 @@ def where(condition: Any, x: Any = None, y: Any = None) -> Any:
         from coterie.array import _masked  # noqa: PLC0415 - which needs this module
 
         return _masked.where(condition, x, y)
+    # Only if both are alike does the one that is not chosen have no effect on the shape and the dtype.
     is_alike = isinstance(x, Array) and isinstance(y, Array) and (x.shape, x.dtype) == (y.shape, y.dtype)
     if is_alike and np.isscalar(condition):
         return x if condition else y
@@ -355,6 +364,7 @@ def _either(condition: Any, x: Any, y: Any) -> Any:
     return from_node(found, chunks, dtype)
 
 
+# This replaces the entry of `_either`: np.where() may also be called with a condition alone, or with masks.
 LIKE[np.where] = where
 
 
@@ -382,6 +392,7 @@ def clip(a: Any, a_min: Any = None, a_max: Any = None, *, min: Any = None, max: 
         # Python's integers may be beyond the type's range; there is nothing to limit then.
         low = None if type(low) is int and low <= np.iinfo(found.dtype).min else low
         high = None if type(high) is int and high >= np.iinfo(found.dtype).max else high
+    # The maximum comes first, so that the upper limit wins if it is below the lower one, as in NumPy.
     if low is not None:
         found = apply(np.maximum, found, low)
     if high is not None:
@@ -401,6 +412,7 @@ def around(x: Any, decimals: int = 0) -> Array:
         return apply(np.rint, x)
     if x.dtype.kind in "iu" and decimals >= 0:
         return x.copy()
+    # NumPy has its own rules for the dtype here: booleans become floats, for example.
     dtype = np.around(np.ones(1, x.dtype), decimals).dtype
     return mapped(lambda block: np.around(block, decimals), "around", [x], dtype)
 
@@ -510,6 +522,7 @@ def select(condlist: Sequence[Any], choicelist: Sequence[Any], default: Any = 0)
     if not len(condlist):
         raise ValueError("select with an empty condition list is not possible")
     found: Any = default
+    # The first condition is applied last, so that it overrides the others.
     for condition, choice in reversed(list(zip(condlist, choicelist, strict=True))):
         if asarray(condition).dtype != bool:
             raise TypeError("the conditions of select() must be boolean arrays")

@@ -29,6 +29,7 @@ def compute(nodes: Sequence[ArrayNode], shapes: Sequence[tuple[int, ...]], pool:
     # Each round computes the large reductions that depend on no other one; results replace them in `nodes`.
     while folds := [_Fold(*found) for found in array_folds(nodes, _MIN_ELEMENTS)]:
         count = _PIECES_PER_WORKER * pool._processes
+        # All reductions of a round go into one map, so the workers stay busy. Each takes its results in turn.
         told = iter(pool.map(_work, [task for fold in folds for task in fold.tasks(count)], chunksize=1))
         others = [(fold.node, ArrayNode.memory(fold.merged(told, count))) for fold in folds]
         nodes = [array_replace(node, others) for node in nodes]
@@ -92,6 +93,7 @@ class _Fold(NamedTuple):
         """Return the result of the reduction; `told` yields the results of the pieces."""
         ranges = self.ranges(count)
         found = [next(told) for _ in ranges]
+        # Pieces along an axis that is kept are finished parts of the result.
         if not self.reduced[self.axis]:
             kept = sum(not reduced for reduced in self.reduced[: self.axis])
             return np.concatenate([part[0] for part in found], axis=kept)
@@ -104,11 +106,14 @@ class _Fold(NamedTuple):
         along = (-1, *(1,) * (first.ndim - 1))
         with np.errstate(all="ignore"):  # the engine's own loops do not warn either
             if self.name == "deviations":
+                # Each piece has summed the squared deviations from its own mean. Those from the mean of all
+                # are greater by the piece's size times the squared difference of both means.
                 counts = np.reshape([(end - start) * others for start, end in ranges], along)
                 mean = more[0].sum(axis=0) / counts.sum()
                 apart = (more[0] / counts - mean) ** 2 * counts
                 return np.asarray((first + apart).sum(axis=0))
             if self.name.startswith("where"):
+                # Of equal extremes NumPy takes the first piece's, which has the least index.
                 best = (np.argmin if self.name == "where_minimum" else np.argmax)(more[0], axis=0)
                 places = first + np.reshape([start * others for start, _ in ranges], along)
                 return np.asarray(np.take_along_axis(places, np.asarray(best)[None], axis=0)[0])
@@ -134,6 +139,7 @@ def _task(nodes: Sequence[ArrayNode]) -> Any:
 def _packed(block: Any) -> tuple[_Array, tuple[int, ...]]:
     """Return an array without repeated elements (stride 0), and its full shape."""
     array = np.asarray(block)
+    # Pickling would write out each repetition, so da.ones() would be sent in its full size.
     once = tuple(slice(0, 1) if stride == 0 else slice(None) for stride in array.strides)
     return np.asarray(array[once]), array.shape
 

@@ -110,6 +110,7 @@ def to_zarr(
     elif mode not in ("a", "w", "w-"):
         raise ValueError(f"mode must be 'a', 'w' or 'w-' to create an array, not {mode!r}")
     else:
+        # An empty axis has a chunk of length 0, but Zarr's chunks need at least one element.
         given = {"chunks": tuple(max(length, 1) for length in arr.chunksize), "overwrite": mode == "w"}
         url = zarr.create_array(
             _name(url),
@@ -118,6 +119,7 @@ def to_zarr(
             storage_options=storage_options,
             **{"dtype": arr.dtype, **given, **kwargs},
         )
+    # No lock is needed, as store() gives each stored chunk a single writer.
     return storing.store(arr, url, lock=False, regions=region, compute=compute, return_stored=return_stored)
 
 
@@ -155,6 +157,7 @@ def to_hdf5(filename: Any, *args: Any, chunks: Any = True, **kwargs: Any) -> Non
                 path,
                 x._known(),
                 x.dtype,
+                # h5py refuses chunks for a scalar, and chunks of length 0.
                 chunks=(x.chunksize if x.ndim and x.size else None) if chunks is True else chunks,
                 **kwargs,
             )

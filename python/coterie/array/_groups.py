@@ -89,6 +89,7 @@ def groupby_reduce(
         raise ValueError(
             f"by= needs a label for each element: its shape is {labels.shape}, that of the array {x.shape}"
         )
+    # With the labelled axes merged into one, all cases are groups along the last axis.
     x = shapes.reshape(x, (*x.shape[: x.ndim - labels.ndim], labels.size))
     groups, codes = _numbered(labels.reshape(-1), expected_groups)
     return _Groups(codes, len(groups), func).reduce(x, ddof), groups
@@ -108,6 +109,8 @@ def _numbered(labels: np.ndarray[Any, Any], expected: Any) -> tuple[Any, np.ndar
     groups = np.asarray(expected)
     if len(np.unique(groups)) < len(groups) or not len(groups):
         raise ValueError("expected_groups= must have labels that all differ")
+    # The groups keep the caller's order. A label that is not among them finds a neighbour, which the
+    # comparison below rejects.
     order = np.argsort(groups)
     places = order[np.minimum(np.searchsorted(groups, labels, sorter=order), len(groups) - 1)]
     codes[known] = np.where(groups[places] == labels, places, -1)
@@ -142,6 +145,8 @@ class _Groups:
         if name in ("mean", "var", "std"):
             found = self._mean(x, sizes, numbers)
             if name != "mean":
+                # Squares of deviations keep the digits that a difference of two large sums would lose.
+                # Elements without a group get the mean of group 0, and _fold() leaves them out.
                 off = x - indexing.take(found, np.maximum(self._codes, 0), -1)
                 squares = self._fold("sum", elementwise.astype(abs(off) ** 2, float), numbers)
                 found = squares / elementwise.apply(np.maximum, sizes - ddof, 0)
@@ -150,6 +155,7 @@ class _Groups:
         if name in ("sum", "prod"):
             x = elementwise.astype(x, reductions._sum_type(x.dtype))
         found = self._fold(name, elementwise.astype(x, bool) if name in ("any", "all") else x, numbers)
+        # A group without elements would show the identity, the greatest or least value of the dtype.
         if name in ("min", "max") and (
             numbers is not None or not np.isin(range(self._count), self._codes).all()
         ):
@@ -172,6 +178,7 @@ class _Groups:
         is_time = sizes >= (0 if name == "sum" else 1)
         if name == self._func:
             is_time &= self._fold("all", known)
+        # NaT is stored as the least 64-bit integer.
         return elementwise.view(elementwise.where(is_time, found, np.iinfo(np.int64).min), dtype)
 
     def _mean(self, x: Array, sizes: Array, numbers: Array | None) -> Array:
@@ -186,6 +193,8 @@ class _Groups:
             x = elementwise.where(numbers, x, np.asarray(neutral, x.dtype))
 
         def fold(block: Any, codes: Any) -> Any:
+            # reduceat() needs the elements of each group side by side. Those without a group, -1, sort first
+            # and are cut off.
             order = np.argsort(codes, kind="stable")
             order = order[np.searchsorted(codes[order], 0) :]
             found = np.full((*block.shape[:-1], self._count), neutral, x.dtype)

@@ -53,6 +53,7 @@ def _types(
     small = []
     for array, names in zip(arrays, inner, strict=True):
         ahead = (1,) * (array.ndim - len(names))
+        # Core axes have their real lengths, since the function may depend on them.
         small.append(np.ones(ahead + tuple(sizes[name] for name in names), array.dtype))
     try:
         with np.errstate(all="ignore"):
@@ -179,13 +180,18 @@ def apply_gufunc(
         raise ValueError(f"{signature!r} has {len(outputs)} results, but there are dtypes for {len(dtypes)}")
     loops = max((array.ndim - len(names) for array, names in zip(arrays, inner, strict=True)), default=0)
     pairs: list[tuple[Any, Any]] = [
+        # Axes that are looped over are numbered from the last one, where broadcasting aligns them. Core axes
+        # go by their names.
         (array, (*range(array.ndim - len(names))[::-1], *names))
         for array, names in zip(arrays, inner, strict=True)
     ]
+    # Each core axis becomes a single chunk. That costs nothing here, so `allow_rechunk` is not needed.
     lengths = lengths_of(pairs, align=True) | {name: (size,) for name, size in sizes.items()}
     pairs = [(aligned(array, letters, lengths), letters) for array, letters in pairs]
+    # This comes after the inputs are aligned, because a result may have another length for one of their axes.
     lengths |= {name: (size,) for name, size in (output_sizes or {}).items()}
     results = []
+    # A call of the engine has a single result, so the function runs once for each output.
     for number, (names, place, dtype) in enumerate(zip(outputs, behind, dtypes, strict=True)):
         missing = [name for name in names if name not in lengths]
         if missing:
@@ -193,6 +199,7 @@ def apply_gufunc(
         letters = (*range(loops)[::-1], *names)
         chunks = [lengths[letter] for letter in letters]
 
+        # Defaults bind the values of this round: the function is called long after the loop has ended.
         def call(
             block: Any, blocks: list[Any], /, *, _number: int = number, _chunks: Any = chunks, **named: Any
         ) -> Any:

@@ -49,6 +49,7 @@ def _each_axis(key: Any, ndim: int) -> list[Any]:
     parts = list(key) if isinstance(key, tuple) else [key]
     # Arrays are copied, as the caller may change them before they are used.
     parts = [
+        # An empty list would become an array of floats, which is no index.
         np.array(part, np.intp if type(part) is list and not part else None)
         if isinstance(part, (list, bool, np.bool_, np.ndarray))
         else part
@@ -135,6 +136,7 @@ def _separator(key: Any, parts: list[Any]) -> int | None:
 
     Like any other ellipsis there, it moves their axes to the front.
     """
+    # There are fewer parts than items in the key only if an ellipsis has been replaced by no slice.
     if not isinstance(key, tuple) or len(parts) >= len(key) or not any(map(np.ndim, parts)):
         return None
     dots = next(place for place, part in enumerate(key) if part is Ellipsis)
@@ -147,6 +149,7 @@ def _get_parts(x: Array, parts: list[Any]) -> Array:
     if len(parts) == x.ndim and all(map(_is_everything, parts, x.shape)):
         return x  # as in dask; NumPy returns a view
     if x.dtype.hasobject:
+        # NumPy selects the objects. The shape follows from the same index on an array of integers.
         later = Deferred(_elements, [x, parts], {})
         return cast("Array", describe(later, _alike, [x, *_unknown(parts)], {}, np.empty(0, x.dtype)))
     if x._deferred is not None or any(isinstance(part, Array) for part in parts):
@@ -166,6 +169,7 @@ def _field(x: Array, key: Any) -> Array:
         return cast("Array", defer(operator.getitem, x, key) if found is None else found)
     read = operator.itemgetter(key)
     if inner:
+        # A field that is an array itself adds axes, so this is no elementwise function.
         return _calls.whole(read, f"x[{key!r}]", [x], (*x.chunks, *inner), one.dtype)
     return elementwise.mapped(read, f"x[{key!r}]", [x], one.dtype)
 
@@ -199,6 +203,7 @@ def _get_lazy(x: Array, parts: list[Any]) -> Array:
     elif isinstance(later, Filtered) and not pointers and parts and _is_whole(parts[0]):
         # Two index arrays, or one and a number, could move the masked axis.
         if sum(map(_is_pointer, parts)) < 2:
+            # The index leaves the masked axis alone, so it can be applied before the mask, which stays lazy.
             values = get(later.values, tuple(parts))
             return elementwise.apply_mask(values, later.mask, (x.chunks[0], *values.chunks[1:]))
     elif not has_mask and not is_deferred([x, parts]):
@@ -213,7 +218,9 @@ def _get_lazy(x: Array, parts: list[Any]) -> Array:
         chunks = list(_alike(x, *parts).chunks)
         first = pointers[0]
         if sum(map(_is_pointer, parts)) == 1:
+            # With a single index array, the axes that it gives keep its chunks.
             chunks[first : first + arrays[1].ndim] = arrays[1].chunks
+        # Lazy indices may point anywhere, so NumPy gets the whole array.
         return _calls.whole(pick, "x[places]", arrays, tuple(chunks), x.dtype)
     # The arrays of the index are computed first, and then only the elements that they select.
     selected = Postponed(lambda x, parts: get(x, tuple(parts)), [x], {}, values=parts)
@@ -232,6 +239,7 @@ def _get_masked(x: Array, mask: Array) -> Array | None:
     _check_mask(x, mask)
     blocks = math.prod(x.numblocks[: mask.ndim])
     if mask.ndim > 1:
+        # `Filtered` selects along the first axis only, so the masked axes are merged into one.
         x, mask = x.reshape(-1, *x.shape[mask.ndim :]), mask.reshape(-1)
     return elementwise.apply_mask(x, mask, ((np.nan,) * blocks, *x.chunks[1:]))
 
@@ -268,6 +276,8 @@ def _pick(x: Array, parts: list[Any], ahead: bool) -> Array:
     result.
     """
     parts = _without_masks(parts, x)
+    # As in NumPy, integers count as index arrays as soon as there is a real one, which affects the order of
+    # axes.
     has_table = any(isinstance(part, np.ndarray) and part.ndim for part in parts)
     tables: dict[int, np.ndarray[Any, Any]] = {}
     shape: list[int] = []
@@ -284,6 +294,7 @@ def _pick(x: Array, parts: list[Any], ahead: bool) -> Array:
         length = x.shape[axis]
         if isinstance(part, slice):
             chosen = range(*part.indices(length))
+            # The start of an empty slice may lie outside of the axis.
             axes.append((len(shape), chosen.start if chosen else 0, chosen.step))
             shape.append(len(chosen))
             chunks.append(x.chunks[axis] if part == slice(None) else _chunks.selected(x.chunks[axis], chosen))
@@ -302,6 +313,8 @@ def _pick(x: Array, parts: list[Any], ahead: bool) -> Array:
     apart = ahead or any(after - before > 1 for before, after in pairwise(runs))
     first = 0 if apart or at is None else at
     count = math.prod(together)
+    # All points lie along one new axis, so the axes behind it move up by one. Its real shape comes at the
+    # end.
     axes = [one if not isinstance(one, tuple) or one[0] < first else (one[0] + 1, *one[1:]) for one in axes]
     for axis, table in tables.items():
         axes[axis] = (first, np.ascontiguousarray(np.broadcast_to(table, together)).reshape(-1))
@@ -387,16 +400,19 @@ class Blocks:
             for numbers, lengths in zip(chosen, x.chunks, strict=True)
         ]
         if math.isnan(x.size):
+            # Where the chunks begin is known only when the array is counted.
             return promise(Postponed(lambda x: Blocks(x)[key], [x], {}), chunks, x.dtype)
         keys: list[Any] = []
         for numbers, lengths in zip(chosen, x.chunks, strict=True):
             cuts = _chunks.cuts(lengths)
+            # Consecutive chunks are a slice, which needs no index for each element.
             if numbers and numbers == list(range(numbers[0], numbers[-1] + 1)):
                 keys.append(slice(cuts[numbers[0]], cuts[numbers[-1] + 1]))
             else:
                 ranges = [np.arange(cuts[number], cuts[number + 1]) for number in numbers]
                 keys.append(np.concatenate(ranges) if ranges else slice(0, 0))
         found = x
+        # One axis at a time, because several index arrays in one key would be combined point by point.
         for axis, one in enumerate(keys):
             found = found[(slice(None),) * axis + (one,)]
         return new_array(found._node, tuple(chunks), x.dtype, found._deferred)
@@ -408,6 +424,7 @@ def put(x: Array, key: Any, value: Any) -> Array:
         return promise(Deferred(_assigned, [x, key, value], {}), x.chunks, x.dtype)
     if _is_field(key):
         return _put_field(x, key, value)
+    # Python's numbers are converted to the dtype directly, so that NumPy refuses those that do not fit.
     given = value if isinstance(value, (Array, np.ndarray)) else np.asarray(value, x.dtype)
     value = elementwise.astype(elementwise.asarray(given), x.dtype)
     parts = _each_axis(key, x.ndim)
@@ -433,6 +450,8 @@ def put(x: Array, key: Any, value: Any) -> Array:
             block, tuple(next(known) if isinstance(part, Array) else part for part in parts), value
         )
 
+    # The engine has no expression for the remaining kinds of indices, so NumPy assigns to a copy of the whole
+    # array.
     return _calls.whole(assign, "x[places] = value", [x, value, *arrays], x.chunks, x.dtype)
 
 
@@ -497,6 +516,7 @@ def _overlaid(x: Array, parts: Sequence[Any], value: Array) -> Array:
             place = _place(part, axis, length)
             chosen.append(range(place, place + 1))
     wanted = _alike(x, *parts).shape
+    # NumPy accepts a value with additional leading axes of length one.
     while value.ndim > len(wanted) and value.shape[0] == 1:
         value = value[0]
     try:
@@ -510,6 +530,7 @@ def _overlaid(x: Array, parts: Sequence[Any], value: Array) -> Array:
         return x
     box = _in_order(elementwise.broadcast(value, wanted), parts).reshape([len(places) for places in chosen])
     if all(isinstance(places, range) and places.step == 1 for places in chosen):
+        # Where the parts of an assembled array overlap, the last one counts.
         parts_of_it = [([0] * x.ndim, node(x)), ([places.start for places in chosen], box)]
         return from_node(ArrayNode.assemble(parts_of_it, list(x.shape)), x.chunks, x.dtype)
     # Find for each element of `x` the element of `value` that replaces it, and a mask of those replaced.
@@ -517,6 +538,7 @@ def _overlaid(x: Array, parts: Sequence[Any], value: Array) -> Array:
     mask: Any = None
     for axis, (places, length) in enumerate(zip(chosen, x.shape, strict=True)):
         back = np.full(length, -1)
+        # If an index is repeated, its last value wins, as in NumPy.
         back[np.asarray(places)] = np.arange(len(places))
         axes.append((axis, np.maximum(back, 0)))
         met = elementwise.asarray(back >= 0)[(slice(None), *(None,) * (x.ndim - axis - 1))]
@@ -531,6 +553,7 @@ def take(a: Any, indices: Any, axis: int | None = 0, mode: Any = "raise") -> Arr
     >>> da.take(da.arange(10) * 2, [1, 3]).compute()
     array([2, 6])
     """
+    # np.take() flattens the array by default, so the function that stands for it is a separate one.
     return _take(a, indices, axis=axis, mode=mode)
 
 
@@ -625,6 +648,8 @@ class _Places(Deferred):
         ((a,), _) = run.known(self.inputs)
         if a.size <= _calls.PIECE or 32 * a.size * a.ndim <= run.limit or a.dtype.kind not in "biufc":
             return super().step(run)
+        # One flat index is stored for each element, in a file if need be, and those along the axes follow
+        # from it.
         flat = elementwise.asarray(run.compute(creation.arange(a.size)[(a != 0).ravel()]))
         found = [flat // math.prod(a.shape[axis + 1 :]) % length for axis, length in enumerate(a.shape)]
         return found if self._function is np.nonzero else stack(found, 1)

@@ -44,6 +44,7 @@ def make(data: Array, mask: Array, fill_value: Any = None) -> Array:
 def data_of(x: Array) -> Array:
     """Return the elements, also those under the mask."""
     held = x._deferred.data if isinstance(x._deferred, Masked) else x
+    # The chunks are those of `x`: rechunk() changes them without touching the arrays inside.
     return new_array(held._node, x.chunks, x.dtype, held._deferred)
 
 
@@ -57,6 +58,7 @@ def mask_of(x: Array) -> Array:
 
 def fill_of(x: Array, dtype: np.dtype[Any]) -> Any:
     """Return the value of an array that replaces masked elements in one of type `dtype`, or None for the usual one."""
+    # The fill value of numbers means nothing for the result of a comparison.
     return x._deferred.fill_value if isinstance(x._deferred, Masked) and dtype.kind != "b" else None
 
 
@@ -77,8 +79,11 @@ def apply(function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, A
     """Apply an elementwise function: a result is masked if an operand is, or if the function is undefined there."""
     arrays = arrays_in([args, kwargs])
     given, named = _each(data_of, [list(args), kwargs])
+    # Masked elements are computed, too. That is harmless, as the engine neither warns nor raises for
+    # undefined results.
     found = function(*given, **named)
     mask = functools.reduce(operator.or_, map(mask_of, filter(is_masked, arrays)))
+    # elementwise.apply() passes itself here, with the ufunc as its first argument.
     ufunc = function.args[0] if isinstance(function, functools.partial) else None
     domain = np.ma.core.ufunc_domain.get(ufunc)  # type: ignore[attr-defined]
     if ufunc in _FINITE:
@@ -132,6 +137,7 @@ def _moved(function: Any, own: Any, *args: Any, **kwargs: Any) -> Array:
 
 def _composed(_: Any, own: Any, *args: Any, **kwargs: Any) -> Any:
     """Call a function that only combines operations with rules, and does not ask how many elements there are."""
+    # The wrapper of @like would see the mask, and come back here.
     return own.__wrapped__(*args, **kwargs)
 
 
@@ -145,6 +151,7 @@ def _padded(function: Any, own: Any, x: Array, width: Any, mode: Any = "constant
     # Other modes compute the border, and would use masked elements for that.
     if mode not in ("constant", "edge", "reflect", "symmetric", "wrap"):
         raise refuse_mask(function)
+    # A constant border is not masked, whatever its value is.
     settings = {} if mode == "constant" else kwargs
     return make(own(data_of(x), width, mode, **kwargs), own(mask_of(x), width, mode, **settings))
 
@@ -153,6 +160,7 @@ def _multiplied(_: Any, own: Any, first: Any, second: Any, *args: Any, **kwargs:
     """Multiply matrices without the masked elements; a result is masked if there are no others."""
     pair = [elementwise.asarray(one) for one in (first, second)]
     found = own(*(filled(one, 0) for one in pair), *args, **kwargs)
+    # The same product of ones and zeros counts the terms in which neither factor is masked.
     terms = own(*(elementwise.astype(~mask_of(one), float) for one in pair), *args, **kwargs)
     return make(found, terms == 0)
 
@@ -176,6 +184,7 @@ def _reduced(
     if function in _EXTREMES:
         if x.dtype.kind not in "biuf":
             raise refuse_mask(function)
+        # argmin() and argmax() have no `where`, and min() would raise an error if it excluded all elements.
         limit = np.asarray(reductions._limit(x.dtype, _EXTREMES[function]), x.dtype)
         found = own(elementwise.where(kept, data_of(x), limit), axis=axis, keepdims=keepdims, **settings)
         if function in (np.argmin, np.argmax):
@@ -277,4 +286,5 @@ def on_blocks(
 def _joined(data: Any, mask: Any) -> Any:
     if isinstance(data, list):
         return list(map(_joined, data, mask))
+    # The function may change the mask, and NumPy would not copy it.
     return np.ma.MaskedArray(data, mask.copy())

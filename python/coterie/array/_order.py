@@ -43,6 +43,7 @@ def _pieces(array: _Elements, start: int = 0) -> Iterator[tuple[int, _Elements]]
         return
     row = array.size // len(array)
     step = _calls.PIECE // row
+    # A single row is larger than a piece, so it is divided itself.
     if not step:
         for number, one in enumerate(array):
             yield from _pieces(one, start + number * row)
@@ -59,6 +60,8 @@ def _fold(
     # Like the digits of a binary counter: only results of equally many pieces are joined, so none is copied often.
     joined: list[tuple[int, Any]] = []
     with ThreadPoolExecutor(count) as threads:
+        # map() submits all its work at once, so it gets only a few pieces for each thread: their results wait
+        # in memory.
         while some := list(islice(pieces, 8 * count)):
             for found in threads.map(lambda piece: function(piece[1].ravel(), piece[0]), some):
                 joined.append((1, found))
@@ -102,6 +105,7 @@ def quantiles(array: _Elements, q: Any, method: str, skips_nan: bool) -> Any:
     """Return what :func:`numpy.quantile` returns for all elements; with the method "median", :func:`numpy.median`."""
     span = _whole(array)
     count = span.size
+    # nan is in no span, so a count below the size says that there is one.
     if not count or (count < array.size and not skips_nan):
         return np.full(np.shape(q), np.nan)
     if method == "median":
@@ -136,6 +140,8 @@ def _at(array: _Elements, span: _Span, ranks: list[int]) -> _Elements:
         return span.known[ranks]
     found: dict[int, Any] = {}
     near = dict.fromkeys(ranks, span)
+    # Each round is one pass over the array for all ranks. The sample suggests a narrow span for each rank,
+    # and the pass counts exactly. So a bad sample costs another round, but never gives a wrong result.
     while near:
         wanted = {rank: _narrowed(one, rank) for rank, one in near.items()}
         spans = sorted(set(wanted.values()))
@@ -149,6 +155,7 @@ def _at(array: _Elements, span: _Span, ranks: list[int]) -> _Elements:
             elif one.low == one.high:
                 found[rank] = one.low
             elif shares[place] == 1:
+                # All elements of the span were kept, so the rank can be read off.
                 found[rank] = one.known[rank - one.below]
             else:
                 near[rank] = one
@@ -163,6 +170,7 @@ def _count(span: _Span, low: Any, high: Any) -> float:
 
 def _share(count: float, spans: int) -> float:
     """Return which part of a span's elements is needed, if there are so many: all of them, or a sample."""
+    # The spans share the budgets, so that many quantiles need little more memory than one.
     if count <= max(_SORTED / spans, 4 * _LEAST):
         return 1
     return max(_SAMPLE / spans, _LEAST) / count
@@ -173,6 +181,7 @@ def _narrowed(span: _Span, rank: int) -> tuple[Any, Any]:
     low, high, below, count, known = span
     if len(known) < _LEAST // 4:
         return low, high  # what is left beside another span: it gets a new sample
+    # The rank's place in the sample is binomially distributed, with a standard deviation of at most √n / 2.
     middle = int((rank - below) / count * len(known))
     reach = int(4 * math.sqrt(len(known)))  # eight standard deviations at least
     first = middle // reach * reach - reach  # in steps, so that neighbours have the same span
@@ -203,8 +212,11 @@ def _look(array: _Elements, spans: Sequence[tuple[Any, Any]], shares: Sequence[f
     """Count the elements below and in each span, and return a share of the latter."""
 
     def look(piece: _Elements, start: int) -> list[tuple[int, int, list[_Elements]]]:
+        # Each span costs several comparisons of the whole piece. For many spans, one sort and binary searches
+        # replace them.
         many = len(spans) > 8
         piece = np.sort(piece) if many else piece
+        # The seed depends on the piece alone, so the samples are the same with any number of threads.
         random = np.random.default_rng(start)
         found = []
         for (low, high), share in zip(spans, shares, strict=True):
@@ -216,9 +228,11 @@ def _look(array: _Elements, spans: Sequence[tuple[Any, Any]], shares: Sequence[f
                 inside = piece[(piece >= low) & (piece <= high)]
             count = len(inside)
             if low == high:
+                # All these elements are equal, so their count says everything.
                 inside = inside[:0]
             elif share < 1 and count:
                 inside = inside[random.integers(0, count, math.ceil(count * share))]
+            # A view would keep the whole piece in memory.
             found.append((first, count, [inside.copy()]))
         return found
 
@@ -240,8 +254,10 @@ def sort(array: _Elements) -> _Elements:
     count = max(_threads(None, None, None), 1)
     cuts = [len(array) * part // count for part in range(count + 1)]
     if count > 1:
+        # Afterwards each part has its own range of values, so the sorted parts need no merge.
         array.partition(cuts[1:-1])
     with ThreadPoolExecutor(count) as threads:
+        # NumPy releases the interpreter's lock while it sorts numbers.
         list(threads.map(lambda part: array[part[0] : part[1]].sort(), pairwise(cuts)))
     return array
 
@@ -282,6 +298,8 @@ def distinct(
         )
         merged = [values]
         if return_index:
+            # `one` is the earlier part of the array, and unique() names first occurrences, so this is the
+            # least index.
             merged.append(np.concatenate([one[1], other[1]])[first])
         if return_counts:
             counts = np.zeros(len(values), np.int64)

@@ -30,6 +30,7 @@ def _for_each_axis(thing: Any, ndim: int, default: Any) -> list[Any]:
 
 
 _REMEDY = f"trim=False is for a function that removes the added elements itself; {REMEDY}"
+# Dask's "reflect" repeats the element at the edge, which NumPy calls "symmetric".
 _MODES = {"reflect": "symmetric", "periodic": "wrap", "nearest": "edge"}
 
 
@@ -95,12 +96,16 @@ def map_overlap(
     lengths = dict(enumerate(reversed(arrays[most].chunks)))
     edges = {letter: edge for letter, edge in edges.items() if any(edge[:2]) and letter in plan.letters}
     if not trim:
+        # Without trimming, the function may return the extended blocks or trim them itself. The engine needs
+        # their lengths in advance, so a trial decides, unless chunks= says it.
         if kwargs.get("chunks") is None and edges and not _keeps(plan, edges):
             plan.chunks = [
                 lengths[letter] if letter in edges else parts
                 for letter, parts in zip(plan.letters, plan.chunks, strict=True)
             ]
         return plan.array()
+    # The function returns blocks with these extended lengths. The plan then gets the trimmed ones, which
+    # `call` returns.
     whole = plan.chunks
     cut = [
         [_removed(edges.get(letter), place, len(parts)) for place in range(len(parts))]
@@ -136,6 +141,8 @@ def _keeps(plan: Plan, edges: dict[int, tuple[int, int, Any]]) -> bool:
     """Whether a function that should remove the results for added elements keeps them: small blocks tell it."""
 
     def shape(letters: Sequence[int]) -> tuple[int, ...]:
+        # These blocks are longer than what is trimmed, so a function that trims them still has something to
+        # return.
         return tuple(2 * sum(edges[one][:2]) + 3 if one in edges else 1 for one in letters)
 
     given = [arg if letters is None else np.zeros(shape(letters), arg.dtype) for arg, letters in plan.pairs]
@@ -176,6 +183,8 @@ def _aligned(
         array._known()
         chunks = tuple(
             parts
+            # An axis of length one is broadcast against the other arrays, and may be shorter than the
+            # overlap.
             if sum(parts) == 1 and deepest[letter] and len(arrays) > 1
             else _long_enough(parts, deepest[letter])
             for letter, parts in zip(each, array.chunks, strict=True)
@@ -198,6 +207,7 @@ def _widened(array: Array, borders: Sequence[tuple[int, int, Any]]) -> Blocks:
             ranges.append(tuple((max(a - before, 0), min(b + after, length)) for a, b in parts))
         else:
             found = _padded(found, axis, before, after, edge) if before or after else found
+            # The padding has moved all elements by `before`, so the extended block starts at `a`.
             ranges.append(tuple((a, b + before + after) for a, b in parts))
     return Blocks(found, tuple(ranges))
 

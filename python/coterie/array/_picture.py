@@ -41,6 +41,7 @@ def svg(array: Array, size: int = 200) -> str:
     for axis, (side, parts) in enumerate(zip((height, width), chunks, strict=True)):
         cuts = _chunks.cuts(parts)
         step = -(-len(cuts) // _LINES)
+        # The step may skip the last cut, which is the edge of the array.
         for cut in {*cuts[::step], cuts[-1]}:
             at = side * cut / cuts[-1]
             ends = (0, at, width, at) if axis == 0 else (at, 0, at, height)
@@ -92,6 +93,7 @@ def drawn(passes: str, filename: str | None, kind: str | None) -> Any:
     image = f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{2 * high * len(lines)}">{"".join(parts)}</svg>'
     if path is not None:
         path.with_suffix(".svg").write_text(image)
+    # IPython is not imported for this: where it can show an image, it is loaded already.
     shown = sys.modules.get("IPython.display")
     return image if shown is None else shown.SVG(image)
 

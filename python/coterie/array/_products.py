@@ -31,7 +31,9 @@ def _openblas(paths: tuple[str, ...]) -> list[tuple[Callable[[], int], Callable[
     for path in paths:
         if "openblas" not in path.rsplit("/", 1)[1]:
             continue
+        # The library is loaded already, so this returns a handle of the same copy.
         library = ctypes.CDLL(path)
+        # The builds in wheels have a prefix, and those with 64-bit integers a suffix.
         for name in ("scipy_openblas_{}64_", "openblas_{}64_", "scipy_openblas_{}", "openblas_{}"):
             if hasattr(library, name.format("get_num_threads")):
                 get, put = (getattr(library, name.format(f"{verb}_num_threads")) for verb in ("get", "set"))
@@ -53,6 +55,8 @@ class _OneThread:
     def __enter__(self) -> None:
         with self._lock:
             self._inside += 1
+            # The setting is one for the whole process. A second thread would find 1, and restore that for
+            # good.
             if self._inside == 1:
                 self._before = [(put, get()) for get, put in _openblas(limits.loaded())]
                 for put, _ in self._before:
@@ -72,6 +76,7 @@ class _OneThread:
     def forked(self) -> None:
         """Leave the context in a forked child, which has none of the threads that were in it."""
         self._restore()
+        # The lock is replaced, too: a thread of the parent may have held it at the fork.
         self.__init__()  # type: ignore[misc]
 
 
@@ -245,6 +250,8 @@ def _einsum_axes(subscripts: str, arrays: list[Array]) -> tuple[list[str], str, 
     if arrow:
         output = output.replace("...", dots)
     else:
+        # NumPy's implicit output: the broadcast axes, then the letters that occur once, in alphabetical
+        # order.
         letters = "".join(terms)
         output = dots + "".join(
             sorted(one for one in set(letters) if letters.count(one) == 1 and one not in dots)

@@ -65,6 +65,7 @@ def _call(
         inputs = _converted(ufunc, inputs, dtype, casting)
     if method == "outer":
         first, second = map(elementwise.asarray, inputs)
+        # With an axis of length one for each of the second array's, broadcasting forms all pairs.
         inputs = (first[(..., *(None,) * second.ndim)], second)
     found: Any
     if ufunc is np.matmul and not settings:
@@ -116,6 +117,8 @@ def _reduce(ufunc: np.ufunc, method: str, array: Any, *args: Any, out: Any = Non
     target = out[0] if isinstance(out, tuple) else out
     x = elementwise.asarray(array)
     if (ufunc.__name__, method) in _REDUCTIONS:
+        # The methods of ufuncs work along the first axis by default, whereas sum() and the others take all
+        # axes.
         return _REDUCTIONS[ufunc.__name__, method](x, *args, out=target, **{"axis": 0, **settings})
     call = getattr(ufunc, method)
     if is_deferred([x, settings]):
@@ -201,19 +204,23 @@ def function(
     If this package has a function of the same name with the same arguments, it is called. Otherwise all
     arrays are computed in one pass, and NumPy's function is called with the results.
     """
+    # Another library's array is among the arguments, and NumPy asks it next.
     if not all(issubclass(one, (Array, np.ndarray)) for one in types):
         return NotImplemented
     given = _signature(function).bind(*args, **kwargs)
     if function in _CHANGING:
         return _change(function, given.args, given.kwargs)
     if function in _ABOUT_TYPES:
+        # Empty arrays stand in for the real ones, so nothing is computed.
         return function(*_each(lambda array: np.empty(0, array.dtype), args), **kwargs)
+    # `out` is handled here, so that it works for all functions, also for those that NumPy computes.
     out = given.arguments.pop("out", None)
     ours = _OWN.get(function) or counterpart(function)
     call = None if ours is None else _translated(given, ours)
     found = _computed(function, given.args, given.kwargs) if call is None else call()
     if out is None:
         return found.compute() if function in _INDEXING and is_within(_INDEXING[function]) else found
+    # NumPy's reductions convert their result to any type of `out`.
     is_reduction = ours is not None and ours.__module__ == reductions.__name__
     return write(out, elementwise.asarray(found), "unsafe" if is_reduction else "same_kind")
 
@@ -232,11 +239,13 @@ def _translated(given: inspect.BoundArguments, ours: Callable[..., Any]) -> Call
             args += given.arguments.get(name, ())
         elif one.kind is one.VAR_KEYWORD:
             named.update(given.arguments.get(name, {}))
+        # Required arguments go by position where they can, since dask's names for them differ from NumPy's.
         elif one.default is one.empty or (one.kind is one.POSITIONAL_ONLY and name in given.arguments):
             if name in known and list(known)[len(args)] != name:
                 named[name] = value
             else:
                 args.append(value)
+        # NumPy's defaults are passed on, too, where ours differ.
         elif value is not np._NoValue and value is not known.get(name, one).default:
             named[name] = value
     if not any(one.kind is one.VAR_KEYWORD for one in known.values()):
@@ -269,6 +278,7 @@ def _computed(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[
 
 
 def _writeable(result: Any) -> Any:
+    # The result may be a view of an argument, which was made read-only for the call.
     if isinstance(result, np.ndarray) and not result.flags.writeable:
         return result.copy()
     return type(result)(map(_writeable, result)) if type(result) in (list, tuple) else result
@@ -277,6 +287,7 @@ def _writeable(result: Any) -> Any:
 def _change(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
     """Let a NumPy function change its first argument, which may be a chunked array."""
     target, *others = args
+    # The function works on a copy, so the target stays as it was if it raises an error.
     changed = np.array(target)
     _computed(functools.partial(function, changed), tuple(others), kwargs)
     if isinstance(target, Array):

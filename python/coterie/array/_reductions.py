@@ -94,6 +94,7 @@ def _reduce(
     """
     given: dict[str, Any] = {}
     if options:
+        # None stands for an option that was not given.
         given = {name: value for name, value in options.items() if value is not None}
         unknown = options.keys() - _options_of(core)
         if unknown:
@@ -140,12 +141,14 @@ def _over_windows(
 ) -> Array | None:
     """Reduce windows that slide over an array without building them; return None if `x` has none in these axes."""
     if function is np.mean and x._windows is not None and x.size and dtype is None:
+        # The mean of two windows does not follow from one ufunc, but their sum does.
         total = _over_windows(np.sum, x, axes, float)
         kind = x.dtype if x.dtype.kind == "f" else float
         return None if total is None else astype(total / _count(x, axes), kind)
     if x._windows is None or function not in _JOINING or x.dtype.kind not in "biuf":
         return None
     found, windows = x._windows
+    # The shortcut holds only if exactly the axes of the windows, the last ones, are reduced.
     if axes != tuple(range(found.ndim, x.ndim)):
         return None
     if function in (np.sum, np.prod):
@@ -177,6 +180,8 @@ def _joined(ufunc: np.ufunc, axis: int, length: int, block: Any) -> Any:
     windows, size = block, 1
     found, done = None, 0
     while done < length:
+        # `windows` has the results for `size` elements. The binary digits of `length` say which sizes make up
+        # a window, so the work grows with the logarithm of the length.
         if length & size:
             more = part(windows, done, done + count)
             found = more if found is None else ufunc(found, more)
@@ -205,6 +210,7 @@ def _before_mask(
         if not isinstance(inner, Filtered) or not is_same(inner.mask, later.mask) or chosen.ndim != x.ndim:
             return None
         chosen = settings["where"] = elementwise.broadcast(inner.values, later.values.shape)
+    # The masked axis is kept, so all rows can be reduced first, and the mask selects among the results.
     if 0 not in axes:
         found = core(later.values, axes, keepdims, **settings)
         return elementwise.apply_mask(found, later.mask, _kept(x, axes, keepdims))
@@ -237,11 +243,14 @@ def _fold(
     is_native = x.dtype.isnative and x.dtype.kind in "biuf"
     found = node(x).fold(name, [place in axes for place in range(x.ndim)]) if is_native else None
     if found is None:
+        # Reducing twice is right for sums, products and extremes. The callers keep other reductions of such
+        # types away from here.
         name, first = numpy_function.__name__, functools.partial(numpy_function, axis=axes, keepdims=True)
         last = functools.partial(numpy_function, axis=axes, keepdims=keepdims)
         return _calls.whole(last, name, [_each_reduced(first, name, [x], axes)], chunks, dtype)
     if keepdims:
         found = found.reshape([builtins.sum(parts) for parts in chunks])
+    # The engine may accumulate in a wider type than the result has.
     return astype(from_node(found, chunks, np.dtype(found.kind)), dtype)
 
 
@@ -288,6 +297,7 @@ def _total(
     """Add or multiply elements."""
     kind = _sum_type(x.dtype, dtype)
     x = _filled(x, where, ufunc.identity)
+    # As in NumPy, dtype= converts the elements before they are combined: floats are cut off one by one.
     x = x if dtype is None else astype(x, kind)
     name, function = ("sum", np.sum) if ufunc is np.add else ("product", np.prod)
     return _started(ufunc, _fold(x, name, axis, keepdims, kind, function), initial)
@@ -308,6 +318,7 @@ def _mean(x: Array, axis: Any, keepdims: bool = False, dtype: Any = None, where:
 
 def _squared(x: Array) -> Array:
     if x.dtype.kind == "c":
+        # abs(x) ** 2 would take a root only to square it again.
         return elementwise.real(x) ** 2 + elementwise.imag(x) ** 2
     return x**2
 
@@ -323,14 +334,17 @@ def _var(
 ) -> Array:
     x = astype(x, dtype) if dtype is not None else x
     x = astype(x, float) if x.dtype.kind in "biu" else x
+    # The variance of complex numbers is real.
     kind = np.empty(0, x.dtype).real.dtype
     if where is None and mean is None and x.dtype.isnative and x.dtype in (np.float32, np.float64):
+        # The engine finds the mean and the squared deviations in one pass. The other branch needs two.
         squares = _fold(x, "deviations", axis, keepdims, float, np.sum)
     else:
         x = astype(x, np.result_type(x.dtype, float))
         middle = _mean(x, axis, keepdims=True, where=where) if mean is None else asarray(mean)
         squares = _sum(_squared(x - middle), axis, keepdims, where=where)
     if where is None:
+        # As in NumPy, too few elements give a division by zero, and not a negative variance.
         return astype(squares / builtins.max(_count(x, axis) - ddof, 0), kind)
     return astype(squares / elementwise.apply(np.maximum, _sum(where, axis, keepdims) - ddof, 0), kind)
 
@@ -471,6 +485,7 @@ def _extreme(
     name, sign = ("minimum", 1) if function in (np.min, np.nanmin) else ("maximum", -1)
     skips_nan = function in (np.nanmin, np.nanmax)
     message = f"zero-size array to reduction operation {combine.__name__} which has no identity"
+    # _limit() has no value for these types that could stand in for the excluded elements.
     if x.dtype.kind not in "biuf" and where is not None:
         settings = {"axis": axis, "keepdims": keepdims, "initial": initial}
         return _calls.whole(
@@ -488,6 +503,8 @@ def _extreme(
     filled = x if where is None else _filled(x, where, _limit(x.dtype, sign))
     found = _fold(filled, fold, axis, keepdims, x.dtype, function)
     if where is not None and initial is None:
+        # NumPy would demand initial= here, but x[mask].min() comes this way, too. So it is an error only if
+        # nothing is selected, which shows when the array is computed.
         return _checked(found, _any(where, axis, keepdims), message)
     return _started(combine, found, initial)
 
@@ -588,6 +605,7 @@ def _place(function: Callable[..., Any], x: Array, axis: Any, keepdims: bool = F
     name = "where_minimum" if function is np.argmin else "where_maximum"
     if x.dtype.kind in "biuf" and x.dtype.isnative and x.dtype != np.float16:
         return _fold(x, name, axis, keepdims, np.int64, function)
+    # Indices of chunks cannot be reduced a second time, as _fold() would do, so NumPy gets the whole array.
     one = axes[0] if len(axes) == 1 else None
     find = functools.partial(function, axis=one, keepdims=keepdims)
     return _calls.whole(find, name, [x], _kept(x, axes, keepdims), np.int64)
@@ -649,12 +667,14 @@ def average(
         axes = axes_of(axis, x.ndim)
         if weights.shape != tuple(x.shape[one] for one in axes):
             raise ValueError("Shape of weights must be consistent with shape of a along specified axis.")
+        # The axes of the weights are in the order of `axis`, which need not be ascending.
         weights = shapes.transpose(weights, np.argsort(axes))
         weights = weights[tuple(slice(None) if one in axes else None for one in range(x.ndim))]
         weights = elementwise.broadcast(weights, x.shape)
     if has_mask:
         from coterie.array import _masked  # noqa: PLC0415 - which needs this module
 
+        # The weights of masked elements must not count in the divisor either.
         weights = _masked.make(_masked.data_of(weights), _masked.mask_of(weights) | _masked.mask_of(x))
     scale = sum(weights, axis, kind, keepdims)
     if scale.size and not _count(x, axis):
@@ -783,6 +803,7 @@ def _place_of_number(function: Callable[..., Any], x: Array, axis: Any, keepdims
     if x.dtype.kind not in "fc":
         return _place(function, x, axis, keepdims)
     numbers = ~elementwise.apply(np.isnan, x)
+    # An infinity takes the place of each nan, so that it loses against all finite numbers.
     found = _place(
         function, _filled(x, numbers, math.inf if function is np.argmin else -math.inf), axis, keepdims
     )
@@ -837,6 +858,8 @@ def _scanned(x: Array, axis: int | None, dtype: Any, function: Any) -> Array:
         x = _filled(x, ~elementwise.apply(np.isnan, x), neutral)
     kind = _sum_type(x.dtype, dtype)
     wide = {"f": np.dtype(float), "i": np.dtype(np.int64), "u": np.dtype(np.uint64)}.get(kind.kind, kind)
+    # The engine scans only numbers of 64 bits. Integers that are cut to their type afterwards wrap as in
+    # NumPy.
     is_native = kind.itemsize != 2 and wide.kind in "iuf"
     found = node(astype(astype(x, kind), wide)).scan(name, axis) if is_native else None
     if found is not None:
@@ -902,7 +925,9 @@ def push(array: Any, n: int | None, axis: int) -> Array:
 
     def fill(block: Any) -> Any:
         places = np.arange(block.shape[one]).reshape([-1 if axis == one else 1 for axis in range(block.ndim)])
+        # The running maximum of the indices of present elements is the index of the last one so far.
         last = np.maximum.accumulate(np.where(np.isnan(block), 0, places), axis=one)
+        # An element that is too far from the last one points at itself, and so stays missing.
         last = last if n is None else np.where(places - last > n, places, last)
         return np.take_along_axis(block, last, one)
 
@@ -967,6 +992,8 @@ def reduction(
     first = functools.partial(chunk, axis=axes, keepdims=True)
     last = functools.partial(aggregate, axis=axes, keepdims=keepdims)
     arrays = [x] if weights is None else [x, shapes.broadcast_to(weights, x.shape, x.chunks)]
+    # If each chunk gives one element of an array, the engine holds these results. Any others are kept as
+    # objects.
     if concatenate and output_size == 1 and not is_deferred(arrays):
         found = _calls.whole(
             last, label, [_each_reduced(first, label, arrays, axes)], _kept(x, axes, keepdims), dtype
@@ -1008,6 +1035,8 @@ def _by_objects(
     x = arrays[0]
 
     def boxed(_block: Any, given: list[Any]) -> Any:
+        # Assigning to an element keeps the result as one object, where np.array() would unpack a list or an
+        # array.
         box = np.empty(1, object)
         box[0] = first(*given)
         return box.reshape((1,) * x.ndim)
@@ -1028,6 +1057,7 @@ def _by_objects(
     boxes = blocks.call_blocks(
         boxed, name, [(one, letters) for one in arrays], letters, ones, np.dtype(object)
     )
+    # A letter that the boxes lack makes each call get all of them along this axis.
     kept = [
         ("new", axis) if axis in axes else axis for axis in letters if axis not in axes or length is not None
     ]

@@ -56,6 +56,7 @@ _SCHEDULING = frozenset({"chunksize", "pool", "rerun_exceptions_locally"})
 
 def replaced(change: Callable[[list[Array]], Sequence[Any]], args: tuple[Any, ...]) -> tuple[Any, ...]:
     """Change all arrays in nested lists, tuples and dicts at once."""
+    # Arrays cannot be hashed, so they go by id. One that occurs twice is changed once.
     found: dict[int, Array] = {}
     _each(lambda array: found.setdefault(id(array), array), args)
     known = dict(zip(found, change(list(found.values())), strict=True))
@@ -134,6 +135,7 @@ def compute(
     if dask.keys() - _SCHEDULING:
         raise TypeError(f"compute() got an unexpected keyword argument {min(dask.keys() - _SCHEDULING)!r}")
     refuse_in_trace()
+    # The call below passes nothing but arrays, which ends the recursion.
     if traverse and {*map(type, args)} - {Array}:
         settings = {
             "scheduler": scheduler,
@@ -174,6 +176,7 @@ def _results(
 ) -> tuple[Any, ...]:
     """Replace the arrays among the arguments by their elements; `run` computes arrays in the engine."""
     if any(map(is_masked, args)):
+        # Elements and masks go into the same computation, since masks mostly follow from the elements.
         parts = [[one._deferred.data, one._deferred.mask] if is_masked(one) else [one] for one in args]
         computed = iter(_results(tuple(itertools.chain(*parts)), run, settings))
         return tuple(
@@ -181,11 +184,13 @@ def _results(
             for one in args
         )
     places = [place for place, arg in enumerate(args) if isinstance(arg, Array)]
+    # Deferred arrays come first, since the engine has to know all shapes before it plans the computation.
     found = settle([args[place] for place in places], settings)
     blocks = iter(run([one for one in found if isinstance(one, Array)]))
     results = list(args)
     for place, one in zip(places, found, strict=True):
         array = _calls.as_numpy(next(blocks), one.dtype) if isinstance(one, Array) else one
+        # As from NumPy's reductions, a result without axes is a scalar.
         results[place] = array if array.ndim else array[()]
     return tuple(results)
 

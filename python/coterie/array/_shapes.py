@@ -67,6 +67,7 @@ def transpose(a: Any, axes: Any = None) -> Array:
     order = list(range(a.ndim))[::-1] if axes is None else [_axis(axis, a.ndim) for axis in axes]
     if sorted(order) != list(range(a.ndim)):
         raise ValueError("axes don't match array")
+    # A view says for each axis of its input which axis of the result it becomes, with a start and a step.
     places: list[Any] = [(order.index(axis), 0, 1) for axis in range(a.ndim)]
     shape = [a.shape[axis] for axis in order]
     return from_node(node(a).view(shape, places), [a.chunks[axis] for axis in order], a.dtype)
@@ -101,6 +102,7 @@ def moveaxis(a: Any, source: Any, destination: Any) -> Array:
             "`source` and `destination` arguments must have the same number of different elements"
         )
     order = [axis for axis in range(a.ndim) if axis not in sources]
+    # In ascending order, no insertion moves an axis that is in its place already.
     for target, one in sorted(zip(targets, sources, strict=True)):
         order.insert(target, one)
     return transpose(a, order)
@@ -118,6 +120,7 @@ def rollaxis(a: Any, axis: int, start: int = 0) -> Array:
     start += a.ndim if start < 0 else 0
     if not 0 <= start <= a.ndim:
         raise np.exceptions.AxisError(start, a.ndim + 1)
+    # `start` counts the axes before this one is taken out.
     return moveaxis(a, axis, start - (axis < start))
 
 
@@ -143,10 +146,12 @@ def reshape(
     x = asarray(x)
     lengths = [int(length) for length in ((shape,) if isinstance(shape, Integral) else shape)]
     if order == "F":
+        # Fortran order is C order with the axes reversed.
         return transpose(reshape(transpose(x), lengths[::-1]))
     if order not in ("C", "A", "K"):
         raise ValueError(f"order must be one of 'C', 'F', 'A' and 'K', not {order!r}")
     if is_deferred(x):
+        # A flat selection by a mask stays a selection, so a reduction of it still needs no copy.
         return x.copy() if lengths == [-1] and x.ndim == 1 else defer(np.reshape, x, tuple(lengths))
     if lengths.count(-1) > 1:
         raise ValueError("can only specify one unknown dimension")
@@ -178,6 +183,7 @@ def reshape_blockwise(x: Any, shape: Any, chunks: Any = None) -> Array:
     """
     x = asarray(x)
     lengths = [int(length) for length in ((shape,) if isinstance(shape, Integral) else shape)]
+    # The product has the factor -1, so its negative is that of the known lengths.
     lengths = [x.size // -math.prod(lengths) if length == -1 else length for length in lengths]
     if math.prod(x._known()) != math.prod(lengths):
         raise ValueError(f"cannot reshape array of size {x.size} into shape {tuple(lengths)}")
@@ -239,6 +245,7 @@ def squeeze(a: Any, axis: Any = None) -> Array:
     short = [place for place, length in enumerate(a.shape) if length == 1]
     axes = short if axis is None else [_axis(one, a.ndim) for one in np.atleast_1d(axis)]
     if is_deferred(a):
+        # The axes are fixed now: an unknown length that turns out to be 1 must not change the number of axes.
         return defer(np.squeeze, a, axis=tuple(axes))
     if not set(axes) <= set(short):
         raise ValueError("cannot select an axis to squeeze out which has size not equal to one")
@@ -286,10 +293,12 @@ def coarsen(reduction: Any, x: Any, axes: dict[int, int], trim_excess: bool = Fa
     ):
         raise ValueError(f"Coarsening factors {axes} do not align with array shape {x.shape}.")
     whole = x[tuple(slice(count * factor) for count, factor in zip(counts, factors, strict=True))]
+    # Each axis is split in two, and the second of each pair runs over the neighbours that are reduced.
     groups = reshape(whole, [length for pair in zip(counts, factors, strict=True) for length in pair])
     found = asarray(reduction(groups, axis=tuple(range(1, 2 * x.ndim, 2)), **kwargs))
     chunks = []
     for parts, factor, count in zip(x.chunks, factors, counts, strict=True):
+        # The result keeps the bounds of the chunks, scaled down. Bounds that fall together become one.
         cuts = sorted({min(cut // factor, count) for cut in _chunks.cuts(parts)} | {0, count})
         chunks.append(tuple(end - start for start, end in pairwise(cuts)) or (0,))
     return found.rechunk(tuple(chunks))
@@ -454,6 +463,7 @@ def concatenate(
     dtype = np.result_type(*(array.dtype for array in arrays))
     if dtype.hasobject:
         return defer(np.concatenate, arrays, axis=axis)
+    # Empty arrays have had their say in the dtype, but would only add empty chunks.
     kept = [array for array in arrays if array.shape[axis]] or arrays[:1]
     shape = list(first.shape)
     parts, at = [], 0
@@ -488,6 +498,7 @@ def stack(
     arrays = [asarray(one) for one in seq]
     if not arrays:
         raise ValueError("need at least one array to stack")
+    # Unknown lengths are compared later, by concatenate().
     if len({array.shape for array in arrays}) > 1 and not is_deferred(arrays):
         raise ValueError(
             f"all input arrays must have the same shape, and not {[array.shape for array in arrays]}"
@@ -643,6 +654,7 @@ def delete(arr: Any, obj: Any, axis: int | None = None) -> Array:
     left = np.delete(np.arange(arr.shape[axis]), obj)
     runs = np.split(left, np.flatnonzero(np.diff(left) != 1) + 1) if left.size else []
     ahead = (slice(None),) * axis
+    # A few runs are joined as slices, which need no index for each element. Many become one index array.
     if len(runs) > 64:
         return arr[(*ahead, left)]
     parts = [arr[(*ahead, slice(int(run[0]), int(run[-1]) + 1))] for run in runs]
@@ -661,6 +673,7 @@ def repeat(a: Any, repeats: Any, axis: int | None = None) -> Array:
         return a[(slice(None),) * axis + (np.repeat(np.arange(a.shape[axis]), repeats),)]
     if repeats < 0:
         raise ValueError("repeats may not contain negative values.")
+    # The repetitions are a broadcast axis that is merged with its neighbour, so no index array is needed.
     wide = broadcast_to(expand_dims(a, axis + 1), (*a.shape[: axis + 1], repeats, *a.shape[axis + 1 :]))
     chunks = list(a.chunks)
     chunks[axis] = tuple(length * repeats for length in chunks[axis]) if repeats else (0,)
@@ -699,6 +712,7 @@ def roll(array: Any, shift: Any, axis: Any = None) -> Array:
     for one, along in np.broadcast(shift, axis):
         place = _axis(int(along), array.ndim)
         length = shape[place]
+        # The element at `cut` comes to the front, and those before it go to the end.
         cut = -int(one) % length if length else 0
         if cut:
             parts = []
@@ -751,6 +765,7 @@ def pad(array: Any, pad_width: Any, mode: Any = "constant", **kwargs: Any) -> Ar
             lambda block: np.pad(block, widths, mode, **kwargs), "pad", [array], whole, array.dtype
         )
     found = array.copy()
+    # Each axis pads what the earlier ones have made, which fills the corners as NumPy does.
     for axis, (before, after) in enumerate(widths):
         parts = [found]
         for side, width in enumerate((before, after)):
@@ -779,6 +794,7 @@ def _summary(array: Array, axis: int, width: int, mode: str, length: int | None,
     length = min(length or whole, whole)
     edge = array[(slice(None),) * axis + (slice(length) if side == 0 else slice(whole - length, None),)]
     value = getattr(edge, _SUMMARIES[mode])(axis, keepdims=True)
+    # NumPy rounds the mean for integers, whereas the conversion would cut it off.
     value = value.round() if array.dtype.kind in "iu" else value
     shape = [width if place == axis else one for place, one in enumerate(array.shape)]
     return broadcast_to(astype(value, array.dtype), shape)
@@ -806,6 +822,7 @@ def diagonal(a: Any, offset: int = 0, axis1: int = 0, axis2: int = 1) -> Array:
     axes: list[Any] = [None] * a.ndim
     for place, axis in enumerate(others):
         axes[axis] = (place, 0, 1)
+    # Both axes of the input follow the same axis of the result, which walks along the diagonal.
     for axis, start in zip((row, column), first, strict=True):
         axes[axis] = (len(others), start if length else 0, 1)
     shape = [*(a.shape[axis] for axis in others), length]
@@ -829,6 +846,7 @@ def diag(v: Any, k: int = 0) -> Array:
 
     places = arange(len(v), chunks=(v.chunks[0],))
     zero = np.zeros((), v.dtype)
+    # Multiplying by an identity matrix would spread nan and infinities, and fail for text.
     found = elementwise.where(places[:, None] == places, v[:, None], zero)
     widths = ((max(-k, 0), max(k, 0)), (max(k, 0), max(-k, 0)))
     return pad(found, widths, constant_values=zero) if k else found
@@ -852,6 +870,7 @@ def _triangle(m: Any, k: int, lower: bool) -> Array:
         raise ValueError("a triangle needs an array of at least one dimension")
     if m.ndim == 1:
         m = broadcast_to(m, (len(m), len(m)))
+    # The upper triangle from diagonal k on is what the lower one up to k - 1 leaves.
     mask = tri(m.shape[-2], m.shape[-1], k if lower else k - 1, bool, m.chunks[-2:])
     return elementwise.where(mask if lower else ~mask, m, np.zeros((), m.dtype))
 

@@ -30,6 +30,7 @@ _DECLARES_MISSING = ("_FillValue", "missing_value", "valid_min", "valid_max", "v
 
 def lock_of(thing: Any) -> AbstractContextManager[Any]:
     """Return what a thread has to hold while it reads from an object, or writes to it."""
+    # Base classes count, so that a user's subclass of a library's variable is locked, too.
     modules = {kind.__module__.partition(".")[0] for kind in type(thing).__mro__}
     return nullcontext() if modules.isdisjoint(_LIBRARIES) else _library_lock
 
@@ -64,6 +65,7 @@ def dtype_of(source: Any) -> np.dtype[Any]:
 
     Only variables of netCDF4 have another one than they say. An empty part tells it, without a read from the file.
     """
+    # netCDF4 gives `str` as the dtype of strings of any length, which it reads as objects.
     declared = np.dtype(source.dtype) if source.dtype is not str else np.dtype(object)
     if not hasattr(source, "set_auto_maskandscale"):
         return declared
@@ -111,6 +113,7 @@ class Reader:
         lock = _library_lock if self.lock is True else self.lock
         more = {}
         if takes(self.getitem, "asarray") and takes(self.getitem, "lock"):
+            # The function takes the lock itself, and could wait forever if this thread held it already.
             more, lock = {"asarray": self.asarray is not False, "lock": lock}, None
         with holding(lock), lock_of(self.source):
             found = self.source[part] if self.getitem is None else self.getitem(self.source, part, **more)
@@ -119,6 +122,7 @@ class Reader:
                     f"reading {self._name} gives {type(found).__name__}, and chunks can only be NumPy arrays; "
                     "leave out asarray=False to convert them"
                 )
+            # The conversion is still under the locks, because a lazy object reads its file only now.
             found = found if isinstance(found, np.ndarray) else np.asarray(found)
         shape = tuple(end - start for start, end in region)
         if found.shape != shape:
@@ -146,6 +150,7 @@ class Reader:
                 "get the numbers that are stored"
             )
         filled = found.astype(self.dtype)
+        # Above 2**53, not even float64 has each integer.
         if found.dtype.kind in "iu" and np.any(np.abs(filled[~missing]) > 2**53):
             raise ValueError(
                 f"{self._name} has missing elements and integers beyond 2**53, which {self.dtype} cannot both "

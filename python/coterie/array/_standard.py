@@ -81,6 +81,7 @@ def vecdot(x1: Any, x2: Any, /, *, axis: int = -1) -> Array:
     first, second = (shapes.moveaxis(elementwise.asarray(one), axis, -1) for one in (x1, x2))
     if first.shape[-1] != second.shape[-1]:
         raise ValueError(f"the vectors have different lengths: {first.shape[-1]} and {second.shape[-1]}")
+    # Each pair of vectors is a row times a column, and matmul() broadcasts the other axes.
     return products.matmul(first.conj()[..., None, :], second[..., None])[..., 0, 0]
 
 
@@ -117,6 +118,7 @@ def _ordered(
         if not descending:
             return found
         found = np.flip(found, one)
+        # The indices count in the reversed line.
         return found if dtype is None else block.shape[one] - 1 - found
 
     return _calls.along(order, function.__name__, x, [one], [x._known()[one]], dtype or x.dtype)
@@ -170,6 +172,7 @@ def take_along_axis(x: Any, indices: Any, /, axis: int | None = -1) -> Array:
     others = [(*each._known()[:one], 1, *each.shape[one + 1 :]) for each in (x, indices)]
     lengths = list(np.broadcast_shapes(*others))
     lengths[one] = indices.shape[one]
+    # An index may point anywhere along its axis, so pieces are cut only across the others.
     letters = [[None if axis == one else axis for axis in range(x.ndim)]] * 2
     chunks = tuple(
         parts if axis == one or sum(parts) == length else (length,)
@@ -212,6 +215,7 @@ def unique_all(x: Any, /) -> UniqueAll:
     >>> da.unique_all(da.asarray([3, 1, 3])).counts.compute()
     array([1, 2])
     """
+    # The standard counts each nan as a distinct element.
     return UniqueAll(*statistics.unique(x, True, True, True, equal_nan=False))
 
 

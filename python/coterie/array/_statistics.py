@@ -69,6 +69,8 @@ def _ranked(
 
         def along(block: Any) -> Any:
             found = function(block, axis=one, keepdims=True)
+            # along() needs as many axes back as it gives, so the axis of `q` takes the place of the reduced
+            # one.
             return np.moveaxis(found, 0, one).squeeze(one + 1) if ahead else found
 
         # The axis is replaced by that of the results.
@@ -83,6 +85,7 @@ def _ranked(
     given = None if axis is None else axes if np.ndim(axis) else axes[0]
 
     def whole(block: Any, weights: Any = None) -> Any:
+        # The block is a copy then, so NumPy may reorder it instead of making another one.
         weighted = {"overwrite_input": True} if weights is None else {"weights": weights}
         return function(block, axis=given, keepdims=keepdims, **weighted)
 
@@ -127,6 +130,7 @@ def _quantile(
     def find(block: Any, **settings: Any) -> Any:
         return function(block, method=method, **settings)
 
+    # _ranked() and _order.find() tell by the name whether nan is skipped, and whether `q` is in per cent.
     find.__name__ = function.__name__
     return _ranked(a, axis, keepdims, find, method, q if np.ndim(q) == 0 else np.asarray(q), weights)
 
@@ -194,6 +198,7 @@ def _top(block: Any, k: int, axis: int = -1, places: bool = False, split_every: 
     if not count:
         return np.take(np.arange(0) if places else block, np.arange(0), axis=axis)
     cut = -count if k > 0 else count - 1
+    # Partitioning takes linear time, and only the chosen elements are sorted.
     order = np.argpartition(block, cut, axis=axis)
     order = np.take(order, range(-count, 0) if k > 0 else range(count), axis=axis)
     values = np.take_along_axis(block, order, axis)
@@ -213,6 +218,7 @@ def _is_large(a: Array) -> bool:
 def _along_top(a: Any, k: int, axis: int, function: Callable[..., Any], name: str, dtype: Any) -> Array:
     (one,) = reductions.axes_of(axis, a.ndim)
     length = min(abs(k), a.shape[one])
+    # With a larger `k`, the candidates of all pieces would be a large part of the array.
     if a.ndim == 1 and _is_large(a) and 0 < length < _calls.PIECE // 4:
         # The greatest elements are among those of each piece.
         cuts = node(a).cuts(0, _calls.PIECE)
@@ -277,6 +283,7 @@ def unique(
     ar = asarray(ar)
     place = None if axis is None else reductions.axes_of(axis, ar.ndim)[0]
     wanted = {"return_index": return_index, "return_inverse": return_inverse, "return_counts": return_counts}
+    # Pieces are merged by np.unique() and by sorting, and both make one element of all nan.
     is_plain = ar.dtype.kind in "biu" or (ar.dtype.kind == "f" and equal_nan)
     if place is None and ar.size > _calls.PIECE and is_plain:
         return _distinct(ar, **wanted)
@@ -330,7 +337,8 @@ class _Distinct(Later):
                 return [np.unique(_distinct_of_pieces(ar, most).compute())]
             return _order.distinct(run.compute(ar), self._index, self._counts, most)
         except _order.TooManyError:
-            pass  # which frees what was found
+            pass
+        # This is outside of the `except` block, whose traceback would keep the pieces found so far in memory.
         return self._by_sorting(run, ar.ravel())
 
     def _by_sorting(self, run: Run, flat: Array) -> list[Any]:
@@ -339,16 +347,19 @@ class _Distinct(Later):
             run.compute(_calls.whole(_order.sort, "sort", [flat], flat.chunks, flat.dtype, overwrites=True))
         )
         before = ordered[:-1]
+        # nan sorts last and differs from itself, so only the first one may begin a run.
         is_first = concatenate([asarray([True]), (ordered[1:] != before) & ~apply(np.isnan, before)])
         values = asarray(run.compute(ordered[is_first]))
         found = [values]
         if self._index:
+            # Each place starts beyond the end, and is lowered to the first occurrence.
             places = creation.full(values.shape, flat.size, np.int64)
             arrays = [flat, values, places]
             found.append(
                 _calls.whole(_order.first_places, "unique", arrays, places.chunks, np.int64, overwrites=True)
             )
         if self._counts:
+            # A value's count is the distance from the start of its run to that of the next one.
             found.append(diff(creation.arange(flat.size)[is_first], append=flat.size))
         return found
 
@@ -364,6 +375,7 @@ def _distinct(ar: Array, return_index: bool, return_inverse: bool, return_counts
     if return_index:
         found.append(promise(Part(call, next(places)), [(np.nan,)], np.int64))
     if return_inverse:
+        # The inverse is as large as the array, so it is not stored, but looked up piece by piece.
         found.append(searchsorted(values, ar))
     if return_counts:
         found.append(promise(Part(call, next(places)), [(np.nan,)], np.int64))
@@ -457,7 +469,8 @@ def bincount(x: Any, weights: Any = None, minlength: int = 0, split_every: Any =
         raise ValueError(f"weights has the shape {weights.shape}, but x has {x.shape}")
     later: Later = Deferred(np.bincount, [x, weights, minlength], {})
     if _is_large(x):
-
+        # The counts of pieces can be added only if all have the same length, so a first pass finds the
+        # greatest element.
         def count(x: Array, weights: Array | None, greatest: Any) -> Array:
             size = max(minlength, int(greatest) + 1)
             arrays = [x] if weights is None else [x, weights]
@@ -505,6 +518,7 @@ def histogram(
         return _histogram_between(a, bins, range, weights, density)
     if weights is not None and weights.shape != a.shape and not is_deferred([a, weights]):
         raise ValueError("weights should have the same shape as a.")
+    # All pieces are counted between the same edges, so that their counts can be added.
     a, edges, limits = _edges(a, bins, range, weights)
     size = len(edges) - 1
 
@@ -513,6 +527,7 @@ def histogram(
 
     def counted(block: Any, weights: Any = None) -> Any:
         if is_native and weights is None:
+            # The compiled function needs contiguous, aligned doubles.
             return np.frombuffer(array_bins(np.require(block, float, ["C", "A"]).ravel(), edges), np.int64)
         if np.ndim(bins):
             return np.histogram(block, edges, weights=weights)[0]
@@ -540,6 +555,7 @@ def _edges(a: Array, bins: Any, limits: Any, weights: Any) -> tuple[Array, Any, 
     if np.ndim(bins) == 0 and limits is None:
         a = _countable(a)
         (limits,) = _limits([a])
+    # With the limits known, NumPy needs only the dtype to give the same edges as for the whole array.
     return a, np.histogram_bin_edges(np.empty(0, a.dtype), bins, limits), limits
 
 
@@ -573,6 +589,7 @@ def _countable(a: Array) -> Array:
 def _limits(arrays: Sequence[Array]) -> list[Any]:
     """Compute the least and the greatest element of each array, in one pass over all."""
     if any(array.size == 0 for array in arrays):
+        # This is NumPy's range for no elements.
         return [(0, 1)] * len(arrays)
     found = compute(*(array.min() for array in arrays), *(array.max() for array in arrays))
     return list(zip(found[: len(arrays)], found[len(arrays) :], strict=True))
@@ -689,6 +706,7 @@ def _related(
             raise RuntimeError(
                 f"{name} needs a weight for each of {rows[0].shape[1]} observations, not {one.shape}"
             )
+    # NumPy's function would need all observations in memory. Means and products work piece by piece.
     if not names and any(map(_is_large, rows)):
         x = astype(concatenate(rows), kind)
         x = x - x.mean(axis=1, keepdims=True)
@@ -698,6 +716,7 @@ def _related(
         if function is np.corrcoef:
             spread = apply(np.sqrt, diagonal(found).real)
             found = found / spread[:, None] / spread
+            # Rounding may take a coefficient just beyond 1, and NumPy clips it, too.
             found = found if kind.kind == "c" else found.clip(-1, 1)
         return found if count > 1 else found[0, 0]
 
@@ -763,6 +782,7 @@ def diff(a: Any, n: int = 1, axis: int = -1, prepend: Any = None, append: Any = 
     ahead = (slice(None),) * one
     for _ in range(n):
         later, earlier = a[(*ahead, slice(1, None))], a[(*ahead, slice(None, -1))]
+        # Booleans cannot be subtracted; NumPy compares them, too.
         a = later != earlier if a.dtype == bool else later - earlier
     return a
 
@@ -803,7 +823,7 @@ def gradient(f: Any, *varargs: Any, axis: Any = None, edge_order: int = 1) -> An
         raise TypeError("invalid number of arguments")
     found = []
     for one, step in zip(axes, spacing, strict=True):
-
+        # Defaults bind the values of this round: the function is called long after the loop has ended.
         def slope(block: Any, one: int = one, step: Any = step) -> Any:
             order: Any = edge_order
             return np.gradient(block, step, axis=one, edge_order=order)

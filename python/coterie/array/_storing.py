@@ -74,6 +74,7 @@ def store(
         raise ValueError(f"there are {len(sources)} sources, but {len(places)} regions")
     held = threading.Lock() if lock is True else lock
     parts = [_region(*one) for one in zip(sources, targets, places, strict=True)]
+    # With compute=False, in_two_steps() runs later, and must not see assignments that were made meanwhile.
     copies = [source.copy() for source in sources]
 
     def writing(arrays: Sequence[Array]) -> tuple[Array, ...]:
@@ -86,6 +87,7 @@ def store(
         return running.compute(*writing(kept), **settings)
 
     written = writing(sources)
+    # Chunks are written in any order, so one could be read after another one has overwritten it.
     if _overwrites_input(sources, targets, places):
         call = Deferred(in_two_steps, (), {})
         written = tuple(promise(Part(call, at), one.chunks, one.dtype) for at, one in enumerate(written))
@@ -107,11 +109,15 @@ def _overwrites_input(sources: list[Array], targets: list[Any], regions: list[An
         for array in _expressions(source):
             steps = array_steps([node(array)])[0]
             for place, (name, parts) in enumerate(steps):
+                # An expression reads from memory, or from a source that from_array() has noted on its
+                # function.
                 read = np.asarray(parts[0]) if name == "memory" else None
                 read = getattr(parts[0], "source", None) if name == "call" else read
                 if read is None or _storage(read) not in kinds:
                     continue
                 for at, target in enumerate(targets):
+                    # The one safe overlap is an array that replaces its own source, each element in the same
+                    # place.
                     is_own = at == number and array is source and regions[at] is None
                     if _overlaps(read, target) and not (
                         is_own and _layout(read) == _layout(target) and _stays(steps, place, source.shape)
@@ -138,6 +144,7 @@ def _storage(thing: Any) -> Any:
     library = type(thing).__module__.partition(".")[0]
     if isinstance(thing, np.ndarray):
         return "memory"
+    # Opening a file twice gives two objects for the same elements, so their identity is not enough.
     if library == "zarr" and hasattr(thing, "store_path"):
         return str(thing.store_path)
     return thing.id if library == "h5py" and hasattr(thing, "id") else id(thing)
@@ -145,6 +152,7 @@ def _storage(thing: Any) -> Any:
 
 def _overlaps(read: Any, target: Any) -> bool:
     if isinstance(read, np.ndarray) and isinstance(target, np.ndarray):
+        # This compares only the bounds. A false alarm costs a temporary copy, but never a wrong result.
         return bool(np.may_share_memory(read, target))
     return bool(_storage(read) == _storage(target))
 
@@ -155,6 +163,7 @@ def _layout(thing: Any) -> Any:
 
 def _stays(steps: Sequence[tuple[str, Any]], first: int, shape: tuple[int, ...]) -> bool:
     """Whether each element of one step is needed only for the same place, or chunk, of the last step."""
+    # Each step comes after its inputs, so one pass finds all that depend on the first one.
     needing = {first}
     for place, (name, parts) in enumerate(steps):
         if name == "map":
@@ -255,8 +264,10 @@ def _by_stored_chunks(source: Array, target: Any, region: list[Any]) -> Array:
     for parts, (places, size) in zip(source.chunks, written, strict=True):
         cuts = _chunks.cuts(parts)
         if not isinstance(places, range) or places.step != 1:
+            # Such a region may touch any stored chunk, so a single writer takes the whole axis.
             cuts = [0, len(places)]
         elif any((places.start + cut) % size for cut in cuts[1:-1]):
+            # The new chunks are about as long as the old ones, and begin where stored chunks do.
             length = max(max(parts) // size, 1) * int(size)
             cuts = sorted({0, *range(-places.start % size, len(places), length), len(places)})
         chunks.append(tuple(end - start for start, end in pairwise(cuts)) or (0,))
@@ -264,6 +275,7 @@ def _by_stored_chunks(source: Array, target: Any, region: list[Any]) -> Array:
 
 
 def _written(source: Array, target: Any, region: list[Any], lock: Any, reads: bool) -> Array:
+    # Any other target would silently get the elements under the mask.
     if is_masked(source) and not isinstance(target, np.ma.MaskedArray) and not _knows_masks(target):
         raise refuse_mask(store)
     source = _by_stored_chunks(source, target, region)
@@ -277,6 +289,7 @@ def _written(source: Array, target: Any, region: list[Any], lock: Any, reads: bo
             _check_fit(blocks[0], getattr(target, "dtype", None))
         with holding(lock), lock_of(target):
             target[part] = blocks[0]
+            # Unless the elements are read back, the engine gets a dummy element for each chunk.
             return target[part] if reads else np.zeros((1,) * len(block), bool)
 
     letters = tuple(range(source.ndim))
@@ -319,6 +332,7 @@ def to_npy_stack(dirname: Any, x: Array, axis: int = 0) -> None:
     folder = Path(dirname)
     folder.mkdir(parents=True, exist_ok=True)
     x = x.rechunk(tuple(parts if place == axis else -1 for place, parts in enumerate(x.chunks)))
+    # The name and the content of this file are dask's.
     with (folder / "info").open("wb") as file:
         pickle.dump({"chunks": x.chunks, "dtype": x.dtype, "axis": axis}, file)
     letters = tuple(range(x.ndim))

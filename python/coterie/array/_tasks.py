@@ -36,12 +36,15 @@ class _Needs:
             for one in list(self.new):
                 self.new.discard(one)
                 self._count(one.inputs, 1)
+                # A finalizer may run at any moment, even while this thread holds the lock. So it only notes
+                # the tasks, and they are subtracted below.
                 weakref.finalize(one, self.gone.append, one.inputs)
             while self.gone:
                 self._count(self.gone.pop(), -1)
             return {
                 key: count
                 for key in source.inputs
+                # If all takers of a task are shared just as widely, keeping their results is enough.
                 if (count := self.counts[key]) > 1
                 and any(self.counts[taker] < count for taker in self.takers.get(key, ()))
             }
@@ -75,6 +78,7 @@ _computations: dict[int, dict[Any, _Result]] = {}
 
 
 def _begin(*_: Any) -> np.ndarray[Any, Any]:
+    # The number may travel to a worker in another process. Being random, it matches no computation there.
     found = np.array(secrets.randbits(63), np.int64)
     _computations[int(found)] = {}
     weakref.finalize(found, _computations.pop, int(found), None)  # when the engine drops it
@@ -114,17 +118,21 @@ class Source:
         with contextlib.ExitStack() as locks:
             for one in shared.values():
                 locks.enter_context(one.lock)
+            # The first source to get here runs the shared tasks, while the others wait for the locks.
             known = {key: one.held[0] for key, one in shared.items() if one.held}
             missing = [key for key in shared if key not in known]
             known.update(zip(missing, self._run(missing, known), strict=True))
             for key, one in shared.items():
                 one.users -= 1
                 one.held = [known[key]] if one.users > 0 else []
+        # The locks are released by now, so the sources' own tasks run in parallel.
         return self._run([self.value.key], known)[0]
 
     def _run(self, keys: list[Any], known: dict[Any, Any]) -> Any:
         from dask.local import get_sync  # noqa: PLC0415 - it is loaded already
 
+        # A known result becomes a task that returns it. As a plain value, Dask might take it for a key or a
+        # task.
         given = {key: (functools.partial(known.__getitem__, key),) for key in known}
         return get_sync(_cull(self._culled[0] | given, keys)[0], keys) if keys else ()
 

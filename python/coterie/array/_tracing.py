@@ -62,6 +62,8 @@ def is_plain(value: Any) -> bool:
 @functools.lru_cache(maxsize=1000)
 def _names(code: types.CodeType) -> tuple[str, ...]:
     """Return the names that a function reads from outside; raise an error if it does more than combine values."""
+    # The names of keyword arguments are among the constants, and an unknown one, such as out=, could change
+    # an array. A function that catches exceptions could hide that it has asked for a value.
     keywords = {name for one in code.co_consts if type(one) is tuple for name in one if isinstance(name, str)}
     if code.co_exceptiontable or keywords - _KEYWORDS:
         raise _NotTraceableError
@@ -83,12 +85,14 @@ def outside(function: Any, callers: tuple[Any, ...] = ()) -> list[Any]:
     name = getattr(function, "__name__", None)
     if name in _ATTRIBUTES and getattr(np, name, None) is function:
         return [function]
+    # Other callables have no bytecode to check, and following a recursive function would never end.
     if type(function) is not types.FunctionType or function in callers or function.__kwdefaults__:
         raise _NotTraceableError
     code, defaults = function.__code__, function.__defaults__
     if not is_plain(defaults):
         raise _NotTraceableError
     cells = dict(zip(code.co_freevars, function.__closure__ or (), strict=True))
+    # A function's code and defaults can be replaced, so they are compared like the values that it reads.
     found = [code, defaults]
     for name in _names(code):
         if name in cells:
@@ -154,6 +158,8 @@ class Traced:
         if not is_traceable(self._function):
             return None
         read = outside(self._function)
+        # Global names may have been bound anew since the last block, and the expressions have the old values
+        # in them. Identity is compared, as 1 and 1.0 are equal but give other dtypes.
         if len(read) != len(self._read) or any(a is not b for a, b in zip(read, self._read, strict=True)):
             self._known, self._read = {}, read
         # Blocks at the ends of an axis may have no neighbour, and so differ in more than their shape.

@@ -51,6 +51,7 @@ class Ufunc:
         return self._ufunc.outer(first, second, **settings)
 
     def __getattr__(self, name: str) -> Any:
+        # copy and pickle look for attributes before `_ufunc` is set, which would recurse without end.
         if name.startswith("_"):
             raise AttributeError(name)
         return getattr(self._ufunc, name)

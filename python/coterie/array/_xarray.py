@@ -92,4 +92,5 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
             return da.store(sources, targets, **settings)
         from dask.delayed import delayed  # noqa: PLC0415 - xarray needs it, too, to write a file later
 
+        # xarray goes on with the result as a delayed object of Dask.
         return delayed(da.compute)(da.store(sources, targets, **settings))

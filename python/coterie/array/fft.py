@@ -59,9 +59,12 @@ def _lines(
     """Transform lines along one axis, cut off or filled with zeros to `length`."""
     if length is None:
         length = a._known()[axis]
+        # Half a spectrum does not tell whether the line had an odd length. Like NumPy, this assumes an even
+        # one.
         length = 2 * (length - 1) if kind in _FROM_HALF else length
     if length < 1:
         raise ValueError(f"Invalid number of FFT data points ({length}) specified.")
+    # The functions of scipy.fftpack have no such argument.
     more = {} if norm is None else {"norm": norm}
 
     def transform(block: Any, n: int = length) -> Any:
@@ -152,6 +155,7 @@ def fft_wrap(
     found = line if one == kind else box
     found.__name__ = found.__qualname__ = kind
     found.__doc__ = f"Do what :func:`numpy.fft.{kind}` does, later.\n\n>>> found = da.fft.{kind}(da.ones((4, 4), chunks=2))"
+    # Only NumPy's own functions are registered, so that a user's wrapper changes nothing for other code.
     return like(fft_func)(found) if home is np.fft else found
 
 
@@ -199,6 +203,7 @@ def rfftfreq(
 def _shifted(x: Any, axes: Any, sign: int) -> Array:
     x = elementwise.asarray(x)
     places = reductions.axes_of(axes, x.ndim)
+    # For an odd length, the shift back is not the same as a second shift forward.
     return roll(x, [sign * (x._known()[one] // 2) for one in places], places)
 
 

@@ -61,6 +61,7 @@ def imread(
     def call(block: tuple[int, ...], _blocks: Any, /) -> Any:
         return image(names[block[0]])[None]
 
+    # The first image is read at once, since only it tells the shape and the dtype.
     first = image(names[0])
     chunks = [(1,) * len(names), *((length,) for length in first.shape)]
     return call_blocks(call, "imread", [], range(first.ndim + 1), chunks, first.dtype)

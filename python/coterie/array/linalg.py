@@ -87,6 +87,8 @@ def _results(
 
     A single array may have many matrices, which are computed piece by piece. The shapes are those for one matrix.
     """
+    # A call of the engine has a single result. So all results are packed into one row and cut out again, and
+    # the factorization runs once. They share a dtype, which is why callers take `.real` of some.
     sizes = [math.prod(shape) for shape in shapes]
     dtype = np.result_type(*(array.dtype for array in arrays))
     ahead = arrays[0].shape[:-2]
@@ -131,6 +133,7 @@ def _lapack(name: str, *matrices: Any, **settings: Any) -> list[Any]:
 
 def _in_place(function: Callable[..., Any], name: str, *matrices: Array) -> Array:
     """Return the last of some matrices after a function has overwritten it."""
+    # LAPACK has nothing below single precision.
     dtype = np.result_type(*(one.dtype for one in matrices), np.float32)
     # LAPACK works in place only on columns that lie together in memory, which are the rows of the transpose.
     turned = [elementwise.astype(one, dtype).T for one in matrices]
@@ -180,6 +183,8 @@ def _factors(a: Array) -> tuple[Callable[[Array | None], Array], Array]:
     """Factorize a matrix. Return a function that returns Q, or its product with a matrix, and R."""
     rows, columns = a._known()[-2:]
     least = min(rows, columns)
+    # With at least four times as many rows as columns, a piece's triangle has at most a quarter of its rows,
+    # so the recursion below ends after a few levels.
     height = max(_PIECE // max(columns, 1), 4 * columns)
     if rows <= height or a.ndim > 2:
         q, r = _results(np.linalg.qr, "qr", [a], [(rows, least), (least, columns)])
@@ -195,12 +200,15 @@ def _factors(a: Array) -> tuple[Callable[[Array | None], Array], Array]:
 
     def product(piece: Any, inner: Any) -> Any:
         with one_thread:
+            # The piece is factorized a second time, because keeping its Q would take as much memory as the
+            # matrix.
             return np.linalg.qr(piece)[0] @ inner
 
     triangles = map_blocks(triangle, pieces, dtype=a.dtype, chunks=(heights, (columns,)))
     inner_times, r = _factors(triangles)
 
     def times(right: Array | None) -> Array:
+        # The small factors are multiplied first, which saves a pass over the tall one.
         inner = inner_times(right).rechunk((heights, -1))
         chunks = pieces.chunks[0], inner.shape[1:]
         found = map_blocks(product, pieces, inner, dtype=a.dtype, chunks=chunks)
@@ -258,13 +266,17 @@ def svd(a: Any, coerce_signs: bool = True, full_matrices: bool = False) -> _SVDR
     elif a.ndim > 2:
         u, s, v = _results(decompose, "svd", [a], [(rows, least), (least,), (least, columns)])
     elif rows < columns:
+        # The transpose is tall, and can be factorized piece by piece.
         right, s, left = svd(a.T, coerce_signs=False)
         u, v = left.T, right.T
     else:
         times, r = _factors(a)
+        # A = QR has the singular values and right vectors of the small R, and Q turns R's left vectors into
+        # its own.
         u, s, v = _results(decompose, "svd", [r], [(least, least), (least,), (least, columns)])
         u = times(u)
     if coerce_signs:
+        # A pair of singular vectors is determined only up to a common sign.
         signs = elementwise.where(v.sum(axis=-1).real >= 0, 1, -1).astype(s.real.dtype)
         # Further columns of a square `u` have no row in `v`.
         more = zeros((*signs.shape[:-1], u.shape[-1] - least), signs.dtype) + 1
@@ -313,6 +325,7 @@ def svd_compressed(
         raise ValueError(f"iterator must be 'power' or 'QR', not {iterator!r}")
     a = _matrix(a)
     rows, columns = a._known()
+    # The least size of 20 is dask's.
     size = min(max(20, k + n_oversamples), rows, columns)
 
     def kept(vectors: Array) -> Array:
@@ -347,6 +360,7 @@ def lu(a: Any) -> tuple[Array, Array, Array]:
 
     def factorize(block: Any) -> Any:
         block[:, :size], swaps = _lapack("getrf", block[:, :size], overwrite_a=True)
+        # LAPACK returns the rows that it has exchanged, one after the other, and not the permutation.
         order = list(range(size))
         for row, other in enumerate(swaps):
             order[row], order[other] = order[other], order[row]
@@ -405,6 +419,7 @@ def _each_system(function: Callable[..., Any], name: str, a: Array, b: Array) ->
     if b.ndim == 1:
         return _each_system(function, name, a, b[:, None])[..., 0]
     ahead, size = np.broadcast_shapes(a.shape[:-2], b.shape[:-2]), a.shape[-1]
+    # _results() cuts only a single array into pieces, so each matrix is joined with its right-hand side.
     both = concatenate([elementwise.broadcast(one, (*ahead, *one.shape[-2:])) for one in (a, b)], -1)
     return _result(lambda both: function(both[..., :size], both[..., size:]), name, [both], b.shape[-2:])
 
@@ -516,7 +531,9 @@ def lstsq(a: Any, b: Any) -> tuple[Array, Array, Array, Array]:
     rows, columns = a._known()
     if b.ndim not in (1, 2) or b._known()[0] != rows:
         raise ValueError(f"a right-hand side of shape {b.shape} does not fit a matrix of shape {a.shape}")
+    # With A = QR, the problem becomes Rx = Qᴴb, which is small however many rows A has.
     q, r = qr(a)
+    # This is NumPy's default for `a`. For R, which has fewer rows, NumPy would choose a smaller one.
     limit = np.finfo(a.dtype).eps * max(rows, columns)
 
     def find(r: Any, b: Any) -> Any:
@@ -560,6 +577,7 @@ def norm(x: Any, ord: Any = None, axis: Any = None, keepdims: bool = False) -> A
         return found if keepdims else found.squeeze(axes)
     if ord not in (2, -2, "nuc"):
         raise ValueError("Invalid norm order for matrices.")
+    # Singular values come in descending order, so the norms 2 and -2 are the first and the last one.
     values = svdvals(moveaxis(x, axes, (-2, -1)))
     found = values.sum(axis=-1) if ord == "nuc" else values[..., 0 if ord == 2 else -1]
     return found[tuple(None if one in axes else slice(None) for one in range(x.ndim))] if keepdims else found
@@ -625,6 +643,7 @@ def matrix_power(x: Any, n: int, /) -> Array:
     x = elementwise.asarray(x)
     _matrix(x, is_square=True, several=True)
     factor = inv(x) if n < 0 else x
+    # Repeated squaring. The last square is never used, but costs nothing, as it is never computed.
     found = None
     for digit in reversed(f"{abs(n):b}"):
         if digit == "1":

@@ -52,6 +52,7 @@ def _fill_value(value: Any, dtype: np.dtype[Any]) -> Any:
         return None
     if np.ndim(value):
         raise ValueError("fill_value must be a single value, not an array")
+    # NumPy's setter converts the value, and raises its own errors.
     found = np.ma.MaskedArray(np.empty(0, dtype))
     found.fill_value = value.compute() if isinstance(value, Array) else value
     return found.fill_value
@@ -60,6 +61,7 @@ def _fill_value(value: Any, dtype: np.dtype[Any]) -> Any:
 def _is_alike(one: Array, other: Array) -> bool:
     """Whether two arrays may have the same shape. Unknown lengths are compared when they are computed."""
     lengths = zip(one.shape, other.shape, strict=False)
+    # The sum is nan if either length is unknown.
     return one.ndim == other.ndim and all(a == b or math.isnan(a + b) for a, b in lengths)
 
 
@@ -164,6 +166,7 @@ def masked_values(x: Any, value: Any, rtol: float = 1e-5, atol: float = 1e-8, sh
     np.float64(1.0)
     """
     x = elementwise.asarray(x)
+    # As in NumPy, integers are compared exactly, whatever the tolerances are.
     is_exact = x.dtype.kind not in "fc"
     found = x == _single(value) if is_exact else elementwise.isclose(x, _single(value), rtol, atol)
     return _with_mask(found, x, value)

@@ -136,6 +136,7 @@ class Generator:
 
     def _draw(self, law: str, size: Any, chunks: Any, bound: int = 0) -> Array:
         shape = _shape(size)
+        # Each array gets a stream of its own when it is built, so computing it twice gives the same numbers.
         drawn = ArrayNode.random(list(shape), law, bound, self._seed, next(self._draws))
         kind = np.dtype(np.uint64 if law == "integers" else float)
         return from_node(drawn, _chunks.normalize(chunks, shape, kind), kind)
@@ -193,6 +194,7 @@ class Generator:
         drawn = self._draw("integers", size, chunks, bound)
         if dtype.kind == "b":
             return astype(drawn + np.uint64(low), bool)
+        # The offset from `low` may not fit a signed dtype, but it wraps around, and the sum wraps back.
         return astype(drawn, dtype) + dtype.type(low)
 
     def choice(
@@ -223,6 +225,7 @@ class Generator:
         self, length: int, shape: tuple[int, ...], replace: bool, p: Any, shuffle: bool, chunks: Any
     ) -> Array:
         """Draw indices for :meth:`choice` that NumPy has to draw together."""
+        # The number is taken now and not in `pick`, so that each computation of the array draws the same.
         draw, count = next(self._draws), math.prod(shape)
         if not replace and count > length:
             raise ValueError("Cannot take a larger sample than population when replace is False")
@@ -247,6 +250,7 @@ class Generator:
 
     def _numpy(self, block: tuple[int, ...], draw: int | None = None) -> np.random.Generator:
         number = next(self._draws) if draw is None else draw
+        # Each block has an independent stream, so blocks can be drawn in any order and on any thread.
         return np.random.default_rng(np.random.SeedSequence((self._seed, number), spawn_key=block))
 
     def _other(
@@ -255,6 +259,7 @@ class Generator:
         """Draw from a distribution with NumPy, in blocks that depend only on the shape."""
         inner: tuple[int, ...] = ()
         arrays: list[Array] = []
+        # These distributions draw a vector for each element, so one parameter's length becomes a last axis.
         if name.startswith("multi"):
             parameters = tuple(np.asarray(one)[()] for one in parameters)
             inner, shape = (len(parameters[0 if name.endswith("hypergeometric") else 1]),), _shape(size)
@@ -265,6 +270,8 @@ class Generator:
         if not arrays:
             # This raises NumPy's errors for the parameters now, and not when the array is computed.
             getattr(np.random.default_rng(0), name)(*parameters, size=1, **more)
+        # The blocks follow from the shape alone. If they were the chunks, other chunks would give other
+        # numbers.
         cuts: list[list[int]] = []
         left = max(math.prod(shape) // _BLOCK, 1)
         for length in shape:

@@ -67,6 +67,7 @@ class _Sample:
         self.x = a.astype(float, casting="same_kind")
         if nan_policy == "raise":
             self.x = _checked(self.x, self.x == self.x, "The input contains nan values")
+        # Only nan differs from itself.
         self._kept = self.x == self.x if nan_policy == "omit" else True
         self.count = self.sum(np.ones_like(self.x))
         self.mean = self.sum(self.x) / self.count
@@ -185,6 +186,7 @@ def kurtosis(
 
 
 def _skew_score(sample: _Sample) -> Any:
+    # As in SciPy, the test needs at least 8 observations.
     n = where(sample.count < 8, np.nan, sample.count)
     y = sample.standardized(3) * ((n + 1) * (n + 3) / (6 * (n - 2))) ** 0.5
     beta = 3 * (n**2 + 27 * n - 70) * (n + 1) * (n + 3) / ((n - 2) * (n + 5) * (n + 7) * (n + 9))
@@ -194,6 +196,7 @@ def _skew_score(sample: _Sample) -> Any:
 
 
 def _kurtosis_score(sample: _Sample) -> Any:
+    # As in SciPy, the test needs at least 5 observations.
     n = where(sample.count < 5, np.nan, sample.count)
     variance = 24 * n * (n - 2) * (n - 3) / ((n + 1) ** 2 * (n + 3) * (n + 5))
     x = (sample.standardized(4) - 3 * (n - 1) / (n + 1)) / variance**0.5
@@ -295,6 +298,7 @@ def ttest_rel(
     >>> da.stats.ttest_rel(da.arange(5.0), da.arange(5.0)[::-1]).pvalue.compute()
     np.float64(1.0)
     """
+    # The differences of integers could wrap around.
     a, b = (
         one if one.dtype.kind == "f" else one.astype(float, casting="same_kind")
         for one in map(asarray, (a, b))
@@ -326,6 +330,7 @@ def ttest_ind(
     else:
         parts = [each.moment(2) / (each.count - 1) for each in both]
         variance = sum(parts)
+        # The Welch–Satterthwaite equation gives the degrees of freedom.
         free = variance**2 / (parts[0] ** 2 / (one.count - 1) + parts[1] ** 2 / (other.count - 1))
         free = where(variance == 0, 1, free)  # then any number gives the same probability
     t = (one.mean - other.mean) / variance**0.5

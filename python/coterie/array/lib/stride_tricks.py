@@ -82,5 +82,6 @@ def sliding_window_view(
     order = [*range(x.ndim, x.ndim + len(lengths)), *range(x.ndim)]
     found = found.view([*shape, *lengths], [(axis, 0, 1) for axis in order])
     result = from_node(found, chunks, x.dtype)
+    # A reduction over the windows finds the array here, and need not build them.
     result._windows = x.copy(), windows
     return result
