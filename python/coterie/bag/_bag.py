@@ -77,6 +77,7 @@ class Item(Lazy):
 
     def to_delayed(self) -> Any:
         """Return a `dask.delayed` object that computes the value."""
+        # Dask runs this in a worker of its own, which should not start another pool.
         return _delayed()(self.compute)(scheduler="sync")
 
     @staticmethod
@@ -147,6 +148,7 @@ class Bag(Lazy):
     """
 
     def __init__(self, expressions: Iterable[Any]) -> None:
+        # Only calls with this mark give elements that can be stored, so only these may become shared tasks.
         self._expressions = tuple(
             part._replace(is_partition=True) if type(part) is Call and not part.is_partition else part
             for part in expressions
@@ -232,6 +234,7 @@ class Bag(Lazy):
         """Keep each element with a probability. The same bag always has the same sample."""
         if not 0 <= prob <= 1:
             raise ValueError(f"a probability is between 0 and 1, not {prob}")
+        # The seeds are drawn now and not in the workers, so each computation has the same sample.
         state = random_state if isinstance(random_state, random.Random) else random.Random(random_state)  # noqa: S311
         return type(self)(call(each.sampled, part, prob, state.getrandbits(64)) for part in self._expressions)
 
@@ -259,6 +262,7 @@ class Bag(Lazy):
             raise ConfigError(
                 "call skip_errors after map, filter, pluck or flatten, and before groupby, sort and the like"
             )
+        # Each partition counts under a number of its own, so that computing it twice does not count twice.
         return type(self)(
             _skipping(part, each.Skips(errors or (Exception,), next(_numbers))) for part in self._expressions
         )
@@ -313,6 +317,8 @@ class Bag(Lazy):
         shares = [max(1, -(-length // size)) for length in lengths]
         parts: list[list[Any]] = []
         room = 0.0
+        # Large partitions are divided first. Then neighbours are joined while they fit, which keeps the order
+        # of the elements.
         for length, share, pieces in zip(lengths, shares, bag._divided(shares), strict=True):
             for piece in pieces:
                 if length / share > room or not parts:
@@ -340,6 +346,8 @@ class Bag(Lazy):
             return type(self)([call(itertools.islice, call(joined, *parts), k)])
         found: tuple[Any, ...] = ()
         with running() as run:
+            # One partition at a time, and lazily within it, so that a few elements of a large bag cost
+            # little.
             for part in parts:
                 if len(found) < k:
                     first = call(concrete, call(itertools.islice, part, k - len(found)))
@@ -383,6 +391,8 @@ class Bag(Lazy):
         """Do the same, but give `function` the partition as an iterator."""
         if not (isinstance(out_type, type) and issubclass(out_type, Lazy)):
             raise TypeError(f"out_type must be Bag or Item, not {out_type!r}")
+        # An empty partition yields no result, so functions such as min() never see one. Only if all are empty
+        # is `function` called without elements, for its result or its error.
         parts = [once(call(each.reduced, function, part)) for part in self._expressions]
         parts = _tree(parts, split_every, functools.partial(call, each.merged_results, aggregate))
         result = call(each.only, call(each.merged_results, aggregate, *parts, empty=function))
@@ -457,6 +467,7 @@ class Bag(Lazy):
 
     def topk(self, k: int, key: Any = None, split_every: int | None = None) -> Bag:
         """Return the `k` largest elements, the largest first; `key` is a function, or what to take from each element."""
+        # As in dask, a key function with several parameters gets the items of each element.
         if callable(key) and each.takes_several(key):
             key = functools.partial(each.unpacked, key)
         key = key if key is None else each.key_function(key)
@@ -471,6 +482,8 @@ class Bag(Lazy):
     def accumulate(self, binop: Function, initial: Any = MISSING) -> Self:
         """Return the running totals, with a function of two arguments, as `itertools.accumulate` does."""
         start = () if initial is MISSING else (initial,)
+        # Each total needs the one before it, so a single task goes through all partitions, which are computed
+        # in parallel.
         task = Task(call(each.accumulated, binop, start, *map(once, self._expressions)), self.npartitions)
         return type(self)(Piece(task, place) for place in range(self.npartitions))
 
@@ -490,6 +503,8 @@ class Bag(Lazy):
 
     def distinct(self, key: Any = None, npartitions: int = 1) -> Bag:
         """Return the elements without repeated ones; with `key` the first element of each key."""
+        # Values are merged in the order of their partitions, so the first one is the first element of its
+        # key.
         add = functools.partial(keys.add_first, key if key is None else each.key_function(key))
         return self._chained(keys.combined, add)._by_key(operator.itemgetter(0), None, npartitions).pluck(1)
 
@@ -531,6 +546,7 @@ class Bag(Lazy):
         >>> bag.from_sequence([("a", 1), ("b", 2), ("a", 3)]).reduce_by_key(add).compute()
         [('a', 4), ('b', 2)]
         """
+        # keys.combined() and keys.merged() recognize the functions for sums, and run them in compiled code.
         add: keys.Add = keys.add_up if func is operator.add else functools.partial(keys.add_values, func)
         merge: keys.Merge = keys.total if func is operator.add else functools.partial(each.folded, func, ())
         return self._chained(keys.combined, add, are_pairs=True)._by_key(merge, None, npartitions)
@@ -565,12 +581,14 @@ class Bag(Lazy):
         """Merge the values that the partitions of a bag of pairs have for the same keys."""
         if _positive(npartitions, "npartitions") > 1:
             return self._shuffled(merge, npartitions)
+        # A single partition needs no shuffle: the partitions' results are merged in a tree.
         parts = [once(part) for part in self._expressions]
         parts = _tree(parts, split_every, functools.partial(call, keys.merged, merge))
         return Bag([call(keys.merged, merge, *parts)])
 
     def _shuffled(self, merge: keys.Merge, count: int) -> Bag:
         """Bring the pairs of each key to one of `count` partitions, and merge their values."""
+        # Each partition writes a stream for each new one, which then reads its stream of all of them.
         tasks = [Task(call(keys.scatter, part, count), count) for part in self._expressions]
         return Bag(
             call(keys.gather, merge, *(Piece(task, place) for task in tasks)) for place in range(count)
@@ -610,9 +628,12 @@ class Bag(Lazy):
         others = mine if on_other is None else each.key_function(on_other)
         if not isinstance(other, Bag):
             other = Bag([_node(other if hasattr(other, "dask") else list(other))])
+        # A broadcast join: each partition looks its elements up in the whole of `other`. It cannot serve
+        # right and outer joins, since no partition knows which of those elements found no partner anywhere.
         if other.npartitions == 1 and how in ("inner", "left"):
             table = once(other._expressions[0])
             return self._chained(keys.looked_up, table, others, mine, keeps=how == "left")
+        # A shuffle join: both bags go into one shuffle, with a mark on each element for its side.
         sides = concat([other._chained(keys.sided, 0, others), self._chained(keys.sided, 1, mine)])
         groups = sides._shuffled(keys.whole, max(self.npartitions, other.npartitions))
         return groups._chained(
@@ -637,6 +658,8 @@ class Bag(Lazy):
         count = self._count(npartitions)
         if count == self.npartitions == 1:
             return self._chained(each.ordered, key, reverse)
+        # A sample sort: samples of the sorted partitions give the bounds of the new ones. Equal keys go to
+        # the same new partition, in the order of the old ones, and sorted() is stable, so the whole sort is.
         parts = [once(call(each.ordered, key, reverse, part)) for part in self._expressions]
         samples = [once(call(each.sample, key, part)) for part in parts]
         cuts = once(call(each.cuts, count, *samples))
@@ -729,6 +752,7 @@ def _skipping(expression: Any, skips: each.Skips) -> Any:
         found = found._replace(function=each.decoded)
     if found.function not in each.SKIPPING:
         return found
+    # An earlier skip_errors() still applies, so its errors are kept.
     before = found.kwds.get("skips", each.NONE).errors
     return found._replace(kwds={**found.kwds, "skips": each.Skips((*before, *skips.errors), skips.number)})
 
@@ -797,6 +821,7 @@ def compute(*args: Any, **settings: Unpack[Settings]) -> tuple[Any, ...]:
     """
     args = tuple(Item.from_delayed(arg) if hasattr(arg, "__dask_graph__") else arg for arg in args)
     wanted = [
+        # Results have to be pickled, and iterators cannot be. A list is data of this process already.
         part if type(part) is list or isinstance(arg, Item) else call(concrete, part)
         for arg in args
         if isinstance(arg, Lazy)
@@ -824,6 +849,8 @@ def map_bags(func: Function, /, *args: Any, **kwargs: Any) -> Bag:
     [1, 2, 4, 8]
     """
     places = [place for place, arg in [*enumerate(args), *kwargs.items()] if isinstance(arg, Bag)]
+    # With a single bag in first place, the built-in map() calls the function without a Python frame in
+    # between.
     if places == [0]:
         more = [call(itertools.repeat, _node(arg)) for arg in args[1:]]
         function = _partial(func, kwargs)
@@ -942,6 +969,7 @@ def _positive(value: int, name: str) -> int:
 
 def _cuts(length: int, count: int) -> list[int]:
     """Return where to cut elements into `count` parts of the same length, or one less."""
+    # -(-a // b) is a / b rounded up.
     return [-(-length * place // count) for place in range(count + 1)]
 
 

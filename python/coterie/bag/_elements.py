@@ -38,6 +38,7 @@ def mapped(
     """Apply a function to each element. Leave out elements for which it raises one of the errors in `skips`."""
     if skips.errors:
         return starmapped(function, zip(elements, *more, strict=False), skips)
+    # Lines of files collect the functions that compiled code can do, and run none of them yet.
     known = elements.then(function) if isinstance(elements, Lines) and not more else None
     return known or _applied(map, function, elements, *more)
 
@@ -59,6 +60,8 @@ def _applied(
 
     They take a StopIteration of the function for the end of the elements. Here it is an error.
     """
+    # end() runs only if the input was really exhausted. If check() finds that it has not run, it was the
+    # function that ended the iteration.
     ends: list[bool] = []
 
     def end() -> Iterator[Any]:
@@ -147,6 +150,7 @@ def decoded(*texts: Text, skips: Skips) -> Iterator[Any]:
         if text.errors != "strict":
             yield from lines(text)
             continue
+        # A decoder that has raised an error cannot go on to the next line, so wrong bytes are marked instead.
         for line in lines(text._replace(errors="coterie.mark")):
             if _UNDECODED in (line[0] if text.with_path else line):
                 skip(UnicodeError("the line has bytes that are not in the file's encoding"), skips.number)
@@ -160,6 +164,7 @@ SKIPPING = (mapped, mapped_together, starmapped, filtered, flattened, decoded)
 
 def getter(key: Any, *default: Any) -> Function:
     """Return the function that takes an item from an element, or a tuple of items if `key` is a list."""
+    # itemgetter() of a single key returns the item, and not a tuple of it.
     if not default and isinstance(key, list) and len(key) > 1 and list not in map(type, key):
         return itemgetter(*key)
     if default or isinstance(key, list):
@@ -200,6 +205,7 @@ def unpacked(function: Function, element: Any) -> Any:
 
 def check_pair(element: Any) -> None:
     """Refuse what Python would unpack like a pair, although it is none."""
+    # A dict of two fields, or a text of two letters, would be unpacked without an error.
     if type(element) is not list and isinstance(element, (Mapping, AbstractSet, str, bytes)):
         raise TypeError(
             f"pairs of a key and a value are needed, not a {type(element).__name__} such as {reprlib.repr(element)}: "
@@ -235,6 +241,7 @@ def zipped(*parts: Iterable[Any]) -> Iterator[tuple[Any, ...]]:
     try:
         yield from zip(*parts, strict=True)
     except ValueError as error:
+        # Users' functions run while the parts are read, and their errors must pass unchanged.
         if not str(error).startswith("zip() argument"):
             raise
         raise ValueError(
@@ -259,6 +266,7 @@ def halved(part: Iterable[Any], count: int) -> Iterator[list[Any]]:
 def accumulated(function: Function, initial: tuple[Any, ...], *parts: Iterable[Any]) -> Iterator[list[Any]]:
     """Yield the running totals in each partition; the first one begins with the initial value, if there is one."""
     found = list(initial)
+    # The total is a tuple of one value or of none, since None may be a value.
     total = initial
     for part in parts:
         for element in part:
@@ -279,6 +287,7 @@ def ordered(key: Function | None, reverse: bool, part: Iterable[Any]) -> list[An
 def sample(key: Function | None, part: Iterable[Any]) -> list[Any]:
     """Return the keys of some elements of a sorted partition."""
     elements = list(part)
+    # The step is rounded up, so there are at most 100 keys, evenly spaced.
     return [
         element if key is None else key(element) for element in elements[:: -(-len(elements) // 100) or 1]
     ]
@@ -337,6 +346,7 @@ def only(part: Iterable[Any]) -> Any:
 
 def length(part: Iterable[Any]) -> int:
     """Return the number of elements."""
+    # A deque without room consumes the elements without a loop in Python, and keeps none of them.
     numbers = itertools.count()
     deque(zip(part, numbers), maxlen=0)  # noqa: B905 - `zip` takes a number only for an element
     return next(numbers)
@@ -375,6 +385,7 @@ def all_moments(parts: Sequence[Moments]) -> Moments:
     """Merge the moments of partitions."""
     base, count, total, squares = parts[0]
     for other, more, apart, apart_squares in parts[1:]:
+        # The sums of this partition are moved to the base of the first one: (d + s)² = d² + 2ds + s².
         shift = other - base
         count += more
         total += apart + more * shift
@@ -395,6 +406,7 @@ def mean(found: Moments) -> Any:
     base, count, total, _ = found
     if not count:
         raise ValueError("an empty bag has no mean")
+    # The only division comes last, so the sums of integers stay exact until then.
     return (base * count + total) / count
 
 

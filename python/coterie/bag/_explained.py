@@ -30,6 +30,7 @@ def _text(expression: Any) -> str:
         return _text(args[0])
     inputs = [arg for arg in args if isinstance(arg, (Call, Piece, Stored))]
     own = ", ".join(filter(None, map(_name, [arg for arg in (*args, *kwds.values()) if callable(arg)])))
+    # Inputs with the same description, such as the results of many partitions, are named once.
     before = " + ".join(dict.fromkeys(map(_text, inputs)))
     return f"{before}{' → ' * bool(before)}{function.__name__}{f'({own})' * bool(own)}"
 

@@ -144,6 +144,8 @@ def cut(text: Text, size: int) -> list[Text]:
     if any(delimiter.startswith(delimiter[at:]) for at in range(1, len(delimiter))):
         return [text._replace(end=length)]  # in $$$$ only the start of the file tells which $$ ends a line
     starts = range(0, max(length, 1), max(size, 1))
+    # The cuts are plain offsets. Each worker moves both of its own on to the next start of a line, so
+    # neighbours agree without anyone reading the file now.
     return [text._replace(start=start, end=min(start + starts.step, length)) for start in starts]
 
 
@@ -151,10 +153,13 @@ def _is_cuttable(text: Text) -> bool:
     """Return whether each line can be read alone: the file is not compressed, and the end of a line is always the same."""
     with text.open() as file, open(text.path, "rb") as raw:  # noqa: PTH123 - a str
         start = raw.read(4)
+        # A compressed file is opened as an object of its decompressor.
         if type(file) is not type(raw):
             return False
     encoding = _encoding(text, start)
     return (
+        # A line end has to be the single byte 10. The difference of both lengths leaves out a byte-order
+        # mark.
         "\n".encode(encoding).endswith(b"\n")
         and len("\n\n".encode(encoding)) - len("\n".encode(encoding)) == 1
     )
@@ -180,6 +185,7 @@ def _lines(text: Text) -> Iterator[Any]:
     with text.open() as whole:
         file, encoding = _part(text, whole)
         delimiter = text.delimiter
+        # TextIOWrapper splits only at these.
         is_usual = delimiter in (None, "", "\r", "\n", "\r\n")
         numbers = itertools.count(1)
         here.place = counted(text, numbers)
@@ -190,6 +196,7 @@ def _lines(text: Text) -> Iterator[Any]:
             try:
                 yield from ((line, text.path) for line in found) if text.with_path else found
             except UnicodeDecodeError as error:
+                # The decoder reads ahead, so the count of lines does not say where the wrong bytes are.
                 here.place = lambda: _broken(text, encoding)
                 error.add_note("Set encoding=, or errors='replace'.")
                 raise
@@ -209,6 +216,7 @@ def blocks(text: Text, size: int) -> Iterator[bytes | None]:
         if not is_plain or codecs.lookup(encoding).name != "utf-8":
             yield None
             return
+        # The unfinished line is kept in pieces, so that a very long one is not copied again for each read.
         rest: list[bytes] = []
         while data := file.read(size):
             end = data.rfind(b"\n") + 1
@@ -237,6 +245,7 @@ def _next_line(file: IO[bytes], at: int, delimiter: bytes) -> int:
     """Return where the first line begins that does not begin before `at`."""
     if at == 0:
         return 0
+    # A line begins exactly at `at` if the delimiter ends there.
     at = max(0, at - len(delimiter))
     before = b""
     while True:
@@ -248,6 +257,7 @@ def _next_line(file: IO[bytes], at: int, delimiter: bytes) -> int:
         if len(data) == len(before):
             return at
         at += len(data) - len(before)
+        # A delimiter of several bytes may lie across two reads.
         before = data[max(0, len(data) - len(delimiter) + 1) :]
 
 
@@ -264,6 +274,7 @@ def _divided(file: Any, delimiter: str) -> Iterator[str]:
 
 def _place(text: Text, line: int) -> str:
     """Say which line was read last; `line` counts from the start of the part."""
+    # The lines of earlier parts are counted only now, when a message needs them.
     if text.start:
         with contextlib.suppress(OSError), text.open() as file:
             left = _next_line(file, text.start, text.line_end)
@@ -313,6 +324,7 @@ def name_files(path: Any, count: int, name_function: Callable[[int], str] | None
     for folder in {Path(path).parent for path in paths}:
         folder.mkdir(parents=True, exist_ok=True)
     start, end = pattern.split("*")
+    # An earlier run with more partitions leaves files that this one would not replace.
     there = glob.glob(f"{glob.escape(start)}[0-9]*{glob.escape(end)}")  # noqa: PTH207 - a str
     old = sorted(
         path for path in there if path[len(start) : len(path) - len(end)].isdigit() and path not in paths
@@ -336,6 +348,8 @@ def write(
     if compression == "infer":
         compression = _ENDINGS.get(Path(path).suffix)
     is_remote = "://" in path
+    # The draft lies beside the file, so renaming it is atomic. The process id keeps workers apart that write
+    # the same partition.
     draft = path if is_remote else f"{path}.{os.getpid()}.unfinished"
     try:
         with contextlib.ExitStack() as stack:
@@ -347,6 +361,7 @@ def write(
                 out = stack.enter_context(io.TextIOWrapper(file, encoding, newline="\n"))
             end, before = (b"\n", b"") if encoding is None else ("\n", "")
             for element in elements:
+                # The line end goes before the next element, since it is not known which element is the last.
                 out.write(before)
                 out.write(element)
                 before = end

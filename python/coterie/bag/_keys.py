@@ -41,6 +41,7 @@ _PARTS = 256
 
 def check(key: Any, *, is_last_read: bool = False) -> None:
     """Refuse a key that is not equal to itself: its values would never come together."""
+    # Tuples compare their items by identity first, so one with NaN in it equals itself until it is pickled.
     if key != key or (isinstance(key, tuple) and any(part != part for part in key)):  # noqa: PLR0124 - that is NaN
         if not is_last_read:  # keys are checked after grouping, when other lines have been read
             here.place = None
@@ -62,6 +63,8 @@ def combined(add: Add, elements: Iterable[Any], *, are_pairs: bool = False) -> I
 def _combined(add: Add, elements: Iterable[Any], *, are_pairs: bool) -> Iterator[Pair]:
     iterator = iter(elements)
     groups: dict[Any, Any] = {}
+    # Elements are added in batches, so that the loop over them stays inside `add`. A key may then be yielded
+    # more than once, which is harmless, as the next step merges equal keys.
     for first in iterator:
         if are_pairs:
             check_pair(first)
@@ -77,16 +80,20 @@ def merged(merge: Merge, *parts: Stored) -> Iterable[Pair]:
     pairs = itertools.chain.from_iterable(parts)
     if merge not in (sum, total):
         return _merged(merge, _grouped(pairs))
+    # Counted words are merged in compiled code, without a Python object for each. Stored parts can be read
+    # again if there is anything else.
     words = merged_words(itertools.chain.from_iterable(part.batches() for part in parts))
     if words is not None:
         return Batched([words])
     totals: dict[Any, Any] = {}
+    # sum() starts from 0, whereas reduce_by_key() starts from the first value, which may be a text or a list.
     bag_sums(totals, pairs, from_zero=merge is sum)
     deque(map(check, totals), maxlen=0)
     return totals.items()
 
 
 def _merged(merge: Merge, groups: dict[Any, list[Any]]) -> Iterator[Pair]:
+    # Each group is dropped as soon as it is merged, so that its memory is free for the results.
     for key in list(groups):
         check(key)
         yield key, merge(groups.pop(key))
@@ -113,10 +120,14 @@ def _divided(pairs: Iterable[Pair], count: int, level: int, file: Spill | str | 
     path = None if file is None else str(file)
     for batch, learn in batches(pairs, here.budget // 32):
         parts = defaultdict[int, list[Pair]](list)
+        # Pairs are packed only the first time; those of a further level are packed already.
         for pair in batch if level else bag_packed(batch).items():
+            # With the level in the hash, keys that came to the same part are spread when it is divided again.
             parts[hash((place(pair[0]), level)) % count].append(pair)
         blobs = list(map(dump, parts.values()))
         learn(sum(map(len, blobs)))
+        # All parts of a batch are stored together: one by one, they might each be too small for the file, and
+        # pile up in memory.
         for part, extent in zip(parts, keep(path, blobs), strict=True):
             extents[part].append(extent)
     return [Stored(file, found) for found in extents]
@@ -126,6 +137,7 @@ def gather(merge: Merge, *parts: Stored, level: int = 0) -> Iterator[Pair]:
     """Merge the pairs of some keys. If they do not fit into memory, divide them further, and merge part by part."""
     size = sum(part.size for part in parts) * _GROWTH
     pairs = itertools.chain.from_iterable(parts)
+    # The levels are limited, because dividing does not help if a single key has most of the values.
     if size <= here.budget or level == _LEVELS:
         return _merged(lambda packed: merge(bag_unpacked(packed)), _grouped(pairs))
     count = min(size // here.budget + 2, _PARTS)
@@ -146,6 +158,7 @@ def place(key: Any) -> int:
 
 
 def _unknown(key: Any) -> int:
+    # A scalar of NumPy's equals the Python value that it stands for, so it has to get the same place.
     is_value = type(key).__module__ == "numpy" and hasattr(key, "item")
     return place(key.item()) if is_value else 0
 
@@ -203,6 +216,7 @@ def add_folded(
         if name in groups:
             groups[name] = function(groups[name], element)
         else:
+            # Each key gets a new initial value, as the function may change it.
             groups[name] = element if initial is None else function(initial(), element)
 
 
@@ -274,6 +288,7 @@ def paired(part: Iterable[Pair], *, keeps_mine: bool, keeps_others: bool) -> Ite
     """Yield the pairs of the elements on both sides that have the same key."""
     for _, elements in part:
         others, mine = ([element for side, element in elements if side == wanted] for wanted in (0, 1))
+        # A side without elements has a single None if the other side is kept, and otherwise gives no pairs.
         for element in mine or [None] * keeps_others:
             for other in others or [None] * keeps_mine:
                 yield other, element

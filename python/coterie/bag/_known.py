@@ -71,11 +71,13 @@ def merged_words(batches: Iterable[Iterable[Any]]) -> CountedWords | None:
 
 
 def _letter(step: Step) -> str:
+    # These objects show their arguments only to pickle.
     if type(step) in (itemgetter, methodcaller):
         reduced: Any = step.__reduce__()  # the function that makes it, and its arguments
         made, args = reduced
         if made is itemgetter:
             return "i" if all(type(key) is str for key in args) else "?"
+        # Bag.str makes methodcallers. One without arguments is the method of `str` itself.
         step = getattr(str, args[0], step) if made is methodcaller and len(args) == 1 else step
     try:
         return _LETTERS.get(step, "?")
@@ -92,6 +94,7 @@ class Lines:
     def then(self, step: Step) -> Lines | None:
         """Return what a further function makes of this; None if only Python can tell."""
         letters = self._letters + _letter(step)
+        # The steps so far have to be the beginning of a program that the compiled module has.
         if not _BEGUN.fullmatch(letters):
             return None
         return Lines(*self._texts, steps=(*self._steps, step), letters=letters)
@@ -126,8 +129,10 @@ class Lines:
                 yield list(counts.items())
             return
         blocks = itertools.chain((first,), blocks)
+        # Each call goes on where the last one has stopped reading `blocks`, until no words are left.
         while (found := _read(bag_words(blocks, _WORDS_MAX), text))[0]:
             if cases:
+                # All words are changed at once, as one text. Some become equal, so their counts are merged.
                 words = functools.reduce(lambda words, change: change(words), cases, found[0])
                 found = bag_merged_words([(words, found[1])])
             yield CountedWords(*found)
@@ -141,6 +146,7 @@ class Lines:
         if names is None or len(names) != (1 if counts else 2):
             return None
         blocks = (_unified(data) for text in self._texts for data in _files.blocks(text, 4 * _VALUES_BLOCK))
+        # The compiled function may give up midway, which would leave a file open.
         with contextlib.closing(blocks):
             return bag_json_sums(blocks, *names, most=most, skips_blank=self._letters.startswith("b"))
 
@@ -160,6 +166,8 @@ class Lines:
                 yield from itertools.compress(rows, numbers)
                 continue
             for row in itertools.compress(rows, numbers):
+                # No JSON value is bytes, so bytes stand for a line that only Python can read, or has to
+                # refuse.
                 if type(row) is not bytes:
                     yield row
                     continue

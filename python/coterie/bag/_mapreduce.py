@@ -79,10 +79,12 @@ def _bag(inputs: Any) -> Bag:
     if isinstance(inputs, Bag):
         return inputs
     if not isinstance(inputs, (str, os.PathLike)):
+        # An iterator would be used up by the search for paths.
         inputs = list(inputs)
         if not any(isinstance(one, (str, os.PathLike)) for one in inputs):
             return from_sequence(inputs)
     paths = _files.find(inputs)
     total = sum(os.path.getsize(path) for path in paths if "://" not in path)  # noqa: PTH202 - a str
+    # About four parts for each processor, so that none idles for long while the last part is read.
     size = min(max(total // (4 * cpus.available()), _PART[0]), _PART[1])
     return Bag(call(Lines, part) for path in paths for part in _files.cut(_files.Text(path), size))

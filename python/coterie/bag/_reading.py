@@ -115,6 +115,7 @@ def read_json(urlpath: _files.Paths, **settings: Any) -> Bag:
             raise TypeError(f"read_json has no {name}=: use read_text, and map(json.loads)")
     lines: Bag = read_text(urlpath, **settings)
     if delimiter := settings.get("linedelimiter"):
+        # The parser skips white space, but would refuse any other delimiter.
         lines = lines.map(methodcaller("removesuffix", delimiter))
     return lines.filter(str.strip).map(json.loads)
 
@@ -144,6 +145,7 @@ def read_csv(
     """
     _files.check_compression(compression)
     texts = [
+        # The empty delimiter is newline="", which the csv module needs for line ends within quoted fields.
         _files.Text(path, 0, None, encoding, errors, "", compression, storage_options)
         for path in _files.find(urlpath, storage_options)
     ]

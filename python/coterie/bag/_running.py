@@ -53,6 +53,7 @@ def running(**settings: Unpack[Settings]) -> Iterator[Run]:
         raise ConfigError(f"memory_limit must be 1 MiB or more, not {limit!r}")
     with _pool(settings) as pool:
         workers = 1 if pool is None else pool._processes
+        # Workers of a cluster cannot open this machine's temporary file, so their results travel in messages.
         run = Run(pool, max(1 << 20, memory // workers), shares_files=pool is None or pool._cluster is None)
         yield run
         run.warn()

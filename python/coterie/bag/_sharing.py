@@ -21,6 +21,8 @@ def shared(expressions: Iterable[Any]) -> list[Any]:
     """
     expressions = list(expressions)
     nodes, uses = _ordered(expressions)
+    # Calls go by id: they are tuples, whose hash would walk the whole expression and fail at a list or dict.
+    # `nodes` keeps them alive, so no id is reused.
     made: dict[int, Any] = {}
     depths: dict[int, int] = {}
 
@@ -36,6 +38,7 @@ def shared(expressions: Iterable[Any]) -> list[Any]:
         again = node.changed(new)
         depth = 1 + max((depths[id(arg)] for arg in _parts(node) if type(arg) is Call), default=0)
         if node.is_partition and (depth > _DEPTH or (uses[id(node)] > 1 and not _is_known(again))):
+            # A stored partition is a leaf, so the chain of calls begins anew.
             again, depth = once(again), 0
         made[id(node)], depths[id(node)] = again, depth
     return list(map(new, expressions))
@@ -49,6 +52,8 @@ def _ordered(expressions: list[Any]) -> tuple[list[Any], Counter[int]]:
     """Return the calls and tasks in expressions, each behind those that it needs, and how often each is needed."""
     found: list[Any] = []
     uses = Counter[int]()
+    # A stack replaces recursion, as a chain may be longer than Python's recursion limit. A node is pushed a
+    # second time, marked as complete, beneath its inputs.
     waiting = [(expression, False) for expression in expressions]
     while waiting:
         node, is_complete = waiting.pop()
@@ -72,4 +77,5 @@ def _is_known(expression: Any) -> bool:
         *others, source = source.args
         if any(type(other) is Call for other in others):
             return False
+    # Evaluating reads nothing here: these functions only return lazy iterables.
     return type(source) is Call and source.function is Lines and type(evaluate(expression)) is Lines

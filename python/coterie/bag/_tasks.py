@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 _Extent = bytes | tuple[int, int]
 # Pickles that are together shorter than this are not worth a file.
 _SMALL = 1 << 12
-# Linux writes less than twice as much at once.
+# Linux writes at most about 2 GiB in one call, so pickles of half that size or more stay in memory.
 _HUGE = 1 << 30
 # The size of the pickles that a stream is divided into.
 _PICKLE = 1 << 20
@@ -114,6 +114,7 @@ def evaluate(expression: Any) -> Any:
     if type(expression) is not Call:
         return expression
     function, args, kwds, _ = expression
+    # The parts are evaluated one by one as they are reached, so only one is in memory at a time.
     if function is joined:
         return itertools.chain.from_iterable(evaluate(arg) for arg in args)
     # No `map` here: it would take a StopIteration of a user's function for the end of the arguments.
@@ -184,6 +185,7 @@ def dump(thing: Any) -> bytes | memoryview:
 def keep(path: str | None, blobs: Sequence[bytes | memoryview]) -> list[_Extent]:
     """Store pickles, together and with one write to a file if they are large, and return where they are."""
     lengths = list(map(len, blobs))
+    # A huge write would be cut short, and in two writes another worker could come between them.
     if path is None or not _SMALL <= sum(lengths) < _HUGE:
         return list(map(bytes, blobs))
     starts = itertools.accumulate(lengths, initial=_append(path, b"".join(blobs)))
@@ -197,6 +199,8 @@ def _append(path: str, data: bytes) -> int:
     try:
         if os.write(file, data) < len(data):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))  # noqa: TRY301 - with the same remedy
+        # The descriptor is this call's own, so its offset is the end of this write, whatever others have
+        # appended since.
         return os.lseek(file, 0, os.SEEK_CUR) - len(data)
     except OSError as error:
         error.add_note("TMPDIR names the folder for temporary files: choose one with more room.")
@@ -214,6 +218,7 @@ def batches(elements: Iterable[Any], size: int) -> Iterator[tuple[Iterator[Any],
 
     def learn(length: int) -> None:
         nonlocal count
+        # The batch grows by at most a factor of 8, in case the first elements were unusually small.
         count = max(1, min(8 * count, count * size // max(1, length)))
 
     for first in iterator:
@@ -276,6 +281,7 @@ class Stored:
         self.file, self.extents = file, extents
 
     def __reduce__(self) -> tuple[Any, ...]:
+        # An open file cannot be pickled, so workers get its path. The original keeps the `Spill` open.
         return Stored, (None if self.file is None else str(self.file), self.extents)
 
     def __iter__(self) -> Iterator[Any]:
@@ -288,6 +294,7 @@ class Stored:
 
     def batches(self) -> Iterator[Iterable[Any]]:
         """Yield the elements as they are stored, many at a time."""
+        # The file is opened only if an extent lies in it: workers of a cluster have none.
         with contextlib.ExitStack() as stack:
             file = -1
             for extent in self.extents:
@@ -302,6 +309,7 @@ class Stored:
                 if len(data) != length:
                     raise OSError(f"{length} bytes of a temporary file are lost")
                 yield pickle.loads(data)
+                # Otherwise this pickle would stay in memory while the next one is read.
                 del data
 
 
@@ -312,6 +320,7 @@ class Spill:
         # Not /tmp, which may lie in memory.
         folder = os.environ.get("TMPDIR") or ("/var/tmp" if os.path.isdir("/var/tmp") else None)  # noqa: PTH112, S108 - quicker
         self._file: IO[bytes] = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115 - open as long as this object exists
+        # A file without a name is gone with the process, even if that is killed.
         self.path = f"/proc/{os.getpid()}/fd/{self._file.fileno()}"
         if not os.path.exists(self.path):  # noqa: PTH110 - not Linux: there it needs a name
             self._file = tempfile.NamedTemporaryFile(dir=folder)  # noqa: SIM115 - the same
@@ -379,6 +388,7 @@ class Run:
 
     def _finish(self, expressions: Iterable[Any]) -> None:
         """Run the tasks whose results these expressions need, after those that they need themselves."""
+        # A task may be on several levels. It runs on the deepest one, before everything that needs it.
         for tasks in reversed(list(steps(expressions))):
             due = [task for task in tasks if task not in self._done]
             found = self._values([call(store, task.expression) for task in due])
@@ -411,6 +421,7 @@ def steps(expressions: Iterable[Any]) -> Iterator[list[Task]]:
 def _share(expressions: list[Any]) -> tuple[tuple[Any, ...], list[Any]]:
     """Take the arguments that several expressions have out of them: functions, and large objects."""
     leaves = {id(leaf): leaf for leaf in _leaves(expressions)}
+    # An argument counts once for each expression. They go by id, since many cannot be hashed.
     seen = Counter(
         id(leaf) for expression in expressions for leaf in {id(x): x for x in _leaves([expression])}.values()
     )

@@ -57,11 +57,14 @@ class KMeans(
         if is_plain or self._does_not_support(X, algorithm=("lloyd",), verbose=(0,)):
             return super().fit(X, y, sample_weight)  # type: ignore[no-any-return]
         X, _, sample_weight = self._checked(X, None, sample_weight)
+        # However wide the rows are, the sample has about a hundred for each cluster at least.
         share = max(_SAMPLE // (X.shape[1] * X.itemsize), 100 * self.n_clusters) / max(len(X), 1)
+        # A row's number depends on its position alone, so the sample is the same for any chunks and engine.
         chance = random.default_rng(check_random_state(self.random_state).randint(1 << 31)).random(len(X))
         with self._rows(X, sample_weight, chance) as rows:
             sample, found = rows.total(_sample, share, merge=_joined_samples)
             super().fit(sample[0], None, *sample[1:])
+            # Otherwise the sample was all rows, and scikit-learn's result is final.
             if share < 1:
                 self._improve(rows, *found)
         self.labels_ = self.predict(X)
@@ -86,6 +89,7 @@ class KMeans(
         """
         is_given = not isinstance(self.init, str) and not callable(self.init)
         variance = squares / total
+        # As in scikit-learn, the tolerance is relative to the mean variance of the columns.
         least = self.tol * variance.mean()
         # Differences from the mean lose fewer digits, but cost a copy of the rows. Near 0 it makes no difference.
         middle = mean if (mean**2).sum() > 100 * variance.sum() else None
@@ -96,6 +100,7 @@ class KMeans(
             weights, sums = rows.total(_members, middle, centers)
             if not np.all(np.isfinite(sums)):
                 self._check_finite(rows, "X", "sample_weight")
+            # np.where() computes both sides, so the divisor must not be 0 even for an empty cluster.
             found = np.where(weights[:, None] > 0, sums / np.maximum(weights, 1e-300)[:, None], centers)
             moved = ((found - centers) ** 2).sum()
             if not weights.all():
@@ -104,6 +109,7 @@ class KMeans(
             centers = found
             if weights.all() and moved <= least:
                 break
+        # The centres have moved since the last pass, so their inertia takes one more.
         inertia, _ = rows.total(_distance, middle, centers, merge=_farther)
         self.cluster_centers_ = (centers + offset).astype(self.cluster_centers_.dtype)
         self.inertia_ = float(inertia)
@@ -122,6 +128,8 @@ def _joined_samples(one: tuple[Any, ...], other: tuple[Any, ...]) -> tuple[Any, 
 def _compared(x: Any, middle: Any, centers: Any) -> tuple[Any, Any]:
     """Return the rows relative to `middle`, and their squared distances to the centres, less their own squares."""
     x = np.asarray(x, float) if middle is None else x - middle
+    # |x - c|² = |x|² - 2c·x + |c|² makes this one matrix product. |x|² does not affect which centre is
+    # nearest.
     distances = (-2 * centers) @ x.T
     distances += (centers**2).sum(axis=1)[:, None]
     return x, distances
@@ -130,6 +138,7 @@ def _compared(x: Any, middle: Any, centers: Any) -> tuple[Any, Any]:
 def _members(x: Any, weight: Any, _chance: Any, middle: Any, centers: Any) -> tuple[Any, Any]:
     """Return the weight and the sum of the rows that are nearest to each centre."""
     x, distances = _compared(x, middle, centers)
+    # With the members as a matrix of zeros and ones, the sums of all clusters are one product.
     members = (distances == distances.min(axis=0)).astype(float)
     weights = members.sum(axis=1)
     if weights.sum() != len(x):  # a row in the middle of two centres belongs to the first
@@ -143,9 +152,11 @@ def _distance(x: Any, weight: Any, _chance: Any, middle: Any, centers: Any) -> t
     """Return the sum of the squared distances to the nearest centres, and the farthest row with its distance."""
     x, distances = _compared(x, middle, centers)
     nearest = distances.min(axis=0) + np.einsum("ij,ij->i", x, x)
+    # Rounding can make the expanded square slightly negative.
     np.maximum(nearest, 0, out=nearest)
     worst = int(nearest.argmax())
     inertia = nearest.sum() if weight is None else nearest @ weight
+    # The row is copied, as the block may be borrowed memory that must not be kept.
     return float(inertia), (float(nearest[worst]), x[worst].copy())
 
 

@@ -58,6 +58,8 @@ class PCA(
         most = min(count, width)
         if wanted is not None and not 0 <= wanted <= most:
             raise ValueError(f"n_components={wanted} must be between 0 and min(n_samples, n_features)={most}")
+        # The triangular factor has the singular values and right vectors of the centred rows, but only as
+        # many rows as there are columns.
         _, values, components = np.linalg.svd(factor)
         values, components = values[:most], components[:most]
         # The greatest number of each component is positive, as in scikit-learn.
@@ -68,6 +70,7 @@ class PCA(
         if wanted is None:
             kept = most
         elif 0 < wanted < 1:
+            # As in scikit-learn, the components have to explain strictly more than the wanted share.
             kept = int(np.searchsorted(ratio.cumsum(), wanted, side="right")) + 1
         else:
             kept = int(wanted)

@@ -35,6 +35,7 @@ class OnChunks:
     memory_limit: float | str | None
 
     def __init_subclass__(cls, blockwise: tuple[str, ...] = (), **settings: Any) -> None:
+        # A user's subclass of an estimator inherits all this, and must not be wrapped a second time.
         if OnChunks in cls.__bases__:
             cls.__init__ = _constructor(super().__init__)  # type: ignore[method-assign]
             for name in blockwise:
@@ -62,6 +63,7 @@ class OnChunks:
         wrong = [name for name, values in settings.items() if getattr(self, name, values[0]) not in values]
         if hasattr(self, "_skl_callbacks"):
             wrong.append("set_callbacks()")
+        # SciPy's sparse matrices and arrays all have this attribute.
         sparse = any(hasattr(array, "nnz") for array in data)
         if not wrong and not sparse:
             return False
@@ -119,7 +121,10 @@ class OnChunks:
             )
         if not reset:
             check_is_fitted(self)
+        # One row of zeros lets scikit-learn record or check the number of columns, without a pass over the
+        # data.
         validate_data(self, np.zeros((1, X.shape[1])), y if reset else "no_validation", reset=reset)
+        # As in scikit-learn, single precision is kept, and all other types become double precision.
         return X if X.dtype in (np.float32, np.float64) else X.astype(float)
 
     def _rows(self, *arrays: Any) -> Rows:
@@ -127,6 +132,7 @@ class OnChunks:
 
     def _check_finite(self, rows: Rows, *names: str, allow_nan: bool = False) -> None:
         """Raise scikit-learn's error for the element that made a sum infinite or no number; `names` are of the arrays."""
+        # This pass is made only after a sum went wrong, so good data are never read just to be checked.
         rows.total(functools.partial(_finite, type(self).__name__, names, allow_nan))
         if not allow_nan:
             raise ValueError(
@@ -169,6 +175,7 @@ def _blockwise(method: Callable[..., Any]) -> Callable[..., Any]:
         if not isinstance(X, Array):
             return method(self, X, *args, **settings)
         frozen = copy.copy(self)  # what is computed later must not see that the model has learnt anew
+        # The copy may be pickled for a worker, and a pool cannot be.
         frozen.engine = None
 
         def block(rows: Any) -> Any:
@@ -176,6 +183,7 @@ def _blockwise(method: Callable[..., Any]) -> Callable[..., Any]:
 
         # One row shows the dtype and the width of the result, and scikit-learn refuses now what does not fit the model.
         example = block(np.zeros((1, *X.shape[1:]), X.dtype))
+        # The model needs all columns of a row at once.
         whole = X.rechunk({1: -1})
         if example.ndim == 1:
             return whole.map_blocks(block, dtype=example.dtype, drop_axis=1)

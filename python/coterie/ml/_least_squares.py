@@ -50,9 +50,11 @@ class LinearRegression(
             _, mean, factor = triangle(rows, width, self.fit_intercept)
             if not np.all(np.isfinite(factor)):
                 self._check_finite(rows, "X", "y", "sample_weight")
+        # Least squares on the small triangular factor has the same solution as on all rows.
         coef, _, self.rank_, self.singular_ = linalg.lstsq(
             factor[:, :width], factor[:, width:], cond=self.tol
         )
+        # The fit was of centred columns, and the plane goes through their means.
         intercept = (mean[width:] - mean[:width] @ coef).astype(X.dtype)
         is_single = y.ndim == 1
         self.coef_ = (coef[:, 0] if is_single else coef.T).astype(X.dtype)

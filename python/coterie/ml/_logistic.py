@@ -74,6 +74,7 @@ class LogisticRegression(
             )
         scale = None  # the weight of each class
         if self.class_weight == "balanced":
+            # This is scikit-learn's formula; its own function would need all labels in memory.
             scale = counts.sum() / (len(counts) * counts)
         elif self.class_weight is not None:
             scale = compute_class_weight(self.class_weight, classes=classes, y=classes)
@@ -108,11 +109,14 @@ class LogisticRegression(
         is_free = np.ones((outputs, width + 1), bool)
         is_free[:, -1] = self.fit_intercept
         penalty = np.zeros((outputs, width + 1))
+        # The loss is a mean here, so 1 / C is divided by the total weight, too. The intercept has no penalty.
         penalty[:, :-1] = 0 if self.penalty is None else 1 / (self.C * total)
         penalty, kept = penalty[is_free], np.flatnonzero(is_free)
         coef = np.zeros((outputs, width + 1))
         if self.warm_start and hasattr(self, "coef_"):
             coef[:, :-1], coef[:, -1] = self.coef_, self.intercept_
+        # SciPy asks for the loss and for the Hessian of a point in separate calls, and each would be a pass
+        # over the data.
         latest: dict[bytes, tuple[Any, ...]] = {}
 
         def evaluate(free: np.ndarray[Any, Any]) -> tuple[Any, ...]:
@@ -177,6 +181,7 @@ def _loss(
 ) -> tuple[Any, ...]:
     """Return the loss of a block, its gradient by the coefficients and, for Newton's method, its Hessian."""
     if classes is not None:
+        # Chunked labels become numbers block by block, so those of all rows are never in memory.
         codes = codes == classes[1] if len(classes) == 2 else np.searchsorted(classes, codes)
     if is_newton:  # its steps need more digits than float32 has
         x = x.astype(float, copy=False)
@@ -185,6 +190,8 @@ def _loss(
         of_class = scale[np.asarray(codes, np.intp)]
         weight = of_class if weight is None else of_class * weight
     if len(coef) == 1:
+        # The loss log(1 + exp(raw)) - y·raw is computed as (½ - y)·raw + |raw| / 2 + log(1 + exp(-|raw|)),
+        # whose exponential cannot overflow.
         raw = x @ coef[0, :-1]
         raw += coef[0, -1]
         size = np.abs(raw)
@@ -206,6 +213,7 @@ def _loss(
     else:
         rows = np.arange(len(x))
         raw = x @ coef[:, :-1].T + coef[:, -1]
+        # The shift changes no probability, and keeps exp() from overflowing.
         raw -= raw.max(axis=1, keepdims=True)
         losses = -raw[rows, codes]
         shares = np.exp(raw, out=raw)
@@ -226,6 +234,7 @@ def _hessian(x: Any, shares: Any, weight: Any) -> np.ndarray[Any, Any]:
     with_ones = np.column_stack([x, np.ones(len(x), x.dtype)])
     found = np.empty((outputs, width, outputs, width))
     for one in range(outputs):
+        # The Hessian is symmetric, so only the blocks of one triangle are computed.
         for other in range(one + 1):
             curved = shares[:, one] * ((one == other) - shares[:, other])
             curved = curved if weight is None else curved * weight

@@ -16,7 +16,8 @@ _Matrix = np.ndarray[Any, Any]
 _LEAST_CONDITION = float(np.sqrt(np.finfo(float).eps))
 
 
-# Above this share of the squares of numbers that those of their deviations are, the difference keeps 13 digits.
+# The squared deviations are a difference of two sums, which keeps 13 digits if it is at least this share of
+# the sum of squares.
 _LEAST_SHARE = 1e-3
 
 
@@ -26,6 +27,7 @@ def spread(x: Any, weight: Any) -> tuple[Any, Any, Any]:
     weight = np.ones(len(x)) if weight is None else weight
     total, sums = np.full(x.shape[1], weight.sum()), weight @ x
     is_missing = None
+    # A nan shows in the sums, so data without any need no test of each element.
     if np.isnan(sums).any():
         is_missing = np.isnan(x)
         x = np.where(is_missing, 0, x)
@@ -33,6 +35,8 @@ def spread(x: Any, weight: Any) -> tuple[Any, Any, Any]:
     mean = sums / np.maximum(total, np.finfo(float).tiny)
     squares = weight @ np.square(x)
     found = squares - sums * mean
+    # The difference cancels if a column varies little around a large mean. Only then are the deviations
+    # computed themselves.
     if not np.all(found >= _LEAST_SHARE * squares):
         apart = x - mean
         if is_missing is not None:
@@ -54,6 +58,7 @@ def _rooted(x: Any, y: Any, weight: Any) -> list[_Matrix]:
     held = [np.asarray(x, float), *([] if y is None else [np.asarray(y, float).reshape(len(x), -1)])]
     if weight is None:
         return [np.ones(len(x)), *held]
+    # Each product of two columns then has the weight once.
     root = np.sqrt(weight)
     return [root, *(rows * root[:, None] for rows in held)]
 
@@ -72,6 +77,7 @@ def _factor(x: Any, y: Any, weight: Any, mean: Any) -> Any:
 
 
 def _joined_factors(one: Any, other: Any) -> Any:
+    # The factor of two stacked factors is that of all their rows, as in TSQR.
     return np.linalg.qr(np.concatenate([one, other]), mode="r")
 
 
@@ -90,10 +96,12 @@ def triangle(rows: Rows, width: int, is_centred: bool = True) -> tuple[float, _M
     raw = np.diag(products).copy()
     products -= total * np.outer(mean[:width], mean)
     if not np.all(np.isfinite(products)):
+        # The caller sees that this is not finite, and looks for the element that is to blame.
         return total, mean, products
     inner, cross = products[:, :width], products[:, width:]
     kept = np.diag(inner) / np.where(raw > 0, raw, 1)  # what remains of the squares without the mean
     if kept.min() > _LEAST_CONDITION:
+        # The columns are scaled to length 1 first, so that different units do not pass for dependence.
         scale = np.sqrt(np.diag(inner))
         if kept.min() * np.linalg.eigvalsh(inner / np.outer(scale, scale))[0] > _LEAST_CONDITION:
             root = linalg.cholesky(inner)

@@ -42,6 +42,7 @@ def known(array: Any) -> Any:
     if isinstance(later, Filtered) and not is_deferred([later.values, later.mask]):
         places = np.flatnonzero(later.mask.compute())
         counts = np.diff(np.searchsorted(places, _chunks.cuts(later.mask.chunks[0])))
+        # The rows keep the chunks that they come from, without the empty ones.
         return later.values[places].rechunk({0: tuple(counts[counts > 0].tolist()) or (0,)})
     return array.copy().compute_chunk_sizes() if math.isnan(array.size) else array
 
@@ -85,6 +86,7 @@ class Rows:
         limit = math.inf if memory_limit is None else parse_bytes(memory_limit)
         if limit <= 0:
             raise ValueError(f"memory_limit must be greater than 0, not {memory_limit!r}")
+        # Several threads hold a block each, so one block gets only a part of the limit.
         block = min(_BLOCK, limit // 8)
         self._ranges = list(pairwise(_cuts(self._arrays, max(int(block // self._bytes), 1))))
         # One thread goes through few rows sooner than others start: they are computed once, for all passes.
@@ -142,6 +144,8 @@ class Rows:
     def _here(self, call: Callable[[list[Any]], Any], found: _Joined) -> None:
         def block(place: tuple[int, ...], _region: Any, blocks: list[np.ndarray[Any, Any]]) -> Any:
             found.add(place[0], call(blocks))
+            # The engine only reads the blocks and runs the calls on its threads. It gets a dummy element for
+            # each.
             return np.zeros(1, bool)
 
         inputs = [(array, [(0, self._ranges), *[None] * (array.ndim - 1)]) for array in self._arrays]
@@ -204,14 +208,18 @@ class _Joined:
         level = 0
         while True:
             with self._lock:
+                # `number ^ 1` is the sibling. Whichever of the two finishes last merges them.
                 if (level, number ^ 1) not in self._found:
                     self._found[level, number] = value
                     return
                 other = self._found.pop((level, number ^ 1))
+            # This is outside of the lock, so that threads merge in parallel. The earlier rows always come
+            # first.
             value = self._merge(other, value) if number & 1 else self._merge(value, other)
             level, number = level + 1, number >> 1
 
     def total(self) -> Any:
         """Return the joined results of all blocks."""
+        # What is left has no sibling, and is joined in the order of its first block.
         order = sorted(self._found, key=lambda place: place[1] << place[0])
         return functools.reduce(self._merge, (self._found[place] for place in order))

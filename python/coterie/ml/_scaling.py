@@ -51,6 +51,7 @@ class StandardScaler(OnChunks, preprocessing.StandardScaler):  # type: ignore[mi
         )
         with self._rows(X, sample_weight) as rows:
             found = rows.total(spread, merge=joined)
+            # spread() leaves out nan, so squares that are not finite point to an infinite element.
             if np.isinf(found[2]).any() or np.isnan(found[2]).any():
                 self._check_finite(rows, "X", "sample_weight", allow_nan=True)
         if not is_first:
@@ -63,6 +64,7 @@ class StandardScaler(OnChunks, preprocessing.StandardScaler):  # type: ignore[mi
         count, mean, squares = found
         is_whole = np.all(count == np.floor(count)) and sample_weight is None
         seen = count.astype(np.int64) if is_whole else count
+        # As in scikit-learn, this is one number unless missing elements make the columns differ.
         self.n_samples_seen_ = seen[0] if np.ptp(seen) == 0 else seen
         with np.errstate(all="ignore"):
             mean, variance = np.where(count > 0, mean, np.nan), squares / count

@@ -58,6 +58,8 @@ def train_test_split(
     lengths = {array.shape[0] if hasattr(array, "shape") else len(array) for array in held}
     if len(lengths) > 1:
         raise ValueError(f"Found input variables with inconsistent numbers of samples: {sorted(lengths)}")
+    # scikit-learn splits the numbers of the rows, so the same seed chooses the same rows as for data in
+    # memory.
     places = [np.sort(part) for part in model_selection.train_test_split(np.arange(*lengths), **settings)]
     return [part for array in held for part in (_taken(array, places[0]), _taken(array, places[1]))]
 
