@@ -72,10 +72,14 @@ impl PendingAnswers {
         completion: Completion,
         out: &mut Outbox<Replica>,
     ) {
+        // Waiters stay in their parcels after a time-out, next to their commands. The mark keeps them from
+        // getting a second answer when the entry is applied after all.
         match std::mem::replace(&mut waiter.asker, CommandSource::Gone) {
             CommandSource::Gone => return,
             CommandSource::Own(_) => self.own -= 1,
             CommandSource::Client(id) => {
+                // Every error but `Unknown` promises that nothing happened, which nobody can say of an
+                // earlier attempt.
                 let answer = completion.and_then(client_answer);
                 let answer =
                     if waiter.uncertain { answer.map_err(|_| ReplicaError::Unknown) } else { answer };
@@ -120,6 +124,8 @@ impl PendingAnswers {
     pub(super) fn send_replies(&mut self, bytes_max: usize, out: &mut Outbox<Replica>) {
         while let Some((to, mut replies)) = self.replies.pop_first() {
             while !replies.is_empty() {
+                // Results can be as large as commands, so a batch of them may exceed what one message may
+                // hold.
                 let later = replies.split_off(fitting(&replies, bytes_max));
                 out.send(to, ReplicaMessage::Forwarded(std::mem::replace(&mut replies, later)));
             }
@@ -169,6 +175,8 @@ fn peer_reply(completion: Completion) -> Option<ForwardReply> {
         Err(ReplicaError::NotLeader { term, leader }) => Some(ForwardReply::Refused { term, leader }),
         Err(ReplicaError::TimedOut) => None,
         Err(ReplicaError::Unknown) => Some(ForwardReply::Unknown),
+        // All other errors mean that the command had no effect. This is the only reply that says so without
+        // making the peer send the command again.
         Err(_) => Some(ForwardReply::Overloaded),
     }
 }

@@ -1,8 +1,8 @@
 //! The requests of clients to a member and the answers, with their wire format.
 //!
 //! ```text
-//!   client ── [Asked, Asked, …] ──► member        one frame holds as many as are ready
-//!          ◄─ [Replied, …] ────────               in whatever order they become ready
+//!   client ── [RequestEnvelope, …] ──► member     one frame holds as many as are ready
+//!          ◄─ [AnswerEnvelope, …] ────            in whatever order they become ready
 //! ```
 //!
 //! Each request has an id that is unique on its connection. A client's time limit is a duration, not an
@@ -363,11 +363,14 @@ impl MemberRequest {
 
     /// Whether sending the request twice has the same effect as sending it once.
     pub const fn is_repeatable(&self) -> bool {
+        // Only a stamp lets the members recognise a repeated command. A repeated change or transfer could
+        // undo what another client has done in between.
         !matches!(self, Self::Command { stamp: None, .. } | Self::Change(_) | Self::Transfer(_))
     }
 }
 
-/// The reason why a request was refused: Raft's error, which is sent as its text.
+/// The reason why a request was refused: Raft's error, which is sent as its text. Simulated worlds have
+/// no wire in between, and show Python the error's own class.
 #[derive(Clone, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum RefusalReason {
     /// Raft's error, on the member itself.
@@ -413,6 +416,7 @@ impl From<raft::RaftError> for ReplicaError {
             raft::RaftError::TimedOut => Self::TimedOut,
             raft::RaftError::Halted(why) => Self::Stopped(why.into()),
             raft::RaftError::Unknown => Self::Unknown,
+            // Clients only show these errors and decide nothing by them, so they need no tags on the wire.
             other => Self::Refused(RefusalReason::Raft(other)),
         }
     }
@@ -445,6 +449,7 @@ impl Encode for AnswerEnvelope {
 }
 
 impl Decode for AnswerEnvelope {
+    // The id, the flag for success, and the tag of the answer or the error.
     const SIZE_MIN: usize = u64::SIZE_MIN + 2;
 
     #[inline]

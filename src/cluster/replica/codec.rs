@@ -46,6 +46,7 @@ pub const HEADER_BYTES: usize = 2 + 3 * 8;
 impl<'a> LogCommand<'a> {
     /// Appends the entry's bytes to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
+        // A command comes last and needs no length, because the log keeps the length of each entry.
         let mut write = |kind: u8, words: &[u64], rest: &[u8]| {
             out.extend_from_slice(&[VERSION, kind]);
             for word in words {

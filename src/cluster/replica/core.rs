@@ -224,6 +224,7 @@ impl Protocol for Replica {
         self.queries = PendingQueries::starting_at(random.word() >> 1);
         self.renewals = Renewals::starting_at(mix(self.life) >> 1);
         self.raft.start(now, random.split(), records, &mut self.inner.0);
+        // Raft knows its stored term only after its start.
         self.forwarded = ForwardDedup::after(self.raft.term());
         self.relay(out);
     }
@@ -232,6 +233,7 @@ impl Protocol for Replica {
         if self.halted.is_some() {
             return;
         }
+        // Any message shows that the peer is not lost, which saves the leases of its clients.
         self.leases.heard(from);
         match message {
             ReplicaMessage::Raft(message) => {
@@ -274,6 +276,7 @@ impl Protocol for Replica {
                 self.history_at = None;
                 self.forget_history(now);
             }
+            // The alarm is early or out of date, and changes nothing.
             ReplicaTimer::Deadline | ReplicaTimer::Retry | ReplicaTimer::Lease | ReplicaTimer::History => {}
         }
     }
@@ -335,10 +338,12 @@ impl Protocol for Replica {
                 self.update_leadership(now);
                 self.leases.note(now, anew, leases, self.settings.grace);
                 self.ages.note(now, revision, self.settings.history);
+                // Requests for a lease whose end was proposed have waited for this report.
                 let undecided = self.renewals.take_undecided();
                 self.decide_leases(undecided, out);
             }
             ReplicaRequest::Crowded(revision) => {
+                // Without `history`, only clients compact.
                 if self.raft.role() == RaftRole::Leader && self.settings.history.is_some() {
                     self.propose_own(&LogCommand::Compact(revision));
                 }
@@ -385,11 +390,14 @@ impl Protocol for Replica {
         }
         loop {
             self.update_leadership(now);
+            // The leader's own commands are gathered before `depart`, so that they leave in this batch.
             self.propose_upgrade(now);
             self.depart(now, out);
             self.ask_raft_for_reads(now, out);
             self.ask_about_leases(now, out);
             self.report_detached(out);
+            // Raft is flushed after it has got all requests of the batch, so that they share its messages and
+            // writes.
             self.raft.flush(now, &mut self.inner.0);
             self.relay(out);
             // What Raft has just reported may let waiting requests proceed. A refusal blocks them until
@@ -449,6 +457,7 @@ impl Replica {
         if self.answers.pending >= self.settings.pending_max {
             return Err(ReplicaError::Overloaded { limit: "pending_max".into() });
         }
+        // Proposed commands do not count: they are in the log, for which Raft has limits of its own.
         if self.gathered.bytes() + self.forwards.bytes() + bytes > self.settings.pending_bytes_max {
             return Err(ReplicaError::Overloaded { limit: "pending_bytes_max".into() });
         }
@@ -469,6 +478,7 @@ impl Replica {
         self.answers.pending += 1;
         self.arm_deadline(query.deadline, out);
         match consistency {
+            // Gathered queries share one request to Raft, and so one round of messages (thesis §6.4).
             Consistency::Linearizable => self.queries.gather(false, query),
             Consistency::Lease => self.queries.gather(true, query),
             Consistency::Stale => self.hand_queries(vec![query], out),
@@ -477,6 +487,7 @@ impl Replica {
 
     /// Passes a request on to the inner Raft machine.
     fn pass(&mut self, now: Instant, id: RequestId, request: raft::RaftRequest, out: &mut Outbox<Self>) {
+        // A foreign proposal would move the indexes at which the replica expects its own commands.
         if matches!(request, raft::RaftRequest::Propose { .. } | raft::RaftRequest::Read { .. }) {
             out.answer(id, Err(ReplicaError::Malformed));
             return;
@@ -529,6 +540,7 @@ impl Replica {
             return;
         }
         let way = self.route();
+        // The count saves a pass over the gathered commands in the usual case.
         if self.answers.own > 0 {
             self.drop_stale(out);
         }
@@ -616,10 +628,12 @@ impl Replica {
     ) {
         let first = self.token;
         self.token += parcel.waiters.len() as u64;
+        // With `settled`, the leader closes the gaps that lost messages leave in its table of tokens.
         let settled = self.forwards.first_token().unwrap_or(first);
         let latest = parcel.waiters.iter().map(|waiter| waiter.deadline).max().unwrap_or(now);
         let commands = parcel.commands.clone();
         self.forwards.push(first, ForwardedParcel::new(to, term, now, parcel));
+        // The clocks of members are not compared, so the deadline travels as a duration.
         let timeout = latest.since(now);
         out.send(to, ReplicaMessage::Forward { term, life: self.life, settled, first, timeout, commands });
     }
@@ -637,10 +651,14 @@ impl Replica {
         out: &mut Outbox<Self>,
     ) {
         let count = commands.len() as u64;
+        // The bound on `first` keeps the sums of tokens from overflowing.
         let ordered = life <= settled && settled <= first && first <= u64::MAX / 2 && count > 0;
         let limit = self.settings.raft.entry_bytes_max;
+        // Only the leader's clock may end leases and compact history, so a peer cannot forward such entries.
         let of_clients = |entry| LogCommand::decode(entry).is_some_and(|command| command.is_of_clients());
         let sound = commands.iter().all(|entry| entry.len() <= limit && of_clients(entry));
+        // The sender believes that this member leads `term`, which it cannot have done without reaching that
+        // term.
         if !ordered || !sound || term > self.raft.term() {
             self.nonsense += 1;
             return;
@@ -649,8 +667,11 @@ impl Replica {
             // The commands may have been accepted before, so a reply that they had no effect could be wrong.
             return;
         }
+        // The tokens are claimed even if the commands are refused: a duplicate of this message must not apply
+        // commands that were reported to have had no effect.
         let leads = self.raft.role() == RaftRole::Leader && self.raft.term() == term;
         for (token, entry) in (first..).zip(commands.iter()) {
+            // Only the member at which the client waits sends a command again.
             let mut waiter = CommandWaiter::new(CommandSource::Peer(from, token), deadline, false);
             self.answers.pending += 1;
             if !leads {
@@ -673,6 +694,7 @@ impl Replica {
         replies: Vec<(RequestToken, ForwardReply)>,
         out: &mut Outbox<Self>,
     ) {
+        // A refused command had no effect, so it is sent again even if it has no stamp.
         let refused_in = self.forwards.take_refused(from, &replies, &mut self.gathered);
         for (token, reply) in replies {
             match reply {
@@ -703,6 +725,7 @@ impl Replica {
             // The result comes with a later entry, and this member's own application will report it.
             Ok(EntryAnswer::Waiting { ticket }) => {
                 self.park(ticket, waiter);
+                // The application may have reported the result before this reply arrived, so it is asked.
                 if ticket <= self.applied {
                     out.notify(ReplicaEvent::Parked(vec![ticket]));
                 }
@@ -726,6 +749,7 @@ impl Replica {
     }
 
     fn note_hint(&mut self, from: NodeId, term: Term, leader: Option<NodeId>) {
+        // A member that refuses and names itself is believed only for a later term than this member knows.
         if let Some(leader) = leader.filter(|leader| *leader != from || term > self.raft.term()) {
             self.hint = self.hint.max(Some((term, leader)));
         }
@@ -735,6 +759,7 @@ impl Replica {
     /// the new leader.
     fn reclaim_forwarded(&mut self) {
         let term = self.raft.term();
+        // While no leader is known, the commands could go nowhere, and the old leader's reply may still come.
         if self.raft.leader().is_some() {
             self.forwards.take_repeatable(&mut self.gathered, |forwarded| forwarded.term < term);
             self.renewals.reclaim(Instant::ZERO, term);
@@ -749,6 +774,8 @@ impl Replica {
         let timeout = self.settings.raft.election_timeout;
         let before = Instant::from_nanos(now.as_nanos().saturating_sub(timeout.as_nanos() as u64));
         self.renewals.reclaim(before, 0);
+        // Each repetition doubles the wait, so that a leader which is only slow does not get ever more
+        // copies.
         self.forwards.take_repeatable(&mut self.gathered, |forwarded| {
             now >= forwarded.sent + timeout * (1 << forwarded.tries().min(BACKOFF_MAX)) + forwarded.travel_max
         });
@@ -768,6 +795,7 @@ impl Replica {
 /// Queries.
 impl Replica {
     fn ask_raft_for_reads(&mut self, now: Instant, out: &mut Outbox<Self>) {
+        // After Raft has failed reads, it would fail them again at once.
         if self.queries.blocked {
             return;
         }
@@ -790,6 +818,8 @@ impl Replica {
         out: &mut Outbox<Self>,
     ) {
         match answer {
+            // A read sees all acknowledged writes only once the state has reached the read index (thesis
+            // §6.4).
             Ok(raft::RaftAnswer::Read(index)) if index <= self.applied => self.hand_queries(queries, out),
             Ok(raft::RaftAnswer::Read(index)) => self.queries.wait_for(index, queries),
             Err(error @ (raft::RaftError::Overloaded { .. } | raft::RaftError::Halted(_))) => {
@@ -824,6 +854,7 @@ impl Replica {
         if self.inner.0.is_empty() {
             return;
         }
+        // The outbox is taken out because the handlers need all of `self`, and put back to keep its capacity.
         let mut inner = std::mem::take(&mut self.inner);
         for effect in inner.0.drain() {
             match effect {
@@ -853,6 +884,7 @@ impl Replica {
         } else if let Some(asked) = self.renewals.take_asked(id) {
             self.leadership_answered(asked, &answer, out);
         } else if let Err(error) = answer {
+            // Only proposals are left. Their success is taken from the log, not from this answer.
             self.proposal_refused(id, &error, out);
         }
     }
@@ -863,6 +895,7 @@ impl Replica {
         }
         match &event {
             raft::RaftEvent::Halted(why) => return self.halt(why, out),
+            // Refused requests have waited for such a change, and need not wait for the retry timer.
             raft::RaftEvent::Role { .. } => {
                 self.blocked = false;
                 self.queries.blocked = false;
@@ -882,6 +915,7 @@ impl Replica {
             self.proposals.decide(run, &mut self.committed, &mut self.gathered);
         }
         self.handed = entries.last().map_or(self.handed, |last| last.index);
+        // The outcomes are needed only if a caller waits for one of these entries.
         out.notify(ReplicaEvent::Apply { entries, wanted: self.committed.len() > before });
     }
 
@@ -903,6 +937,7 @@ impl Replica {
 
     /// Handles the application's report of what it has applied.
     fn take_applied(&mut self, through: Index, mut outcomes: Vec<EntryAnswer>, out: &mut Outbox<Self>) {
+        // The outcomes belong to the last entries. A command before them gets `Unknown`.
         let first = through + 1 - outcomes.len() as u64;
         while let Some((index, mut waiter)) =
             self.committed.front().copied().filter(|(index, _)| *index <= through)
@@ -943,6 +978,8 @@ impl Replica {
 impl Replica {
     #[inline]
     fn arm_deadline(&mut self, deadline: Instant, out: &mut Outbox<Self>) {
+        // Here the timer is only set earlier. An answered request leaves it as it is: when it fires,
+        // `expire_deadlines` finds the next deadline.
         if deadline == Instant::NEVER {
             return;
         }
@@ -987,6 +1024,8 @@ impl Replica {
                 next = next.min(waiter.deadline);
             }
         };
+        // A gathered command is in no log, so it fails with `error`, unless an earlier attempt is uncertain.
+        // All others may still take effect.
         self.gathered.waiters_mut().for_each(|waiter| end(waiter, Err(error.clone())));
         self.gathered.forget_the_gone();
         self.proposals.waiters_mut().for_each(|waiter| end(waiter, Err(ReplicaError::Unknown)));
@@ -1020,7 +1059,9 @@ impl Replica {
 
     fn halt(&mut self, why: &'static str, out: &mut Outbox<Self>) {
         self.halted = Some(why);
+        // No deadline is after `NEVER`, so every request ends.
         self.end_what_waits(Instant::NEVER, &ReplicaError::Stopped(why.into()), out);
+        // Raft is not called again, but a change or a transfer that it has begun may still succeed.
         while let Some((_, asker)) = self.passed.pop_first() {
             out.answer(asker, Err(ReplicaError::Unknown));
         }

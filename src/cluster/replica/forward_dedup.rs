@@ -44,10 +44,13 @@ impl ForwardDedup {
         }
         // Settled tokens merge many ranges into one, so they are added before the limit is checked.
         self.cover(from, life, settled);
+        // Forgetting a range could apply a command twice. Refusing new ones looks to the sender like a lost
+        // message.
         if self.ranges.len() >= RANGES_MAX {
             return false;
         }
         let end = first + count;
+        // The ranges do not overlap, so only the last one that begins before `end` need be checked.
         let last = self.ranges.range(..(from, end)).next_back();
         if last.is_some_and(|((who, _), known)| *who == from && *known > first) {
             return false;

@@ -215,6 +215,7 @@ impl<S: StateMachine> Application<Replica> for Machine<S> {
                 self.become_snapshot(&snapshot)
             }
             ReplicaEvent::Raft(raft::RaftEvent::Install(snapshot)) => {
+                // Complete snapshots stay until Raft discards them: the journal may still name one of them.
                 self.snapshots.discard_parts_before(snapshot.id.last);
                 self.become_snapshot(&snapshot)
             }
@@ -244,13 +245,16 @@ impl<S: StateMachine> Application<Replica> for Machine<S> {
 impl<S: StateMachine> Machine<S> {
     fn apply(&mut self, entries: &Entries, wanted: bool) -> Vec<ReplicaRequest> {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Vec::new() };
+        // After a gap or a repetition, this member's state would differ from that of the others.
         if first != self.applied.index + 1 {
             return self.damaged("the next entries of the log do not follow the applied ones");
         }
+        // Outcomes are collected only if a caller waits for one of them, which is rare on a follower.
         let mut outcomes = Vec::with_capacity(if wanted { entries.len() as usize } else { 0 });
         let mut woken = Vec::new();
         for run in entries.runs() {
             match &run.payload {
+                // The replica finds an outcome by its distance from the last entry, so each entry needs one.
                 RunPayload::Blank | RunPayload::Membership(_) if wanted => {
                     outcomes.push(EntryAnswer::Nothing);
                 }
@@ -276,6 +280,8 @@ impl<S: StateMachine> Machine<S> {
         // the entry granted.
         requests.extend(self.note(false));
         requests.push(ReplicaRequest::Applied { through: last.index, outcomes });
+        // Results come after the outcomes: a command may queue and be woken in the same batch, and the
+        // replica parks its caller only when it learns the outcome.
         if !woken.is_empty() {
             requests.push(ReplicaRequest::Woken(woken));
         }
@@ -286,6 +292,7 @@ impl<S: StateMachine> Machine<S> {
 
     fn apply_one(&mut self, index: Index, entry: &Bytes) -> EntryAnswer {
         match LogCommand::decode(entry) {
+            // `slice_ref` shares the memory of the entry, so the command is not copied.
             Some(LogCommand::Plain(command)) => match self.state.apply(index, &entry.slice_ref(command)) {
                 Response::Now(result) => EntryAnswer::Result { index, result },
                 Response::Later => EntryAnswer::Waiting { ticket: index },
@@ -321,12 +328,15 @@ impl<S: StateMachine> Machine<S> {
                 EntryAnswer::Nothing
             }
             Some(LogCommand::Upgrade { semantics }) => {
+                // With the older semantics, the later commands would have other results here than on other
+                // members.
                 if !self.state.upgrade(semantics) {
                     self.damage =
                         Some("the log was written by a later release than this build; start that release");
                 }
                 EntryAnswer::Nothing
             }
+            // Every member decodes the same bytes, so all of them skip the entry and stay equal.
             None => EntryAnswer::Malformed,
         }
     }
@@ -355,6 +365,7 @@ impl<S: StateMachine> Machine<S> {
     /// Reports changed leases and the latest revision to the replica, if there is news. With `anew`, reports
     /// all leases.
     fn note(&mut self, anew: bool) -> Option<ReplicaRequest> {
+        // The changes are taken even if all leases are reported, or the next report would repeat them.
         let changes = self.state.take_lease_changes();
         let leases = if anew { self.state.leases() } else { changes };
         let revision = self.state.revision().unwrap_or(0);
@@ -370,6 +381,8 @@ impl<S: StateMachine> Machine<S> {
     /// advance by half of the revisions that would be left.
     fn crowded(&mut self) -> Option<ReplicaRequest> {
         let (revision, until) = (self.state.revision()?, self.state.crowded()?);
+        // Each report makes the leader propose an entry, which must not happen for every write to a crowded
+        // store.
         if until.saturating_sub(self.crowded_until) < (revision - until) / 2 {
             return None;
         }
@@ -414,6 +427,7 @@ impl<S: StateMachine> Machine<S> {
         let Some(bytes) = bytes else { return self.damaged("the snapshot is not there") };
         match self.restore(bytes) {
             Ok(()) => {}
+            // The snapshot may be intact, so the operator is told to upgrade instead of repairing it.
             Err(Malformed { what: Malformed::UNKNOWN_VERSION, .. }) => {
                 return self.damaged(
                     "the snapshot is of a version that this build does not read; start a later build",
@@ -438,6 +452,7 @@ impl<S: StateMachine> Machine<S> {
         let mut input = WireReader::new(body, input.version());
         let sessions = SessionTable::decode(&mut input)?;
         let state = input.take(input.remaining())?;
+        // The sessions are replaced last, so that a malformed snapshot changes nothing.
         self.state.restore(&state)?;
         self.sessions = sessions;
         Ok(())
@@ -499,6 +514,8 @@ impl<S: SnapshotPieces> Machine<S> {
     pub fn begin_snapshot(&mut self, version: u16) -> SnapshotWriting<S> {
         let version = version.max(self.state.version_min());
         let id = SnapshotId { last: self.applied, by: self.id };
+        // The sessions are encoded at once: they must be those of the pinned state, and later entries change
+        // them.
         let mut head = Vec::new();
         self.sessions.encode_in(version, &mut head);
         SnapshotWriting { id, version, head, pinned: self.state.pin(version), sum: Xxh3::new() }
@@ -514,6 +531,8 @@ impl<S: SnapshotPieces> Machine<S> {
         if writing.is_whole() {
             return false;
         }
+        // The encoded sessions are never empty, so this is the first piece. The checksum leaves the version
+        // out, as in `to_snapshot`.
         if !writing.head.is_empty() {
             writing.version.encode(out);
         }

@@ -57,6 +57,8 @@ impl GatheredCommands {
     /// Drops commands without a waiting caller, once they are the majority.
     pub(super) fn forget_the_gone(&mut self) {
         let gone = self.waiters.iter().filter(|waiter| waiter.is_gone()).count();
+        // Dropping copies all other commands. Waiting for a majority keeps the cost for each command
+        // constant.
         if gone > self.waiters.len() / 2 {
             self.keep_the_awaited();
         }
@@ -64,6 +66,7 @@ impl GatheredCommands {
 
     /// Takes all commands for which a caller still waits.
     pub(super) fn seal(&mut self) -> Option<CommandParcel> {
+        // A caller that is gone may have been told that nothing happened, so its command must not leave.
         if self.waiters.iter().any(CommandWaiter::is_gone) {
             self.keep_the_awaited();
         }
@@ -123,6 +126,7 @@ pub(super) struct Proposals {
 
 impl Proposals {
     pub(super) fn push(&mut self, proposal: Proposal) {
+        // The log may have been cut back between two terms, so indexes rise only within one term.
         if self.current.back().is_some_and(|last| last.term != proposal.term) {
             self.earlier.extend(self.current.drain(..));
         }
@@ -145,6 +149,7 @@ impl Proposals {
         gathered: &mut GatheredCommands,
     ) {
         let mut decide = |proposal: &mut Proposal| {
+            // Index and term identify an entry (Log Matching), so the commands need not be compared.
             if proposal.term == run.term {
                 proposal.commit(run.last(), committed);
             } else {
@@ -153,6 +158,7 @@ impl Proposals {
             proposal.is_decided()
         };
         while let Some(proposal) = self.current.front_mut().filter(|proposal| proposal.first <= run.last()) {
+            // A run that ends inside a proposal does not reach the later ones.
             if !decide(proposal) {
                 break;
             }
@@ -174,6 +180,7 @@ impl Proposals {
 
     pub(super) fn waiters_mut(&mut self) -> impl Iterator<Item = &mut CommandWaiter> {
         let proposals = self.current.iter_mut().chain(&mut self.earlier);
+        // The waiters of decided commands were copied to another queue, and are answered there.
         proposals.flat_map(|proposal| proposal.parcel.waiters.iter_mut().skip(proposal.decided))
     }
 }
@@ -235,6 +242,7 @@ pub(super) struct Forwards {
 impl Forwards {
     pub(super) fn push(&mut self, first: RequestToken, mut forwarded: ForwardedParcel) {
         self.bytes += forwarded.parcel.commands.bytes().len();
+        // The parcel queues behind all unanswered ones, so their bytes count too.
         forwarded.travel_max = SLOW_BLOCK * (self.bytes / BLOCK_BYTES) as u32;
         self.parcels.insert(first, forwarded);
     }
@@ -254,6 +262,7 @@ impl Forwards {
 
     /// Takes the caller that waits for `token`, if its command was forwarded to `from`.
     pub(super) fn take(&mut self, from: NodeId, token: RequestToken) -> Option<CommandWaiter> {
+        // The token comes from another member and may be stale or repeated, so each step may find nothing.
         let (&first, forwarded) = self.parcels.range_mut(..=token).next_back()?;
         let place = usize::try_from(token - first).ok()?;
         let waiter = forwarded.parcel.waiters.get_mut(place).filter(|_| forwarded.to == from)?;
@@ -290,6 +299,7 @@ impl Forwards {
                 named.insert(token);
                 refused.next();
             }
+            // A token behind the end of this parcel belongs to one that is settled already.
             if named.is_empty() {
                 refused.next();
             } else if forwarded.to == from {
@@ -362,6 +372,8 @@ impl ForwardedParcel {
     }
 
     fn take_repeatable(&mut self, gathered: &mut GatheredCommands) {
+        // Other commands stay here until their reply or their deadline, because a second attempt could apply
+        // them twice.
         for waiter in &mut self.parcel.waiters {
             waiter.uncertain |= waiter.repeatable;
             waiter.tries = waiter.tries.saturating_add(u8::from(waiter.repeatable));

@@ -133,6 +133,7 @@ impl PendingQueries {
             next = next.min(deadline);
             true
         };
+        // An empty entry of `asked` stays, so that Raft's answer is still recognised as that of a read.
         for queries in self.gathered.iter_mut().chain(self.asked.values_mut().map(|(_, queries)| queries)) {
             queries.retain(|query| is_in_time(query.id, query.deadline));
         }
@@ -143,6 +144,7 @@ impl PendingQueries {
         let mut forgotten = Vec::new();
         self.handed.retain(|token, handed| {
             let waits = is_in_time(handed.id, handed.deadline);
+            // For any other query, `Forget` is sent if the application later reports that it holds the query.
             if !waits && handed.held {
                 forgotten.push(*token);
             }

@@ -37,6 +37,7 @@ impl MemberReleases {
         let all = membership.each().filter(|id| *id != own).try_fold(known, |all, id| {
             Some(all.min(self.known.get(&id).copied().unwrap_or(1))).filter(|all| *all > self.present)
         })?;
+        // Without a membership nobody was asked, and agreement would be vacuous.
         (!membership.is_empty()).then_some(all)
     }
 

@@ -105,6 +105,7 @@ impl SessionTable {
 
     /// Opens the session that the entry at `index` asks for.
     pub fn open(&mut self, index: Index) -> EntryAnswer {
+        // The new session is not in the table yet, so no session is spared.
         while self.open.len() >= self.limits.sessions_max.max(1) && self.expire_oldest_but(index) {}
         let session = ClientSession {
             last_used: index,
@@ -133,6 +134,7 @@ impl SessionTable {
     /// Gives a session to the first user who sends a command in it. Returns false if it belongs to another user.
     #[inline]
     pub fn claim(&mut self, session: SessionId, user: u64) -> bool {
+        // A command without a sender claims nothing, and `admit` refuses a session that does not exist.
         let Some(session) = (user != 0).then(|| self.open.get_mut(&session)).flatten() else { return true };
         if session.owner == 0 {
             session.owner = user;
@@ -147,6 +149,7 @@ impl SessionTable {
             return StampVerdict::Known(EntryAnswer::SessionExpired);
         };
         session.last_used = index;
+        // Commands may be applied out of order, so an older stamp must not lower the bound.
         session.answered_below = session.answered_below.max(stamp.answered_below);
         while let Some(kept) = session.results.front().filter(|kept| kept.sequence < stamp.answered_below) {
             self.result_bytes -= kept.weight();
@@ -155,6 +158,7 @@ impl SessionTable {
             }
             session.results.pop_front();
         }
+        // The result is forgotten, or the client has given the command up. Either way it must not be applied.
         if stamp.sequence < session.answered_below {
             return StampVerdict::Known(EntryAnswer::Answered);
         }
@@ -164,6 +168,8 @@ impl SessionTable {
                 None => EntryAnswer::Result { index: kept.index, result: kept.result.clone() },
             });
         }
+        // The limits are checked before the command is applied, and after duplicates were answered: a result
+        // that is dropped early would let a duplicate apply again.
         if session.results.len() >= self.limits.results_max || !self.make_room(stamp.session) {
             return StampVerdict::Known(EntryAnswer::TooManyResults);
         }
@@ -203,6 +209,7 @@ impl SessionTable {
     /// all sessions.
     pub fn result_at(&self, index: Index) -> Option<Bytes> {
         let mut kept = self.open.values().flat_map(|session| &session.results);
+        // The index of a command that still waits has the bit `WAITING`, so it does not match.
         kept.find(|kept| kept.index == index).map(|kept| kept.result.clone())
     }
 
@@ -225,6 +232,7 @@ impl SessionTable {
                 self.close(id);
                 return true;
             }
+            // The session was used since it was queued, so it moves to its true place.
             session.queued_at = session.last_used;
             self.uses.insert(session.last_used, id);
         }
@@ -243,6 +251,7 @@ impl ClientSession {
     }
 
     fn insert(&mut self, kept: KeptResult) {
+        // Commands usually arrive in the order of their numbers, which saves the search.
         let at = if self.results.back().is_none_or(|last| last.sequence < kept.sequence) {
             self.results.len()
         } else {
@@ -328,6 +337,8 @@ impl Decode for SessionTable {
                     return Err(input.malformed("a place in the log of its own before this"));
                 }
             }
+            // A table has one encoding. Two sessions with the same last use would also share a key in `uses`,
+            // and one of them could never expire.
             let in_order = sessions.open.last_key_value().is_none_or(|(last, _)| *last < id);
             if !in_order || sessions.uses.insert(session.last_used, id).is_some() {
                 return Err(input.malformed("a session of its own, in order, before this"));
@@ -349,6 +360,7 @@ impl ClientSession {
             let (sequence, index, result) = (input.u64()?, input.u64()?, input.range()?);
             // Copied: a slice would keep the whole snapshot in memory.
             let kept = KeptResult { sequence, index, result: Bytes::copy_from_slice(&result) };
+            // Results are found by binary search.
             if results.back().is_some_and(|last| last.sequence >= kept.sequence) {
                 return Err(input.malformed("results in the order of their sequence before this"));
             }

@@ -34,6 +34,7 @@ impl SnapshotStore {
         }
         let arriving = self.arriving.entry(snapshot.id).or_default();
         let there = arriving.len() as u64;
+        // The offset comes from another member, and may be any number.
         let end = offset.saturating_add(data.len() as u64);
         if offset <= there && there < end && end <= snapshot.length {
             arriving.extend_from_slice(&data[(there - offset) as usize..]);

@@ -92,6 +92,7 @@ impl Replica {
     /// Answers or forwards all gathered lease requests, if a leader is known.
     pub(super) fn ask_about_leases(&mut self, now: Instant, out: &mut Outbox<Self>) {
         if self.raft.role() != RaftRole::Leader {
+            // Requests that this member took as the leader start again, and go to the next one.
             let led = self.renewals.take_led();
             self.renewals.gathered.extend(led);
         }
@@ -135,6 +136,8 @@ impl Replica {
             // The time counts from now, also for a request that has waited for a leader.
             renewal.came = now;
             if renewal.renew && !mutant!(self, RenewalIsForgotten) {
+                // The lease is extended before the leadership is confirmed, so that it does not end
+                // meanwhile. Its holder is promised nothing yet.
                 self.leases.renew(now, renewal.lease);
             }
             renewal.due = match self.leases.standing(renewal.lease) {
@@ -161,6 +164,7 @@ impl Replica {
     ) {
         match *answer {
             Ok(raft::RaftAnswer::Read(index)) if self.raft.role() == RaftRole::Leader => {
+                // Until the read index is applied, a lease that was just granted would seem to be over.
                 if index <= self.applied {
                     self.decide_leases(renewals, out);
                 } else {
@@ -182,7 +186,10 @@ impl Replica {
     pub(super) fn decide_leases(&mut self, renewals: Vec<Renewal<CommandSource>>, out: &mut Outbox<Self>) {
         for renewal in renewals {
             match self.leases.standing(renewal.lease) {
+                // This member no longer leads, so the request goes to the next leader.
                 None => self.renewals.gathered.push(renewal),
+                // The proposed end may still be lost, or come after a new attachment. So neither answer is
+                // safe yet.
                 Some(LeaseStatus::Ending) => self.renewals.postpone(renewal),
                 Some(LeaseStatus::Over) => self.answers.answer_lease(&renewal, LeaseReply::Over, out),
                 Some(LeaseStatus::Alive(terms, due)) => {
@@ -204,6 +211,7 @@ impl Replica {
             return;
         }
         match self.route() {
+            // The leader has shortened the leases already, when it noted the ends.
             CommandRoute::Propose => self.leases.unreported = false,
             CommandRoute::Forward(_, leader) => {
                 self.leases.unreported = false;
@@ -237,6 +245,7 @@ impl Replica {
     pub(super) fn propose_own(&mut self, command: &LogCommand) {
         let mut entry = Vec::new();
         command.encode(&mut entry);
+        // The command rests on this leader's clock, so it names the term and is dropped in any other.
         let asker = CommandSource::Own(self.raft.term());
         self.answers.pending += 1;
         self.answers.own += 1;
