@@ -543,7 +543,7 @@ class Array:
     def transpose(self, *axes: Any) -> Array:
         """Permute the axes; without arguments, reverse them."""
         # NumPy's arrays have `__index__`, too, whatever their shape.
-        is_packed = len(axes) == 1 and (not isinstance(axes[0], SupportsIndex) or np.ndim(axes[0]))
+        is_packed = len(axes) == 1 and (np.ndim(axes[0]) or not isinstance(axes[0], SupportsIndex))
         order = axes[0] if is_packed else axes
         return shapes.transpose(self, order if np.size(order) else None)
 

@@ -573,7 +573,7 @@ def _take(a: Any, indices: Any, axis: int | None = None, mode: Any = "raise") ->
     if axis is None or not a.ndim:
         a, axis = a.ravel(), axis or 0
     (axis,) = reductions.axes_of(axis, a.ndim)
-    places = indices if isinstance(indices, (Array, Integral)) else np.asarray(indices)
+    places: Any = indices if isinstance(indices, (Array, Integral)) else np.asarray(indices)
     if mode == "wrap":
         # The length may not fit the type of the indices. NumPy would combine uint64 with int64 to floats.
         is_unsigned = getattr(places, "dtype", np.dtype(int)).kind == "u"
