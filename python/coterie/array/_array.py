@@ -7,7 +7,7 @@ import operator
 import sys
 from collections.abc import Callable, Iterator
 from types import ModuleType
-from typing import Any, SupportsIndex
+from typing import Any, ClassVar, SupportsIndex
 
 import numpy as np
 
@@ -391,8 +391,9 @@ class Array:
     __rshift__, __rrshift__ = _operators("rshift", np.right_shift)
     _power, __rpow__ = _operators("pow", np.power)
 
-    __eq__ = _operator("__eq__", np.equal)
-    __ne__ = _operator("__ne__", np.not_equal)
+    # Without a declared type, pyright would take that of `object`, whose comparisons return a bool.
+    __eq__: ClassVar[_Operator] = _operator("__eq__", np.equal)
+    __ne__: ClassVar[_Operator] = _operator("__ne__", np.not_equal)
     __lt__ = _operator("__lt__", np.less)
     __le__ = _operator("__le__", np.less_equal)
     __gt__ = _operator("__gt__", np.greater)
