@@ -55,6 +55,7 @@ impl Bell {
 
     /// Ring the bell, and wake one waiting process.
     fn ring(&self) {
+        // The count changes first, so that a process which is about to wait sees it and does not sleep.
         self.word().fetch_add(1, Ordering::SeqCst);
         system::wake_one(self.word());
     }

@@ -80,6 +80,7 @@ impl Log for LaterLogger {
     fn flush(&self) {
         if let Some(post) = SENDER.load_full().filter(|post| post.process == std::process::id()) {
             let (done, heard) = sync_channel(1);
+            // The channel keeps its order, so the answer comes after all earlier records are logged.
             post.send(LogRequest::Flush(done));
             let _ = heard.recv_timeout(FLUSH_TIMEOUT);
         }
@@ -146,6 +147,7 @@ impl LogSender {
     }
 
     fn send(&self, letter: LogRequest) {
+        // A full queue drops the record, because the sender must never wait for the interpreter.
         let _ = self.letters.try_send(letter);
     }
 }

@@ -23,6 +23,7 @@ impl Classes {
     }
 
     fn nested(&self, value: &Bound<'_, PyAny>, depth: usize) -> PyResult<WireValue> {
+        // The bound also stops a list that contains itself from overflowing the stack.
         let Some(below) = depth.checked_sub(1) else {
             return Err(PyValueError::new_err(format!(
                 "the value is nested too deeply; at most {DEPTH_MAX} levels are allowed"
@@ -31,6 +32,7 @@ impl Classes {
         if value.is_none() {
             return Ok(WireValue::None);
         }
+        // Only exact types are accepted, because a subclass would come back as its base class.
         if let Ok(truth) = value.cast_exact::<PyBool>() {
             return Ok(WireValue::Bool(truth.is_true()));
         }
@@ -135,6 +137,7 @@ impl Classes {
                 .ok_or_else(|| PyTypeError::new_err(format!("no class of this world is called {name}")))?;
         let object = py.get_type::<PyAny>();
         let revived = object.call_method1("__new__", (class,))?;
+        // A frozen dataclass refuses assignments, so they go through `object`, as in its own `__init__`.
         let set = object.getattr("__setattr__")?;
         for (field, value) in fields {
             set.call1((&revived, field, self.decode(py, value)?))?;
@@ -147,6 +150,7 @@ fn integer(number: &Bound<'_, PyInt>) -> PyResult<Integer> {
     if let Ok(small) = number.extract::<i64>() {
         return Ok(small.into());
     }
+    // Larger numbers go through Python's methods, because the limited API has no access to their digits.
     let magnitude = number.call_method0("__abs__")?;
     let bits: usize = magnitude.call_method0("bit_length")?.extract()?;
     let bytes = magnitude.call_method1("to_bytes", (bits.div_ceil(8), "little"))?;

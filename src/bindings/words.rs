@@ -67,6 +67,7 @@ pub(crate) use read_settings;
 
 /// Reads the setting `name`. An error names it.
 pub(crate) fn setting<T: PythonValue>(given: &Bound<'_, PyDict>, name: &str) -> PyResult<T> {
+    // Through `as_any`, a missing name raises `KeyError`; `PyDict::get_item` would return `None`.
     let value = given.as_any().get_item(name)?;
     T::read(&value).map_err(|error| {
         super::errors::ConfigError::new_err(format!("{name} is {value}: {}", error.value(value.py())))
@@ -185,10 +186,12 @@ impl<T: PythonValue> PythonValue for Box<T> {
 impl<T: PythonValue> PythonValue for Vec<T> {
     fn show<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
         let items = self.iter().map(|item| item.show(py)).collect::<PyResult<Vec<_>>>()?;
+        // A tuple keeps the frozen dataclass around it immutable and hashable.
         Ok(PyTuple::new(py, items)?.into_any())
     }
 
     fn read(value: &Bound<'_, PyAny>) -> PyResult<Self> {
+        // Any iterable would also let a str or bytes pass, item by item.
         if !(value.is_instance_of::<PyTuple>() || value.is_instance_of::<PyList>()) {
             return Err(unexpected(value, "a tuple"));
         }

@@ -134,6 +134,7 @@ impl<T> ProcessBound<T> {
 
 impl<T> Drop for ProcessBound<T> {
     fn drop(&mut self) {
+        // In a forked child, dropping could wait for threads that do not exist, or for locks that they held.
         if forks() == self.forks {
             // SAFETY: nobody uses it after this, and it is dropped here alone.
             unsafe { ManuallyDrop::drop(&mut self.thing) }
@@ -190,6 +191,7 @@ impl<T: Send> BlockedCall<T> {
         if state.finished.is_some() {
             return Poll::Ready(());
         }
+        // The waker is stored under the same lock as the result, so that no wake-up is lost.
         state.waker = Some(context.waker().clone());
         Poll::Pending
     }
@@ -230,9 +232,12 @@ impl<T: Send> BlockedCall<T> {
         let look_up = if is_main_thread() { SIGNAL_CHECK_INTERVAL } else { SIGNAL_CHECK_INTERVAL_LONG };
         let mut start = Some(start);
         loop {
+            // Python runs signal handlers only on an attached thread, so the wait is cut into slices.
             let finished = py.detach(|| {
                 let soon = until.min(client::now() + look_up);
                 wait(soon, &mut |context| {
+                    // The call starts inside the wait: if this thread runs the client's tasks, it then sends
+                    // the request itself.
                     if let Some(start) = start.take() {
                         start();
                     }
@@ -286,9 +291,11 @@ impl Drop for ClientCore {
         let message = format!(
             "a client was dropped while it held '{name}', which is free now: keep the client, or close it"
         );
+        // The interpreter may be shutting down, and then there is no warning.
         Python::try_attach(|py| {
             let Ok(message) = CString::new(message) else { return };
             if let Err(error) = PyErr::warn(py, &py.get_type::<PyResourceWarning>(), &message, 1) {
+                // A filter has turned the warning into an exception, which a destructor cannot raise.
                 error.write_unraisable(py, None);
             }
         });
@@ -394,6 +401,7 @@ impl ClientCore {
         let puts = items
             .into_iter()
             .map(|(key, value)| Ok(StoreCommand::Put(Put::new(text(&key)?, bytes(&value)?))));
+        // All items are converted first, so that a wrong type raises before any key is set.
         let puts: Vec<StoreCommand> = puts.collect::<PyResult<_>>()?;
         call(how.py, Some(client), how.to, convert::plain, |waiter| {
             queue::gather(client, &puts, how.timeout, waiter);
@@ -460,6 +468,7 @@ impl ClientCore {
         how: CallMode<'_>,
     ) -> PyResult<Py<PyAny>> {
         let expected = match (expected, revision) {
+            // No key has revision 0, so it means that the key must not exist.
             (_, Some(0)) | (None, None) => None,
             (_, Some(revision)) => Some(ComparedValue::Modified(revision)),
             (Some(expected), None) => Some(ComparedValue::Value(bytes(expected)?)),
@@ -587,6 +596,7 @@ impl ClientCore {
             let under_way = ProcessBound::new(client.acquire(acquire, |held| waiter.finish(held)));
             return ClientAcquisition { under_way }.into_py_any(py);
         }
+        // Without a place in the queue, the call ends by its own timeout.
         let until = deadline(wait.filter(|wait| *wait > 0.0));
         let (blocked, waiter) = BlockedCall::new();
         let under_way = client.acquire(acquire, |held| waiter.finish(held));

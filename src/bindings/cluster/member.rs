@@ -28,6 +28,7 @@ impl FromPyObject<'_, '_> for SecretSource {
         if secret.is_none() || secret.is(PyBool::new(secret.py(), true)) {
             return Ok(Self::Automatic);
         }
+        // True was handled above, so this is False.
         if secret.is_instance_of::<PyBool>() {
             return Ok(Self::None);
         }
@@ -294,6 +295,8 @@ pub(in crate::bindings) fn make_certificate(
 #[pyfunction]
 pub(in crate::bindings) fn named_secret(user: &str, cluster: &str, secret: SecretSource) -> PyResult<String> {
     match secret.load(cluster, true).map_err(errors::config)? {
+        // Members derive named secrets from the cluster's own, so one derived from another named secret would
+        // fit none.
         Some(secret) if secret.user().is_none() => Ok(secret.named(user)),
         _ => Err(errors::config("secret: a named secret is made from the cluster's own secret")),
     }

@@ -136,6 +136,7 @@ impl Client {
             watches: AtomicU64::new(0),
             why: OnceLock::new(),
         });
+        // The client owns the transport, so a strong reference back would keep both alive for ever.
         let heard: Weak<dyn ConnectionObserver> = Arc::<ClientInner>::downgrade(&inner);
         inner.transport.listen(heard);
         Self { inner }
@@ -186,6 +187,7 @@ impl Client {
             done();
             return;
         }
+        // The transport closes when the last of the requests below is answered, or at once if there are none.
         let farewell =
             Arc::new(CloseOnDrop { inner: Arc::clone(&self.inner), done: Mutex::new(Some(Box::new(done))) });
         self.inner.leases.close(&self.inner, &farewell);
@@ -238,6 +240,7 @@ impl ClientInner {
 
     /// Returns how long the client relies on its leases after its connection has ended.
     pub(super) fn grace(&self) -> Option<Duration> {
+        // A grace of zero asks for a loss at once, so the transport does not extend it.
         let granted =
             |least: Duration| if least.is_zero() { least } else { least.max(self.transport.grace()) };
         self.settings.grace.map(granted)
@@ -252,6 +255,7 @@ impl ClientInner {
     fn read(&self, answer: Bytes) -> Result<store::StoreAnswer, ClientFailure> {
         let answer = store::StoreAnswer::from_bytes(answer, store::VERSION);
         let answer = answer.map_err(|_| ClientFailure::Internal("an answer of the store cannot be read"))?;
+        // Answers arrive in any order, and from members that lag behind.
         self.seen.fetch_max(answer.revision, Ordering::AcqRel);
         answer.refusal().map_or(Ok(answer), |refusal| Err(ClientFailure::Refused(refusal)))
     }
@@ -292,6 +296,8 @@ impl ClientInner {
             done(Err(self.stopped()));
             return;
         }
+        // A member in this process that holds a read lease answers on this thread. A watch may have to wait,
+        // so it is always sent.
         if consistency == Consistency::Lease
             && !matches!(query, StoreQuery::Watch(_))
             && let Some(answer) = self.transport.read(query)
@@ -343,10 +349,12 @@ impl ClientInner {
         let mut sessions = locked(&self.sessions);
         match &mut sessions.current {
             SessionState::Open(stamps) if stamps.span() < SPAN_MAX => {
+                // The lock is released before the command is sent, because a transport may call back at once.
                 let stamp = stamps.next();
                 drop(sessions);
                 self.send_stamped(stamp, waiting);
             }
+            // The command must not overtake those that wait for the session.
             SessionState::Opening(queue) | SessionState::Sending(_, queue) => queue.push_back(waiting),
             SessionState::Open(_) | SessionState::None => {
                 self.open_another(sessions, VecDeque::from([waiting]));
@@ -357,6 +365,7 @@ impl ClientInner {
     /// Sends the commands that have waited for a session, in the order in which they were submitted.
     fn send_queued(self: &Arc<Self>) {
         loop {
+            // The lock is taken anew for each command, because sending may call back and change the state.
             let mut sessions = locked(&self.sessions);
             let SessionState::Sending(stamps, queue) = &mut sessions.current else { return };
             if stamps.span() >= SPAN_MAX && !queue.is_empty() {
@@ -364,6 +373,7 @@ impl ClientInner {
                 self.open_another(sessions, rest);
                 return;
             }
+            // Only with an empty queue may other threads send directly again.
             let Some(waiting) = queue.pop_front() else {
                 if let SessionState::Sending(stamps, _) = std::mem::take(&mut sessions.current) {
                     sessions.current = SessionState::Open(stamps);
@@ -398,6 +408,7 @@ impl ClientInner {
 
     fn session_answered(self: &Arc<Self>, reply: MemberResult) {
         let mut sessions = locked(&self.sessions);
+        // If no commands wait, the client was closed meanwhile and has failed them.
         let SessionState::Opening(all) = std::mem::take(&mut sessions.current) else { return };
         let error = match reply {
             Ok(asks::MemberAnswer::Session(session)) => {
@@ -422,11 +433,14 @@ impl ClientInner {
             }
             return;
         }
+        // A request for a session lasts for `OPENING` at most, so commands with more time wait for another
+        // one.
         let time = now();
         let again = matches!(error, ClientFailure::Unavailable(_)) && !self.is_closed();
         let (patient, failed): (VecDeque<_>, VecDeque<_>) =
             all.into_iter().partition(|waiting| again && waiting.deadline > time);
         let first = patient.iter().map(|waiting| waiting.deadline - time).min();
+        // The state is restored before the lock is released, so that new commands queue behind these.
         if first.is_some() {
             sessions.current = SessionState::Opening(patient);
         }
@@ -466,10 +480,13 @@ impl ClientInner {
             return;
         }
         let expired = reply == Err(ReplicaError::SessionExpired);
+        // The stamp is used up, whatever the reply: a command that is sent again below gets a new one.
         self.mark_answered(stamp, expired);
         let answer = match reply {
             Ok(asks::MemberAnswer::Result { result, .. }) => self.read(result),
             Ok(_) => Err(ClientFailure::Internal("the answer to a command has the wrong type")),
+            // This arm comes before the retries: under a new stamp, a command that was applied would be
+            // applied again.
             Err(_) if waiting.uncertain => Err(ClientFailure::Unknown),
             // The command was not applied in this session, so it is sent in a new one.
             Err(ReplicaError::SessionExpired) if waiting.tries < TRIES_MAX => {
@@ -506,6 +523,7 @@ impl ClientInner {
     /// Converts an error into a failure for the caller, with what this client knows of the reasons.
     fn failure(&self, error: ReplicaError) -> ClientFailure {
         match (error, self.transport.trouble()) {
+            // The transport only knows that it was closed. The client knows why.
             (ReplicaError::Stopped(_), _) if self.why.get().is_some() => self.stopped(),
             (ReplicaError::TimedOut, Some(trouble)) => ClientFailure::Unavailable(trouble),
             (error, _) => error.into(),
@@ -532,6 +550,8 @@ impl ClientInner {
                 }
             }
         }
+        // A retired session stays open while commands wait in it, because closing it would drop their
+        // results.
         let over = sessions.retired.get(&stamp.session).is_some_and(Stamps::is_settled);
         if over {
             sessions.retired.remove(&stamp.session);
@@ -574,6 +594,7 @@ impl ClientInner {
 
 /// Returns the back-off after this many refusals.
 fn backoff(refusals: u32) -> Duration {
+    // The bound on the exponent keeps the shift from overflowing.
     (REST_MIN * (1 << refusals.min(16))).min(REST_MAX)
 }
 
@@ -585,6 +606,7 @@ impl Drop for ClientInner {
 
 impl ConnectionObserver for ClientInner {
     fn up(&self, connection: MemberConnection) {
+        // The new member may run a later release, so the client tries the newer requests again.
         self.first_release.store(false, Ordering::Release);
         self.leases.connect(connection);
     }
@@ -615,6 +637,8 @@ impl ConnectionObserver for ClientInner {
     }
 
     fn down(&self) {
+        // A process that was suspended learns of the end late, and the members have counted from the end
+        // itself.
         let ended = self.transport.ended();
         self.leases.disconnect(ended.map_or_else(now, |(_, at)| at), self.grace());
     }

@@ -47,6 +47,7 @@ impl Deadlines {
         let error = if ask.only_reads() { ReplicaError::TimedOut } else { ReplicaError::Unknown };
         let mut waiting = locked(&self.shared.waiting);
         waiting.count += 1;
+        // The count keeps requests with the same deadline apart.
         let place = (now() + timeout + SLACK, waiting.count);
         let is_first = waiting.all.first_key_value().is_none_or(|(first, _)| place < *first);
         waiting.all.insert(place, (respond, error));
@@ -58,11 +59,13 @@ impl Deadlines {
             let _ = thread.spawn(move || shared.run());
         }
         drop(waiting);
+        // The thread sleeps until the earliest deadline, so only an earlier one need wake it.
         if is_first {
             self.shared.news.notify_one();
         }
         let shared = Arc::clone(&self.shared);
         move |reply| {
+            // The reply and the deadline race. Whichever removes the entry answers, so the caller hears once.
             let found = locked(&shared.waiting).all.remove(&place);
             if let Some((respond, _)) = found {
                 respond(reply);
@@ -81,10 +84,12 @@ impl Drop for Deadlines {
 impl SharedDeadlines {
     fn run(&self) {
         let mut waiting = locked(&self.waiting);
+        // The thread outlives its transport until each waiting caller has heard.
         while !waiting.is_closed || !waiting.all.is_empty() {
             let time = now();
             let next = waiting.all.first_key_value().map_or(Instant::NEVER, |((at, _), _)| *at);
             if next <= time {
+                // The callback runs without the lock, because it may submit another request.
                 let late = waiting.all.pop_first();
                 drop(waiting);
                 if let Some((_, (respond, error))) = late {

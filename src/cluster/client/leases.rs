@@ -124,6 +124,8 @@ impl LeaseRenewer {
     ) {
         let time = now();
         let mut state = locked(&self.shared.state);
+        // A lease is renewed when two thirds of its time are left. With less than a quarter, its renewals are
+        // failing, and a lock would be lost with it soon.
         let free = state.leases.iter_mut().find(|(_, lease)| {
             lease.ttl == ttl && !lease.names.contains_key(&name) && lease.believed_until - time > ttl / 4
         });
@@ -164,6 +166,7 @@ impl LeaseRenewer {
             // Not every transport reports a connection that it had from the beginning.
             state.connection = inner.transport.connection();
         }
+        // With a strong reference, a client that its user has dropped would renew its leases for ever.
         let (shared, inner) = (Arc::clone(&self.shared), Arc::downgrade(inner));
         // If no thread can be started, no lease is renewed, and each is lost when it expires by the client's
         // own clock.
@@ -202,6 +205,7 @@ impl LeaseRenewer {
             found.as_ref().is_some_and(|lease| connection.is_some() && lease.connection == connection);
         match found.and_then(|lease| lease.names.get_mut(name)) {
             Some(used) if !attached => {
+                // The callback runs when `attach` succeeds, or when the lease is lost.
                 used.granted = Some(GrantedLock { lost: Arc::clone(lost), done });
                 drop(state);
                 self.shared.news.notify_all();
@@ -256,6 +260,7 @@ impl LeaseRenewer {
         let Some(left) = state.leases.get_mut(&lease) else { return };
         let Some(used) = left.names.get_mut(name) else { return };
         used.count = used.count.saturating_sub(1);
+        // While the name stays in `names`, `take` does not hand this lease out for it.
         if used.count > 0 || used.outcome_unknown {
             return;
         }
@@ -274,6 +279,7 @@ impl LeaseRenewer {
 
     /// Whether a lease is valid at this moment, by the clock and the state of the connection.
     pub(super) fn lives(&self, inner: &ClientInner, lease: LeaseId) -> bool {
+        // The transport is asked directly, because its thread may not have run since the connection ended.
         let ended = inner.transport.ended();
         let mut state = locked(&self.shared.state);
         let time = now();
@@ -283,6 +289,8 @@ impl LeaseRenewer {
             state.disconnect(time, at, inner.grace());
         }
         let lives = state.leases.get(&lease).is_some_and(|lease| !state.is_over(lease, time));
+        // The lease is removed, so that a late renewal cannot revive what a caller was told is lost. The
+        // thread notifies its other holders.
         if !lives && let Some(over) = state.leases.remove(&lease) {
             state.over.push((lease, over));
             drop(state);
@@ -330,8 +338,10 @@ impl LeaseRenewer {
             then(inner);
         }
         for (lease, over) in leases {
+            // The holders hear first, because the revocation passes their locks on to other clients.
             over.notify_lost();
             let farewell = Arc::clone(farewell);
+            // The command goes without a stamp, because the client is closed and its sessions end too.
             let ask =
                 MemberRequest::Command { stamp: None, command: StoreCommand::Revoke { lease }.to_bytes() };
             inner.transport.submit(GOODBYE, ask, Box::new(move |_| drop(farewell)));
@@ -406,6 +416,7 @@ struct LeaseActions {
 impl SharedRenewer {
     /// Makes the thread wake up at `at` at the latest.
     fn look_by(&self, state: MutexGuard<'_, RenewerState>, at: Instant) {
+        // A thread that wakes up in time anyway is not disturbed, which saves a switch between threads.
         let is_late = at < state.sleeps_until;
         drop(state);
         if is_late {
@@ -418,10 +429,12 @@ impl SharedRenewer {
         while !state.is_closed {
             let actions = state.take_actions(now());
             let (connection, next) = (state.connection, actions.next);
+            // The actions run without the lock, because their callbacks take it.
             if !actions.is_empty() {
                 drop(state);
                 let Some(inner) = inner.upgrade() else { return };
                 actions.run(&inner, connection);
+                // This may be the last reference, and dropping the client takes the lock.
                 drop(inner);
                 state = locked(&self.state);
                 continue;
@@ -449,6 +462,7 @@ impl RenewerState {
         if let Some(grace) = grace
             && self.lost_at.is_none()
         {
+            // An end that is noticed late gets no grace: the members have counted theirs from the end itself.
             let noticed = time - at <= NOTICED.max(grace);
             self.lost_at = Some(if noticed { time + grace } else { time });
         }
@@ -486,12 +500,14 @@ impl RenewerState {
                 // Leases that are nearly due are renewed together with the others, in one message.
                 if lease.renew_at <= time + lease.ttl / TOGETHER {
                     lease.renewing = true;
+                    // The renewal may take as long as the lease lasts. A later answer would be of no use.
                     actions.renew.push((*id, lease.believed_until - time));
                 } else {
                     actions.at(lease.renew_at);
                 }
             }
         }
+        // The thread wakes up when the grace ends, to tell the holders.
         if let Some(at) = self.lost_at.filter(|at| *at > time) {
             actions.at(at);
         }
@@ -545,7 +561,10 @@ fn grant(
     done: impl FnOnce(Result<LeaseId, ClientFailure>) + Send + 'static,
 ) {
     let connection = inner.transport.connection();
+    // The leader ends the lease early if it loses this member.
     let home = connection.map_or(0, |connection| connection.member.0);
+    // The time counts from before the request. The leader counts from a later instant, so the client's trust
+    // ends first.
     let (asked, again) = (now(), Arc::clone(inner));
     let answered = move |answer: Result<store::StoreAnswer, ClientFailure>| match answer
         .map(|answer| answer.reply)
@@ -590,14 +609,18 @@ fn renew(inner: &Arc<ClientInner>, lease: LeaseId, timeout: Duration) {
         renewed.renewing = false;
         let mut held = Vec::new();
         if let Ok(MemberAnswer::Lease { left, .. }) = reply {
+            // The leader may confirm less than the full time, and an attachment may have extended the lease
+            // meanwhile.
             renewed.believed_until = renewed.believed_until.max(asked + trusted_ttl(left));
             renewed.renew_at = asked + renewed.ttl / RENEWALS;
             held.extend(renewed.names.values().filter_map(|used| used.lost.clone()));
         } else {
+            // A short lease is retried sooner, so that it gets several attempts before it ends.
             renewed.renew_at = now() + AGAIN.min(renewed.ttl / 10);
         }
         let renew_at = renewed.renew_at;
         leases.shared.look_by(state, renew_at);
+        // An operator may have deleted the key of a lock, which leaves its lease alive.
         for lost in held {
             lost.check(&again);
         }
@@ -625,6 +648,7 @@ fn attach(inner: &Arc<ClientInner>, lease: LeaseId, connection: MemberConnection
             // later.
             attached.believed_until = attached.believed_until.max(asked + trusted_ttl(attached.ttl));
             attached.renew_at = asked + attached.ttl / RENEWALS;
+            // If the connection has changed again, the granted locks wait for the next attachment.
             if attached.connection == current {
                 granted = attached.take_granted();
             }

@@ -34,6 +34,7 @@ impl Transport for Local {
     }
 
     fn connection(&self) -> Option<MemberConnection> {
+        // There is one connection, which lasts as long as the member.
         (!self.member.has_ended()).then(|| MemberConnection { member: self.member.id(), number: 1 })
     }
 

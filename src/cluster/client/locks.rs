@@ -102,6 +102,7 @@ impl Acquisition {
     /// never calls `done`. Returns `false`, and does nothing, if `done` was called before.
     pub fn cancel(&self) -> bool {
         let mut progress = locked(&self.progress);
+        // Cancelling and `finish` race for the callback, so exactly one of them decides the outcome.
         let pending = progress.done.take();
         let lease = progress.lease;
         drop(progress);
@@ -126,6 +127,8 @@ impl Acquisition {
     fn begin_again(self: &Arc<Self>) {
         let mut progress = locked(&self.progress);
         progress.lease = None;
+        // A client that waits for long may lose its place now and then. Only losses in quick succession add
+        // up.
         if now() - progress.since > KEPT {
             progress.tries = 0;
         }
@@ -147,6 +150,8 @@ impl Acquisition {
         progress.since = now();
         progress.tries += 1;
         drop(progress);
+        // The first release's `Acquire` is exclusive, so it cannot stand in for a reader, a writer or a
+        // permit.
         let has_replacement =
             matches!(purpose, QueuePurpose::Any | QueuePurpose::Lock | QueuePurpose::Election);
         let is_of_first_release = self.inner.is_of_first_release() && has_replacement;
@@ -157,6 +162,7 @@ impl Acquisition {
         };
         let this = Arc::clone(self);
         let answered = move |answer: Result<store::StoreAnswer, ClientFailure>| {
+            // A store refuses a command that it does not know as malformed.
             let is_unknown = answer == Err(ClientFailure::Refused(StoreRefusal::Malformed));
             if is_unknown && !has_replacement {
                 this.await_upgrade(lease);
@@ -205,6 +211,8 @@ impl Acquisition {
                     "the answer to the request for a lock has the wrong type",
                 )));
             }
+            // The lease ended before the lock was granted. The caller has relied on nothing yet, so the
+            // client queues again with another lease.
             Err(ClientFailure::Refused(StoreRefusal::LeaseNotFound)) => {
                 leases.lose(lease);
                 self.begin_again();
@@ -287,8 +295,10 @@ impl HeldLock {
         timeout: Duration,
         done: impl FnOnce(Result<bool, ClientFailure>) + Send + 'static,
     ) {
+        // Otherwise dropping `self` would release the lock a second time.
         self.kept = true;
         let (inner, lease, name) = (Arc::clone(&self.inner), self.lease, self.name.clone());
+        // A lost lock needs no command: its key is deleted, or goes with its lease.
         if self.is_over() {
             inner.leases.leave(&inner, lease, &name);
             done(Ok(false));
@@ -306,6 +316,7 @@ impl HeldLock {
 
     /// Returns whether the lock is lost, and stops watching for its loss.
     fn is_over(&self) -> bool {
+        // The question comes first, because a settled lock no longer checks its lease.
         let is_lost = self.lost.is_lost();
         self.lost.settle();
         self.inner.leases.unwatch(self.lease, &self.name);
@@ -341,6 +352,7 @@ fn handle_release(inner: &Arc<ClientInner>, lease: LeaseId, name: Bytes, done: b
     if done {
         inner.leases.leave(inner, lease, &name);
     } else if inner.leases.contains(lease) {
+        // The failed release may still apply, and would then free a later acquisition with the same lease.
         inner.leases.note_unknown(lease, &name);
         inner.leases.run_later(inner, AGAIN, move |inner| {
             if inner.leases.contains(lease) {
@@ -353,6 +365,8 @@ fn handle_release(inner: &Arc<ClientInner>, lease: LeaseId, name: Bytes, done: b
 /// Leaves a queue in which a command of this client still waits; that command is answered, too. If leaving
 /// fails, the lock is released as soon as it is granted.
 fn leave_queue(inner: &Arc<ClientInner>, lease: LeaseId, name: Bytes) {
+    // The lease stays reserved until this release is answered too. Otherwise the release could hit the next
+    // acquisition of the lock.
     inner.leases.enter(lease, &name);
     let again = Arc::clone(inner);
     let command = StoreCommand::Release { name: name.clone(), lease };

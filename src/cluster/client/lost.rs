@@ -49,6 +49,7 @@ impl Lost {
     pub fn is_lost(&self) -> bool {
         if !self.over.load(Ordering::Acquire) && !self.settled.load(Ordering::Acquire) {
             let inner = self.inner.upgrade();
+            // A client that was dropped renews no lease.
             if inner.is_none_or(|inner| !inner.leases.lives(&inner, self.lease)) {
                 self.lose();
             }
@@ -59,6 +60,7 @@ impl Lost {
     /// Calls `hear` on the thread that notices the loss, or at once if the lock is lost already. `hear` must
     /// not block.
     pub fn listen(&self, hear: impl FnOnce() + Send + 'static) {
+        // `over` is read and set under this lock, so a callback is either taken by `lose` or called here.
         let mut all = locked(&self.hear);
         if self.over.load(Ordering::Acquire) {
             drop(all);
@@ -90,6 +92,7 @@ impl Lost {
     pub(super) fn check(self: &Arc<Self>, inner: &Arc<ClientInner>) {
         let this = Arc::clone(self);
         let answered = move |answer: Result<StoreAnswer, ClientFailure>| {
+            // A failed query proves nothing. A key of another revision belongs to a later acquisition.
             if let Ok(StoreAnswer {
                 reply: CommandAnswer::Done(OperationResult::Range { entries, .. }), ..
             }) = answer

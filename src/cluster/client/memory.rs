@@ -86,6 +86,8 @@ impl MemoryMember {
             return Ok(memory);
         }
         let memory = Self::start()?;
+        // Until the caller has connected, another caller would take the member for one that all clients have
+        // left.
         locked(&memory.users).awaited += 1;
         named.insert(key, Arc::downgrade(&memory));
         Ok(memory)
@@ -135,6 +137,7 @@ impl Transport for MemoryConnection {
     }
 
     fn close(&self) {
+        // `Drop` closes again, and the connection must be counted out only once.
         if !self.closed.swap(true, Ordering::AcqRel) {
             locked(&self.memory.users).open -= 1;
             let _ = self.memory.inputs.send(MemoryInput::Closed(self.number));
@@ -179,6 +182,7 @@ impl MemoryDriver {
         let time = now();
         // Any seed will do: random timeouts only matter between members, and there is no other member.
         self.executor.start(time, Random::new(1), Vec::new());
+        // The member campaigns at once, so that the first request does not wait for an election time-out.
         for request in [raft::RaftRequest::Bootstrap(Membership::of([MEMBER])), raft::RaftRequest::Campaign] {
             self.asked.0 += 1;
             self.executor.request_later(self.asked, ReplicaRequest::Raft(request));

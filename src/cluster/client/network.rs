@@ -2,9 +2,9 @@
 //! ends, the client connects to another member.
 //!
 //! ```text
-//!   submit ──► Inbox ──► the client's thread ── Asked ──► a member
-//!                          │  what waits, by number ◄── Replied ──
-//!                          └── the connection has ended: the next endpoint, and what may be asked again is
+//!   submit ──► inbox ──► the client's thread ── requests ──► a member
+//!                          │  waiting requests, by id ◄── replies ──
+//!                          └── the connection has ended: dial the other endpoints, resend what is repeatable
 //! ```
 //!
 //! Any member accepts requests, but only the leader can serve them without forwarding. So the client regularly
@@ -210,6 +210,8 @@ impl ClientNetwork {
 
 impl Transport for ClientNetwork {
     fn submit(&self, timeout: Duration, ask: MemberRequest, respond: ReplyHandler) {
+        // A forked child has no thread that would answer, and may have inherited the inbox's lock while it
+        // was taken.
         if self.is_of_the_parent() {
             respond(Err(ReplicaError::Stopped(
                 "the client belongs to the parent process; connect again in this one".into(),
@@ -284,6 +286,7 @@ impl Drop for ClientNetwork {
         self.close();
         let thread = self.thread.get_mut().unwrap_or_else(std::sync::PoisonError::into_inner).take();
         if self.is_of_the_parent() {
+            // The thread does not exist in this process, so it can be neither joined nor detached.
             std::mem::forget(thread);
         } else if let Some(thread) = thread.filter(|_| Handle::try_current().is_err()) {
             // Not in one of the client's own tasks, for which the thread waits.
@@ -303,6 +306,8 @@ impl PendingReply {
 
     /// When the client gives the request up.
     fn due(&self) -> Instant {
+        // The member's own reply at the deadline may say that nothing happened, which the client could not
+        // tell.
         if self.sent > 0 { self.deadline + SLACK } else { self.deadline }
     }
 
@@ -406,6 +411,8 @@ impl NetworkTask {
             shared,
             waiting: BTreeMap::new(),
             deadlines: BTreeSet::new(),
+            // Ids rise with each request, so `waiting` is in the order of submission, also after a
+            // reconnection.
             next: MEMBERS_REQUEST_ID + 1,
             watches: BTreeMap::new(),
             unwanted: Vec::new(),
@@ -435,6 +442,8 @@ impl NetworkTask {
                     break;
                 }
                 Disconnect::Lost => {
+                    // The cluster may be restored from a backup before the next connection. A move leaves no
+                    // such gap.
                     self.is_known = false;
                     // Before `line` is dropped: the kernel knows when the connection ended only while the
                     // socket is open.
@@ -445,6 +454,8 @@ impl NetworkTask {
                 }
                 Disconnect::Moved(leader) => {
                     next = Some(*leader);
+                    // The old connection stays open until the leases are attached to the new one, because its
+                    // end would start their grace.
                     let shared = Arc::clone(&self.shared);
                     tokio::spawn(async move {
                         for _ in 0..LINGERS_MAX {
@@ -460,6 +471,7 @@ impl NetworkTask {
             self.forget_what_cannot_be_repeated();
         }
         self.shared.report_down();
+        // Every request gets a reply, also one that the task has not taken from the inbox yet.
         let late = std::mem::take(&mut locked(&self.shared.inbox).asks);
         std::mem::take(&mut self.waiting).into_values().chain(late).for_each(PendingReply::stop);
     }
@@ -472,6 +484,7 @@ impl NetworkTask {
             let mut why = String::new();
             let mut dialling = self.dial_all_but(None);
             loop {
+                // Requests keep arriving and expiring while no member answers.
                 let until = self.next_deadline(Instant::NEVER);
                 tokio::select! {
                     dialled = dialling.join_next() => match dialled {
@@ -495,6 +508,7 @@ impl NetworkTask {
                 }
                 self.expire();
             }
+            // One member may be set up wrongly. Only if all refuse the client is it useless to wait.
             if refusals == self.addresses.len() {
                 self.give_up_all(&ReplicaError::Unauthorized(why));
             } else if self.waits {
@@ -512,6 +526,7 @@ impl NetworkTask {
                     self.addresses.push(address.clone());
                 }
             }
+            // The jitter keeps the clients of a failed member from all dialling at the same moment.
             let wait = pause / 2 + Duration::from_nanos(self.random.below(pause.as_nanos() as u64));
             pause = (pause * 2).min(PAUSE_MAX);
             let until = now() + wait;
@@ -587,16 +602,21 @@ impl NetworkTask {
         } else {
             out.ask_for_history();
         }
+        // When the client last looked whether to ask who leads.
         let mut looked = Instant::ZERO;
         // A member closes connections that have been silent for `net::SILENCE_MAX`.
         let mut ping = now() + net::PING_EVERY;
+        // Set while that question is unanswered: when it was sent, or when bytes last arrived since.
         let mut asked: Option<Instant> = None;
         // When the last question about the leader was sent, and the grace that the client has asked for.
         let (mut sent, mut wished) = (Instant::ZERO, Duration::ZERO);
         let mut moving: Option<DialResult> = None;
         // Whether the client leaves because the member is silent.
         let mut is_suspect = false;
+        // Whether the connection is new or the inbox had news since the last look. An idle client asks
+        // nothing.
         let mut fresh = true;
+        // Whether the member has answered that it stops.
         let mut stopping = false;
         loop {
             if stopping {
@@ -642,12 +662,15 @@ impl NetworkTask {
             let wake = self.next_deadline(wake);
             tokio::select! {
                 _ = &mut writing => return Disconnect::Lost,
+                // The read has no time limit to speak of, because the question about the leader detects
+                // silence.
                 read = frames.fill(Duration::from_secs(1 << 30), &shared.counters) => {
                     if read.is_err() {
                         return Disconnect::Lost;
                     }
                     // The answer may be behind a large reply, or the member is still receiving a large request.
                     asked = asked.map(|_| now());
+                    // The member lives, so the search for another one ends. A move to the leader goes on.
                     if std::mem::take(&mut is_suspect) {
                         moving = None;
                     }
@@ -674,6 +697,7 @@ impl NetworkTask {
                                     return Disconnect::Closed;
                                 }
                             } else if id == MEMBERS_REQUEST_ID {
+                                // Only a member that closes sends this answer without being asked.
                                 let is_closing = asked.take().is_none();
                                 if !is_closing {
                                     self.ask_for_grace(&out, now() - sent, &mut wished);
@@ -695,6 +719,8 @@ impl NetworkTask {
                     Ok(None) => break,
                 }
             }
+            // Until the history is confirmed, new requests only wait: their stamps and leases might be those
+            // of other clients.
             let first = self.next;
             if !self.take_asks() {
                 if self.is_known {
@@ -753,6 +779,7 @@ impl NetworkTask {
         }
         let known = members.iter().filter(|member| !member.address.is_empty());
         let addresses: Vec<String> = known.map(|member| member.address.clone()).collect();
+        // A member that waits for the others at its first start names none, and the known addresses stay.
         if !addresses.is_empty() {
             self.addresses = addresses;
         }
@@ -792,9 +819,11 @@ impl NetworkTask {
     /// Asks the member to keep the client's leases for as long as the client needs to connect again: a few round trips,
     /// which take long if the member is far away or a machine is busy.
     fn ask_for_grace(&mut self, out: &ConnectionWriter, round_trip: Duration, wished: &mut Duration) {
+        // The estimate rises at once and falls slowly, because a grace that is too short loses locks.
         self.round_trip = round_trip.max(self.round_trip * 7 / 8);
         let needed = self.round_trip * RECONNECT_ROUNDS;
         let needed = if needed > GRACE_DEFAULT { needed } else { Duration::ZERO };
+        // Round trips vary, and small changes are not worth a message.
         if needed.abs_diff(*wished) > *wished / 4 {
             *wished = needed;
             out.ping(Some(needed));
@@ -840,6 +869,8 @@ impl NetworkTask {
             self.waiting.insert(self.next, pending);
             self.next += 1;
         }
+        // Watches are ended after the new requests are taken, because one may be opened and closed in the
+        // same batch.
         for number in unwatched {
             let Some(id) = self.watches.remove(&number) else { continue };
             // The member knows only those watches whose requests were sent.
@@ -858,9 +889,8 @@ impl NetworkTask {
         let (mut ask_bytes, mut command_bytes) = (0, 0);
         for id in ids {
             let Some(pending) = self.waiting.get_mut(&id) else { continue };
-            // Members of the first release have no subscriptions. On this error the watcher asks for each
-            // batch instead.
-            // A member closes the connection after a request that it does not know.
+            // A member closes the connection after a request that it does not know, so such a request fails
+            // here. On this error a watcher asks for each batch instead of subscribing.
             let is_report = matches!(pending.ask, MemberRequest::Report(_));
             if (pending.is_watch() && out.version < WATCHES) || (is_report && out.version < REPORTS) {
                 if let Some(pending) = self.remove(id) {
@@ -869,6 +899,8 @@ impl NetworkTask {
                 continue;
             }
             pending.sent += 1;
+            // The end of a session counts as a command, because it must not overtake the commands of the
+            // session.
             let (priority, queue, bytes) =
                 if matches!(pending.ask, MemberRequest::Command { .. } | MemberRequest::CloseSession(_)) {
                     (Priority::Bulk, &mut commands, &mut command_bytes)
@@ -906,6 +938,7 @@ impl NetworkTask {
     /// Passes a reply to the request's listener. Returns `false` if the member is stopping: the request then
     /// stays, to be sent to another member.
     fn answer(&mut self, id: u64, reply: MemberResult) -> bool {
+        // A watch stays in `waiting` for further replies, until an error or its listener ends it.
         if let Some(PendingReply { hears: ReplyListener::Each(_, hear), .. }) = self.waiting.get_mut(&id)
             && reply.is_ok()
         {
@@ -941,6 +974,7 @@ impl NetworkTask {
             |pending: &PendingReply| pending.sent > 0 && (pending.is_watch() || !pending.ask.is_repeatable());
         let gone: Vec<u64> =
             self.waiting.iter().filter(|(_, pending)| ends(pending)).map(|(id, _)| *id).collect();
+        // Subscriptions end with their connection, so the next member need not be told.
         self.unwanted.clear();
         for id in gone {
             if let Some(pending) = self.remove(id) {
@@ -984,6 +1018,7 @@ impl SharedConnection {
         inbox.asks.push(pending);
         let first = inbox.asks.len() == 1;
         drop(inbox);
+        // The thread takes the whole inbox, so only the first request need wake it.
         if first {
             self.wakeup.notify_one();
         }
@@ -997,6 +1032,7 @@ impl SharedConnection {
     }
 
     fn report_up(&self, connection: MemberConnection, socket: RawFd) {
+        // A grace holds for one connection. `Relaxed` is enough, because no other data are published with it.
         self.grace.store(0, Ordering::Relaxed);
         *locked(&self.connection) = Some(LiveConnection { connection, socket, ran: now() });
         let mut trouble = locked(&self.trouble);
@@ -1032,6 +1068,8 @@ impl SharedConnection {
         let gone = socket::gone_for(socket)?;
         drop(up);
         let at = Instant::from_nanos(time.as_nanos().saturating_sub(gone.as_nanos() as u64));
+        // The last packet of an idle connection may be old, but the connection was still established at
+        // `ran`.
         Some((connection, at.max(ran)))
     }
 
@@ -1045,6 +1083,8 @@ impl SharedConnection {
             return true;
         }
         let is_late = time - up.ran > STALL_MAX;
+        // `ran` stays behind once the connection has ended, because `ended` takes it for an instant before
+        // the end.
         if !is_late && socket::gone_for(up.socket).is_none() {
             up.ran = time;
         }
@@ -1095,6 +1135,8 @@ async fn dial(
 ) -> Result<OpenConnection, HandshakeError> {
     let reach = async {
         let mut stream = net::connect(address, endpoints.tls.as_ref()).await?;
+        // A forked child's copy of the socket would keep the connection, and so the locks, after this process
+        // has died.
         let mark = MarkedDescriptor::of(stream.tcp());
         let own = Hello {
             party: ConnectionParty::Client,
@@ -1163,6 +1205,7 @@ impl ConnectionWriter {
 
     /// Asks for the cluster's current revision, confirmed by a quorum or by the leader's lease.
     fn ask_for_history(&self) {
+        // Any query will do, because each answer names the revision. This one returns no data.
         let range = RangeQuery { count_only: true, ..RangeQuery::one(Bytes::from_static(b"\0")) };
         let ask = MemberRequest::Query {
             query: StoreQuery::Range(range).to_bytes(),

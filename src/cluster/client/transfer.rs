@@ -45,6 +45,7 @@ fn hand_over(client: &Client, to: NodeId, deadline: Instant, done: OnTransferred
             Ok(MemberAnswer::Transferred { leader, .. }) if leader == to => {
                 return done(Ok(MemberAnswer::Done));
             }
+            // An earlier attempt has succeeded, or the voter was elected by itself.
             Err(ClientFailure::NotLeader { leader, .. }) if leader == Some(to) => {
                 return done(Ok(MemberAnswer::Done));
             }

@@ -62,6 +62,8 @@ impl Turns {
     pub(super) fn run(&self, runtime: &Runtime, mut life: JoinHandle<()>) {
         locked(&self.state).thread = Some(std::thread::current());
         loop {
+            // Only one thread at a time can run the tasks of this runtime, so this one leaves `block_on`
+            // while callers do.
             let is_over = runtime.block_on(async {
                 tokio::select! {
                     _ = &mut life => true,
@@ -80,6 +82,7 @@ impl Turns {
         loop {
             let mut state = locked(&self.state);
             let left = state.changed + PAUSE_MAX - now();
+            // No call has begun or ended for `PAUSE_MAX`, and the connection needs attention.
             if left.is_zero() {
                 state.take_back();
             }
@@ -95,6 +98,7 @@ impl Turns {
     fn enter(&self) -> bool {
         let time = now();
         let mut state = locked(&self.state);
+        // A second caller, or one after a pause, ends the series of calls.
         let follows = state.callers == 0 && time - state.changed <= PAUSE_MAX;
         state.callers += 1;
         state.changed = time;
@@ -104,6 +108,8 @@ impl Turns {
         }
         state.calls = state.calls.saturating_add(1);
         let runs = state.calls > CALLS_MIN;
+        // The client's thread is told once for each series. `Notify` keeps the signal if the thread does not
+        // wait yet.
         if runs && !std::mem::replace(&mut state.is_lent, true) {
             drop(state);
             self.lent.notify_one();
@@ -161,6 +167,8 @@ pub fn park(until: Instant, call: &mut WaitingCall<'_>) -> bool {
         if left.is_zero() {
             return false;
         }
+        // A wake-up between the poll and this call is not lost: `unpark` makes the next `park` return at
+        // once.
         std::thread::park_timeout(left);
     }
 }

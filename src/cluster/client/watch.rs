@@ -112,6 +112,8 @@ impl Watcher {
             done(Ok(None));
         } else if let Some(ready) = progress.ready.take() {
             drop(progress);
+            // The watch may have stopped asking for lack of room. After an error, it asks again only when a
+            // caller waits again.
             if ready.is_ok() {
                 self.ask_if_idle();
             }
@@ -148,6 +150,7 @@ impl Watcher {
     /// have come since.
     pub fn put_back(&self, mut batch: EventBatch) {
         let mut progress = locked(&self.progress);
+        // A kept error is dropped: it comes again when the watch asks next.
         if let Some(Ok(since)) = progress.ready.take() {
             batch.events.extend(since.events);
             batch.next = since.next;
@@ -159,6 +162,7 @@ impl Watcher {
     pub fn next_revision(&self) -> Option<Revision> {
         let progress = locked(&self.progress);
         match &progress.ready {
+            // The position has passed the events that no caller has taken, but a new watch must deliver them.
             Some(Ok(batch)) => batch.events.first().map(|event| event.entry.mod_revision),
             _ => progress.next,
         }
@@ -182,6 +186,7 @@ impl Watcher {
 
     fn ask_if_idle(self: &Arc<Self>) {
         let mut progress = locked(&self.progress);
+        // Two requests from the same position would deliver the same events twice.
         if !progress.asking && progress.has_room() {
             progress.asking = true;
             drop(progress);
@@ -221,6 +226,7 @@ impl Watcher {
             Instant::from_nanos((now() + POLL).as_nanos().next_multiple_of(GRID.as_nanos() as u64));
         let answered = move |answer: Result<StoreAnswer, ClientFailure>| {
             let Some(this) = this.upgrade() else { return };
+            // With `places`, the request is one that the first release knows, so its refusal is a real error.
             if is_unknown(&answer) && !places {
                 this.inner.take_for_first_release();
                 this.ask(wait);
@@ -264,10 +270,12 @@ impl Watcher {
     /// request waits for events or only asks how far history has come.
     fn answered(self: &Arc<Self>, waited: bool, answer: Result<StoreAnswer, ClientFailure>) -> Option<bool> {
         let mut progress = locked(&self.progress);
+        // A time-out does not end the wait for the first revision, because the watch asks again.
         let begun =
             if matches!(answer, Err(ClientFailure::Unavailable(_))) { None } else { progress.begun.take() };
         if let Some(begun) = begun {
             if let Ok(StoreAnswer { reply: CommandAnswer::Events { next, .. }, .. }) = &answer {
+                // The position is set before the callback runs, which may ask for it.
                 progress.next = progress.next.or(Some(*next));
             }
             drop(progress);
@@ -301,6 +309,7 @@ impl Watcher {
         let then = if failed { None } else { progress.continue_if_room(true) };
         progress.asking = then.is_some();
         drop(progress);
+        // The callback runs without the lock, because it may call `next` or `put_back`.
         if let Some((waiter, result)) = handed {
             (waiter.done)(result.map(Some));
         }

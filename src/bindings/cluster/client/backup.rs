@@ -14,6 +14,7 @@ pub(super) fn save(py: Python<'_>, client: &Client, path: &Path, timeout: f64) -
     let failed = |error: std::io::Error| errors::unwritten(py, path, &error);
     let mut writer = BackupWriter::create(path).map_err(failed)?;
     loop {
+        // Pages are written on this thread, because the client's callbacks must not block.
         let (blocked, waiter) = BlockedCall::new();
         client.query(&writer.query(), duration(timeout), |answer| waiter.finish(answer));
         let more = match blocked.wait(py, Instant::NEVER)? {

@@ -23,6 +23,7 @@ pub(in crate::bindings) struct ClientHold {
 
 impl ClientHold {
     pub(super) fn new(mut held: HeldLock) -> Self {
+        // Only `release` or the end of the lease frees the lock, and never the garbage collector.
         held.keep();
         Self {
             token: held.token(),
@@ -77,11 +78,13 @@ impl ClientHold {
         }
         let (blocked, waiter) = BlockedCall::new();
         listen(waiter);
+        // After a time-out the clock is checked, because the thread that reports a loss may not have run yet.
         convert::plain(py, blocked.wait(py, deadline(timeout))?.is_some() || lost.is_lost())
     }
 
     /// Release the lock, and return whether it was held until then. A second call returns None.
     fn release(&self, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
+        // The lock is taken out, so that only one of several threads releases it.
         let Some(held) = guard::attached(how.py, self.held.get()?, Option::take)? else {
             return Ok(how.py.None());
         };

@@ -51,6 +51,7 @@ pub(super) struct AnswerTicket {
 impl SharedFutures {
     fn push(&self, place: usize, finished: Option<QueuedResult>) {
         let mut all = self.finished.lock().unwrap_or_else(PoisonError::into_inner);
+        // The event loop takes all results at once, so one byte for each batch is enough.
         let first = all.is_empty();
         all.push((place, finished));
         drop(all);
@@ -61,6 +62,8 @@ impl SharedFutures {
     }
 
     fn take(&self) -> Vec<(usize, Option<QueuedResult>)> {
+        // The pipe is read before the results are taken. The other way round, the byte of a result that
+        // arrives in between would be consumed, and the result would stay in the queue.
         let _ = (&self.reads).read(&mut [0; 64]);
         std::mem::take(&mut *self.finished.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -111,6 +114,7 @@ impl ClientQueue {
     #[new]
     fn new() -> PyResult<Self> {
         let (reads, writes) = std::io::pipe()?;
+        // Neither the client's threads nor the event loop may block on the pipe.
         for end in [reads.as_raw_fd(), writes.as_raw_fd()] {
             // SAFETY: the descriptor has just been opened, and the call changes only how it behaves.
             unsafe { libc::fcntl(end, libc::F_SETFL, libc::O_NONBLOCK) };
@@ -127,6 +131,7 @@ impl ClientQueue {
     /// Resolve the futures whose results have arrived.
     fn resolve(&self, py: Python<'_>) -> PyResult<()> {
         for (place, result) in self.shared.get()?.take() {
+            // The future leaves the lock before it is used or dropped, because both may run Python code.
             let future = guard::attached(py, &self.futures, |futures| futures.take(place))?;
             let (Some(future), Some(result)) = (future, result) else { continue };
             let future = future.bind(py);
@@ -143,6 +148,7 @@ impl ClientQueue {
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
+        // A future refers to its loop, whose reader refers to this queue. The collector must see that cycle.
         guard::collecting(&self.futures, |futures| {
             futures.expected.iter().flatten().try_for_each(|future| visit.call(future))
         })
@@ -165,6 +171,7 @@ pub(super) fn gather(
     timeout: Duration,
     waiter: CallWaiter<Vec<Revision>>,
 ) {
+    // Without commands, no answer would ever end the call.
     if commands.is_empty() {
         waiter.finish(Ok(Vec::new()));
         return;
