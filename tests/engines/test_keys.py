@@ -276,6 +276,20 @@ def test_tasks_read_write_and_watch_as_threads_do(server: Server) -> None:
     asyncio.run(main())
 
 
+def test_a_watch_that_is_closed_before_it_has_begun_ends(server: Server) -> None:
+    async def main() -> None:
+        async with coterie.aio.connect(server.url, timeout=30) as client, asyncio.timeout(10):
+            unread, beginning = client.watch("never"), client.watch("never")
+            unread.close()
+            assert await anext(unread, None) is None
+            waiting = asyncio.ensure_future(anext(beginning, None))
+            await asyncio.sleep(0)
+            beginning.close()
+            assert await waiting is None
+
+    asyncio.run(main())
+
+
 def test_a_cancelled_change_replaces_no_later_one(server: Server) -> None:
     async def main() -> None:
         async with coterie.aio.connect(server.url, timeout=30) as client:

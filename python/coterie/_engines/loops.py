@@ -154,6 +154,9 @@ class _LoopWatch:
     def __init__(self, begin: Callable[[], Any], start: int | None) -> None:
         self._begin, self._start = begin, start
         self._watch: Any = None
+        self._is_closed = False
+        # A cancelled task leaves its thread behind, which must not begin a second watch beside the next task's.
+        self._beginning = threading.Lock()
         # The future of a batch that was requested and not yet read.
         self._late: asyncio.Future[Any] | None = None
 
@@ -165,12 +168,22 @@ class _LoopWatch:
 
     async def begun(self) -> None:
         """Begin the watch, and wait until its first revision is known."""
-        if self._watch is None:
-            self._watch = await _in_thread(self._begin)
+        if self._watch is None and not self._is_closed:
+            await _in_thread(self._begin_once)
+
+    def _begin_once(self) -> None:
+        with self._beginning:
+            if self._watch is None:
+                self._watch = self._begin()
+        # `close` may have come meanwhile, and found no watch.
+        if self._is_closed:
+            self._watch.close()
 
     async def next(self, timeout: float | None) -> Any:
         """Return the next batch of events; an empty list after `timeout`; None when the watch was closed."""
         await self.begun()
+        if self._is_closed:
+            return None
         # The thread waits without a limit, and outlasts this call. Its batch then goes to the next call.
         if self._late is None:
             self._late = _in_thread(self._watch.next, None)
@@ -182,5 +195,6 @@ class _LoopWatch:
 
     def close(self) -> None:
         """End the watch."""
+        self._is_closed = True
         if self._watch is not None:
             self._watch.close()
