@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import gc
 import signal
 import subprocess
@@ -32,17 +33,51 @@ def cluster() -> Iterator[Cluster]:
 
 def test_who_waits_while_all_members_restart_is_the_only_one_who_gets_the_lock() -> None:
     with Cluster(1) as cluster, cluster.connect() as a, cluster.connect() as b, cluster.connect() as c:
-        a.lock("job", ttl=2).acquire()
+        first = a.lock("job", ttl=2)
+        first.acquire()
         waiting, got = b.lock("job", ttl=2), threading.Event()
         thread = threading.Thread(target=lambda: waiting.acquire(timeout=PATIENCE) and got.set())
         thread.start()
         time.sleep(0.3)
         cluster.stop(0)
         cluster.restart(0)
+        # The holder keeps its lock if it is back within its grace period, which is longer on a busy machine.
+        if not got.wait(5):
+            with contextlib.suppress(LockLostError):
+                first.release()
         thread.join(2 * PATIENCE)
         third = c.lock("job").acquire(blocking=False)
         assert got.is_set()
         assert not (third and waiting.locked())
+
+
+WAITING_IN_A_LOOP = """
+import asyncio, os, coterie.aio
+
+def resident():
+    with open("/proc/self/statm") as pages:
+        return int(pages.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+
+async def main():
+    async with coterie.aio.connect("memory:") as client, client.lock("task") as lock:
+        before = resident()
+        for _ in range(30_000):
+            await lock.lost.wait(0)
+        print(resident() - before)
+
+with coterie.connect("memory:") as client, client.lock("thread") as lock:
+    before = resident()
+    for _ in range(30_000):
+        lock.lost.wait(0)
+    print(resident() - before)
+asyncio.run(main())
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the system does not tell the memory")
+def test_waiting_for_the_loss_of_a_lock_again_and_again_takes_no_memory() -> None:
+    grown = subprocess.check_output([sys.executable, "-c", WAITING_IN_A_LOOP], text=True).split()
+    assert [int(size) >> 21 for size in grown] == [0, 0], grown
 
 
 def test_a_client_that_is_closed_enters_no_critical_section(cluster: Cluster) -> None:

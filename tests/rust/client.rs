@@ -265,7 +265,7 @@ fn a_callback_for_a_lost_lock_may_add_another_one() {
     let held = acquire(&client, "lock", true).expect("it is free");
     let lost = Arc::clone(held.lost());
     wait(|done| {
-        held.lost().listen(move || lost.listen(|| done(())));
+        held.lost().listen(move || _ = lost.listen(|| done(())));
         thread::spawn(move || client.close(|| {}));
     });
 }

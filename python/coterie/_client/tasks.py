@@ -156,6 +156,7 @@ class ClientHold:
         self._core, self._compiled = core, compiled
         self.token, self.key, self.lease = compiled.token, compiled.key, compiled.lease
         self.is_lost = compiled.is_lost
+        self._loss: asyncio.Future[Any] | None = None
 
     def release(self, timeout: float) -> Awaitable[bool | None]:
         """Release the lock, and return whether it was held until then; None if it was released already."""
@@ -169,12 +170,12 @@ class ClientHold:
 
     async def wait_lost(self, timeout: float | None) -> bool:
         """Wait until the lock is lost, for at most `timeout` seconds, and return whether it is lost."""
-        lost = self.lost()
-        try:
-            done, _ = await asyncio.wait([lost], timeout=timeout)
-            return bool(done) and bool(lost.result())
-        finally:
-            lost.cancel()
+        # All waits share one future, because the compiled client keeps each future until the lock is lost.
+        if self._loss is None:
+            self._loss = self.lost()
+        done, _ = await asyncio.wait([self._loss], timeout=timeout)
+        # The clock is checked too, because the thread that reports a loss may not have run yet.
+        return bool(done) or self.is_lost()
 
 
 class ClientWatch:

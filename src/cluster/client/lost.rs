@@ -5,6 +5,7 @@
 //! client asks a member for the key whenever the lease was renewed.
 
 use bytes::Bytes;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -28,8 +29,8 @@ pub struct Lost {
     over: AtomicBool,
     /// Whether the holder has released the lock. From then on, `over` does not change.
     settled: AtomicBool,
-    /// The callbacks to call once, when the lock is lost.
-    hear: Mutex<Vec<Box<dyn FnOnce() + Send>>>,
+    /// The callbacks to call once, when the lock is lost, by their ids.
+    hear: Mutex<BTreeMap<u64, Box<dyn FnOnce() + Send>>>,
 }
 
 impl Lost {
@@ -58,16 +59,23 @@ impl Lost {
     }
 
     /// Calls `hear` on the thread that notices the loss, or at once if the lock is lost already. `hear` must
-    /// not block.
-    pub fn listen(&self, hear: impl FnOnce() + Send + 'static) {
+    /// not block. Returns an id for [`Lost::stop_listening`].
+    pub fn listen(&self, hear: impl FnOnce() + Send + 'static) -> u64 {
         // `over` is read and set under this lock, so a callback is either taken by `lose` or called here.
         let mut all = locked(&self.hear);
+        let id = all.last_key_value().map_or(0, |(last, _)| last + 1);
         if self.over.load(Ordering::Acquire) {
             drop(all);
             hear();
         } else {
-            all.push(Box::new(hear));
+            all.insert(id, Box::new(hear));
         }
+        id
+    }
+
+    /// Drops a callback that has not been called. Its id may then be given to another one.
+    pub fn stop_listening(&self, id: u64) {
+        locked(&self.hear).remove(&id);
     }
 
     pub(super) fn settle(&self) {
@@ -83,7 +91,7 @@ impl Lost {
         let all = std::mem::take(&mut *listeners);
         // A callback may call `listen`.
         drop(listeners);
-        for hear in all {
+        for hear in all.into_values() {
             hear();
         }
     }

@@ -74,12 +74,15 @@ impl ClientHold {
         let lost = self.lost.get()?;
         let listen = |waiter: CallWaiter<bool>| lost.listen(|| waiter.finish(Ok(true)));
         if to.is_some() {
-            return call(py, None, to, convert::plain, listen);
+            return call(py, None, to, convert::plain, |waiter| _ = listen(waiter));
         }
         let (blocked, waiter) = BlockedCall::new();
-        listen(waiter);
+        let listener = listen(waiter);
+        let heard = blocked.wait(py, deadline(timeout));
+        // A holder may wait in a loop for months.
+        lost.stop_listening(listener);
         // After a time-out the clock is checked, because the thread that reports a loss may not have run yet.
-        convert::plain(py, blocked.wait(py, deadline(timeout))?.is_some() || lost.is_lost())
+        convert::plain(py, heard?.is_some() || lost.is_lost())
     }
 
     /// Release the lock, and return whether it was held until then. A second call returns None.
