@@ -4,12 +4,14 @@ use std::any::Any;
 use std::collections::BTreeSet;
 use std::error;
 use std::ops::Range;
+use std::slice;
 use std::sync::Arc;
 
 use super::dtype::DType;
 use super::fold::Fold;
 use super::kernel::{self, Kernel};
 use super::memory::{ElementMemory, strides};
+use super::program::Address;
 use super::random::Distribution;
 use crate::base::random::Random;
 
@@ -30,7 +32,7 @@ pub struct ExpressionNode {
 }
 
 /// An operation with its inputs.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub enum Op {
     /// No operation: what remains of a node while it is dropped.
     Gone,
@@ -116,6 +118,25 @@ impl Axis {
         }
         Self::Table { dim, at: indices.into() }
     }
+
+    /// Returns the axis of the result with which the index changes, if there is one.
+    pub(super) fn dim(&self) -> Option<usize> {
+        match self {
+            Self::Fixed(_) => None,
+            Self::Along { dim, .. } | Self::Table { dim, .. } => Some(*dim),
+        }
+    }
+
+    /// Returns the index in the input for the index `k` along the axis of the result.
+    pub(super) fn index(&self, k: usize) -> usize {
+        match self {
+            Self::Fixed(at) => *at,
+            Self::Along { start, step, .. } => (start + step * k as isize) as usize,
+            // A composed table has an entry for each index, but assembled boxes read only some: others may be
+            // out of range.
+            Self::Table { at, .. } => at.get(k).copied().unwrap_or(0),
+        }
+    }
 }
 
 /// A box of a larger array.
@@ -142,7 +163,7 @@ pub struct Block {
 }
 
 /// A function that the engine does not implement: a user's, or one of NumPy's.
-pub trait BlockFunction: Send + Sync {
+pub trait BlockFunction: Any + Send + Sync {
     /// Computes a block of the result from blocks of the inputs. `block` is the number of the block along
     /// each axis, and `region` its place in the result.
     fn call(
@@ -177,12 +198,10 @@ pub trait BlockFunction: Send + Sync {
     ) -> Option<(Expression, Vec<Expression>)> {
         None
     }
-
-    /// Returns the function as `Any`, from which the bindings recover its concrete type.
-    fn as_any(&self) -> &dyn Any;
 }
 
 /// A call of a function for each block of an array.
+#[derive(Clone)]
 pub struct Call {
     /// The function.
     pub function: Arc<dyn BlockFunction>,
@@ -204,7 +223,7 @@ impl std::fmt::Debug for Call {
 }
 
 /// An input of a function.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct FunctionInput {
     /// The array from which the blocks are taken.
     pub expression: Expression,
@@ -281,6 +300,29 @@ impl ExpressionNode {
     pub(super) fn make(shape: Vec<usize>, dtype: DType, op: Op) -> Expression {
         let depth = op.inputs().map(|input| input.depth + 1).max().unwrap_or(0);
         Arc::new(Self { shape, dtype, depth, op })
+    }
+
+    /// Returns the same operation with this shape on other inputs, in the order of [`Op::inputs`].
+    pub(super) fn with_inputs(&self, shape: &[usize], others: Vec<Expression>) -> Expression {
+        let mut op = self.op.clone();
+        let inputs: Vec<&mut Expression> = match &mut op {
+            Op::Gone | Op::Memory(_) | Op::Count | Op::Random(..) => Vec::new(),
+            Op::Map { inputs, .. } => inputs.iter_mut().collect(),
+            Op::View { input, .. } | Op::Reshape(input) | Op::Fold { input, .. } | Op::Scan { input, .. } => {
+                vec![input]
+            }
+            Op::Assemble(parts) => parts.iter_mut().map(|part| &mut part.expression).collect(),
+            Op::Call(call) => call.inputs.iter_mut().map(|input| &mut input.expression).collect(),
+        };
+        for (input, other) in inputs.into_iter().zip(others) {
+            *input = other;
+        }
+        Self::make(shape.to_vec(), self.dtype, op)
+    }
+
+    /// Returns the block of this expression's shape and type whose elements lie in `memory`.
+    pub fn block(&self, memory: ElementMemory) -> Block {
+        Block { memory, shape: self.shape.clone(), dtype: self.dtype }
     }
 
     /// Returns the number of elements.
@@ -367,21 +409,10 @@ impl ExpressionNode {
         }
         match &input.op {
             Op::Memory(memory) if is_affine => {
-                let mut strides = vec![0; shape.len()];
-                let mut offset = 0;
-                for (axis, stride) in axes.iter().zip(&memory.strides) {
-                    match axis {
-                        Axis::Fixed(at) => offset += *at as isize * stride,
-                        Axis::Along { dim, start, step } => {
-                            offset += start * stride;
-                            strides[*dim] += step * stride;
-                        }
-                        Axis::Table { .. } => {}
-                    }
-                }
+                let Address { base, steps, .. } = Address::new(&axes, &memory.strides, &shape);
                 let start =
-                    if shape.contains(&0) { memory.start } else { memory.start.wrapping_offset(offset) };
-                Self::make(shape, input.dtype, Op::Memory(memory.with(start, strides)))
+                    if shape.contains(&0) { memory.start } else { memory.start.wrapping_offset(base) };
+                Self::memory(memory.with(start, steps), shape, input.dtype)
             }
             Op::View { input: below, axes: inner } => {
                 let axes = inner.iter().map(|axis| compose(axis, &axes, &shape)).collect();
@@ -462,16 +493,12 @@ impl ExpressionNode {
         }
         match (&self.op, &other.op) {
             (Op::Memory(a), Op::Memory(b)) => {
+                let size = self.dtype.size();
                 a.place() == b.place()
                     || a.strides.iter().chain(&b.strides).all(|stride| *stride == 0)
-                        && self.dtype.size() <= 8
+                        && size <= 8
                         // SAFETY: each has one element.
-                        && unsafe {
-                            let bytes = |memory: &ElementMemory| {
-                                std::slice::from_raw_parts(memory.start, self.dtype.size()).to_vec()
-                            };
-                            bytes(a) == bytes(b)
-                        }
+                        && unsafe { slice::from_raw_parts(a.start, size) == slice::from_raw_parts(b.start, size) }
             }
             (Op::Map { name, inputs, .. }, Op::Map { name: other_name, inputs: others, .. }) => {
                 name == other_name && inputs.iter().zip(others).all(|(a, b)| a.is_same_as(b, known))
@@ -487,26 +514,14 @@ impl ExpressionNode {
 /// Composes two views. `axis` says where the inner view reads its input, and `outer` where the outer view,
 /// which has the given shape, reads the inner one. Returns where the outer view reads the input.
 pub(super) fn compose(axis: &Axis, outer: &[Axis], shape: &[usize]) -> Axis {
-    let table =
-        |dim: usize, at: &dyn Fn(usize) -> usize| Axis::Table { dim, at: (0..shape[dim]).map(at).collect() };
-    match axis {
-        Axis::Fixed(at) => Axis::Fixed(*at),
-        Axis::Along { dim, start, step } => match &outer[*dim] {
-            Axis::Fixed(at) => Axis::Fixed((start + step * *at as isize) as usize),
-            Axis::Along { dim, start: first, step: next } => {
-                Axis::Along { dim: *dim, start: start + step * first, step: step * next }
-            }
-            Axis::Table { dim, at } => table(*dim, &|k| (start + step * at[k] as isize) as usize),
-        },
-        Axis::Table { dim, at } => {
-            // The new table has an entry for each index, but assembled boxes read only some: others may be
-            // out of range.
-            let place = |k: isize| usize::try_from(k).ok().and_then(|k| at.get(k)).copied().unwrap_or(0);
-            match &outer[*dim] {
-                Axis::Fixed(k) => Axis::Fixed(place(*k as isize)),
-                Axis::Along { dim, start, step } => table(*dim, &|k| place(start + step * k as isize)),
-                Axis::Table { dim, at: outer } => table(*dim, &|k| place(outer[k] as isize)),
-            }
+    let Some(outer) = axis.dim().map(|dim| &outer[dim]) else { return axis.clone() };
+    match (axis, outer) {
+        (_, Axis::Fixed(k)) => Axis::Fixed(axis.index(*k)),
+        (Axis::Along { start, step, .. }, Axis::Along { dim, start: first, step: next }) => {
+            Axis::Along { dim: *dim, start: start + step * first, step: step * next }
+        }
+        (_, Axis::Along { dim, .. } | Axis::Table { dim, .. }) => {
+            Axis::Table { dim: *dim, at: (0..shape[*dim]).map(|k| axis.index(outer.index(k))).collect() }
         }
     }
 }
@@ -544,19 +559,14 @@ fn reshaped(
     let found = without_ones(input, shape).or_else(|| match &input.op {
         Op::Memory(memory) => {
             let strides = merged_strides(&input.shape, &memory.strides, shape)?;
-            Some(ExpressionNode::make(
-                shape.to_vec(),
-                input.dtype,
-                Op::Memory(memory.with(memory.start, strides)),
-            ))
+            Some(ExpressionNode::memory(memory.with(memory.start, strides), shape.to_vec(), input.dtype))
         }
         Op::Reshape(below) => Some(ExpressionNode::reshape(below, shape.to_vec())),
         Op::Count => Some(ExpressionNode::count(shape.to_vec())),
         Op::Random(law, seed) => Some(ExpressionNode::random(shape.to_vec(), *law, seed.clone())),
-        Op::Map { name, kernel, inputs } => {
+        Op::Map { inputs, .. } => {
             let inputs = inputs.iter().map(|input| reshaped(input, shape, known)).collect::<Option<_>>()?;
-            let op = Op::Map { name: name.clone(), kernel: *kernel, inputs };
-            Some(ExpressionNode::make(shape.to_vec(), input.dtype, op))
+            Some(input.with_inputs(shape, inputs))
         }
         _ => None,
     });

@@ -4,12 +4,13 @@
 //! double precision. Which elements meet in which cell does not depend on threads, so every run gives the
 //! same bits.
 
-use std::slice;
+use std::num::Wrapping;
+use std::ops::{Add, Mul};
 
 use super::dtype::DType::{self, F64, I64, U64};
 #[cfg(target_arch = "x86_64")]
 use super::kernel::is_modern;
-use super::kernel::{Kernel, Operand, zero_sized};
+use super::kernel::{Kernel, LoopCall, Operand, zero_sized};
 
 /// A reduction of many elements to one value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -91,6 +92,8 @@ impl Fold {
 
     /// Returns the loops for elements of this type, if the engine has them.
     pub(super) fn folder(self, input: DType) -> Option<ReductionLoops> {
+        const SIGNED: [u64; 2] = [i64::MIN as u64, i64::MAX as u64];
+        const UNSIGNED: [u64; 2] = [0, u64::MAX];
         match (self, input) {
             (Self::Deviations, DType::F32) => Some(deviations(|x: f32| f64::from(x))),
             (Self::Deviations, F64) => Some(deviations(|x: f64| x)),
@@ -99,15 +102,15 @@ impl Fold {
             (Self::Deviations, _) | (_, DType::Opaque(_)) => None,
             (_, DType::F32) => self.of_floats(|x: f32| f64::from(x)),
             (_, F64) => self.of_floats(|x: f64| x),
-            (_, DType::Bool) => self.of_signed(|x: u8| i64::from(x != 0)),
-            (_, DType::I8) => self.of_signed(|x: i8| i64::from(x)),
-            (_, DType::I16) => self.of_signed(|x: i16| i64::from(x)),
-            (_, DType::I32) => self.of_signed(|x: i32| i64::from(x)),
-            (_, I64) => self.of_signed(|x: i64| x),
-            (_, DType::U8) => self.of_unsigned(|x: u8| u64::from(x)),
-            (_, DType::U16) => self.of_unsigned(|x: u16| u64::from(x)),
-            (_, DType::U32) => self.of_unsigned(|x: u32| u64::from(x)),
-            (_, U64) => self.of_unsigned(|x: u64| x),
+            (_, DType::Bool) => self.of_integers(SIGNED, |x: u8| i64::from(x != 0)),
+            (_, DType::I8) => self.of_integers(SIGNED, |x: i8| i64::from(x)),
+            (_, DType::I16) => self.of_integers(SIGNED, |x: i16| i64::from(x)),
+            (_, DType::I32) => self.of_integers(SIGNED, |x: i32| i64::from(x)),
+            (_, I64) => self.of_integers(SIGNED, |x: i64| x),
+            (_, DType::U8) => self.of_integers(UNSIGNED, |x: u8| u64::from(x)),
+            (_, DType::U16) => self.of_integers(UNSIGNED, |x: u16| u64::from(x)),
+            (_, DType::U32) => self.of_integers(UNSIGNED, |x: u32| u64::from(x)),
+            (_, U64) => self.of_integers(UNSIGNED, |x: u64| x),
         }
     }
 
@@ -127,40 +130,30 @@ impl Fold {
             Self::SkipMaximum => {
                 plain(f64::NAN.to_bits(), widen, |a: f64, b: f64| if a >= b || b.is_nan() { a } else { b })
             }
-            Self::WhereMinimum => {
-                place(HIGH, widen, less, |a: f64, b: f64| a == b || a.is_nan() && b.is_nan())
-            }
-            Self::WhereMaximum => {
-                place(LOW, widen, greater, |a: f64, b: f64| a == b || a.is_nan() && b.is_nan())
-            }
+            Self::WhereMinimum => place(HIGH, widen, less),
+            Self::WhereMaximum => place(LOW, widen, greater),
             Self::Sum | Self::Deviations => return None,
         })
     }
 
-    fn of_signed<T: Copy>(self, widen: impl Fn(T) -> i64 + Copy) -> Option<ReductionLoops> {
+    /// Returns the loops for integers. `limits` has the bits of the lowest and the highest `W`.
+    fn of_integers<T: Copy, W>(
+        self,
+        limits: [u64; 2],
+        widen: impl Fn(T) -> W + Copy,
+    ) -> Option<ReductionLoops>
+    where
+        W: Copy + Ord,
+        Wrapping<W>: Add<Output = Wrapping<W>> + Mul<Output = Wrapping<W>>,
+    {
+        let [low, high] = limits;
         Some(match self {
-            Self::Sum => plain(0, widen, |a: i64, b: i64| a.wrapping_add(b)),
-            Self::Product => plain(1, widen, |a: i64, b: i64| a.wrapping_mul(b)),
-            Self::Minimum | Self::SkipMinimum => plain(i64::MAX as u64, widen, |a: i64, b: i64| a.min(b)),
-            Self::Maximum | Self::SkipMaximum => plain(i64::MIN as u64, widen, |a: i64, b: i64| a.max(b)),
-            Self::WhereMinimum => {
-                place(i64::MAX as u64, widen, |a: i64, b: i64| a.min(b), |a: i64, b: i64| a == b)
-            }
-            Self::WhereMaximum => {
-                place(i64::MIN as u64, widen, |a: i64, b: i64| a.max(b), |a: i64, b: i64| a == b)
-            }
-            Self::Deviations => return None,
-        })
-    }
-
-    fn of_unsigned<T: Copy>(self, widen: impl Fn(T) -> u64 + Copy) -> Option<ReductionLoops> {
-        Some(match self {
-            Self::Sum => plain(0, widen, |a: u64, b: u64| a.wrapping_add(b)),
-            Self::Product => plain(1, widen, |a: u64, b: u64| a.wrapping_mul(b)),
-            Self::Minimum | Self::SkipMinimum => plain(u64::MAX, widen, |a: u64, b: u64| a.min(b)),
-            Self::Maximum | Self::SkipMaximum => plain(0, widen, |a: u64, b: u64| a.max(b)),
-            Self::WhereMinimum => place(u64::MAX, widen, |a: u64, b: u64| a.min(b), |a: u64, b: u64| a == b),
-            Self::WhereMaximum => place(0, widen, |a: u64, b: u64| a.max(b), |a: u64, b: u64| a == b),
+            Self::Sum => plain(0, widen, |a: W, b: W| (Wrapping(a) + Wrapping(b)).0),
+            Self::Product => plain(1, widen, |a: W, b: W| (Wrapping(a) * Wrapping(b)).0),
+            Self::Minimum | Self::SkipMinimum => plain(high, widen, W::min),
+            Self::Maximum | Self::SkipMaximum => plain(low, widen, W::max),
+            Self::WhereMinimum => place(high, widen, W::min),
+            Self::WhereMaximum => place(low, widen, W::max),
             Self::Deviations => return None,
         })
     }
@@ -183,18 +176,19 @@ fn plain<T: Copy, W: Copy>(
 }
 
 /// Returns the loops of a reduction whose cells have an extreme value and its index.
-fn place<T: Copy, W: Copy>(
+fn place<T: Copy, W: Copy + PartialEq>(
     initial: u64,
     widen: impl Fn(T) -> W + Copy,
     join: impl Fn(W, W) -> W + Copy,
-    same: impl Fn(W, W) -> bool + Copy,
 ) -> ReductionLoops {
+    #[expect(clippy::eq_op, reason = "only nan differs from itself")]
+    let same = |a: W, b: W| a == b || a != a && b != b;
     ReductionLoops {
         planes: 2,
         initial: [initial, i64::MAX as u64, 0],
         run: run_place(widen, join, same),
         rows: rows_place(widen, join, same),
-        merge: merge_place(|word: W| word, join, same),
+        merge: merge_place(join, same),
         result: |cell| cell[1],
     }
 }
@@ -206,7 +200,7 @@ fn sum<T: Copy>(widen: impl Fn(T) -> f64 + Copy) -> ReductionLoops {
         initial: [(-0f64).to_bits(), 0, 0],
         run: run_sum(widen),
         rows: rows(widen, |a: f64, b: f64| a + b),
-        merge: merge_sum,
+        merge: merge_sum(),
         result: |[high, low, _]| {
             let (high, low) = (f64::from_bits(high), f64::from_bits(low));
             if low == 0.0 || !high.is_finite() { high } else { high + low }.to_bits()
@@ -220,7 +214,7 @@ fn deviations<T: Copy>(widen: impl Fn(T) -> f64 + Copy) -> ReductionLoops {
         initial: [0; 3],
         run: run_deviations(widen),
         rows: rows_deviations(widen),
-        merge: merge_deviations,
+        merge: merge_deviations(),
         result: |cell| cell[2],
     }
 }
@@ -229,10 +223,12 @@ compiled_twice!(run, run_loop, <T, W>, (Widen: Fn(T) -> W, Join: Fn(W, W) -> W))
 compiled_twice!(rows, rows_loop, <T, W>, (Widen: Fn(T) -> W, Join: Fn(W, W) -> W));
 compiled_twice!(run_place, run_place_loop, <T, W>, (Widen: Fn(T) -> W, Join: Fn(W, W) -> W, Same: Fn(W, W) -> bool));
 compiled_twice!(rows_place, rows_place_loop, <T, W>, (Widen: Fn(T) -> W, Join: Fn(W, W) -> W, Same: Fn(W, W) -> bool));
-compiled_twice!(merge_place, merge_place_loop, <T, W>, (Widen: Fn(T) -> W, Join: Fn(W, W) -> W, Same: Fn(W, W) -> bool));
+compiled_twice!(merge_place, merge_place_loop, <W>, (Join: Fn(W, W) -> W, Same: Fn(W, W) -> bool));
 compiled_twice!(run_sum, run_sum_loop, <T>, (Widen: Fn(T) -> f64));
+compiled_twice!(merge_sum, merge_sum_loop, <>, ());
 compiled_twice!(run_deviations, run_deviations_loop, <T>, (Widen: Fn(T) -> f64));
 compiled_twice!(rows_deviations, rows_deviations_loop, <T>, (Widen: Fn(T) -> f64));
+compiled_twice!(merge_deviations, merge_deviations_loop, <>, ());
 
 /// The number of partial sums that are computed side by side: a processor starts several additions before the
 /// first one is finished.
@@ -240,22 +236,6 @@ const LANES: usize = 32;
 /// The number of elements after which the partial sums are added to the compensated total, so that rounding
 /// errors stay small in long sums.
 const BLOCK: usize = 32 * LANES;
-
-/// # Safety
-/// As for [`Kernel`]; the operand is not a scalar.
-#[inline(always)]
-unsafe fn elements<'a, T>(operand: Operand, count: usize) -> &'a [T] {
-    // SAFETY: as the caller promises.
-    unsafe { slice::from_raw_parts(operand.start.cast::<T>(), count) }
-}
-
-/// # Safety
-/// As for [`Kernel`].
-#[inline(always)]
-unsafe fn cells<'a, W>(plane: *mut u8, count: usize) -> &'a mut [W] {
-    // SAFETY: as the caller promises.
-    unsafe { slice::from_raw_parts_mut(plane.cast::<W>(), count) }
-}
 
 #[inline(always)]
 fn joined<T: Copy, W: Copy>(elements: &[T], widen: impl Fn(T) -> W, join: impl Fn(W, W) -> W) -> Option<W> {
@@ -282,42 +262,22 @@ fn joined<T: Copy, W: Copy>(elements: &[T], widen: impl Fn(T) -> W, join: impl F
 }
 
 #[inline(always)]
-unsafe fn run_loop<T: Copy, W: Copy, Widen: Fn(T) -> W + Copy, Join: Fn(W, W) -> W + Copy>(
-    inputs: &[Operand],
-    outputs: &[*mut u8],
-    count: usize,
-    _is_modern: bool,
+unsafe fn run_loop<T: Copy, W: Copy>(
+    call: LoopCall<'_>,
+    widen: impl Fn(T) -> W,
+    join: impl Fn(W, W) -> W + Copy,
 ) {
     // SAFETY: as the caller promises.
-    let (widen, join, elements, cell) = unsafe {
-        (
-            zero_sized::<Widen>(),
-            zero_sized::<Join>(),
-            elements::<T>(inputs[0], count),
-            &mut cells::<W>(outputs[0], 1)[0],
-        )
-    };
+    let (elements, cell) = unsafe { (call.elements::<T>(0), call.cell::<W>(0)) };
     if let Some(word) = joined(elements, widen, join) {
         *cell = join(*cell, word);
     }
 }
 
 #[inline(always)]
-unsafe fn rows_loop<T: Copy, W: Copy, Widen: Fn(T) -> W + Copy, Join: Fn(W, W) -> W + Copy>(
-    inputs: &[Operand],
-    outputs: &[*mut u8],
-    count: usize,
-    _is_modern: bool,
-) {
+unsafe fn rows_loop<T: Copy, W: Copy>(call: LoopCall<'_>, widen: impl Fn(T) -> W, join: impl Fn(W, W) -> W) {
     // SAFETY: as the caller promises.
-    let (widen, join, elements, cells) = unsafe {
-        (
-            zero_sized::<Widen>(),
-            zero_sized::<Join>(),
-            elements::<T>(inputs[0], count),
-            cells::<W>(outputs[0], count),
-        )
-    };
+    let (elements, cells) = unsafe { (call.elements::<T>(0), call.output::<W>(0)) };
     for (cell, element) in cells.iter_mut().zip(elements) {
         *cell = join(*cell, widen(*element));
     }
@@ -325,30 +285,15 @@ unsafe fn rows_loop<T: Copy, W: Copy, Widen: Fn(T) -> W + Copy, Join: Fn(W, W) -
 
 /// The second operand has the index of the first element, and the distance to the index of the next one.
 #[inline(always)]
-unsafe fn run_place_loop<T, W, Widen, Join, Same>(
-    inputs: &[Operand],
-    outputs: &[*mut u8],
-    count: usize,
-    _is_modern: bool,
-) where
-    T: Copy,
-    W: Copy,
-    Widen: Fn(T) -> W + Copy,
-    Join: Fn(W, W) -> W + Copy,
-    Same: Fn(W, W) -> bool + Copy,
-{
+unsafe fn run_place_loop<T: Copy, W: Copy>(
+    call: LoopCall<'_>,
+    widen: impl Fn(T) -> W + Copy,
+    join: impl Fn(W, W) -> W + Copy,
+    same: impl Fn(W, W) -> bool,
+) {
     // SAFETY: as the caller promises.
-    let (widen, join, same, elements, at, best, place) = unsafe {
-        (
-            zero_sized::<Widen>(),
-            zero_sized::<Join>(),
-            zero_sized::<Same>(),
-            elements::<T>(inputs[0], count),
-            elements::<i64>(inputs[1], 2),
-            &mut cells::<W>(outputs[0], 1)[0],
-            &mut cells::<i64>(outputs[1], 1)[0],
-        )
-    };
+    let (elements, at, best, place) =
+        unsafe { (call.elements::<T>(0), call.first::<[i64; 2]>(1), call.cell::<W>(0), call.cell::<i64>(1)) };
     let Some(found) = joined(elements, widen, join) else { return };
     // The present extreme stays if it is better, and below also if it is equal and has the smaller index.
     if !same(join(*best, found), found) {
@@ -362,30 +307,15 @@ unsafe fn run_place_loop<T, W, Widen, Join, Same>(
 }
 
 #[inline(always)]
-unsafe fn rows_place_loop<T, W, Widen, Join, Same>(
-    inputs: &[Operand],
-    outputs: &[*mut u8],
-    count: usize,
-    _is_modern: bool,
-) where
-    T: Copy,
-    W: Copy,
-    Widen: Fn(T) -> W + Copy,
-    Join: Fn(W, W) -> W + Copy,
-    Same: Fn(W, W) -> bool + Copy,
-{
+unsafe fn rows_place_loop<T: Copy, W: Copy>(
+    call: LoopCall<'_>,
+    widen: impl Fn(T) -> W,
+    join: impl Fn(W, W) -> W,
+    same: impl Fn(W, W) -> bool,
+) {
     // SAFETY: as the caller promises.
-    let (widen, join, same, elements, at, bests, places) = unsafe {
-        (
-            zero_sized::<Widen>(),
-            zero_sized::<Join>(),
-            zero_sized::<Same>(),
-            elements::<T>(inputs[0], count),
-            elements::<i64>(inputs[1], 2)[0],
-            cells::<W>(outputs[0], count),
-            cells::<i64>(outputs[1], count),
-        )
-    };
+    let (elements, at, bests, places) =
+        unsafe { (call.elements::<T>(0), call.first::<i64>(1), call.output::<W>(0), call.output::<i64>(1)) };
     for ((best, place), element) in bests.iter_mut().zip(places).zip(elements) {
         let found = widen(*element);
         let wins = same(join(*best, found), found) & (!same(*best, found) | (at < *place));
@@ -395,32 +325,16 @@ unsafe fn rows_place_loop<T, W, Widen, Join, Same>(
 }
 
 #[inline(always)]
-unsafe fn merge_place_loop<T, W, Widen, Join, Same>(
-    inputs: &[Operand],
-    outputs: &[*mut u8],
-    count: usize,
-    _is_modern: bool,
-) where
-    T: Copy,
-    W: Copy,
-    Widen: Fn(T) -> W + Copy,
-    Join: Fn(W, W) -> W + Copy,
-    Same: Fn(W, W) -> bool + Copy,
-{
+unsafe fn merge_place_loop<W: Copy>(
+    call: LoopCall<'_>,
+    join: impl Fn(W, W) -> W,
+    same: impl Fn(W, W) -> bool,
+) {
     // SAFETY: as the caller promises.
-    let (widen, join, same, found, at, bests, places) = unsafe {
-        (
-            zero_sized::<Widen>(),
-            zero_sized::<Join>(),
-            zero_sized::<Same>(),
-            elements::<T>(inputs[0], count),
-            elements::<i64>(inputs[1], count),
-            cells::<W>(outputs[0], count),
-            cells::<i64>(outputs[1], count),
-        )
+    let (found, at, bests, places) = unsafe {
+        (call.elements::<W>(0), call.elements::<i64>(1), call.output::<W>(0), call.output::<i64>(1))
     };
-    for (((best, place), found), at) in bests.iter_mut().zip(places).zip(found).zip(at) {
-        let found = widen(*found);
+    for (((best, place), &found), at) in bests.iter_mut().zip(places).zip(found).zip(at) {
         if same(join(*best, found), found) && (!same(*best, found) || at < place) {
             (*best, *place) = (found, *at);
         }
@@ -436,21 +350,9 @@ fn two_sum(a: f64, b: f64) -> (f64, f64) {
 }
 
 #[inline(always)]
-unsafe fn run_sum_loop<T: Copy, Widen: Fn(T) -> f64 + Copy>(
-    inputs: &[Operand],
-    outputs: &[*mut u8],
-    count: usize,
-    _is_modern: bool,
-) {
+unsafe fn run_sum_loop<T: Copy>(call: LoopCall<'_>, widen: impl Fn(T) -> f64 + Copy) {
     // SAFETY: as the caller promises.
-    let (widen, elements, high, low) = unsafe {
-        (
-            zero_sized::<Widen>(),
-            elements::<T>(inputs[0], count),
-            &mut cells::<f64>(outputs[0], 1)[0],
-            &mut cells::<f64>(outputs[1], 1)[0],
-        )
-    };
+    let (elements, high, low) = unsafe { (call.elements::<T>(0), call.cell::<f64>(0), call.cell::<f64>(1)) };
     for block in elements.chunks(BLOCK) {
         let Some(sum) = joined(block, widen, |a, b| a + b) else { continue };
         let (next, error) = two_sum(*high, sum);
@@ -458,18 +360,13 @@ unsafe fn run_sum_loop<T: Copy, Widen: Fn(T) -> f64 + Copy>(
     }
 }
 
-/// # Safety
-/// As for [`Kernel`].
-unsafe fn merge_sum(inputs: &[Operand], outputs: &[*mut u8], count: usize) {
+#[inline(always)]
+unsafe fn merge_sum_loop(call: LoopCall<'_>) {
     // SAFETY: as the caller promises.
-    let (from, into) = unsafe {
-        (
-            [elements::<f64>(inputs[0], count), elements::<f64>(inputs[1], count)],
-            [cells::<f64>(outputs[0], count), cells::<f64>(outputs[1], count)],
-        )
+    let (from, [highs, lows]) = unsafe {
+        ([0, 1].map(|plane| call.elements::<f64>(plane)), [0, 1].map(|plane| call.output::<f64>(plane)))
     };
-    let [highs, lows] = into;
-    for place in 0..count {
+    for place in 0..call.count {
         let (high, error) = two_sum(highs[place], from[0][place]);
         (highs[place], lows[place]) = (high, lows[place] + from[1][place] + error);
     }
@@ -490,47 +387,28 @@ fn combine_moments(a: [f64; 3], b: [f64; 3]) -> [f64; 3] {
 }
 
 #[inline(always)]
-unsafe fn run_deviations_loop<T: Copy, Widen: Fn(T) -> f64 + Copy>(
-    inputs: &[Operand],
-    outputs: &[*mut u8],
-    count: usize,
-    _is_modern: bool,
-) {
+unsafe fn run_deviations_loop<T: Copy>(call: LoopCall<'_>, widen: impl Fn(T) -> f64 + Copy) {
     // SAFETY: as the caller promises.
-    let (widen, elements, planes) = unsafe {
-        let planes = [0, 1, 2].map(|plane: usize| &mut cells::<f64>(outputs[plane], 1)[0]);
-        (zero_sized::<Widen>(), elements::<T>(inputs[0], count), planes)
-    };
+    let (elements, planes) =
+        unsafe { (call.elements::<T>(0), [0, 1, 2].map(|plane| call.cell::<f64>(plane))) };
     let Some(sum) = joined(elements, widen, |a, b| a + b) else { return };
-    let mean = sum / count as f64;
+    let mean = sum / call.count as f64;
     let square = |x: T| {
         let difference = widen(x) - mean;
         difference * difference
     };
     let squares = joined(elements, square, |a, b| a + b).unwrap_or(0.0);
-    let cell = combine_moments([*planes[0], *planes[1], *planes[2]], [count as f64, mean, squares]);
+    let cell = combine_moments([*planes[0], *planes[1], *planes[2]], [call.count as f64, mean, squares]);
     for (plane, word) in planes.into_iter().zip(cell) {
         *plane = word;
     }
 }
 
 #[inline(always)]
-unsafe fn rows_deviations_loop<T: Copy, Widen: Fn(T) -> f64 + Copy>(
-    inputs: &[Operand],
-    outputs: &[*mut u8],
-    count: usize,
-    _is_modern: bool,
-) {
+unsafe fn rows_deviations_loop<T: Copy>(call: LoopCall<'_>, widen: impl Fn(T) -> f64) {
     // SAFETY: as the caller promises.
-    let (widen, elements, counts, means, squares) = unsafe {
-        (
-            zero_sized::<Widen>(),
-            elements::<T>(inputs[0], count),
-            cells::<f64>(outputs[0], count),
-            cells::<f64>(outputs[1], count),
-            cells::<f64>(outputs[2], count),
-        )
-    };
+    let (elements, [counts, means, squares]) =
+        unsafe { (call.elements::<T>(0), [0, 1, 2].map(|plane| call.output::<f64>(plane))) };
     // Update the count, the mean and the squared deviations with each element (Welford 1962).
     for (((count, mean), squares), element) in counts.iter_mut().zip(means).zip(squares).zip(elements) {
         let x = widen(*element);
@@ -541,17 +419,13 @@ unsafe fn rows_deviations_loop<T: Copy, Widen: Fn(T) -> f64 + Copy>(
     }
 }
 
-/// # Safety
-/// As for [`Kernel`].
-unsafe fn merge_deviations(inputs: &[Operand], outputs: &[*mut u8], count: usize) {
+#[inline(always)]
+unsafe fn merge_deviations_loop(call: LoopCall<'_>) {
     // SAFETY: as the caller promises.
-    let (from, into) = unsafe {
-        (
-            [0, 1, 2].map(|plane: usize| elements::<f64>(inputs[plane], count)),
-            [0, 1, 2].map(|plane: usize| cells::<f64>(outputs[plane], count)),
-        )
-    };
-    for place in 0..count {
+    let from = [0, 1, 2].map(|plane| unsafe { call.elements::<f64>(plane) });
+    // SAFETY: as the caller promises.
+    let into = [0, 1, 2].map(|plane| unsafe { call.output::<f64>(plane) });
+    for place in 0..call.count {
         let cell = combine_moments(
             [into[0][place], into[1][place], into[2][place]],
             [from[0][place], from[1][place], from[2][place]],

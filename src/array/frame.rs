@@ -21,6 +21,25 @@ impl Tile {
     pub(super) fn count(&self) -> usize {
         self.lengths.iter().product()
     }
+
+    /// Copies the tile's elements, which lie at `from` in C order, to their place in a larger box. That box
+    /// begins at the index `origin` and at the address `to`, and has the strides `steps`.
+    ///
+    /// # Safety
+    /// The tile lies in the box; otherwise as for [`copy`].
+    pub(super) unsafe fn copy(
+        &self,
+        from: *const u8,
+        to: *mut u8,
+        origin: impl Iterator<Item = usize>,
+        steps: &[isize],
+        size: usize,
+    ) {
+        let places = self.start.iter().zip(origin).zip(steps);
+        let offset = places.map(|((at, origin), step)| (at - origin) as isize * step).sum();
+        // SAFETY: as the caller promises.
+        unsafe { copy(from, &strides(&self.lengths, size), to.offset(offset), steps, &self.lengths, size) }
+    }
 }
 
 /// Calls `body` for each tile of a box, in C order.
@@ -34,21 +53,19 @@ pub(super) fn each_tile<E>(
     }
     let mut tile =
         Tile { start: region.iter().map(|range| range.start).collect(), lengths: lengths.to_vec() };
-    loop {
+    'tiles: loop {
         for dim in 0..region.len() {
             tile.lengths[dim] = lengths[dim].min(region[dim].end - tile.start[dim]);
         }
         body(&tile)?;
-        let mut dim = region.len();
-        loop {
-            let Some(next) = dim.checked_sub(1) else { return Ok(()) };
-            dim = next;
+        for dim in (0..region.len()).rev() {
             tile.start[dim] += lengths[dim];
             if tile.start[dim] < region[dim].end {
-                break;
+                continue 'tiles;
             }
             tile.start[dim] = region[dim].start;
         }
+        return Ok(());
     }
 }
 
@@ -206,7 +223,7 @@ impl<'a> TileProgram<'a> {
             }
             LeafSource::Parts(parts) => {
                 for (place, (within, program)) in parts.iter().enumerate() {
-                    let Some((inner, origin)) = met(within, tile) else { continue };
+                    let Some(inner) = met(within, tile) else { continue };
                     let frames = &mut self.parts[leaf];
                     if !frames.contains_key(&place) && frames.len() >= PARTS_KEPT {
                         frames.clear();
@@ -218,13 +235,8 @@ impl<'a> TileProgram<'a> {
                     frame.run(&inner, None, functions);
                     let found = frame.result(0, inner.count());
                     let outer = strides(&tile.lengths, size);
-                    let offset: isize =
-                        origin.iter().zip(&outer).map(|(at, stride)| *at as isize * stride).sum();
                     // SAFETY: the box lies in the tile, whose buffer has room for it.
-                    unsafe {
-                        let from = strides(&inner.lengths, size);
-                        copy(found, &from, target.offset(offset), &outer, &inner.lengths, size);
-                    }
+                    unsafe { inner.copy(found, target, tile.start.iter().copied(), &outer, size) }
                 }
                 own
             }
@@ -240,21 +252,20 @@ fn spread(element: *const u8, target: *mut u8, size: usize, count: usize) -> *co
     target
 }
 
-/// Returns the part of a tile that lies in `within`, and where it begins in the tile.
-fn met(within: &[Range<usize>], tile: &Tile) -> Option<(Tile, SmallVec<[usize; 4]>)> {
+/// Returns the part of a tile that lies in `within`.
+fn met(within: &[Range<usize>], tile: &Tile) -> Option<Tile> {
     let axes = || tile.start.iter().zip(&tile.lengths).zip(within);
     if axes().any(|((start, length), within)| *start >= within.end || start + length <= within.start) {
         return None;
     }
     let mut inner = Tile::default();
-    let mut origin = SmallVec::new();
+
     for ((start, length), within) in axes() {
         let (first, end) = ((*start).max(within.start), (start + length).min(within.end));
         inner.start.push(first);
         inner.lengths.push(end - first);
-        origin.push(first - start);
     }
-    Some((inner, origin))
+    Some(inner)
 }
 
 /// A run of elements along the last axis: their number, and how far each is from the first one.
@@ -291,20 +302,18 @@ fn each_run(address: &Address, tile: &Tile, mut body: impl FnMut(usize, isize, &
     // The outer axes turn like the wheels of an odometer.
     let mut at: SmallVec<[usize; 4]> = smallvec![0; last];
     let mut done = 0;
-    loop {
+    'runs: loop {
         let outer: isize = at.iter().enumerate().map(|(dim, k)| offset(dim, tile.start[dim] + k)).sum();
         body(done, address.base + outer + address.steps[last] * range.start as isize, &next);
         done += next.count;
-        let mut dim = last;
-        loop {
-            let Some(next) = dim.checked_sub(1) else { return };
-            dim = next;
+        for dim in (0..last).rev() {
             at[dim] += 1;
             if at[dim] < tile.lengths[dim] {
-                break;
+                continue 'runs;
             }
             at[dim] = 0;
         }
+        return;
     }
 }
 
@@ -324,7 +333,7 @@ fn read(start: *const u8, address: &Address, size: usize, tile: &Tile, target: *
         has_table |= address.tables[dim].is_some();
     }
     if has_table {
-        gather(start.wrapping_offset(address.base), address, size, tile, target);
+        gather(start, address, size, tile, target);
         return Operand { start: target, is_scalar: false };
     }
     let start = start.wrapping_offset(first);
@@ -337,9 +346,7 @@ fn read(start: *const u8, address: &Address, size: usize, tile: &Tile, target: *
 }
 
 fn gather(start: *const u8, address: &Address, size: usize, tile: &Tile, target: *mut u8) {
-    let mut moved = address.clone();
-    moved.base = 0;
-    each_run(&moved, tile, |at, first, next| {
+    each_run(address, tile, |at, first, next| {
         // SAFETY: what an expression reads is there, and the buffer has room for a tile.
         unsafe {
             let (from, to) = (start.wrapping_offset(first), target.add(at * size));
@@ -396,23 +403,21 @@ pub(super) unsafe fn copy(
     };
     let mut at: SmallVec<[usize; 4]> = smallvec![0; axes.len()];
     let (mut source, mut target) = (from, to);
-    loop {
+    'rows: loop {
         // SAFETY: as the caller promises.
         unsafe { copy_row(source, target, inner, size) };
-        let mut axis = axes.len();
-        loop {
-            let Some(next) = axis.checked_sub(1) else { return };
-            axis = next;
+        for axis in (0..axes.len()).rev() {
             let (length, from, to) = axes[axis];
             at[axis] += 1;
             (source, target) = (source.wrapping_offset(from), target.wrapping_offset(to));
             if at[axis] < length {
-                break;
+                continue 'rows;
             }
             let back = -(length as isize);
             (source, target) = (source.wrapping_offset(from * back), target.wrapping_offset(to * back));
             at[axis] = 0;
         }
+        return;
     }
 }
 

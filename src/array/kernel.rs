@@ -13,7 +13,7 @@ use std::slice;
 
 use super::dtype::DType::{self, Bool, F32, F64};
 use super::math;
-use super::program::ComputedTogether;
+use super::program::Fusible;
 
 /// An operand of a loop: an array of elements, or a scalar that is used for all results.
 #[derive(Clone, Copy, Debug)]
@@ -30,6 +30,47 @@ pub struct Operand {
 /// Each operand has that many elements, or one if it is a scalar. Each output has room for that many, and
 /// overlaps no operand and no other output.
 pub type Kernel = unsafe fn(&[Operand], &[*mut u8], usize);
+
+/// The arguments of a [`Kernel`]. Its methods are unsafe because they rely on the promises of the kernel's
+/// caller, and because `T` must be the type of the elements.
+#[derive(Clone, Copy)]
+pub(super) struct LoopCall<'a> {
+    pub(super) inputs: &'a [Operand],
+    pub(super) outputs: &'a [*mut u8],
+    pub(super) count: usize,
+    /// Whether the loop was compiled for vector instructions and FMA.
+    pub(super) is_modern: bool,
+}
+
+impl<'a> LoopCall<'a> {
+    /// Returns the elements of an operand that is no scalar.
+    #[inline(always)]
+    pub(super) unsafe fn elements<T>(self, input: usize) -> &'a [T] {
+        // SAFETY: as the caller promises.
+        unsafe { slice::from_raw_parts(self.inputs[input].start.cast::<T>(), self.count) }
+    }
+
+    /// Returns the first element of an operand.
+    #[inline(always)]
+    pub(super) unsafe fn first<T: Copy>(self, input: usize) -> T {
+        // SAFETY: as the caller promises.
+        unsafe { *self.inputs[input].start.cast::<T>() }
+    }
+
+    /// Returns an output with a place for each element. A loop may take each output only once.
+    #[inline(always)]
+    pub(super) unsafe fn output<T>(self, output: usize) -> &'a mut [T] {
+        // SAFETY: as the caller promises.
+        unsafe { slice::from_raw_parts_mut(self.outputs[output].cast::<T>(), self.count) }
+    }
+
+    /// Returns an output with a single place, into which all elements are reduced.
+    #[inline(always)]
+    pub(super) unsafe fn cell<T>(self, output: usize) -> &'a mut T {
+        // SAFETY: as the caller promises.
+        unsafe { &mut *self.outputs[output].cast::<T>() }
+    }
+}
 
 /// A loop and the type of its results.
 #[derive(Clone, Copy, Debug)]
@@ -67,56 +108,47 @@ compiled_twice!(
     fitting, fitting_loop, <A>, (Fast: Fn(A) -> A, Slow: Fn(A) -> A, Fits: Fn(A) -> bool)
 );
 
+compiled_twice!(
+    /// Returns the loop for the sine and the cosine together, which takes little longer than one of them.
+    sin_cos, sin_cos_loop, <>, ()
+);
+
 #[inline(always)]
-unsafe fn unary_loop<A: Copy, B: Copy, F: Fn(A) -> B + Copy>(
-    inputs: &[Operand],
-    outputs: &[*mut u8],
-    count: usize,
-    _is_modern: bool,
-) {
-    // SAFETY: as the caller promises; closures without captures have no size.
-    let (f, output) =
-        unsafe { (zero_sized::<F>(), slice::from_raw_parts_mut(outputs[0].cast::<B>(), count)) };
-    let input = inputs[0].start.cast::<A>();
-    if inputs[0].is_scalar {
-        // SAFETY: there is one element.
-        output.fill(f(unsafe { *input }));
-    } else {
-        // SAFETY: there are that many.
-        for (output, input) in output.iter_mut().zip(unsafe { slice::from_raw_parts(input, count) }) {
-            *output = f(*input);
+unsafe fn unary_loop<A: Copy, B: Copy>(call: LoopCall<'_>, f: impl Fn(A) -> B) {
+    // SAFETY: as the caller promises; the operand has as many elements as are taken here.
+    unsafe {
+        let output = call.output::<B>(0);
+        if call.inputs[0].is_scalar {
+            output.fill(f(call.first(0)));
+        } else {
+            for (output, input) in output.iter_mut().zip(call.elements(0)) {
+                *output = f(*input);
+            }
         }
     }
 }
 
 #[inline(always)]
-unsafe fn binary_loop<A: Copy, B: Copy, C: Copy, F: Fn(A, B) -> C + Copy>(
-    inputs: &[Operand],
-    outputs: &[*mut u8],
-    count: usize,
-    _is_modern: bool,
-) {
-    let (a, b) = (inputs[0].start.cast::<A>(), inputs[1].start.cast::<B>());
+unsafe fn binary_loop<A: Copy, B: Copy, C: Copy>(call: LoopCall<'_>, f: impl Fn(A, B) -> C) {
     // SAFETY: as the caller promises; each operand has as many elements as are taken here.
     unsafe {
-        let (f, output) = (zero_sized::<F>(), slice::from_raw_parts_mut(outputs[0].cast::<C>(), count));
-        match (inputs[0].is_scalar, inputs[1].is_scalar) {
-            (true, true) => output.fill(f(*a, *b)),
+        let output = call.output::<C>(0);
+        match (call.inputs[0].is_scalar, call.inputs[1].is_scalar) {
+            (true, true) => output.fill(f(call.first(0), call.first(1))),
             (true, false) => {
-                let a = *a;
-                for (output, b) in output.iter_mut().zip(slice::from_raw_parts(b, count)) {
+                let a = call.first(0);
+                for (output, b) in output.iter_mut().zip(call.elements(1)) {
                     *output = f(a, *b);
                 }
             }
             (false, true) => {
-                let b = *b;
-                for (output, a) in output.iter_mut().zip(slice::from_raw_parts(a, count)) {
+                let b = call.first(1);
+                for (output, a) in output.iter_mut().zip(call.elements(0)) {
                     *output = f(*a, b);
                 }
             }
             (false, false) => {
-                let (a, b) = (slice::from_raw_parts(a, count), slice::from_raw_parts(b, count));
-                for ((output, a), b) in output.iter_mut().zip(a).zip(b) {
+                for ((output, a), b) in output.iter_mut().zip(call.elements(0)).zip(call.elements(1)) {
                     *output = f(*a, *b);
                 }
             }
@@ -125,18 +157,13 @@ unsafe fn binary_loop<A: Copy, B: Copy, C: Copy, F: Fn(A, B) -> C + Copy>(
 }
 
 #[inline(always)]
-unsafe fn ternary_loop<T: Copy, F: Fn(T, T, T) -> T + Copy>(
-    inputs: &[Operand],
-    outputs: &[*mut u8],
-    count: usize,
-    _is_modern: bool,
-) {
-    let steps = [0, 1, 2].map(|place: usize| usize::from(!inputs[place].is_scalar));
-    let [a, b, c] = [0, 1, 2].map(|place: usize| inputs[place].start.cast::<T>());
+unsafe fn ternary_loop<T: Copy>(call: LoopCall<'_>, f: impl Fn(T, T, T) -> T) {
+    let steps = [0, 1, 2].map(|place: usize| usize::from(!call.inputs[place].is_scalar));
+    let [a, b, c] = [0, 1, 2].map(|place: usize| call.inputs[place].start.cast::<T>());
     // SAFETY: as the caller promises; each operand has as many elements as are taken here.
     unsafe {
-        let (f, output) = (zero_sized::<F>(), slice::from_raw_parts_mut(outputs[0].cast::<T>(), count));
-        let all = |start: *const T| slice::from_raw_parts(start, count);
+        let output = call.output::<T>(0);
+        let all = |start: *const T| slice::from_raw_parts(start, call.count);
         match steps {
             [1, 0, 0] => {
                 let (b, c) = (*b, *c);
@@ -171,30 +198,20 @@ unsafe fn ternary_loop<T: Copy, F: Fn(T, T, T) -> T + Copy>(
 }
 
 #[inline(always)]
-unsafe fn fitting_loop<A, Fast, Slow, Fits>(
-    inputs: &[Operand],
-    outputs: &[*mut u8],
-    count: usize,
-    is_modern: bool,
-) where
-    A: Copy,
-    Fast: Fn(A) -> A + Copy,
-    Slow: Fn(A) -> A + Copy,
-    Fits: Fn(A) -> bool + Copy,
-{
-    // SAFETY: as the caller promises; a scalar is one element.
-    let (input, output) = unsafe {
-        let length = if inputs[0].is_scalar { 1 } else { count };
-        let input = slice::from_raw_parts(inputs[0].start.cast::<A>(), length);
-        (input, slice::from_raw_parts_mut(outputs[0].cast::<A>(), count))
-    };
-    // SAFETY: closures without captures have no size.
-    let (fast, slow, fits) = unsafe { (zero_sized::<Fast>(), zero_sized::<Slow>(), zero_sized::<Fits>()) };
+unsafe fn fitting_loop<A: Copy>(
+    call: LoopCall<'_>,
+    fast: impl Fn(A) -> A,
+    slow: impl Fn(A) -> A,
+    fits: impl Fn(A) -> bool,
+) {
+    let is_modern = call.is_modern;
     let careful = |x| if is_modern && fits(x) { fast(x) } else { slow(x) };
-    if inputs[0].is_scalar {
-        output.fill(careful(input[0]));
-        return;
+    if call.inputs[0].is_scalar {
+        // SAFETY: as the caller promises.
+        return unsafe { call.output(0).fill(careful(call.first(0))) };
     }
+    // SAFETY: as the caller promises; the operand is no scalar.
+    let (input, output) = unsafe { (call.elements::<A>(0), call.output::<A>(0)) };
     let mut unfit = !is_modern;
     if is_modern {
         for (output, input) in output.iter_mut().zip(input) {
@@ -210,28 +227,11 @@ unsafe fn fitting_loop<A, Fast, Slow, Fits>(
 }
 
 /// Writes the sine and the cosine of each argument.
-#[cfg(target_arch = "x86_64")]
-#[target_feature(enable = "avx2,fma,bmi2")]
-unsafe fn sin_cos_modern(inputs: &[Operand], outputs: &[*mut u8], count: usize) {
-    // SAFETY: as the caller promises.
-    unsafe { sin_cos_loop(inputs, outputs, count, true) }
-}
-
-unsafe fn sin_cos_plain(inputs: &[Operand], outputs: &[*mut u8], count: usize) {
-    // SAFETY: as the caller promises.
-    unsafe { sin_cos_loop(inputs, outputs, count, cfg!(target_arch = "aarch64")) }
-}
-
 #[inline(always)]
-unsafe fn sin_cos_loop(inputs: &[Operand], outputs: &[*mut u8], count: usize, is_modern: bool) {
+unsafe fn sin_cos_loop(call: LoopCall<'_>) {
+    let is_modern = call.is_modern;
     // SAFETY: as the caller promises; it is never asked for a scalar.
-    let (input, sine, cosine) = unsafe {
-        (
-            slice::from_raw_parts(inputs[0].start.cast::<f64>(), count),
-            slice::from_raw_parts_mut(outputs[0].cast::<f64>(), count),
-            slice::from_raw_parts_mut(outputs[1].cast::<f64>(), count),
-        )
-    };
+    let (input, sine, cosine) = unsafe { (call.elements::<f64>(0), call.output(0), call.output(1)) };
     let mut unfit = !is_modern;
     if is_modern {
         for ((sine, cosine), x) in sine.iter_mut().zip(cosine.iter_mut()).zip(input) {
@@ -249,25 +249,16 @@ unsafe fn sin_cos_loop(inputs: &[Operand], outputs: &[*mut u8], count: usize, is
 
 /// Returns the loop that adds `c` to the result of an operation on `a` and `b`, or subtracts it. The first result is
 /// rounded, as if there were two loops. Returns `None` if there is no such loop.
-pub(super) fn with_sum(first: ComputedTogether, is_sum: bool) -> Option<Kernel> {
+pub(super) fn with_sum(first: Fusible, is_sum: bool) -> Option<Kernel> {
     Some(match (first, is_sum) {
-        (ComputedTogether::Product, true) => ternary(|a: f64, b: f64, c: f64| a * b + c),
-        (ComputedTogether::Product, false) => ternary(|a: f64, b: f64, c: f64| a * b - c),
-        (ComputedTogether::Sum, true) => ternary(|a: f64, b: f64, c: f64| a + b + c),
-        (ComputedTogether::Sum, false) => ternary(|a: f64, b: f64, c: f64| a + b - c),
-        (ComputedTogether::Difference, true) => ternary(|a: f64, b: f64, c: f64| a - b + c),
-        (ComputedTogether::Difference, false) => ternary(|a: f64, b: f64, c: f64| a - b - c),
-        (ComputedTogether::Sine | ComputedTogether::Cosine, _) => return None,
+        (Fusible::Product, true) => ternary(|a: f64, b: f64, c: f64| a * b + c),
+        (Fusible::Product, false) => ternary(|a: f64, b: f64, c: f64| a * b - c),
+        (Fusible::Sum, true) => ternary(|a: f64, b: f64, c: f64| a + b + c),
+        (Fusible::Sum, false) => ternary(|a: f64, b: f64, c: f64| a + b - c),
+        (Fusible::Difference, true) => ternary(|a: f64, b: f64, c: f64| a - b + c),
+        (Fusible::Difference, false) => ternary(|a: f64, b: f64, c: f64| a - b - c),
+        (Fusible::Sine | Fusible::Cosine, _) => return None,
     })
-}
-
-/// Returns the loop for the sine and the cosine together, which takes little longer than one of them.
-pub(super) fn sin_cos() -> Kernel {
-    #[cfg(target_arch = "x86_64")]
-    if is_modern() {
-        return sin_cos_modern;
-    }
-    sin_cos_plain
 }
 
 /// Returns the loop for the operation that NumPy calls `name`, on operands of this type. Returns `None` if
@@ -498,53 +489,27 @@ fn remainder(a: f64, b: f64) -> f64 {
 
 /// Returns the loop that converts elements from one type to another.
 pub fn cast(from: DType, to: DType) -> Option<Kernel> {
-    macro_rules! to {
-        ($A:ty, $($kind:ident $native:ty),*) => {
+    let loops = match (from, to) {
+        (_, Bool) => return numbers!(from, A, unary(|x: A| x != (0 as A))),
+        (Bool, _) => return numbers!(to, T, unary(|x: u8| u8::from(x != 0) as T)),
+        // NumPy's results on x86: small types keep the lowest bits of a 32-bit integer, so that -5.0 becomes
+        // 251 as U8.
+        (F32 | F64, _) => floats!(from, A, {
             match to {
-                $(DType::$kind => Some(unary(|x: $A| x as $native)),)*
-                Bool => Some(unary(|x: $A| x != (0 as $A))),
-                DType::Opaque(_) => None,
+                DType::I8 => Some(unary(|x: A| to_i32(f64::from(x)) as i8)),
+                DType::I16 => Some(unary(|x: A| to_i32(f64::from(x)) as i16)),
+                DType::I32 => Some(unary(|x: A| to_i32(f64::from(x)))),
+                DType::I64 => Some(unary(|x: A| to_i64(f64::from(x)))),
+                DType::U8 => Some(unary(|x: A| to_i32(f64::from(x)) as u8)),
+                DType::U16 => Some(unary(|x: A| to_i32(f64::from(x)) as u16)),
+                DType::U32 => Some(unary(|x: A| to_u32(f64::from(x)))),
+                DType::U64 => Some(unary(|x: A| to_u64(f64::from(x)))),
+                _ => floats!(to, T, unary(|x: A| x as T)),
             }
-        };
-    }
-    macro_rules! from {
-        ($A:ty) => {
-            to!($A, I8 i8, I16 i16, I32 i32, I64 i64, U8 u8, U16 u16, U32 u32, U64 u64, F32 f32, F64 f64)
-        };
-    }
-    // NumPy's results on x86: small types keep the lowest bits of a 32-bit integer, so that -5.0 becomes 251 as U8.
-    macro_rules! from_float {
-        ($A:ty) => {
-            match to {
-                DType::I8 => Some(unary(|x: $A| to_i32(f64::from(x)) as i8)),
-                DType::I16 => Some(unary(|x: $A| to_i32(f64::from(x)) as i16)),
-                DType::I32 => Some(unary(|x: $A| to_i32(f64::from(x)))),
-                DType::I64 => Some(unary(|x: $A| to_i64(f64::from(x)))),
-                DType::U8 => Some(unary(|x: $A| to_i32(f64::from(x)) as u8)),
-                DType::U16 => Some(unary(|x: $A| to_i32(f64::from(x)) as u16)),
-                DType::U32 => Some(unary(|x: $A| to_u32(f64::from(x)))),
-                DType::U64 => Some(unary(|x: $A| to_u64(f64::from(x)))),
-                F32 => Some(unary(|x: $A| x as f32)),
-                F64 => Some(unary(|x: $A| f64::from(x))),
-                Bool => Some(unary(|x: $A| x != 0.0)),
-                DType::Opaque(_) => None,
-            }
-        };
-    }
-    match from {
-        DType::I8 => from!(i8),
-        DType::I16 => from!(i16),
-        DType::I32 => from!(i32),
-        DType::I64 => from!(i64),
-        DType::U8 => from!(u8),
-        DType::U16 => from!(u16),
-        DType::U32 => from!(u32),
-        DType::U64 => from!(u64),
-        F32 => from_float!(f32),
-        F64 => from_float!(f64),
-        Bool => bools!(from, from_truth(to)?),
-        DType::Opaque(_) => None,
-    }
+        }),
+        _ => integers!(from, A, numbers!(to, T, unary(|x: A| x as T))),
+    };
+    loops.flatten()
 }
 
 /// Returns the integer part; for what does not fit, the lowest integer.
@@ -571,10 +536,6 @@ fn to_u32(x: f64) -> u32 {
 fn to_u64(x: f64) -> u64 {
     const HALF: u64 = 1 << 63;
     if x >= HALF as f64 { to_i64(x - HALF as f64) as u64 ^ HALF } else { to_i64(x) as u64 }
-}
-
-fn from_truth(to: DType) -> Option<Kernel> {
-    numbers!(to, T, unary(|x: u8| u8::from(x != 0) as T))
 }
 
 /// Returns the loop that takes each element from the second operand where the first is true, and else from

@@ -26,11 +26,10 @@ pub(super) fn with_loops(roots: &[Expression]) -> Option<Vec<Expression>> {
     }
     let mut costs = Costs::default();
     Some(part::rewritten(roots, &order, |_, node| match &node.op {
-        Op::Call(call) if call.function.is_traceable() && node.size() > 0 => looped(
-            node,
-            call,
-            &call.inputs.iter().map(|input| costs.of(&input.expression)).collect::<Vec<_>>(),
-        ),
+        Op::Call(call) if is_known(node) && node.size() > 0 => {
+            let costs: Vec<usize> = node.op.inputs().map(|input| costs.of(input)).collect();
+            looped(node, call, &costs)
+        }
         _ => None,
     }))
 }
@@ -184,12 +183,10 @@ impl<'a> Blocks<'a> {
         let input = self.inputs.iter().position(|(block, _)| Arc::ptr_eq(block, node));
         let found = match &node.op {
             _ if input.is_some() => self.input(input?, &axes, shape)?,
-            Op::Map { name, kernel, inputs } => {
-                let inputs = inputs.iter().map(|input| self.joined(input, axes.clone(), shape));
-                let op =
-                    Op::Map { name: name.clone(), kernel: *kernel, inputs: inputs.collect::<Option<_>>()? };
+            Op::Map { inputs, .. } => {
                 self.operations += 1;
-                ExpressionNode::make(shape.to_vec(), node.dtype, op)
+                let inputs = inputs.iter().map(|input| self.joined(input, axes.clone(), shape));
+                node.with_inputs(shape, inputs.collect::<Option<_>>()?)
             }
             Op::View { input, axes: inner } => {
                 let composed = inner.iter().map(|axis| compose(axis, &axes, shape)).collect();
@@ -212,10 +209,7 @@ impl<'a> Blocks<'a> {
 
     /// Returns the axis of the result along which an index changes, if there are several blocks along it.
     fn repeated(&self, axis: &Axis) -> Option<usize> {
-        match axis {
-            Axis::Along { dim, .. } | Axis::Table { dim, .. } if self.repeats[*dim] => Some(*dim),
-            _ => None,
-        }
+        axis.dim().filter(|dim| self.repeats[*dim])
     }
 
     fn input(&mut self, input: usize, axes: &[Axis], shape: &[usize]) -> Option<Expression> {
@@ -232,11 +226,8 @@ impl<'a> Blocks<'a> {
             if self.repeated(axis) != along || along.is_some() && !is_step {
                 return None;
             }
-            moved.push(compose(
-                &Axis::Along { dim: 0, start: range.start as isize, step: 1 },
-                std::slice::from_ref(axis),
-                shape,
-            ));
+            let in_input = Axis::Along { dim: 0, start: range.start as isize, step: 1 };
+            moved.push(compose(&in_input, std::slice::from_ref(axis), shape));
         }
         self.reads[input] += 1;
         Some(ExpressionNode::view(&input_of_call.expression, shape.to_vec(), moved))

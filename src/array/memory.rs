@@ -45,21 +45,14 @@ impl ElementMemory {
         size: usize,
         owner: Arc<dyn Any + Send + Sync>,
     ) -> Self {
-        let reach = reach(start, strides.iter().copied().zip(shape.iter().copied()), size);
+        let reach = reach(start, &strides, shape, size);
         Self { start, strides, reach, owner }
-    }
-
-    /// Returns one element, repeated along `ndim` axes.
-    pub fn scalar(bytes: [u8; 8], ndim: usize) -> Self {
-        let owner = Arc::new(bytes);
-        let start = owner.as_ptr();
-        Self { start, strides: vec![0; ndim], reach: reach(start, std::iter::empty(), bytes.len()), owner }
     }
 
     /// Returns the elements of a buffer, in C order.
     pub(super) fn dense(buffer: Arc<Buffer>, shape: &[usize], dtype: DType) -> Self {
         let (start, strides) = (buffer.start(), strides(shape, dtype.size()));
-        let reach = reach(start, strides.iter().copied().zip(shape.iter().copied()), dtype.size());
+        let reach = reach(start, &strides, shape, dtype.size());
         Self { start, strides, reach, owner: buffer }
     }
 
@@ -91,12 +84,11 @@ impl fmt::Debug for ElementMemory {
     }
 }
 
-/// Returns the addresses from the first byte of an array's elements to the end of the last one. Each axis has
-/// a stride and a length.
-fn reach(start: *const u8, axes: impl Iterator<Item = (isize, usize)>, size: usize) -> Range<isize> {
+/// Returns the addresses from the first byte of an array's elements to the end of the last one.
+fn reach(start: *const u8, strides: &[isize], shape: &[usize], size: usize) -> Range<isize> {
     let start = start.addr() as isize;
     let (mut low, mut high) = (start, start + size as isize);
-    for (stride, length) in axes {
+    for (stride, length) in strides.iter().zip(shape) {
         let Some(last) = length.checked_sub(1) else { return start..start };
         let far = stride * last as isize;
         (low, high) = (low + far.min(0), high + far.max(0));
@@ -105,7 +97,7 @@ fn reach(start: *const u8, axes: impl Iterator<Item = (isize, usize)>, size: usi
 }
 
 /// Returns the strides of an array in C order, for elements of `size` bytes.
-pub(super) fn strides(shape: &[usize], size: usize) -> Vec<isize> {
+pub fn strides(shape: &[usize], size: usize) -> Vec<isize> {
     let mut strides = vec![0; shape.len()];
     let mut next = size as isize;
     for (stride, length) in strides.iter_mut().zip(shape).rev() {

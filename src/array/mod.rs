@@ -63,7 +63,7 @@ pub use expression::{
     FunctionInput, Op,
 };
 pub use fold::Fold;
-pub use memory::ElementMemory;
+pub use memory::{ElementMemory, strides};
 pub use random::Distribution;
 pub use run::{ByteCount, ComputeError, ComputeObserver};
 pub use solve::{SolveSettings, compute, explain};

@@ -40,13 +40,8 @@ impl Cutter {
     fn push(&mut self, node: &Expression, region: &[Range<usize>]) -> Option<Expression> {
         let shape: Vec<usize> = region.iter().map(Range::len).collect();
         match &node.op {
-            Op::Map { name, kernel, inputs } => {
-                let inputs = inputs.iter().map(|input| self.cut(input, region)).collect();
-                Some(ExpressionNode::make(
-                    shape,
-                    node.dtype,
-                    Op::Map { name: name.clone(), kernel: *kernel, inputs },
-                ))
+            Op::Map { inputs, .. } => {
+                Some(node.with_inputs(&shape, inputs.iter().map(|input| self.cut(input, region)).collect()))
             }
             Op::View { input, axes } => {
                 let mut read = Region::new();
@@ -88,13 +83,7 @@ impl Cutter {
                 };
                 Some(ExpressionNode::call(call, shape, node.dtype))
             }
-            Op::Gone
-            | Op::Memory(_)
-            | Op::Count
-            | Op::Random(..)
-            | Op::Reshape(_)
-            | Op::Scan { .. }
-            | Op::Call(_) => None,
+            _ => None,
         }
     }
 
@@ -179,17 +168,9 @@ pub fn folds(roots: &[Expression], least: usize) -> Vec<Expression> {
 
 /// Returns an expression in which nodes are replaced. `others` has pairs of an old and a new node.
 pub fn replaced(root: &Expression, others: &[(Expression, Expression)]) -> Expression {
-    let mut known: BTreeMap<*const ExpressionNode, Expression> =
-        others.iter().map(|(old, new)| (Arc::as_ptr(old), Arc::clone(new))).collect();
-    for node in order(std::slice::from_ref(root)) {
-        let place = Arc::as_ptr(&node);
-        if known.contains_key(&place) {
-            continue;
-        }
-        let new = with_inputs(&node, |input| Arc::clone(&known[&Arc::as_ptr(input)]));
-        known.insert(place, new);
-    }
-    Arc::clone(&known[&Arc::as_ptr(root)])
+    let others: BTreeMap<_, _> = others.iter().map(|(old, new)| (Arc::as_ptr(old), new)).collect();
+    let roots = std::slice::from_ref(root);
+    rewritten(roots, &order(roots), |old, _| others.get(&Arc::as_ptr(old)).copied().cloned()).remove(0)
 }
 
 /// Returns expressions in which `change` replaces nodes; it gets each node as it was, and with its new inputs. `order` has
@@ -201,60 +182,10 @@ pub(super) fn rewritten(
 ) -> Vec<Expression> {
     let mut known: BTreeMap<*const ExpressionNode, Expression> = BTreeMap::new();
     for node in order {
-        let new = with_inputs(node, |input| Arc::clone(&known[&Arc::as_ptr(input)]));
+        let inputs: Vec<_> = node.op.inputs().map(|input| Arc::clone(&known[&Arc::as_ptr(input)])).collect();
+        let is_same = node.op.inputs().zip(&inputs).all(|(old, new)| Arc::ptr_eq(old, new));
+        let new = if is_same { Arc::clone(node) } else { node.with_inputs(&node.shape, inputs) };
         known.insert(Arc::as_ptr(node), change(node, &new).unwrap_or(new));
     }
     roots.iter().map(|root| Arc::clone(&known[&Arc::as_ptr(root)])).collect()
-}
-
-/// Returns an expression with other inputs, which have the same shapes.
-fn with_inputs(node: &Expression, other: impl Fn(&Expression) -> Expression) -> Expression {
-    if node.op.inputs().all(|input| Arc::ptr_eq(input, &other(input))) {
-        return Arc::clone(node);
-    }
-    ExpressionNode::make(node.shape.clone(), node.dtype, node.op.with_inputs(other))
-}
-
-impl Op {
-    /// Returns the same operation on other inputs, which have the same shapes.
-    fn with_inputs(&self, other: impl Fn(&Expression) -> Expression) -> Self {
-        match self {
-            Self::Gone => Self::Gone,
-            Self::Memory(memory) => Self::Memory(memory.clone()),
-            Self::Count => Self::Count,
-            Self::Random(law, seed) => Self::Random(*law, seed.clone()),
-            Self::Map { name, kernel, inputs } => {
-                Self::Map { name: name.clone(), kernel: *kernel, inputs: inputs.iter().map(other).collect() }
-            }
-            Self::View { input, axes } => Self::View { input: other(input), axes: axes.clone() },
-            Self::Reshape(input) => Self::Reshape(other(input)),
-            Self::Assemble(parts) => Self::Assemble(
-                parts
-                    .iter()
-                    .map(|part| ArrayPart {
-                        origin: part.origin.clone(),
-                        expression: other(&part.expression),
-                    })
-                    .collect(),
-            ),
-            Self::Fold { fold, input, reduced } => {
-                Self::Fold { fold: *fold, input: other(input), reduced: reduced.clone() }
-            }
-            Self::Scan { fold, input, axis } => Self::Scan { fold: *fold, input: other(input), axis: *axis },
-            Self::Call(call) => Self::Call(Call {
-                function: Arc::clone(&call.function),
-                inputs: call
-                    .inputs
-                    .iter()
-                    .map(|input| FunctionInput {
-                        expression: other(&input.expression),
-                        spans: input.spans.clone(),
-                    })
-                    .collect(),
-                cuts: call.cuts.clone(),
-                is_elastic: call.is_elastic,
-                borrows: call.borrows,
-            }),
-        }
-    }
 }

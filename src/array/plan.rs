@@ -66,18 +66,17 @@ impl Plan {
         let root_places: BTreeSet<usize> = roots.iter().map(|root| places[&Arc::as_ptr(root)]).collect();
         let node = |expression: Expression| {
             let inputs = expression.op.inputs().map(|input| places[&Arc::as_ptr(input)]).collect();
-            let mut node = Node {
+            let is_kept = ends_a_pass(&expression.op);
+            Node {
                 expression,
                 inputs,
-                is_kept: false,
+                is_kept,
                 level: 0,
                 is_shared: false,
                 cost: 0,
                 has_parts: false,
                 nesting: 0,
-            };
-            node.is_kept = ends_a_pass(&node.expression.op);
-            node
+            }
         };
         let mut nodes: Vec<Node> = order.into_iter().map(node).collect();
         for at in 0..nodes.len() {

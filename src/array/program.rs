@@ -3,10 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::slice;
 use std::sync::Arc;
 
 use super::dtype::DType;
-use super::expression::{ArrayPart, Axis, Expression, ExpressionNode, Op, compose};
+use super::expression::{ArrayPart, Axis, Call, Expression, ExpressionNode, Op, compose};
 use super::kernel::{self, Kernel};
 use super::memory::{ElementMemory, strides};
 use super::random::Distribution;
@@ -109,7 +110,7 @@ pub(super) enum Step {
     /// `more` is the number of elements after those of a tile that are computed, too.
     Apply {
         kernel: Kernel,
-        known: Option<ComputedTogether>,
+        known: Option<Fusible>,
         inputs: Vec<usize>,
         outputs: Vec<usize>,
         more: usize,
@@ -122,9 +123,34 @@ pub(super) enum Step {
     },
 }
 
+impl Step {
+    /// Returns the values that the step reads.
+    fn inputs(&self) -> &[usize] {
+        match self {
+            Self::Load { .. } => &[],
+            Self::Apply { inputs, .. } => inputs,
+            Self::Shift { of, .. } => slice::from_ref(of),
+        }
+    }
+
+    /// Returns the values that the step writes.
+    pub(super) fn outputs(&self) -> &[usize] {
+        match self {
+            Self::Load { value, .. } | Self::Shift { value, .. } => slice::from_ref(value),
+            Self::Apply { outputs, .. } => outputs,
+        }
+    }
+
+    /// Returns the operation and its operands, if the step can be fused with another one.
+    fn fusible(&self) -> Option<(Fusible, &[usize])> {
+        let Self::Apply { known, inputs, .. } = self else { return None };
+        Some(((*known)?, inputs))
+    }
+}
+
 /// Operations that can be fused with another step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ComputedTogether {
+pub(super) enum Fusible {
     Sine,
     Cosine,
     Product,
@@ -262,8 +288,8 @@ fn tile(within: &[Range<usize>], program: &Program) -> Vec<usize> {
     let shape: Vec<usize> = within.iter().map(Range::len).collect();
     let mut tile = vec![1; shape.len()];
     let mut left = TILE;
-    let in_memory = program.leaves.iter().filter(|leaf| matches!(leaf.source, LeafSource::Memory(_)));
-    let across = in_memory.into_iter().find_map(|leaf| {
+    let mut in_memory = program.leaves.iter().filter(|leaf| matches!(leaf.source, LeafSource::Memory(_)));
+    let across = in_memory.find_map(|leaf| {
         let steps = &leaf.address.steps;
         let long = |dim: &usize| shape[*dim] > 1 && steps[*dim] != 0;
         let next = (0..shape.len()).filter(long).min_by_key(|dim| steps[*dim].abs())?;
@@ -336,11 +362,11 @@ impl<'a> Compiler<'a> {
                 Op::Map { name, kernel, inputs } => {
                     let known = match &**name {
                         _ if node.dtype != DType::F64 => None,
-                        "sin" => Some(ComputedTogether::Sine),
-                        "cos" => Some(ComputedTogether::Cosine),
-                        "multiply" => Some(ComputedTogether::Product),
-                        "add" => Some(ComputedTogether::Sum),
-                        "subtract" => Some(ComputedTogether::Difference),
+                        "sin" => Some(Fusible::Sine),
+                        "cos" => Some(Fusible::Cosine),
+                        "multiply" => Some(Fusible::Product),
+                        "add" => Some(Fusible::Sum),
+                        "subtract" => Some(Fusible::Difference),
                         _ => None,
                     };
                     let inputs =
@@ -360,11 +386,9 @@ impl<'a> Compiler<'a> {
                         inner.iter().map(|axis| compose(axis, axes, self.shape)).collect();
                     self.value(input, &composed)?
                 }
-                Op::Assemble(_) => self.parts(node, axes)?,
-                Op::Call(_) => self.site(node, axes)?,
-                Op::Gone | Op::Memory(_) | Op::Reshape(_) | Op::Fold { .. } | Op::Scan { .. } => {
-                    return Err(PinnedExpression(Arc::clone(node)));
-                }
+                Op::Assemble(parts) => self.parts(node, parts, axes)?,
+                Op::Call(call) if !call.is_whole() => self.site(node, call, axes)?,
+                _ => return Err(PinnedExpression(Arc::clone(node))),
             }
         };
         self.known.insert(place, (value, axes.to_vec()));
@@ -383,8 +407,25 @@ impl<'a> Compiler<'a> {
         value
     }
 
-    fn parts(&mut self, node: &Expression, axes: &[Axis]) -> Result<usize, PinnedExpression> {
-        let Op::Assemble(parts) = &node.op else { unreachable!("asked for boxes alone") };
+    /// Compiles an expression for a part of the box as a program of its own, which shares this one's sites.
+    fn part(
+        &mut self,
+        within: Vec<Range<usize>>,
+        node: &Expression,
+        axes: &[Axis],
+    ) -> Result<ProgramPart, PinnedExpression> {
+        let mut compiler = Compiler::new(self.shape, within.clone(), self.done, self.sites);
+        let value = compiler.value(node, axes)?;
+        compiler.program.results.push(value);
+        Ok((within, compiler.finish()))
+    }
+
+    fn parts(
+        &mut self,
+        node: &Expression,
+        parts: &[ArrayPart],
+        axes: &[Axis],
+    ) -> Result<usize, PinnedExpression> {
         let mut met = Vec::new();
         for part in parts {
             let mut lengths = axes.iter().zip(part.expression.shape.iter().zip(&node.shape));
@@ -402,38 +443,22 @@ impl<'a> Compiler<'a> {
         {
             return self.value(expression, inner);
         }
-        let mut programs = Vec::new();
-        for (within, inner, expression) in met {
-            let mut compiler = Compiler::new(self.shape, within.clone(), self.done, self.sites);
-            let value = compiler.value(expression, &inner)?;
-            compiler.program.results.push(value);
-            programs.push((within, compiler.finish()));
-        }
+        let programs =
+            met.into_iter().map(|(within, inner, expression)| self.part(within, expression, &inner));
+        let programs = programs.collect::<Result<_, _>>()?;
         Ok(self.leaf(LeafSource::Parts(programs), Address::default(), node.dtype.size()))
     }
 
-    fn site(&mut self, node: &Expression, axes: &[Axis]) -> Result<usize, PinnedExpression> {
-        let Op::Call(call) = &node.op else { unreachable!("asked for calls alone") };
-        if call.is_whole() {
-            return Err(PinnedExpression(Arc::clone(node)));
-        }
+    fn site(&mut self, node: &Expression, call: &Call, axes: &[Axis]) -> Result<usize, PinnedExpression> {
         let number = if let Some(known) = self.sites.find(node, axes, &self.within) {
             known
         } else {
             let inputs = if call.is_elementwise() {
-                let programs = call.inputs.iter().map(|input| {
-                    let mut compiler =
-                        Compiler::new(self.shape, self.within.clone(), self.done, &mut *self.sites);
-                    let value = compiler.value(&input.expression, axes)?;
-                    compiler.program.results.push(value);
-                    Ok((self.within.clone(), compiler.finish()))
-                });
+                let programs = node.op.inputs().map(|input| self.part(self.within.clone(), input, axes));
                 SiteInputs::Elementwise(programs.collect::<Result<_, _>>()?)
             } else {
-                let pieces = call
-                    .inputs
-                    .iter()
-                    .map(|input| ProgramPiece::new(&input.expression.shape, &[&input.expression], self.done));
+                let pieces =
+                    node.op.inputs().map(|input| ProgramPiece::new(&input.shape, &[input], self.done));
                 SiteInputs::Blocks(pieces.collect::<Result<_, _>>()?)
             };
             self.sites.add(Site::new(node, axes, &self.within, inputs), self.shape)?
@@ -466,30 +491,24 @@ impl<'a> Compiler<'a> {
         }
         program.buffers = vec![usize::MAX; program.sizes.len()];
         let mut free: Vec<usize> = Vec::new();
-        for at in 0..program.steps.len() {
-            let (written, read): (&[usize], &[usize]) = match &program.steps[at] {
-                Step::Load { value, .. } => (std::slice::from_ref(value), &[]),
-                Step::Apply { inputs, outputs, .. } => (outputs, inputs),
-                Step::Shift { of, value, .. } => {
-                    program.buffers[*value] = program.buffers[*of];
-                    continue;
-                }
-            };
-            for value in written {
+        for (at, step) in program.steps.iter().enumerate() {
+            if let Step::Shift { of, value, .. } = step {
+                program.buffers[*value] = program.buffers[*of];
+                continue;
+            }
+            for value in step.outputs() {
                 let size = program.sizes[*value];
                 let found = free.iter().position(|buffer| program.widths[*buffer] == size);
-                let buffer = found.map_or_else(
-                    || {
-                        program.widths.push(size);
-                        program.widths.len() - 1
-                    },
-                    |found| free.swap_remove(found),
-                );
-                program.buffers[*value] = buffer;
+                program.buffers[*value] = if let Some(found) = found {
+                    free.swap_remove(found)
+                } else {
+                    program.widths.push(size);
+                    program.widths.len() - 1
+                };
             }
             // Operands are freed after the outputs have their buffers, because a kernel's outputs and
             // operands must not overlap.
-            for value in read.iter().chain(written) {
+            for value in step.inputs().iter().chain(step.outputs()) {
                 let owner = owners[*value];
                 let buffer = program.buffers[owner];
                 if last[owner] <= at && !free.contains(&buffer) {
@@ -503,86 +522,56 @@ impl<'a> Compiler<'a> {
     /// Fuses the sine and the cosine of the same value, which together cost little more than one of them.
     fn join_sines(&mut self) {
         let steps = &mut self.program.steps;
-        let mut at = 0;
-        while at < steps.len() {
-            if let Step::Apply {
-                known: Some(first @ (ComputedTogether::Sine | ComputedTogether::Cosine)),
-                inputs: input,
-                ..
-            } = &steps[at]
+        for at in 0..steps.len() {
+            let wanted = match steps.get(at).and_then(Step::fusible) {
+                Some((Fusible::Sine, inputs)) => (Fusible::Cosine, inputs),
+                Some((Fusible::Cosine, inputs)) => (Fusible::Sine, inputs),
+                _ => continue,
+            };
+            if let Some(other) = (at + 1..steps.len()).find(|other| steps[*other].fusible() == Some(wanted))
+                && let Step::Apply { outputs: others, more: longer, .. } = steps.remove(other)
+                && let Step::Apply { kernel, known, outputs, more, .. } = &mut steps[at]
             {
-                let wanted = if *first == ComputedTogether::Sine {
-                    ComputedTogether::Cosine
-                } else {
-                    ComputedTogether::Sine
-                };
-                let is_other = |step: &Step| match step {
-                    Step::Apply { known, inputs, .. } => *known == Some(wanted) && inputs == input,
-                    Step::Load { .. } | Step::Shift { .. } => false,
-                };
-                if let Some(other) = (at + 1..steps.len()).find(|other| is_other(&steps[*other]))
-                    && let Step::Apply { outputs: others, more: longer, .. } = steps.remove(other)
-                    && let Step::Apply { kernel, known, outputs, more, .. } = &mut steps[at]
-                {
-                    *kernel = kernel::sin_cos();
-                    *more = longer.max(*more);
-                    outputs.extend(others);
-                    if known.take() == Some(ComputedTogether::Cosine) {
-                        outputs.reverse();
-                    }
+                *kernel = kernel::sin_cos();
+                *more = longer.max(*more);
+                outputs.extend(others);
+                if known.take() == Some(Fusible::Cosine) {
+                    outputs.reverse();
                 }
             }
-            at += 1;
         }
     }
 
     /// Fuses a product, sum or difference with the sum or difference that alone uses it, so that the first result stays in a
     /// register.
     fn join_sums(&mut self) {
-        let mut uses = vec![0; self.program.sizes.len()];
-        for step in &self.program.steps {
-            match step {
-                Step::Apply { inputs, .. } => inputs.iter().for_each(|value| uses[*value] += 1),
-                Step::Shift { of, .. } => uses[*of] += 1,
-                Step::Load { .. } => {}
-            }
-        }
-        for value in &self.program.results {
+        let Program { leaves, steps, sizes, results, .. } = &mut self.program;
+        let mut uses = vec![0; sizes.len()];
+        for value in steps.iter().flat_map(Step::inputs).chain(&*results) {
             uses[*value] += 1;
         }
-        let steps = &mut self.program.steps;
         let mut at = 0;
         while at < steps.len() {
-            let Step::Apply {
-                known: Some(known @ (ComputedTogether::Sum | ComputedTogether::Difference)),
-                inputs,
-                ..
-            } = &steps[at]
-            else {
+            let Some((known @ (Fusible::Sum | Fusible::Difference), inputs)) = steps[at].fusible() else {
                 at += 1;
                 continue;
             };
-            let is_sum = *known == ComputedTogether::Sum;
+            let is_sum = known == Fusible::Sum;
             let sides: &[(usize, usize)] = if is_sum { &[(0, 1), (1, 0)] } else { &[(0, 1)] };
+            let writer = |value: usize| steps.iter().position(|step| step.outputs() == [value]);
             let is_number = |value: usize| {
-                steps.iter().any(|step| match step {
-                    Step::Load { leaf, value: loaded } => {
-                        *loaded == value && self.program.leaves[*leaf].is_constant()
-                    }
-                    Step::Apply { .. } | Step::Shift { .. } => false,
-                })
+                writer(value).is_some_and(
+                    |at| matches!(steps[at], Step::Load { leaf, .. } if leaves[leaf].is_constant()),
+                )
             };
             let found = sides.iter().find_map(|(first, other)| {
                 let (first, other) = (inputs[*first], inputs[*other]);
-                let place = steps[..at].iter().position(|step| match step {
-                    Step::Apply { outputs, .. } => outputs[0] == first && uses[first] == 1,
-                    Step::Load { .. } | Step::Shift { .. } => false,
-                })?;
-                let Step::Apply { known: Some(known), inputs, .. } = &steps[place] else { return None };
-                let (joined, mut inputs) = (kernel::with_sum(*known, is_sum)?, inputs.clone());
+                let place = writer(first).filter(|_| uses[first] == 1)?;
+                let (known, inputs) = steps[place].fusible()?;
+                let (joined, mut inputs) = (kernel::with_sum(known, is_sum)?, inputs.to_vec());
                 // Put an array before a constant: the other order has no vectorized loop.
                 if is_number(inputs[0]) {
-                    if *known == ComputedTogether::Difference {
+                    if known == Fusible::Difference {
                         return None;
                     }
                     inputs.reverse();

@@ -130,10 +130,7 @@ fn distance(one: &Leaf, other: &Leaf, size: usize) -> Option<isize> {
 /// Replaces the steps of a program by those that compute what its values share.
 fn rebuild(program: &mut Program, shared: &[Shared], places: &[Place]) {
     let old = std::mem::take(&mut program.steps);
-    let value = |known: &Shared| match &old[known.step] {
-        Step::Load { value, .. } | Step::Shift { value, .. } => *value,
-        Step::Apply { outputs, .. } => outputs[0],
-    };
+    let value = |known: &Shared| old[known.step].outputs()[0];
     let mut shifted = BTreeMap::new();
     let mut value_at = |program: &mut Program, (place, start): Place| {
         let known = &shared[place];

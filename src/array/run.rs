@@ -9,14 +9,14 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
-use std::{io, thread};
+use std::{io, iter, thread};
 
 use smallvec::{SmallVec, smallvec};
 
 use super::dtype::DType;
 use super::expression::FunctionFailure;
 use super::fold::{Fold, ReductionLoops};
-use super::frame::{Tile, TileProgram, copy, each_tile};
+use super::frame::{Tile, TileProgram, each_tile};
 use super::kernel::Operand;
 use super::memory::{Buffer, strides};
 use super::program::ProgramPiece;
@@ -188,12 +188,6 @@ pub(super) struct TaskCells {
     /// The cells of the whole result, into which those of the first `next` tasks are merged.
     merged: Vec<u64>,
     next: usize,
-}
-
-impl TaskCells {
-    pub(super) fn new(tasks: usize) -> Mutex<Self> {
-        Mutex::new(Self { of_tasks: vec![None; tasks], ..Self::default() })
-    }
 }
 
 /// With more cells than this, those of finished tasks are merged before the pass has ended.
@@ -502,45 +496,29 @@ struct SinkState {
 
 impl SinkState {
     fn new(sink: &Sink, task: usize, region: &[Range<usize>], shape: &[usize]) -> Self {
-        let start = region.iter().map(|range| range.start).collect();
-        let kept = |is_reduced: &dyn Fn(usize) -> bool| -> Vec<usize> {
-            let lengths = region.iter().enumerate();
-            lengths.map(|(dim, range)| if is_reduced(dim) { 1 } else { range.len() }).collect()
+        let is_reduced = |dim: usize| match sink {
+            Sink::Write(_) => false,
+            Sink::Fold(folding) => folding.reduced[dim],
+            Sink::Scan { axis, .. } => dim == *axis,
         };
-        let steps = |lengths: &[usize], is_reduced: &dyn Fn(usize) -> bool| {
-            let steps = strides(lengths, 1).into_iter().enumerate();
-            steps.map(|(dim, step)| if is_reduced(dim) { 0 } else { step }).collect()
+        let plane = (0..region.len()).filter(|dim| !is_reduced(*dim)).map(|dim| region[dim].len()).product();
+        let cells = match sink {
+            Sink::Write(_) => return Self::default(),
+            Sink::Fold(folding) => folding.empty_cells(plane),
+            Sink::Scan { carries, .. } => carries[task].clone(),
         };
-        match sink {
-            Sink::Write(_) => Self::default(),
-            Sink::Fold(folding) => {
-                let is_reduced = |dim: usize| folding.reduced[dim];
-                let lengths = kept(&is_reduced);
-                let plane = lengths.iter().product();
-                let planes = folding.folder.initial.iter().take(folding.folder.planes);
-                let cells = planes.flat_map(|word| std::iter::repeat_n(*word, plane)).collect();
-                let among: Vec<usize> = shape
-                    .iter()
-                    .enumerate()
-                    .map(|(dim, all)| if is_reduced(dim) { *all } else { 1 })
-                    .collect();
-                let places = strides(&among, 1).into_iter().enumerate();
-                let places = places.map(|(dim, step)| if is_reduced(dim) { step } else { 0 }).collect();
-                Self { cells, plane, steps: steps(&lengths, &is_reduced), places, start }
-            }
-            Sink::Scan { axis, carries, .. } => {
-                let is_reduced = |dim: usize| dim == *axis;
-                let lengths = kept(&is_reduced);
-                let plane = lengths.iter().product();
-                Self {
-                    cells: carries[task].clone(),
-                    plane,
-                    steps: steps(&lengths, &is_reduced),
-                    places: Vec::new(),
-                    start,
-                }
+        let (mut steps, mut places) = (vec![0; shape.len()], vec![0; shape.len()]);
+        let (mut step, mut place) = (1, 1);
+        for dim in (0..shape.len()).rev() {
+            if is_reduced(dim) {
+                places[dim] = place;
+                place *= shape[dim] as isize;
+            } else {
+                steps[dim] = step;
+                step *= region[dim].len() as isize;
             }
         }
+        Self { cells, plane, steps, places, start: region.iter().map(|range| range.start).collect() }
     }
 }
 
@@ -551,19 +529,8 @@ impl Sink {
                 if dense_place(output, tile, shape, size) == Some(found.cast_mut()) {
                     return;
                 }
-                let outer = strides(shape, size);
-                let offset: isize = tile.start.iter().zip(&outer).map(|(at, step)| *at as isize * step).sum();
                 // SAFETY: the tile lies in the result, and no other task writes there.
-                unsafe {
-                    copy(
-                        found,
-                        &strides(&tile.lengths, size),
-                        output.start().offset(offset),
-                        &outer,
-                        &tile.lengths,
-                        size,
-                    );
-                }
+                unsafe { tile.copy(found, output.start(), iter::repeat(0), &strides(shape, size), size) }
             }
             Self::Fold(folding) => folding.take(found, tile, size, state),
             Self::Scan { fold, dtype, axis, output, .. } => {
@@ -591,6 +558,24 @@ struct AxisGroup {
 }
 
 impl Folding {
+    /// Returns the state of a reduction of `input` by this many tasks.
+    pub(super) fn new(
+        fold: Fold,
+        input: DType,
+        reduced: Vec<bool>,
+        tasks: usize,
+    ) -> Result<Self, ComputeError> {
+        let folder = fold.folder(input).ok_or(ComputeError::Internal("there is no such reduction"))?;
+        let cells = Mutex::new(TaskCells { of_tasks: vec![None; tasks], ..TaskCells::default() });
+        Ok(Self { fold, folder, reduced, keeps_cells: false, cells })
+    }
+
+    /// Returns this many cells without any elements, plane by plane.
+    fn empty_cells(&self, count: usize) -> Vec<u64> {
+        let words = &self.folder.initial[..self.folder.planes];
+        words.iter().flat_map(|word| iter::repeat_n(*word, count)).collect()
+    }
+
     fn take(&self, found: *const u8, tile: &Tile, size: usize, state: &mut SinkState) {
         let mut groups: SmallVec<[AxisGroup; 4]> = SmallVec::new();
         let (mut cell, mut place) = (0, 0);
@@ -623,7 +608,7 @@ impl Folding {
         let kernel = if inner.is_reduced { self.folder.run } else { self.folder.rows };
         let mut at: SmallVec<[usize; 4]> = smallvec![0; groups.len()];
         let mut element = found;
-        loop {
+        'rows: loop {
             let place_words = [place as i64, inner.place_step as i64];
             let inputs = [
                 Operand { start: element, is_scalar: false },
@@ -638,21 +623,18 @@ impl Folding {
             // kept.
             unsafe { kernel(&inputs, &planes, inner.length) }
             element = element.wrapping_add(inner.length * size);
-            let mut axis = groups.len();
-            loop {
-                let Some(next) = axis.checked_sub(1) else { return };
-                axis = next;
-                let group = groups[axis];
+            for (axis, group) in groups.iter().enumerate().rev() {
                 at[axis] += 1;
                 cell += group.cell_step;
                 place += group.place_step;
                 if at[axis] < group.length {
-                    break;
+                    continue 'rows;
                 }
                 cell -= group.cell_step * group.length as isize;
                 place -= group.place_step * group.length as isize;
                 at[axis] = 0;
             }
+            return;
         }
     }
 
@@ -682,9 +664,9 @@ impl Folding {
         let size: usize = lengths.iter().product();
         let outer = strides(&lengths, 1);
         let planes = self.folder.planes;
-        let initial = self.folder.initial.iter().take(planes);
+
         if found.merged.is_empty() {
-            found.merged = initial.flat_map(|word| std::iter::repeat_n(*word, size)).collect();
+            found.merged = self.empty_cells(size);
         }
         while let Some(cells) = found.of_tasks.get_mut(found.next).and_then(Option::take) {
             let region = region(cuts, found.next);
@@ -749,12 +731,8 @@ unsafe fn scan<const IS_FLOAT: bool, const IS_PRODUCT: bool>(
     let fold = if IS_PRODUCT { Fold::Product } else { Fold::Sum };
     let outer = strides(shape, 1);
     let inner = strides(&tile.lengths, 1);
-    let lanes: Vec<Range<usize>> = tile
-        .lengths
-        .iter()
-        .enumerate()
-        .map(|(dim, length)| if dim == axis { 0..1 } else { 0..*length })
-        .collect();
+    let mut lanes: Vec<Range<usize>> = tile.lengths.iter().map(|length| 0..*length).collect();
+    lanes[axis] = 0..1;
     let ones = vec![1; lanes.len()];
     let _ = each_tile::<()>(&lanes, &ones, |lane| {
         let (mut from, mut to, mut cell) = (0, 0, 0);

@@ -106,11 +106,10 @@ impl Sites {
     pub(super) fn add(&mut self, site: Site, shape: &[usize]) -> Result<usize, PinnedExpression> {
         site.check_inputs()?;
         if site.is_once() {
-            let others = self.list.iter().filter(|other| other.is_once());
+            let mut others = self.list.iter().filter(|other| other.is_once());
             let grid = site.grid(shape);
-            let is_alone = others
-                .into_iter()
-                .all(|other| other.grid(shape) == grid && !Arc::ptr_eq(&other.node, &site.node));
+            let is_alone =
+                others.all(|other| other.grid(shape) == grid && !Arc::ptr_eq(&other.node, &site.node));
             if !is_alone || !is_one_to_one(&site.axes, shape) {
                 return Err(PinnedExpression(site.node));
             }
@@ -202,7 +201,7 @@ impl Site {
 
     /// For each axis of the box, whether the result changes along it.
     fn varies(&self, ndim: usize) -> Vec<bool> {
-        (0..ndim).map(|dim| self.axes.iter().any(|axis| runs_along(axis, dim))).collect()
+        (0..ndim).map(|dim| self.axes.iter().any(|axis| axis.dim() == Some(dim))).collect()
     }
 
     /// Returns a box of the result's own shape: one element is enough along an axis on which nothing depends.
@@ -324,11 +323,6 @@ impl Site {
     /// a block of the region's shape.
     fn gathered(&self, region: &[Range<usize>]) -> Result<Block, ComputeError> {
         let cuts = &self.call().cuts;
-        let place = |axis: &Axis, k: usize| match axis {
-            Axis::Fixed(at) => *at,
-            Axis::Along { start, step, .. } => (start + step * k as isize) as usize,
-            Axis::Table { at, .. } => at[k],
-        };
         // For each axis of the region, its indices in groups, each of which reads one chunk.
         let groups: Vec<Vec<Vec<usize>>> = region
             .iter()
@@ -336,8 +330,8 @@ impl Site {
             .map(|(dim, range)| {
                 let mut groups: BTreeMap<Vec<usize>, Vec<usize>> = BTreeMap::new();
                 for k in range.clone() {
-                    let axes = self.axes.iter().zip(cuts).filter(|(axis, _)| runs_along(axis, dim));
-                    let chunk = axes.map(|(axis, cuts)| cuts.partition_point(|cut| *cut <= place(axis, k)));
+                    let axes = self.axes.iter().zip(cuts).filter(|(axis, _)| axis.dim() == Some(dim));
+                    let chunk = axes.map(|(axis, cuts)| cuts.partition_point(|cut| *cut <= axis.index(k)));
                     groups.entry(chunk.collect()).or_default().push(k);
                 }
                 groups.into_values().collect()
@@ -352,8 +346,7 @@ impl Site {
             let chosen: Vec<&[usize]> =
                 groups.iter().zip(&tile.start).map(|(groups, number)| &groups[*number][..]).collect();
             let around = |axis: &Axis| {
-                let along = (0..chosen.len()).find(|dim| runs_along(axis, *dim));
-                let places = along.map_or(&[0][..], |dim| chosen[dim]).iter().map(|k| place(axis, *k));
+                let places = axis.dim().map_or(&[0][..], |dim| chosen[dim]).iter().map(|k| axis.index(*k));
                 let (low, high) = (places.clone().min(), places.max());
                 low.unwrap_or(0)..high.map_or(0, |high| high + 1)
             };
@@ -363,8 +356,8 @@ impl Site {
             let offsets = chosen.iter().enumerate().map(|(dim, indices)| {
                 let read = |k: usize| -> isize {
                     let axes = self.axes.iter().zip(&wanted).zip(&part.memory.strides);
-                    let along = axes.filter(|((axis, _), _)| runs_along(axis, dim));
-                    along.map(|((axis, range), step)| (place(axis, k) - range.start) as isize * step).sum()
+                    let along = axes.filter(|((axis, _), _)| axis.dim() == Some(dim));
+                    along.map(|((axis, range), step)| (axis.index(k) - range.start) as isize * step).sum()
                 };
                 let written = |k: usize| (k - region[dim].start) as isize * outer[dim];
                 indices.iter().map(|k| [read(*k), written(*k)]).collect()
@@ -480,9 +473,7 @@ impl ProgramPiece {
         may_borrow: bool,
         shared: &SharedReads,
     ) -> Result<Block, ComputeError> {
-        let is_empty = region.iter().any(Range::is_empty);
-        let results =
-            if is_empty { Vec::new() } else { called_with(&self.sites, &self.shape, region, shared)? };
+        let results = called_with(&self.sites, &self.shape, region, shared)?;
         filled(&self.programs, region, dtype, may_borrow, &results)
     }
 }
@@ -513,13 +504,8 @@ fn filled(
         each_tile(&part, &program.tile, |tile| {
             frame.run(tile, None, results);
             let found = frame.result(0, tile.count());
-            let places = tile.start.iter().zip(region).zip(&outer);
-            let offset: isize = places.map(|((at, range), step)| (at - range.start) as isize * step).sum();
             // SAFETY: the tile lies in the box.
-            unsafe {
-                let target = buffer.start().offset(offset);
-                copy(found, &strides(&tile.lengths, size), target, &outer, &tile.lengths, size);
-            }
+            unsafe { tile.copy(found, buffer.start(), region.iter().map(|range| range.start), &outer, size) }
             Ok::<(), ComputeError>(())
         })?;
     }
@@ -529,15 +515,10 @@ fn filled(
 impl Program {
     /// Returns the source of the elements, if the program does nothing but read them.
     fn source(&self) -> Option<&LeafSource> {
-        match &self.steps[..] {
-            [Step::Load { leaf, value }] if self.results[..] == [*value] => {
-                match &self.leaves[*leaf].source {
-                    source @ (LeafSource::Memory(_) | LeafSource::Site(_)) => Some(source),
-                    _ => None,
-                }
-            }
-            _ => None,
-        }
+        let [Step::Load { leaf, value }] = self.steps[..] else { return None };
+        let source = &self.leaves[leaf].source;
+        let is_stored = matches!(source, LeafSource::Memory(_) | LeafSource::Site(_));
+        (is_stored && self.results == [value]).then_some(source)
     }
 
     /// Returns a box of the program's only result where it lies, if the program does nothing but read it.
@@ -580,11 +561,6 @@ fn placed(block: Block, axes: &[Axis], region: &[Range<usize>], shape: &[usize])
     let origin = region.iter().zip(&block.memory.strides).map(|(range, step)| range.start as isize * step);
     address.base -= origin.sum::<isize>();
     SiteResult { memory: block.memory, address }
-}
-
-/// Whether an axis of the result changes with the axis `dim` of the box.
-fn runs_along(axis: &Axis, dim: usize) -> bool {
-    matches!(axis, Axis::Along { dim: along, .. } | Axis::Table { dim: along, .. } if *along == dim)
 }
 
 /// Copies elements one by one. `offsets` has for each axis of the target where its elements are read and
@@ -694,11 +670,9 @@ fn cuts_along(cuts: &[Vec<usize>], axes: &[Axis], dim: usize, length: usize) -> 
 fn read_region(axes: &[Axis], region: &[Range<usize>]) -> Vec<Range<usize>> {
     let one = |axis: &Axis| match axis {
         Axis::Fixed(at) => *at..*at + 1,
-        Axis::Along { dim, start, step } => {
-            let place = |k: usize| start + step * k as isize;
-            let range = &region[*dim];
-            let (a, b) = (place(range.start), place(range.end - 1));
-            a.min(b) as usize..a.max(b) as usize + 1
+        Axis::Along { dim, .. } => {
+            let (a, b) = (axis.index(region[*dim].start), axis.index(region[*dim].end - 1));
+            a.min(b)..a.max(b) + 1
         }
         Axis::Table { dim, at } => {
             let places = &at[region[*dim].clone()];

@@ -7,10 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, PoisonError, mpsc};
 
 use super::dtype::DType;
-use super::expression::{Block, Expression, ExpressionNode, Op};
+use super::expression::{Block, Call, Expression, ExpressionNode, Op};
 use super::fold::Fold;
 use super::loops::with_loops;
 use super::memory::{Buffer, ElementMemory, spill_folder, strides};
@@ -18,7 +19,7 @@ use super::plan::Plan;
 use super::program::{FinishedResults, LeafSource, PinnedExpression, ProgramPiece, Step, memory_of};
 use super::run::{
     ByteCount, ComputeBudget, ComputeError, ComputeObserver, ComputeSettings, Folding, NoObserver, Pass,
-    Reserved, Sink, TaskCells, cuts, machine_memory,
+    Reserved, Sink, cuts, joined, lanes, machine_memory, tasks,
 };
 use super::split::split;
 use super::workers::{watched, with_deep_stack};
@@ -38,41 +39,43 @@ pub struct SolveSettings<'a> {
 
 /// Computes expressions together, so that inputs which they share are read only once.
 pub fn compute(roots: &[Expression], settings: SolveSettings<'_>) -> Result<Vec<Block>, ComputeError> {
-    let looped = with_loops(roots);
-    let roots = looped.as_deref().unwrap_or(roots);
-    with_deep_stack(depth(roots), settings.watch, |watch| {
-        let budget = ComputeBudget::new(settings.limit);
-        let crew = ComputeSettings { threads: settings.threads, budget: &budget, watch };
-        let mut solver = Solver::new(crew, None);
-        solver.spills_results = settings.spills_results;
-        let roots = solver.solve(roots)?;
-        let result = |root: &Expression| Block {
-            memory: solver.done[&Arc::as_ptr(root)].clone(),
-            shape: root.shape.clone(),
-            dtype: root.dtype,
-        };
-        Ok(roots.iter().map(result).collect())
+    solved(roots, settings, None, |solver, roots| {
+        roots.iter().map(|root| root.block(solver.done[&Arc::as_ptr(root)].clone())).collect()
     })
 }
 
 /// Describes the passes of [`compute`] and its greatest use of memory, without computing anything.
 pub fn explain(roots: &[Expression], limit: Option<usize>) -> Result<String, ComputeError> {
-    let looped = with_loops(roots);
-    let roots = looped.as_deref().unwrap_or(roots);
-    with_deep_stack(depth(roots), &NoObserver, |watch| {
-        let budget = ComputeBudget::new(limit);
-        let crew = ComputeSettings { threads: 1, budget: &budget, watch };
-        let mut solver = Solver::new(crew, Some(String::new()));
-        solver.solve(roots)?;
-        let mut text = solver.notes.unwrap_or_default();
-        let peak = budget.peak.load(std::sync::atomic::Ordering::Relaxed);
-        let _ = write!(text, "memory: at most {}, with the results", ByteCount(peak));
-        Ok(text)
+    let settings = SolveSettings { threads: 1, limit, spills_results: false, watch: &NoObserver };
+    solved(roots, settings, Some(String::new()), |solver, _| {
+        let peak = ByteCount(solver.crew.budget.peak.load(Ordering::Relaxed));
+        format!("{}memory: at most {peak}, with the results", solver.notes.unwrap_or_default())
     })
 }
 
-fn depth(roots: &[Expression]) -> usize {
-    roots.iter().map(|root| root.depth).max().unwrap_or(0)
+/// Runs a solver, and calls `finish` with it and with the expressions that stand for `roots` in its results.
+fn solved<T: Send>(
+    roots: &[Expression],
+    settings: SolveSettings<'_>,
+    notes: Option<String>,
+    finish: impl FnOnce(Solver<'_>, &[Expression]) -> T + Send,
+) -> Result<T, ComputeError> {
+    let roots = with_loops(roots).unwrap_or_else(|| roots.to_vec());
+    let depth = roots.iter().map(|root| root.depth).max().unwrap_or(0);
+    with_deep_stack(depth, settings.watch, |watch| {
+        let budget = ComputeBudget::new(settings.limit);
+        let mut solver = Solver {
+            crew: ComputeSettings { threads: settings.threads, budget: &budget, watch },
+            done: FinishedResults::new(),
+            reserved: BTreeMap::new(),
+            notes,
+            passes: 0,
+            results: BTreeMap::new(),
+            in_files: BTreeSet::new(),
+        };
+        let roots = solver.solve(&roots, settings.spills_results)?;
+        Ok(finish(solver, &roots))
+    })
 }
 
 struct Solver<'a> {
@@ -82,34 +85,19 @@ struct Solver<'a> {
     /// The text of [`explain`]. If there is one, nothing is computed.
     notes: Option<String>,
     passes: usize,
-    spills_results: bool,
     /// The results that are still to be computed, with their sizes in bytes. They need memory.
     results: BTreeMap<*const ExpressionNode, usize>,
     /// What lies in a file.
     in_files: BTreeSet<*const ExpressionNode>,
 }
 
-impl<'a> Solver<'a> {
-    fn new(crew: ComputeSettings<'a>, notes: Option<String>) -> Self {
-        let (done, reserved, results) = (FinishedResults::new(), BTreeMap::new(), BTreeMap::new());
-        Self {
-            crew,
-            done,
-            reserved,
-            notes,
-            passes: 0,
-            spills_results: false,
-            results,
-            in_files: BTreeSet::new(),
-        }
-    }
-
+impl Solver<'_> {
     /// Computes expressions. Returns those that have their results in `done`.
-    fn solve(&mut self, roots: &[Expression]) -> Result<Vec<Expression>, ComputeError> {
+    fn solve(&mut self, roots: &[Expression], spills_results: bool) -> Result<Vec<Expression>, ComputeError> {
         let room = (self.crew.budget.left() / 2).min(machine_memory() / 8);
         let roots = split(roots, room).unwrap_or_else(|| roots.to_vec());
         let plan = Plan::new(&roots, room);
-        if !self.spills_results {
+        if !spills_results {
             let result = |root: &Expression| {
                 // A change of shape takes over the memory of its input.
                 let node = if let Op::Reshape(input) = &root.op { input } else { root };
@@ -183,8 +171,8 @@ impl<'a> Solver<'a> {
             return Ok(());
         }
         match &node.op {
-            Op::Scan { .. } => self.scan(node),
-            Op::Call(call) if call.is_whole() => self.whole(node),
+            Op::Scan { fold, input, axis } => self.scan(node, *fold, input, *axis),
+            Op::Call(call) if call.is_whole() => self.whole(node, call),
             Op::Reshape(input) => self.rename(node, input),
             _ => {
                 while !self.pass(std::slice::from_ref(node))? {}
@@ -227,18 +215,14 @@ impl<'a> Solver<'a> {
         let is_reduced =
             |dim: usize| jobs.iter().any(|job| matches!(&job.op, Op::Fold { reduced, .. } if reduced[dim]));
         let cuts = cuts(&piece, &is_reduced, None);
-        let tasks = cuts.iter().map(|cuts| cuts.len() - 1).product();
+
         let mut sinks = Vec::new();
         let mut outputs = Vec::new();
         for job in jobs {
-            let output = self.output(job, job.dtype)?;
+            let output = self.output(job)?;
             sinks.push(match &job.op {
                 Op::Fold { fold, input, reduced } => {
-                    let folder = fold
-                        .folder(input.dtype)
-                        .ok_or(ComputeError::Internal("there is no such reduction"))?;
-                    let (reduced, cells) = (reduced.clone(), TaskCells::new(tasks));
-                    Sink::Fold(Folding { fold: *fold, folder, reduced, keeps_cells: false, cells })
+                    Sink::Fold(Folding::new(*fold, input.dtype, reduced.clone(), tasks(&cuts))?)
                 }
                 _ => Sink::Write(Arc::clone(&output)),
             });
@@ -262,22 +246,20 @@ impl<'a> Solver<'a> {
 
     /// Allocates the memory of a result, and counts it against the budget. What only later passes need lies in a
     /// file if it would take most of the memory.
-    fn output(&mut self, node: &Expression, dtype: DType) -> Result<Arc<Buffer>, ComputeError> {
-        let bytes = node.size() * dtype.size();
+    fn output(&mut self, node: &Expression) -> Result<Arc<Buffer>, ComputeError> {
+        let bytes = node.size() * node.dtype.size();
+        let taken = if self.notes.is_some() { 0 } else { bytes };
         let what = format!("an array of shape {:?}", node.shape);
         let is_result = self.results.remove(&Arc::as_ptr(node)).is_some();
         let wanted: usize = self.results.values().sum();
         if !is_result && bytes > self.crew.budget.left_in_machine().saturating_sub(wanted) / 2 {
             self.in_files.insert(Arc::as_ptr(node));
-            return Buffer::in_file(if self.notes.is_some() { 0 } else { bytes }).map(Arc::new).map_err(
-                |error| {
-                    let folder = spill_folder().display().to_string();
-                    ComputeError::NoFile { what, needed: ByteCount(bytes), folder, error }
-                },
-            );
+            return Buffer::in_file(taken).map(Arc::new).map_err(|error| {
+                let folder = spill_folder().display().to_string();
+                ComputeError::NoFile { what, needed: ByteCount(bytes), folder, error }
+            });
         }
         self.reserved.insert(Arc::as_ptr(node), self.crew.budget.reserve(bytes, &what)?);
-        let taken = if self.notes.is_some() { 0 } else { bytes };
         Buffer::new(taken).map(Arc::new).ok_or(ComputeError::NoMemory(ByteCount(bytes), what))
     }
 
@@ -313,8 +295,7 @@ impl<'a> Solver<'a> {
         Ok((memory, self.reserved.remove(&place)))
     }
 
-    fn whole(&mut self, node: &Expression) -> Result<(), ComputeError> {
-        let Op::Call(call) = &node.op else { return Ok(()) };
+    fn whole(&mut self, node: &Expression, call: &Call) -> Result<(), ComputeError> {
         let bytes = node.size() * node.dtype.size();
         let is_result = self.results.remove(&Arc::as_ptr(node)).is_some();
         // A function may return the copy of its last input, overwritten. If that lies in a file, it takes no memory.
@@ -328,19 +309,14 @@ impl<'a> Solver<'a> {
             self.passes += 1;
             let name = call.function.name();
             let _ = writeln!(notes, "{}. calls {name} with whole arrays", self.passes);
-            let nothing = Arc::new([0_u8; 0]);
-            let strides = strides(&node.shape, node.dtype.size());
-            // SAFETY: the memory is never read, as nothing is computed.
-            let memory = unsafe {
-                ElementMemory::borrow(std::ptr::null(), strides, &node.shape, node.dtype.size(), nothing)
-            };
+            let nothing = Buffer::new(0).ok_or(ComputeError::NoMemory(ByteCount(0), name.into()))?;
+            let memory = ElementMemory::dense(Arc::new(nothing), &node.shape, node.dtype);
             self.done.insert(Arc::as_ptr(node), memory);
             return Ok(());
         }
         let mut inputs = Vec::new();
         let mut copies = Vec::new();
-        for input in &call.inputs {
-            let input = &input.expression;
+        for input in node.op.inputs() {
             if memory_of(input, &self.done).is_none() {
                 self.one(input)?;
             }
@@ -351,7 +327,7 @@ impl<'a> Solver<'a> {
                 (memory, reserved) = self.copied(memory, input)?;
                 copies.push(reserved);
             }
-            inputs.push(Block { memory, shape: input.shape.clone(), dtype: input.dtype });
+            inputs.push(input.block(memory));
         }
         let in_file = copies.last().is_some_and(Option::is_none);
         let copy = inputs.last().filter(|_| in_file).map(|input| input.memory.place().0);
@@ -361,21 +337,14 @@ impl<'a> Solver<'a> {
             self.crew.watch.on_progress(0.0).map_err(ComputeError::Failed)?;
             call.function.call(&place, &region, inputs)
         } else {
-            let (found, kept) = (Arc::new(Mutex::new(None)), Mutex::new(Some(inputs)));
-            let (function, target) = (Arc::clone(&call.function), Arc::clone(&found));
-            watched(
-                1,
-                self.crew.watch,
-                || 0.0,
-                move || {
-                    let inputs =
-                        kept.lock().unwrap_or_else(PoisonError::into_inner).take().unwrap_or_default();
-                    let result = function.call(&place, &region, inputs);
-                    *target.lock().unwrap_or_else(PoisonError::into_inner) = Some(result);
-                },
-            )?;
-            let found = found.lock().unwrap_or_else(PoisonError::into_inner).take();
-            found.ok_or(ComputeError::Internal("a function ended without a result"))?
+            let (function, inputs) = (Arc::clone(&call.function), Mutex::new(Some(inputs)));
+            let (sender, found) = mpsc::channel();
+            let work = move || {
+                let inputs = inputs.lock().unwrap_or_else(PoisonError::into_inner).take().unwrap_or_default();
+                let _ = sender.send(function.call(&place, &region, inputs));
+            };
+            watched(1, self.crew.watch, || 0.0, work)?;
+            found.try_recv().map_err(|_| ComputeError::Internal("a function ended without a result"))?
         };
         let block = block.map_err(ComputeError::Failed)?;
         if block.shape != node.shape || block.dtype.size() != node.dtype.size() {
@@ -389,9 +358,14 @@ impl<'a> Solver<'a> {
         Ok(())
     }
 
-    fn scan(&mut self, node: &Expression) -> Result<(), ComputeError> {
-        let Op::Scan { fold, input, axis } = &node.op else { return Ok(()) };
-        let output = self.output(node, node.dtype)?;
+    fn scan(
+        &mut self,
+        node: &Expression,
+        fold: Fold,
+        input: &Expression,
+        axis: usize,
+    ) -> Result<(), ComputeError> {
+        let output = self.output(node)?;
         let mut piece = self.piece(input)?;
         if !piece.sites.is_empty() {
             // Functions return their results block by block, but the sums run through all blocks. So the
@@ -407,34 +381,25 @@ impl<'a> Solver<'a> {
             let written = ExpressionNode::memory(memory, node.shape.clone(), node.dtype);
             piece = self.piece(&written)?;
         }
-        let lanes = node.size() / node.shape[*axis].max(1);
+
         // Many separate sums along the axis keep all threads busy. If there are few, the axis itself is
         // divided: a first pass sums each piece, so that the second knows where each piece has to begin.
-        let is_cut = lanes < 64;
-        let cuts = cuts(&piece, &|dim| is_cut && dim != *axis, (!is_cut).then_some(*axis));
-        let Some(folder) = fold.folder(input.dtype) else { return Ok(()) };
-        let tasks: usize = cuts.iter().map(|cuts| cuts.len() - 1).product();
-        let start = folder.initial[0];
-        let reduced: Vec<bool> = (0..node.shape.len()).map(|dim| dim == *axis).collect();
-        let cells = TaskCells::new(tasks);
-        let folding = Folding { fold: *fold, folder, reduced, keeps_cells: true, cells };
+        let is_cut = node.size() / node.shape[axis].max(1) < 64;
+        let cuts = cuts(&piece, &|dim| is_cut && dim != axis, (!is_cut).then_some(axis));
+        let tasks = tasks(&cuts);
+        let reduced = (0..node.shape.len()).map(|dim| dim == axis).collect();
+        let folding = Folding { keeps_cells: true, ..Folding::new(fold, input.dtype, reduced, tasks)? };
+        let start = folding.folder.initial[0];
         let pass = Arc::new(Pass { piece: Arc::new(piece), cuts, sinks: vec![Sink::Fold(folding)] });
         self.note(&pass, std::slice::from_ref(node));
         if self.notes.is_none() {
             let carries = if is_cut && tasks > 1 {
                 pass.run(self.crew)?;
-                carries(&pass, *axis, *fold, node.dtype, start)
+                carries(&pass, axis, fold, node.dtype, start)
             } else {
-                let lanes = |task| super::run::lanes(&pass.cuts, task, *axis);
-                (0..tasks).map(|task| vec![start; lanes(task)]).collect()
+                (0..tasks).map(|task| vec![start; lanes(&pass.cuts, task, axis)]).collect()
             };
-            let sink = Sink::Scan {
-                fold: *fold,
-                dtype: node.dtype,
-                axis: *axis,
-                output: Arc::clone(&output),
-                carries,
-            };
+            let sink = Sink::Scan { fold, dtype: node.dtype, axis, output: Arc::clone(&output), carries };
             let (piece, cuts) = (Arc::clone(&pass.piece), pass.cuts.clone());
             Arc::new(Pass { piece, cuts, sinks: vec![sink] }).run(self.crew)?;
         }
@@ -481,7 +446,7 @@ impl<'a> Solver<'a> {
             _ => "an array in memory".to_owned(),
         });
         let ends: Vec<String> = ends.collect();
-        let tasks: usize = pass.cuts.iter().map(|cuts| cuts.len() - 1).product();
+
         let count =
             |number: usize, what: &str| format!("{number} {what}{}", if number == 1 { "" } else { "s" });
         let _ = writeln!(
@@ -490,7 +455,7 @@ impl<'a> Solver<'a> {
             self.passes,
             if sources.is_empty() { "constants".to_owned() } else { sources.join(", ") },
             pass.piece.shape,
-            count(tasks, "task"),
+            count(tasks(&pass.cuts), "task"),
             count(loops, "operation"),
             ends.join(", "),
         );
@@ -517,7 +482,7 @@ fn input_of_pass(node: &Expression) -> &Expression {
 /// Returns the values with which each task of a scan begins, from the sums of all tasks.
 fn carries(pass: &Pass, axis: usize, fold: Fold, dtype: DType, start: u64) -> Vec<Vec<u64>> {
     let [Sink::Fold(folding)] = &pass.sinks[..] else { return Vec::new() };
-    let cells = folding.cells.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let cells = folding.cells.lock().unwrap_or_else(PoisonError::into_inner);
     let sums: Vec<Vec<u64>> = cells.of_tasks.iter().flatten().map(|cells| folding.words(cells)).collect();
     let pieces: Vec<usize> = pass.cuts.iter().map(|cuts| cuts.len() - 1).collect();
     // The distance between the numbers of two tasks that are neighbours along the axis.
@@ -529,8 +494,8 @@ fn carries(pass: &Pass, axis: usize, fold: Fold, dtype: DType, start: u64) -> Ve
             vec![start; sums[task].len()]
         } else {
             let before = task - inner;
-            let joined = carries[before].iter().zip(&sums[before]);
-            joined.map(|(a, b)| super::run::joined(fold, dtype, *a, *b)).collect()
+            let pairs = carries[before].iter().zip(&sums[before]);
+            pairs.map(|(a, b)| joined(fold, dtype, *a, *b)).collect()
         });
     }
     carries

@@ -3,7 +3,6 @@
 //! Otherwise both are written to memory as a whole, which is faster. Here the input of a running sum is read
 //! twice: the first time for the sum of each block, where the next one begins.
 
-use std::any::Any;
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
@@ -32,22 +31,17 @@ pub(super) fn split(roots: &[Expression], room: usize) -> Option<Vec<Expression>
     }
     let results: BTreeSet<_> = roots.iter().map(Arc::as_ptr).collect();
     let is_split = |node: &Expression| is_large(node) && !results.contains(&Arc::as_ptr(node));
-    Some(part::rewritten(roots, &order, |node, new| if is_split(node) { in_blocks(new) } else { None }))
-}
-
-fn in_blocks(node: &Expression) -> Option<Expression> {
-    match &node.op {
-        Op::Reshape(input) => reshape(node, input),
-        Op::Scan { fold, input, axis } => scan(node, *fold, input, *axis),
+    Some(part::rewritten(roots, &order, |node, new| match &new.op {
+        Op::Reshape(input) if is_split(node) => reshape(new, input),
+        Op::Scan { fold, input, axis } if is_split(node) => scan(new, *fold, input, *axis),
         _ => None,
-    }
+    }))
 }
 
 /// Computes an expression on the calling thread alone, as a function on blocks has to.
 pub fn compute_block(expression: Expression) -> Result<Block, ComputeError> {
     if let Op::Memory(memory) = &expression.op {
-        let (memory, shape, dtype) = (memory.clone(), expression.shape.clone(), expression.dtype);
-        return Ok(Block { memory, shape, dtype });
+        return Ok(expression.block(memory.clone()));
     }
     let settings = SolveSettings { threads: 0, limit: None, spills_results: false, watch: &NoObserver };
     Ok(compute(&[expression], settings)?.remove(0))
@@ -79,10 +73,6 @@ impl<F: Fn(Vec<usize>, &[Expression]) -> Option<Expression> + Send + Sync + 'sta
 
     fn may_repeat(&self) -> bool {
         true
-    }
-
-    fn as_any(&self) -> &dyn Any {
-        self
     }
 }
 

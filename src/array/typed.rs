@@ -2,6 +2,9 @@
 
 /// Defines a function that returns a loop. On x86-64 the loop is compiled with and without AVX2, FMA and
 /// BMI2, and the function returns the version that fits the processor.
+///
+/// The function takes closures without captures. `$loop` gets a [`LoopCall`](super::kernel::LoopCall) and
+/// these closures.
 macro_rules! compiled_twice {
     ($(#[$doc:meta])* $pick:ident, $loop:ident, <$($type:ident),*>, ($($closure:ident: $bound:path),*)) => {
         $(#[$doc])*
@@ -12,8 +15,9 @@ macro_rules! compiled_twice {
                 unsafe fn modern<$($type: Copy,)* $($closure: $bound + Copy),*>(
                     inputs: &[Operand], outputs: &[*mut u8], count: usize,
                 ) {
-                    // SAFETY: as the caller promises.
-                    unsafe { $loop::<$($type,)* $($closure),*>(inputs, outputs, count, true) }
+                    let call = LoopCall { inputs, outputs, count, is_modern: true };
+                    // SAFETY: as the caller promises; closures without captures have no size.
+                    unsafe { $loop(call, $(zero_sized::<$closure>()),*) }
                 }
                 if is_modern() {
                     return modern::<$($type,)* $($closure),*>;
@@ -23,9 +27,9 @@ macro_rules! compiled_twice {
                 inputs: &[Operand], outputs: &[*mut u8], count: usize,
             ) {
                 // Every 64-bit ARM processor has vector instructions and FMA.
-                let is_modern = cfg!(target_arch = "aarch64");
-                // SAFETY: as the caller promises.
-                unsafe { $loop::<$($type,)* $($closure),*>(inputs, outputs, count, is_modern) }
+                let call = LoopCall { inputs, outputs, count, is_modern: cfg!(target_arch = "aarch64") };
+                // SAFETY: as the caller promises; closures without captures have no size.
+                unsafe { $loop(call, $(zero_sized::<$closure>()),*) }
             }
             plain::<$($type,)* $($closure),*>
         }

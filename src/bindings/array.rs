@@ -38,8 +38,8 @@ impl Drop for Owner {
     }
 }
 
-/// Borrows the memory of an object with NumPy's array interface; returns its shape and type, too.
-fn borrowed(array: &Bound<'_, PyAny>) -> PyResult<(ElementMemory, Vec<usize>, DType)> {
+/// Borrows the memory of an object with NumPy's array interface.
+fn borrowed(array: &Bound<'_, PyAny>) -> PyResult<Block> {
     let interface = array.getattr("__array_interface__")?;
     let interface: &Bound<'_, PyDict> = interface.cast()?;
     let get = |name: &str| interface.get_item(name).map(|item| item.filter(|item| !item.is_none()));
@@ -48,23 +48,14 @@ fn borrowed(array: &Bound<'_, PyAny>) -> PyResult<(ElementMemory, Vec<usize>, DT
     let (address, _): (usize, bool) = get("data")?.ok_or_else(missing)?.extract()?;
     let kind: String = get("typestr")?.ok_or_else(missing)?.extract()?;
     let dtype = parsed(&kind);
-    let strides = if let Some(strides) = get("strides")? {
-        strides.extract()?
-    } else {
-        let mut next = dtype.size() as isize;
-        let dense = shape.iter().rev().map(|length| {
-            let stride = next;
-            next *= (*length).max(1) as isize;
-            stride
-        });
-        let mut dense: Vec<isize> = dense.collect();
-        dense.reverse();
-        dense
+    let strides = match get("strides")? {
+        Some(strides) => strides.extract()?,
+        None => array::strides(&shape, dtype.size()),
     };
     let owner = Arc::new(Owner(Some(array.clone().unbind())));
     // SAFETY: the array owns that memory or keeps its owner, and is itself kept.
     let memory = unsafe { ElementMemory::borrow(address as *const u8, strides, &shape, dtype.size(), owner) };
-    Ok((memory, shape, dtype))
+    Ok(Block { memory, shape, dtype })
 }
 
 /// Parses a type string of NumPy's: byte order, kind and size.
@@ -95,7 +86,7 @@ fn axis(axis: PyAxis<'_>) -> PyResult<Axis> {
     Ok(match axis {
         PyAxis::Along(dim, start, step) => Axis::Along { dim, start, step },
         PyAxis::Table(dim, places) => {
-            let (memory, shape, dtype) = borrowed(&places)?;
+            let Block { memory, shape, dtype } = borrowed(&places)?;
             if dtype != DType::I64 || shape.len() != 1 {
                 return Err(errors::internal("indices are not a one-dimensional array of 64-bit integers"));
             }
@@ -148,7 +139,7 @@ impl ArrayNode {
     /// Returns the elements of an array, whose memory is borrowed.
     #[staticmethod]
     fn memory(array: &Bound<'_, PyAny>) -> PyResult<Self> {
-        let (memory, shape, dtype) = borrowed(array)?;
+        let Block { memory, shape, dtype } = borrowed(array)?;
         Ok(Self(ExpressionNode::memory(memory, shape, dtype)))
     }
 
@@ -337,11 +328,8 @@ impl BlockFunction for PyFunction {
         inputs: Vec<Block>,
     ) -> Result<Block, FunctionFailure> {
         let called = Python::attach(|py| -> PyResult<Result<Block, Expression>> {
-            let function = self
-                .function
-                .0
-                .as_ref()
-                .ok_or_else(|| errors::internal("the function of an expression was already released"))?;
+            let released = || errors::internal("the function of an expression was already released");
+            let function = self.object().ok_or_else(released)?;
             let region: Vec<(usize, usize)> = region.iter().map(|range| (range.start, range.end)).collect();
             let inputs: Vec<ArrayBlock> = inputs.into_iter().map(ArrayBlock).collect();
             let result =
@@ -350,8 +338,7 @@ impl BlockFunction for PyFunction {
             if let Ok(node) = result.cast::<ArrayNode>() {
                 return Ok(Err(Arc::clone(&node.get().0)));
             }
-            let (memory, shape, dtype) = borrowed(&result)?;
-            Ok(Ok(Block { memory, shape, dtype }))
+            Ok(Ok(borrowed(&result)?))
         });
         match called? {
             Ok(block) => Ok(block),
@@ -385,10 +372,6 @@ impl BlockFunction for PyFunction {
         });
         // Where that fails, the function is called, and its error is the user's.
         traced.unwrap_or_default()
-    }
-
-    fn as_any(&self) -> &dyn Any {
-        self
     }
 }
 
@@ -488,22 +471,16 @@ pub(super) fn array_bins<'py>(
     numbers: &Bound<'py, PyAny>,
     edges: &Bound<'py, PyAny>,
 ) -> PyResult<Bound<'py, PyBytes>> {
-    let ((numbers, count, of_numbers), (edges, edge_count, of_edges)) =
-        (borrowed(numbers)?, borrowed(edges)?);
-    let is_dense = |memory: &ElementMemory, shape: &[usize], dtype: DType| {
-        let (start, strides) = memory.place();
-        dtype == DType::F64 && shape.len() == 1 && strides == [8] && start.addr().is_multiple_of(8)
+    let (numbers, edges) = (borrowed(numbers)?, borrowed(edges)?);
+    let floats = |block: &Block| {
+        let (start, strides) = block.memory.place();
+        if block.dtype != DType::F64 || strides != [8] || !start.addr().is_multiple_of(8) {
+            return Err(errors::internal("numbers or edges are not a contiguous array of 64-bit floats"));
+        }
+        // SAFETY: the block has a single axis of contiguous doubles, and lives until this function returns.
+        Ok(unsafe { std::slice::from_raw_parts(start.cast::<f64>(), block.shape[0]) })
     };
-    if !is_dense(&numbers, &count, of_numbers) || !is_dense(&edges, &edge_count, of_edges) {
-        return Err(errors::internal("numbers or edges are not a contiguous array of 64-bit floats"));
-    }
-    // SAFETY: the arrays are kept alive, and are contiguous, with `count` doubles each.
-    let (numbers, edges) = unsafe {
-        let list = |memory: &ElementMemory, count: usize| {
-            std::slice::from_raw_parts(memory.place().0.cast::<f64>(), count)
-        };
-        (list(&numbers, count[0]), list(&edges, edge_count[0]))
-    };
+    let (numbers, edges) = (floats(&numbers)?, floats(&edges)?);
     let counts = py.detach(|| array::count_in_bins(numbers, edges));
     let bytes: Vec<u8> = counts.into_iter().flat_map(i64::to_ne_bytes).collect();
     Ok(PyBytes::new(py, &bytes))
@@ -578,10 +555,7 @@ fn step<'py>(
     let shape = node.shape.clone();
     Ok(match &node.op {
         Op::Gone => return Err(errors::internal("an expression was already released")),
-        Op::Memory(memory) => {
-            let block = Block { memory: memory.clone(), shape, dtype: node.dtype };
-            ("memory", (ArrayBlock(block),).into_pyobject(py)?)
-        }
+        Op::Memory(memory) => ("memory", (ArrayBlock(node.block(memory.clone())),).into_pyobject(py)?),
         Op::Count => ("count", (shape,).into_pyobject(py)?),
         Op::Random(law, seed) => {
             let (name, bound) = match law {
@@ -614,7 +588,7 @@ fn step<'py>(
         }
         Op::Scan { fold, input, axis } => ("scan", (place(input), fold.name(), *axis).into_pyobject(py)?),
         Op::Call(call) => {
-            let function = call.function.as_any().downcast_ref::<PyFunction>().and_then(PyFunction::object);
+            let function = (&*call.function as &dyn Any).downcast_ref().and_then(PyFunction::object);
             let spans = |input: &FunctionInput| -> PyResult<Vec<Bound<'py, PyAny>>> {
                 let span = |span: &AxisSpan| match span {
                     AxisSpan::All => Ok(py.None().into_bound(py)),
@@ -631,18 +605,8 @@ fn step<'py>(
                 .iter()
                 .map(|input| Ok((place(&input.expression), spans(input)?)))
                 .collect::<PyResult<_>>()?;
-            let settings = (call.cuts.clone(), call.is_elastic, call.borrows);
-            let (cuts, is_elastic, borrows) = settings;
-            let parts = (
-                function,
-                call.function.name(),
-                inputs,
-                shape,
-                typestr(node.dtype),
-                cuts,
-                is_elastic,
-                borrows,
-            );
+            let (name, kind) = (call.function.name(), typestr(node.dtype));
+            let parts = (function, name, inputs, shape, kind, &call.cuts, call.is_elastic, call.borrows);
             ("call", parts.into_pyobject(py)?)
         }
     })

@@ -4,7 +4,6 @@
 #![expect(clippy::cast_ptr_alignment, reason = "results are aligned for every type")]
 #![expect(clippy::float_cmp, reason = "the same bits are meant")]
 
-use std::any::Any;
 use std::ops::Range;
 use std::slice;
 use std::sync::Arc;
@@ -59,7 +58,7 @@ fn computed(root: &Expression, threads: usize) -> Vec<f64> {
 }
 
 fn scalar(value: f64) -> Expression {
-    ExpressionNode::memory(ElementMemory::scalar(value.to_ne_bytes(), 0), Vec::new(), DType::F64)
+    array(vec![value], &[])
 }
 
 /// Runs a loop over doubles. An input that is shorter than the longest one must have a single element, which
@@ -228,10 +227,6 @@ impl BlockFunction for Counted {
 
     fn name(&self) -> &'static str {
         "counted"
-    }
-
-    fn as_any(&self) -> &dyn Any {
-        self
     }
 }
 
