@@ -997,11 +997,8 @@ class Trusted(_Layer[Backend]):
             raise ConfigError(
                 f"require is {require!r}; it must be a mapping from labels to their required values"
             )
-        find: Callable[[Backend], Labels | None]
-        if labels is None:
-            find = _unlabelled
-        else:
-            find = labels.get if isinstance(labels, Mapping) else labels
+        labels = {} if labels is None else labels
+        find = labels.get if isinstance(labels, Mapping) else labels
         refusals = [(backend, _refusal(require, find(backend))) for backend in below.backends]
         self = cls._build(below=below)
         self._below, self._require, self._labels = below, dict(require), find
@@ -1030,10 +1027,6 @@ class Trusted(_Layer[Backend]):
         if self._trusted_below:
             self._below.label(backend, labels)
         self._judge(backend, refusal)
-
-
-def _unlabelled(_backend: object) -> None:
-    return None
 
 
 def _refusal(require: Mapping[str, Any], labels: Labels | None) -> str | None:

@@ -164,7 +164,7 @@ class Ring(_coterie.Ring, Generic[Node]):
             raise TypeError(f"{cls.__name__} is a base class; build one of its subclasses")
         if not callable(name):
             raise TypeError(f"name must be a function from a node to its name, not {type(name).__name__}")
-        pairs = _weighted(nodes, weights)
+        pairs = [(node, checked_weight(node, weight)) for node, weight in weighed(nodes, weights, "node")]
         names = [_name_of(node, name) for node, _ in pairs]
         if isinstance(nodes, (set, frozenset)):
             # The iteration order of a set differs between processes, so sort its nodes by name.
@@ -337,12 +337,6 @@ def _name_of(node: Node, name: Callable[[Node], str]) -> str:
             f"give {type(node).__name__} a __str__, or pass name="
         )
     return text
-
-
-def _weighted(
-    nodes: Iterable[Node] | Mapping[Node, float], weights: Weights[Node] | None
-) -> list[tuple[Node, float]]:
-    return [(node, checked_weight(node, weight)) for node, weight in weighed(nodes, weights, "node")]
 
 
 def _whole(setting: str, value: int, least: int = 1) -> int:

@@ -21,7 +21,7 @@ use crate::pool::gate;
 use crate::routing::balance::{
     self, BackendIndex, BackendRefusal, BackendRequest, BalancerEvent, HealthSettings, Healthy, LayerView,
     NOWHERE, NoBackend, OpenRequestId, Policy, PolicySettings, RequestCounters, RequestOutcome, RingBackends,
-    Stateless,
+    Stateless, cell,
 };
 use crate::routing::ring::RingKey;
 
@@ -45,7 +45,7 @@ pub(super) struct SharedBalancer {
     version: AtomicU64,
     /// A snapshot for picks without a lock; `None` if the policy needs a lock.
     fast: ArcSwapOption<FastBalancer>,
-    inner: Mutex<BalancerKind>,
+    inner: Mutex<BalancerTable>,
     /// The slot of each backend, found by equality; [`NOWHERE`] while the backend is being added.
     slots: Py<PyDict>,
     clock: OnceLock<Py<PyAny>>,
@@ -65,7 +65,7 @@ struct FastBalancer {
     identities: Identities,
 }
 
-struct BalancerKind {
+struct BalancerTable {
     balancer: balance::Balancer,
     backends: Vec<Option<Py<PyAny>>>,
     /// The backends that are texts, for a proxy, which takes them without the interpreter.
@@ -98,20 +98,15 @@ impl Identities {
 
     fn add(&mut self, slot: BackendIndex, backend: *mut pyo3::ffi::PyObject) {
         let address = backend as usize;
-        if self.few.len() <= slot as usize {
-            self.few.resize(slot as usize + 1, 0);
-        }
-        self.few[slot as usize] = address;
+        *cell(&mut self.few, slot) = address;
         self.many.insert(address, slot);
     }
 
-    fn of(backends: &[Option<Py<PyAny>>]) -> Self {
-        let few: Vec<usize> = backends
-            .iter()
-            .map(|backend| backend.as_ref().map_or(0, |object| object.as_ptr() as usize))
-            .collect();
-        let many = few.iter().enumerate().map(|(slot, &address)| (address, slot as BackendIndex)).collect();
-        Self { few, many }
+    /// Returns the identities of the backends in all slots.
+    fn of<'a>(backends: impl Iterator<Item = Option<&'a Py<PyAny>>>) -> Self {
+        let few: Vec<usize> =
+            backends.map(|backend| backend.map_or(0, |object| object.as_ptr() as usize)).collect();
+        Self { many: few.iter().copied().zip(0..).collect(), few }
     }
 }
 
@@ -178,7 +173,7 @@ impl PyBalancer {
             return Self::layer(py, below, healthy, clock);
         }
         if let Some(ring) = ring {
-            let (ring, nodes) = ring.get().for_balancer(py)?;
+            let (ring, nodes) = ring.get().parts(py)?;
             let wraps = ring.wraps();
             let policy = RingBackends { ring, slots: vec![NOWHERE; nodes.len()] }.policy();
             return Self::lowest(py, policy, clock, Some(wraps));
@@ -292,7 +287,7 @@ impl PyBalancer {
         let slots = shared.slots.bind(py);
         if let Some(slot) = slots.get_item(backend)? {
             let slot = slot.extract()?;
-            let resume = |inner: &mut BalancerKind| inner.balancer.resume(now, slot, weight);
+            let resume = |inner: &mut BalancerTable| inner.balancer.resume(now, slot, weight);
             if !guard::attached(py, &shared.inner, resume)? {
                 let text = backend.repr()?;
                 return Err(errors::ConfigError::new_err(format!(
@@ -307,13 +302,9 @@ impl PyBalancer {
         let address = backend.cast::<PyString>().ok().and_then(|text| text.to_str().ok()).map(Arc::from);
         let slot = guard::attached(py, &shared.inner, |inner| {
             let slot = inner.balancer.add(now, weight, first);
-            if inner.backends.len() <= slot as usize {
-                inner.backends.resize_with(slot as usize + 1, || None);
-                inner.addresses.resize(slot as usize + 1, None);
-            }
-            inner.addresses[slot as usize] = address;
+            *cell(&mut inner.addresses, slot) = address;
             inner.identities.add(slot, object.as_ptr());
-            inner.backends[slot as usize] = Some(object);
+            *cell(&mut inner.backends, slot) = Some(object);
             slot
         })?;
         slots.set_item(backend, slot)?;
@@ -359,7 +350,7 @@ impl PyBalancer {
     #[pyo3(name = "_place")]
     fn place(&self, py: Python<'_>, ring: &Bound<'_, PyRing>) -> PyResult<()> {
         let _changing = self.shared.changing(py)?;
-        let (ring, nodes) = ring.get().for_balancer(py)?;
+        let (ring, nodes) = ring.get().parts(py)?;
         let table = self.shared.slots.bind(py);
         let slots = nodes.iter().map(|node| match table.get_item(node)? {
             Some(slot) => slot.extract::<BackendIndex>(),
@@ -473,7 +464,7 @@ impl PyBalancer {
         let shared = SharedBalancer {
             version: AtomicU64::new(0),
             fast: ArcSwapOption::empty(),
-            inner: Mutex::new(BalancerKind {
+            inner: Mutex::new(BalancerTable {
                 balancer: balance::Balancer::new(policy),
                 backends: Vec::new(),
                 addresses: Vec::new(),
@@ -532,16 +523,11 @@ impl PyBalancer {
         then: impl FnOnce(&mut balance::Balancer, BackendIndex) -> R,
     ) -> PyResult<(Py<PyAny>, R)> {
         let shared = &self.shared;
-        let (picked, news) = guard::attached(py, &shared.inner, |inner| {
-            let picked = inner.balancer.pick(request, &self.view).map(|slot| {
-                let result = then(&mut inner.balancer, slot);
-                inner.backend(py, slot).map(|backend| (backend, result))
-            });
-            (picked, inner.balancer.has_news())
+        let picked = shared.reporting(py, |inner| {
+            let slot = inner.balancer.pick(request, &self.view)?;
+            let result = then(&mut inner.balancer, slot);
+            Ok(inner.backend(py, slot).map(|backend| (backend, result)))
         })?;
-        if news {
-            self.shared.report(py)?;
-        }
         match picked {
             Ok(Some(chosen)) => Ok(chosen),
             Ok(None) => Err(errors::internal("a slot without a backend was picked")),
@@ -556,23 +542,18 @@ impl PyBalancer {
         outcome: RequestOutcome,
     ) -> PyResult<()> {
         let now = self.now(py)?;
-        let address = backend.as_ptr();
-        let found = guard::attached(py, &self.shared.inner, |inner| {
-            let slot = inner.identities.find(address)?;
-            inner.balancer.done(now, slot, outcome, &self.view);
-            Some(inner.balancer.has_news())
-        })?;
-        let news = if let Some(news) = found {
-            news
-        } else {
-            let _changing = self.shared.changing(py)?;
-            let slot = self.shared.slot(py, backend)?;
-            guard::attached(py, &self.shared.inner, |inner| {
-                inner.balancer.done(now, slot, outcome, &self.view);
-                inner.balancer.has_news()
-            })?
-        };
-        if news { self.shared.report(py) } else { Ok(()) }
+        let shared = &self.shared;
+        let done = |inner: &mut BalancerTable, slot| inner.balancer.done(now, slot, outcome, &self.view);
+        let by_identity =
+            |inner: &mut BalancerTable| inner.identities.find(backend.as_ptr()).map(|slot| done(inner, slot));
+        if shared.reporting(py, by_identity)?.is_none() {
+            let changing = shared.changing(py)?;
+            let slot = shared.slot(py, backend)?;
+            guard::attached(py, &shared.inner, |inner| done(inner, slot))?;
+            drop(changing);
+            shared.report(py)?;
+        }
+        Ok(())
     }
 
     /// Counts the end of a request without a lock. Returns false if that is not possible.
@@ -613,7 +594,7 @@ fn new_lock(py: Python<'_>) -> PyResult<(u32, Py<PyAny>)> {
     Ok((std::process::id(), py.import("threading")?.call_method0("RLock")?.unbind()))
 }
 
-impl BalancerKind {
+impl BalancerTable {
     fn backend(&self, py: Python<'_>, slot: BackendIndex) -> Option<Py<PyAny>> {
         Some(self.backends.get(slot as usize)?.as_ref()?.clone_ref(py))
     }
@@ -645,6 +626,17 @@ impl SharedBalancer {
             self.changes.store(Arc::new(new_lock(py)?));
         }
         Ok(self.changes.load().1.clone_ref(py))
+    }
+
+    /// Runs `body` under the lock, and then [reports](Self::report) what it has caused, if anything.
+    #[inline]
+    fn reporting<R>(&self, py: Python<'_>, body: impl FnOnce(&mut BalancerTable) -> R) -> PyResult<R> {
+        let (result, news) =
+            guard::attached(py, &self.inner, |inner| (body(inner), inner.balancer.has_news()))?;
+        if news {
+            self.report(py)?;
+        }
+        Ok(result)
     }
 
     /// Logs the layers' decisions, and releases the objects of removed backends. Both may run Python code, so the lock
@@ -720,7 +712,7 @@ impl SharedBalancer {
 
     /// Runs a short `body` under the lock, in a thread that is not Python's. No fork happens meanwhile, so no child finds
     /// the lock taken.
-    fn alone<R>(&self, body: impl FnOnce(&mut BalancerKind) -> R) -> R {
+    fn alone<R>(&self, body: impl FnOnce(&mut BalancerTable) -> R) -> R {
         let _inside = gate::enter();
         body(&mut self.inner.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -738,7 +730,7 @@ impl SharedBalancer {
             }
             let gone: Vec<_> =
                 gone.into_iter().filter_map(|slot| inner.backends.get_mut(slot as usize)?.take()).collect();
-            inner.identities = Identities::of(&inner.backends);
+            inner.identities = Identities::of(inner.backends.iter().map(Option::as_ref));
             gone
         })?;
         for backend in gone {
@@ -801,11 +793,7 @@ impl SharedBalancer {
                 for &slot in &active {
                     members[slot as usize] = inner.backend(py, slot).zip(inner.balancer.counters(slot));
                 }
-                let served: Vec<Option<Py<PyAny>>> = members
-                    .iter()
-                    .map(|member| member.as_ref().map(|(backend, _)| backend.clone_ref(py)))
-                    .collect();
-                let identities = Identities::of(&served);
+                let identities = Identities::of(members.iter().map(|member| Some(&member.as_ref()?.0)));
                 Arc::new(FastBalancer { policy, active, members, identities })
             });
             // The version changes after the swap: otherwise a pick could read the new version with the old
@@ -961,14 +949,7 @@ impl PyLease {
             Some(false) => RequestOutcome::Failed(latency),
             None => RequestOutcome::Abandoned(latency),
         };
-        let (closed, news) = guard::attached(py, &balancer.shared.inner, |inner| {
-            let closed = inner.balancer.close(now, self.id, outcome, &balancer.view);
-            (closed, inner.balancer.has_news())
-        })?;
-        if news {
-            balancer.shared.report(py)?;
-        }
-        Ok(closed)
+        balancer.shared.reporting(py, |inner| inner.balancer.close(now, self.id, outcome, &balancer.view))
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {

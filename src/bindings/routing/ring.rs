@@ -22,7 +22,7 @@ use crate::bindings::errors::{ConfigError, EmptyRingError, UnknownNodeError};
 use crate::bindings::guard;
 use crate::routing::ring::{
     Anchor, BoundedLoad, ConsistentHash, HashFunction, Jump, Ketama, Maglev, Rendezvous, Ring, RingError,
-    RingKey, RingMemory, RingNode, Variant, downcast, moved,
+    RingKey, RingMemory, RingNode, Variant, downcast, moved, position,
 };
 
 import_exception!(coterie.exceptions, RequestError);
@@ -92,7 +92,10 @@ impl PyRing {
         origin: Option<&Bound<'_, Self>>,
     ) -> PyResult<Self> {
         if let Some(origin) = origin {
-            return origin.get().duplicate(py);
+            // The copy needs references of its own: the garbage collector expects that each reference is
+            // visited through a single owner.
+            let (ring, nodes) = origin.get().parts(py)?;
+            return Ok(Self::of(nodes, ring));
         }
         let settings: RingSettings = settings.extract()?;
         let cores =
@@ -275,24 +278,16 @@ impl PyRing {
 
     /// Return the node of a name in a tuple, or None if there is no such node; the node itself may be None.
     fn _find(&self, py: Python<'_>, name: &str) -> PyResult<Option<(Py<PyAny>,)>> {
-        let (at, snapshot) = self.read(py, |ring| position(ring, name))?;
+        let (at, snapshot) = self.read(py, |ring| position(ring.nodes(), name).ok())?;
         Ok(at.map(|at| (snapshot.nodes[at].clone_ref(py),)))
     }
 
     fn _add(&self, py: Python<'_>, node: &Bound<'_, PyAny>, name: &str, weight: f64) -> PyResult<()> {
-        let core = RingNode::weighted(name, weight);
-        let nodes = |old: &[Py<PyAny>], _: usize| {
-            old.iter().chain([node.as_unbound()]).map(|node| node.clone_ref(py)).collect()
-        };
-        self.change(py, node, name, |ring| ring.insert(core.clone()), nodes)
+        self.change(py, node, name, |ring| ring.insert(RingNode::weighted(name, weight)))
     }
 
     fn _remove(&self, py: Python<'_>, node: &Bound<'_, PyAny>, name: &str) -> PyResult<()> {
-        let nodes = |old: &[Py<PyAny>], at: usize| {
-            let kept = old.iter().enumerate().filter(|&(i, _)| i != at);
-            kept.map(|(_, node)| node.clone_ref(py)).collect()
-        };
-        self.change(py, node, name, |ring| ring.remove(name).map(|_| ()), nodes)
+        self.change(py, node, name, |ring| ring.remove(name).map(|_| ()))
     }
 
     /// Return the nodes, and the share of the key space that each of them owns.
@@ -353,8 +348,8 @@ impl PyRing {
         }
     }
 
-    /// Returns what a balancer needs: the placement, and the nodes by position.
-    pub(in crate::bindings) fn for_balancer(&self, py: Python<'_>) -> PyResult<RingParts> {
+    /// Returns the placement, and new references to the nodes by position.
+    pub(in crate::bindings) fn parts(&self, py: Python<'_>) -> PyResult<RingParts> {
         let (ring, snapshot) = self.current(py)?;
         Ok((ring, snapshot.objects(py)))
     }
@@ -390,8 +385,7 @@ impl PyRing {
         if snapshot.nodes.is_empty() && !owners.is_empty() { Err(empty()) } else { Ok((owners, snapshot)) }
     }
 
-    /// Replaces the snapshot. `edit` changes the placement; `nodes` returns the new list of objects from the old list
-    /// and the old position of `name`.
+    /// Replaces the snapshot. `edit` removes the node `name` from the placement, or appends it.
     ///
     /// The next placement is computed while detached and without the lock. The lock must only be held for a short time,
     /// because a fork would copy it in its locked state. If another thread has changed the ring meanwhile, the loop
@@ -402,11 +396,10 @@ impl PyRing {
         node: &Bound<'_, PyAny>,
         name: &str,
         edit: impl Fn(&mut dyn Ring) -> Result<(), RingError> + Sync + Send,
-        nodes: impl Fn(&[Py<PyAny>], usize) -> Vec<Py<PyAny>>,
     ) -> PyResult<()> {
         loop {
             let (mut ring, current) = self.current(py)?;
-            let at = position(&*ring, name);
+            let at = position(ring.nodes(), name).ok();
             let next = py.detach(|| {
                 // The placement of a free ring belongs to its snapshot, too. `BoundedLoad`'s is a copy already.
                 if Arc::get_mut(&mut ring).is_none() {
@@ -415,7 +408,11 @@ impl PyRing {
                 edit(Arc::get_mut(&mut ring).expect("a new copy")).map(|()| separate(ring))
             });
             let (ring, mut bounded) = next.map_err(|error| refused(py, &error, Some(node)))?;
-            let nodes = nodes(&current.nodes, at.unwrap_or(usize::MAX));
+            let mut nodes = current.objects(py);
+            match at {
+                Some(at) => drop(nodes.remove(at)),
+                None => nodes.push(node.clone().unbind()),
+            }
             // After the swap this holds the unused snapshot, old or new. It is dropped outside the lock,
             // because that may free Python objects and so run Python code.
             let mut spare = Some(Arc::new(RingSnapshot { nodes, ring }));
@@ -436,14 +433,6 @@ impl PyRing {
                 return Ok(());
             }
         }
-    }
-
-    /// Returns an independent copy of the ring.
-    fn duplicate(&self, py: Python<'_>) -> PyResult<Self> {
-        // The copy needs references of its own: the garbage collector expects that each reference is visited
-        // through a single owner.
-        let (ring, snapshot) = self.current(py)?;
-        Ok(Self::of(snapshot.objects(py), ring))
     }
 
     /// Returns the current placement, and the snapshot to which it belongs. `BoundedLoad`'s placement is copied, so
@@ -512,10 +501,6 @@ fn build(
         }),
         _ => return Err(RingError::State { reason: "its kind is unknown" }),
     })
-}
-
-fn position(ring: &dyn Ring, name: &str) -> Option<usize> {
-    ring.nodes().iter().position(|node| &*node.name == name)
 }
 
 fn owners_in_parallel(ring: &dyn Ring, keys: &[RingKey<'_>], owners: &mut [u32]) {

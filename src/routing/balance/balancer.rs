@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use super::policy::cell;
 use super::{
     BackendIndex, BackendRequest, Healthy, Policy, RequestOutcome, RingBackends, Stateless, Trusted,
 };
@@ -264,40 +265,24 @@ impl Balancer {
     /// Adds a backend, and returns its slot. `first` marks the backends that a balancer starts with, which need no
     /// warm-up.
     pub fn add(&mut self, now: Instant, weight: f64, first: bool) -> BackendIndex {
-        let now = self.advance(now);
-        let backend = Backend { weight, draining: false, counters: Arc::default() };
         // Reuse a free slot only after `take_gone` has returned it: until then the caller still maps the slot
         // to the old backend.
         let free = (0..self.backends.len())
             .find(|&slot| self.backends[slot].is_none() && !self.gone.contains(&(slot as BackendIndex)));
-        let slot = if let Some(free) = free {
-            self.backends[free] = Some(backend);
-            free as BackendIndex
-        } else {
-            self.backends.push(Some(backend));
-            (self.backends.len() - 1) as BackendIndex
-        };
-        self.active.push(slot);
-        self.policy.weigh(slot, weight);
-        for healthy in &mut self.healthy {
-            healthy.add_backend(now, slot, first);
-        }
+        let slot = free.unwrap_or(self.backends.len()) as BackendIndex;
+        *cell(&mut self.backends, slot) = Some(Backend { weight, draining: false, counters: Arc::default() });
+        self.activate(now, slot, weight, first);
         slot
     }
 
     /// Returns a draining backend to service, as if it were new. Returns false if the backend is not draining.
     pub fn resume(&mut self, now: Instant, slot: BackendIndex, weight: f64) -> bool {
-        let now = self.advance(now);
         let Some(backend) = self.backend_mut(slot).filter(|backend| backend.draining) else { return false };
         backend.draining = false;
         backend.weight = weight;
-        self.active.push(slot);
         // The old verdict does not apply any more: its labels have to be checked again.
         self.trusted.iter_mut().for_each(|layer| layer.forget(slot));
-        self.policy.weigh(slot, weight);
-        for healthy in &mut self.healthy {
-            healthy.add_backend(now, slot, false);
-        }
+        self.activate(now, slot, weight, false);
         true
     }
 
@@ -338,11 +323,8 @@ impl Balancer {
     /// Removes the backend in `slot` at once, even if it has open requests.
     pub fn drop_now(&mut self, slot: BackendIndex) {
         self.active.retain(|&active| active != slot);
-        let leases: Vec<OpenRequestId> =
-            self.leases.iter().filter(|(_, lease)| lease.slot == slot).map(|(&id, _)| id).collect();
-        for id in leases {
-            self.remove_lease(id);
-        }
+        self.leases.retain(|_, lease| lease.slot != slot);
+        self.expiries.retain(|(_, id)| self.leases.contains_key(id));
         self.forget(slot);
     }
 
@@ -354,20 +336,17 @@ impl Balancer {
     /// Chooses a backend for `request`. The caller must call [`Balancer::done`] once when the request has ended.
     #[inline]
     pub fn pick(&mut self, request: BackendRequest<'_>, view: &LayerView) -> Result<BackendIndex, NoBackend> {
-        let slot = if view.is_bare() && request.exclude.is_empty() {
-            if self.active.is_empty() {
-                return Err(self.refusals(request, view));
-            }
-            self.policy.pick(request, &self.active)
+        let candidates = if view.is_bare() && request.exclude.is_empty() {
+            &self.active
         } else {
             self.narrow(request.now, view);
             self.candidates.retain(|slot| !request.exclude.contains(slot));
-            if self.candidates.is_empty() {
-                return Err(self.refusals(request, view));
-            }
-            self.policy.pick(request, &self.candidates)
+            &self.candidates
         };
-        let slot = slot.ok_or(NoBackend::KeyMissing)?;
+        if candidates.is_empty() {
+            return Err(self.refusals(request, view));
+        }
+        let slot = self.policy.pick(request, candidates).ok_or(NoBackend::KeyMissing)?;
         if let Some(backend) = &self.backends[slot as usize] {
             backend.counters.begin();
         }
@@ -409,7 +388,8 @@ impl Balancer {
         outcome: impl FnOnce(Duration) -> RequestOutcome,
         view: &LayerView,
     ) -> bool {
-        let Some(lease) = self.remove_lease(id) else { return false };
+        let Some(lease) = self.leases.remove(&id) else { return false };
+        self.expiries.remove(&(lease.until, id));
         self.done(now, lease.slot, outcome(now - lease.began), view);
         true
     }
@@ -417,10 +397,9 @@ impl Balancer {
     /// Ends the expired leases, whose requests count as abandoned, and returns their number.
     pub fn expire(&mut self, now: Instant, view: &LayerView) -> usize {
         let mut expired = 0;
-        while let Some(&(until, id)) = self.expiries.first() {
-            if until > now {
-                break;
-            }
+        while let Some(&(until, id)) = self.expiries.first()
+            && until <= now
+        {
             self.close(now, id, RequestOutcome::Abandoned, view);
             expired += 1;
         }
@@ -476,6 +455,16 @@ impl Balancer {
     fn advance(&mut self, now: Instant) -> Instant {
         self.now = self.now.max(now);
         self.now
+    }
+
+    /// Puts the backend in `slot` into service.
+    fn activate(&mut self, now: Instant, slot: BackendIndex, weight: f64, first: bool) {
+        let now = self.advance(now);
+        self.active.push(slot);
+        self.policy.weigh(slot, weight);
+        for healthy in &mut self.healthy {
+            healthy.add_backend(now, slot, first);
+        }
     }
 
     fn narrow(&mut self, now: Instant, view: &LayerView) {
@@ -540,12 +529,6 @@ impl Balancer {
 
     fn backend_mut(&mut self, slot: BackendIndex) -> Option<&mut Backend> {
         self.backends.get_mut(slot as usize)?.as_mut()
-    }
-
-    fn remove_lease(&mut self, id: OpenRequestId) -> Option<OpenRequest> {
-        let lease = self.leases.remove(&id)?;
-        self.expiries.remove(&(lease.until, id));
-        Some(lease)
     }
 
     fn forget(&mut self, slot: BackendIndex) {

@@ -78,17 +78,9 @@ impl Stateless for Hashed {
     fn pick(&self, request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
         first_candidate((&*self.places.ring, request.key?), &self.places.slots, candidates)
     }
-}
 
-impl Policy for Hashed {
-    fn pick(&mut self, request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
-        Stateless::pick(self, request, candidates)
-    }
     fn place(&mut self, places: RingBackends) {
         self.places = Arc::new(places);
-    }
-    fn stateless(&self) -> Option<Arc<dyn Stateless>> {
-        Some(Arc::new(self.clone()))
     }
 }
 

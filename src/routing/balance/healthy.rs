@@ -117,11 +117,8 @@ impl Healthy {
     }
 
     pub(super) fn add_backend(&mut self, now: Instant, slot: BackendIndex, first: bool) {
-        *cell(&mut self.health, slot) = Health::default();
         // The backends that a balancer starts with need no warm-up; only backends that are added later do.
-        if !first {
-            self.health[slot as usize].returned = Some(now);
-        }
+        *cell(&mut self.health, slot) = Health { returned: (!first).then_some(now), ..Health::default() };
     }
 
     pub(super) fn forget(&mut self, slot: BackendIndex) {

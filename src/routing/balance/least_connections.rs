@@ -57,10 +57,9 @@ impl OpenRequestCounts {
     pub(super) fn begin(&mut self, candidates: usize) {
         self.picks += 1;
         self.candidates = candidates as u64;
-        while let Some(&(until, slot)) = self.held.front() {
-            if until > self.picks {
-                break;
-            }
+        while let Some(&(until, slot)) = self.held.front()
+            && until <= self.picks
+        {
             self.held.pop_front();
             self.end(slot);
         }

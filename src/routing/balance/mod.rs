@@ -36,7 +36,7 @@ pub use hashed::{NOWHERE, RingBackends};
 pub use healthy::{HealthSettings, Healthy};
 pub use least_connections::LeastConnections;
 pub use peak_ewma::PeakEwma;
-pub use policy::{BackendRequest, Policy, RequestOutcome};
+pub use policy::{BackendRequest, Policy, RequestOutcome, cell};
 pub use stateless::{RandomChoice, RoundRobin, Stateless, WeightedRandom};
 pub use trusted::Trusted;
 pub use two_choices::TwoChoices;

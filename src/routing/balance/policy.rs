@@ -67,10 +67,10 @@ pub trait Policy: Debug + Send {
 }
 
 /// Returns the element for `slot` in `column`, which is indexed by slot and grows if necessary.
-pub(super) fn cell<T: Clone + Default>(column: &mut Vec<T>, slot: BackendIndex) -> &mut T {
+pub fn cell<T: Default>(column: &mut Vec<T>, slot: BackendIndex) -> &mut T {
     let slot = slot as usize;
     if column.len() <= slot {
-        column.resize(slot + 1, T::default());
+        column.resize_with(slot + 1, T::default);
     }
     &mut column[slot]
 }

@@ -5,13 +5,38 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::policy::{BackendRequest, Policy, cell};
-use super::{Alias, BackendIndex};
+use super::{Alias, BackendIndex, RingBackends};
 use crate::base::random::{GOLDEN, mix, scale};
 
-/// The lock-free form of a policy, which any number of threads may use at once.
+/// A policy with which any number of threads may pick at once. Each is a [`Policy`], too. Picks without a
+/// lock use a clone, so a counter has to be shared between clones.
 pub trait Stateless: Debug + Send + Sync {
+    /// As [`Policy::weigh`]; a removed backend gets the weight 0.
+    fn weigh(&mut self, _slot: BackendIndex, _weight: f64) {}
+
+    /// As [`Policy::place`].
+    fn place(&mut self, _places: RingBackends) {}
+
     /// Chooses one of `candidates`. Returns `None` if the request lacks the key that the policy needs.
     fn pick(&self, request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex>;
+}
+
+impl<S: Stateless + Clone + 'static> Policy for S {
+    fn weigh(&mut self, slot: BackendIndex, weight: f64) {
+        Stateless::weigh(self, slot, weight);
+    }
+    fn forget(&mut self, slot: BackendIndex) {
+        Stateless::weigh(self, slot, 0.0);
+    }
+    fn pick(&mut self, request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
+        Stateless::pick(self, request, candidates)
+    }
+    fn place(&mut self, places: RingBackends) {
+        Stateless::place(self, places);
+    }
+    fn stateless(&self) -> Option<Arc<dyn Stateless>> {
+        Some(Arc::new(self.clone()))
+    }
 }
 
 /// A seeded random generator that threads share.
@@ -43,15 +68,6 @@ impl Stateless for RoundRobin {
     }
 }
 
-impl Policy for RoundRobin {
-    fn pick(&mut self, request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
-        Stateless::pick(self, request, candidates)
-    }
-    fn stateless(&self) -> Option<Arc<dyn Stateless>> {
-        Some(Arc::new(self.clone()))
-    }
-}
-
 /// Chooses a random backend, all with the same probability.
 #[derive(Clone, Debug)]
 pub struct RandomChoice {
@@ -69,15 +85,6 @@ impl Stateless for RandomChoice {
     #[inline]
     fn pick(&self, _request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
         Some(candidates[scale(self.draws.word(), candidates.len() as u64) as usize])
-    }
-}
-
-impl Policy for RandomChoice {
-    fn pick(&mut self, request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
-        Stateless::pick(self, request, candidates)
-    }
-    fn stateless(&self) -> Option<Arc<dyn Stateless>> {
-        Some(Arc::new(self.clone()))
     }
 }
 
@@ -102,13 +109,6 @@ impl WeightedRandom {
         }
     }
 
-    fn rebuild(&mut self) {
-        self.members =
-            (0..self.weights.len() as u32).filter(|&slot| self.weights[slot as usize] > 0.0).collect();
-        let weights: Vec<f64> = self.members.iter().map(|&slot| self.weights[slot as usize]).collect();
-        self.table = Alias::new(&weights);
-    }
-
     /// Draws one of `candidates` in proportion to their weights, by adding up the weights.
     fn scan(&self, candidates: &[BackendIndex]) -> Option<BackendIndex> {
         let weight = |slot: BackendIndex| self.weights[slot as usize];
@@ -125,6 +125,14 @@ impl WeightedRandom {
 }
 
 impl Stateless for WeightedRandom {
+    fn weigh(&mut self, slot: BackendIndex, weight: f64) {
+        *cell(&mut self.weights, slot) = weight;
+        self.members =
+            (0..self.weights.len() as u32).filter(|&slot| self.weights[slot as usize] > 0.0).collect();
+        let weights: Vec<f64> = self.members.iter().map(|&slot| self.weights[slot as usize]).collect();
+        self.table = Alias::new(&weights);
+    }
+
     #[inline]
     fn pick(&self, _request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
         // Redrawing until the result is a candidate keeps the candidates' probabilities exact. After four
@@ -138,22 +146,5 @@ impl Stateless for WeightedRandom {
             }
         }
         self.scan(candidates)
-    }
-}
-
-impl Policy for WeightedRandom {
-    fn weigh(&mut self, slot: BackendIndex, weight: f64) {
-        *cell(&mut self.weights, slot) = weight;
-        self.rebuild();
-    }
-    fn forget(&mut self, slot: BackendIndex) {
-        *cell(&mut self.weights, slot) = 0.0;
-        self.rebuild();
-    }
-    fn pick(&mut self, request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
-        Stateless::pick(self, request, candidates)
-    }
-    fn stateless(&self) -> Option<Arc<dyn Stateless>> {
-        Some(Arc::new(self.clone()))
     }
 }

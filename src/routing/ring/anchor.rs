@@ -164,9 +164,6 @@ impl Ring for Anchor {
     }
 
     fn several(&self, key: RingKey<'_>, count: usize) -> Vec<u32> {
-        if self.nodes.is_empty() {
-            return Vec::new();
-        }
         several_by_salt(key.xxh3(), self.nodes.len(), count, |hash| self.find(hash))
     }
 

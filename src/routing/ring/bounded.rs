@@ -3,8 +3,9 @@
 //! Mirrokni, Thorup and Zadimoghaddam, "Consistent hashing with bounded loads", SODA 2018. `acquire` never raises a
 //! node's load above `⌈(1 + ε) · m · share⌉`, where `m` is the sum of all loads, including the new key.
 
-use super::points::PointWalk;
-use super::{ConsistentHash, Distinct, Ring, RingError, RingKey, RingMemory, RingNode, position};
+use std::iter;
+
+use super::{ConsistentHash, Ring, RingError, RingKey, RingMemory, RingNode, first_distinct, position};
 
 /// A ring that counts the keys on each node, and limits their number.
 #[derive(Clone, Debug)]
@@ -103,7 +104,7 @@ impl BoundedLoad {
     /// Returns the first owner with room. There is one on any ring with nodes, because the capacities add up to more
     /// than the number of keys.
     #[inline]
-    fn first_with_room(&self, mut walk: PointWalk<'_>, allowed: f64) -> Option<u32> {
+    fn first_with_room(&self, mut walk: impl Iterator<Item = u32>, allowed: f64) -> Option<u32> {
         walk.find(|&owner| self.has_room(owner, allowed))
     }
 
@@ -130,8 +131,8 @@ impl Ring for BoundedLoad {
 
     fn owners(&self, keys: &[RingKey<'_>], out: &mut [u32]) {
         let allowed = self.allowance();
-        self.ring.walk_each(keys, |i, walk| {
-            if let Some(owner) = self.first_with_room(walk, allowed) {
+        self.ring.hash.of_each(keys, |i, high, low| {
+            if let Some(owner) = self.first_with_room(self.ring.points.walk(high, low), allowed) {
                 out[i] = owner;
             }
         });
@@ -140,16 +141,9 @@ impl Ring for BoundedLoad {
     /// Returns nodes with room first, then full nodes, both in the order of the circle.
     fn several(&self, key: RingKey<'_>, count: usize) -> Vec<u32> {
         let allowed = self.allowance();
-        let mut distinct = Distinct::new(self.nodes().len(), count);
-        for room in [true, false] {
-            for owner in self.ring.walk(key).filter(|&owner| self.has_room(owner, allowed) == room) {
-                if distinct.is_full() {
-                    break;
-                }
-                distinct.take(owner);
-            }
-        }
-        distinct.fill()
+        let with_room = self.ring.walk(key).filter(|&owner| self.has_room(owner, allowed));
+        let all = iter::once_with(|| self.ring.walk(key)).flatten();
+        first_distinct(with_room.chain(all), self.nodes().len(), count)
     }
 
     /// Returns the shares of the underlying circle, which hold while no node is full.

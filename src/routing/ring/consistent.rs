@@ -3,10 +3,10 @@
 //! Karger et al., "Consistent hashing and random trees", STOC 1997. A node's points are the hashes of its name with
 //! 0, 1, 2 and so on appended in decimal.
 
-use xxhash_rust::xxh3::xxh3_64;
-
-use super::points::{Placed, PointWalk, Points};
-use super::{Ring, RingError, RingKey, RingNode, SIZE_MAX, admit, admit_all, downcast, md5, position};
+use super::points::{Placed, Points};
+use super::{
+    Ring, RingError, RingKey, RingNode, SIZE_MAX, admit, admit_all, downcast, first_distinct, md5, position,
+};
 
 /// The hash function for points and keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,9 +21,9 @@ pub enum HashFunction {
 #[derive(Clone, Debug)]
 pub struct ConsistentHash {
     nodes: Vec<RingNode>,
-    points: Points,
+    pub(super) points: Points,
     replicas: u32,
-    hash: HashFunction,
+    pub(super) hash: HashFunction,
 }
 
 impl ConsistentHash {
@@ -41,15 +41,9 @@ impl ConsistentHash {
         Ok(ring)
     }
 
-    /// Calls `take` for each key in order, with the key's index and its walk around the circle.
-    #[inline]
-    pub(super) fn walk_each<'a>(&'a self, keys: &[RingKey<'_>], mut take: impl FnMut(usize, PointWalk<'a>)) {
-        self.hash.of_each(keys, |i, high, low| take(i, self.points.walk(high, low)));
-    }
-
     /// Returns the owners of all points, starting at the key and once around the circle. Each node occurs as often as
     /// it has points.
-    pub(super) fn walk(&self, key: RingKey<'_>) -> PointWalk<'_> {
+    pub(super) fn walk(&self, key: RingKey<'_>) -> impl Iterator<Item = u32> {
         let (high, low) = self.hash.of(key);
         self.points.walk(high, low)
     }
@@ -88,24 +82,18 @@ impl HashFunction {
     fn of(self, key: RingKey<'_>) -> (u64, u64) {
         match self {
             Self::Md5 => md5::halves(key.with_text(md5::digest)),
-            Self::Xxh3 => (key.with_text(xxh3_64), 0),
+            Self::Xxh3 => (key.xxh3(), 0),
         }
     }
 
     /// Calls `take` for each key in order, with the key's index and the two halves of its hash.
     #[inline]
-    fn of_each(self, keys: &[RingKey<'_>], mut take: impl FnMut(usize, u64, u64)) {
+    pub(super) fn of_each(self, keys: &[RingKey<'_>], mut take: impl FnMut(usize, u64, u64)) {
         match self {
-            Self::Md5 => {
-                let mut digests = [md5::Md5Digest::default(); BATCH];
-                for (batch, keys) in keys.chunks(BATCH).enumerate() {
-                    md5::digests(keys, &mut digests[..keys.len()]);
-                    for (i, &digest) in digests[..keys.len()].iter().enumerate() {
-                        let (high, low) = md5::halves(digest);
-                        take(batch * BATCH + i, high, low);
-                    }
-                }
-            }
+            Self::Md5 => md5::each_digest(keys, |i, digest| {
+                let (high, low) = md5::halves(digest);
+                take(i, high, low);
+            }),
             Self::Xxh3 => {
                 for (i, key) in keys.iter().enumerate() {
                     take(i, key.xxh3(), 0);
@@ -114,9 +102,6 @@ impl HashFunction {
         }
     }
 }
-
-/// Number of keys that are hashed together before their lookups: their digests fit into the first-level cache.
-const BATCH: usize = 64;
 
 impl Ring for ConsistentHash {
     fn nodes(&self) -> &[RingNode] {
@@ -135,8 +120,7 @@ impl Ring for ConsistentHash {
     }
 
     fn several(&self, key: RingKey<'_>, count: usize) -> Vec<u32> {
-        let (high, low) = self.hash.of(key);
-        self.points.several(high, low, self.nodes.len(), count)
+        first_distinct(self.walk(key), self.nodes.len(), count)
     }
 
     fn shares(&self) -> Vec<f64> {

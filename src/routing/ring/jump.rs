@@ -51,9 +51,6 @@ impl Ring for Jump {
     }
 
     fn several(&self, key: RingKey<'_>, count: usize) -> Vec<u32> {
-        if self.nodes.is_empty() {
-            return Vec::new();
-        }
         several_by_salt(hash(key), self.nodes.len(), count, |hash| jump(hash, self.nodes.len() as u32))
     }
 

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use super::points::{Placed, Points};
-use super::{Ring, RingError, RingKey, RingNode, SIZE_MAX, admit, admit_all, md5, position};
+use super::{Ring, RingError, RingKey, RingNode, SIZE_MAX, admit, admit_all, first_distinct, md5, position};
 
 /// The client whose rules place the points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,10 +86,9 @@ fn place(nodes: &[RingNode], variant: Variant) -> Result<Points, RingError> {
         };
         let texts: Vec<String> = (0..digests).map(|i| format!("{server}-{i}")).collect();
         let keys: Vec<RingKey<'_>> = texts.iter().map(|text| RingKey::Text(text.as_bytes())).collect();
-        let mut digests = vec![md5::Md5Digest::default(); keys.len()];
-        md5::digests(&keys, &mut digests);
-        let values = digests.iter().flat_map(|digest| &digest[..words]);
-        placed.extend(values.map(|&value| Placed { high: spread(value), low: 0, owner }));
+        md5::each_digest(&keys, |_, digest| {
+            placed.extend(digest[..words].iter().map(|&value| Placed { high: spread(value), low: 0, owner }));
+        });
     }
     Ok(Points::new(placed, nodes))
 }
@@ -118,20 +117,13 @@ impl Ring for Ketama {
     }
 
     fn owners(&self, keys: &[RingKey<'_>], out: &mut [u32]) {
-        if self.points.len() == 0 {
-            return;
-        }
-        let mut digests = [md5::Md5Digest::default(); 64];
-        for (keys, out) in keys.chunks(digests.len()).zip(out.chunks_mut(digests.len())) {
-            md5::digests(keys, &mut digests[..keys.len()]);
-            for (digest, out) in digests.iter().zip(out) {
-                *out = self.points.owner(spread(digest[0]), 0);
-            }
+        if self.points.len() > 0 {
+            md5::each_digest(keys, |i, digest| out[i] = self.points.owner(spread(digest[0]), 0));
         }
     }
 
     fn several(&self, key: RingKey<'_>, count: usize) -> Vec<u32> {
-        self.points.several(hash(key), 0, self.nodes.len(), count)
+        first_distinct(self.points.walk(hash(key), 0), self.nodes.len(), count)
     }
 
     fn shares(&self) -> Vec<f64> {

@@ -6,7 +6,8 @@
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
-    Distinct, Ring, RingError, RingKey, RingNode, SIZE_MAX, admit, admit_all, by_name, downcast, position,
+    Ring, RingError, RingKey, RingNode, SIZE_MAX, admit, admit_all, by_name, downcast, first_distinct,
+    position,
 };
 use crate::base::random::scale;
 
@@ -119,18 +120,8 @@ impl Ring for Maglev {
     }
 
     fn several(&self, key: RingKey<'_>, count: usize) -> Vec<u32> {
-        if self.table.is_empty() {
-            return Vec::new();
-        }
-        let mut distinct = Distinct::new(self.nodes.len(), count);
-        let slot = self.slot(key);
-        for &owner in self.table[slot..].iter().chain(&self.table[..slot]) {
-            if distinct.is_full() {
-                break;
-            }
-            distinct.take(owner);
-        }
-        distinct.fill()
+        let Some((before, after)) = self.table.split_at_checked(self.slot(key)) else { return Vec::new() };
+        first_distinct(after.iter().chain(before).copied(), self.nodes.len(), count)
     }
 
     fn shares(&self) -> Vec<f64> {

@@ -67,6 +67,20 @@ pub fn digests(keys: &[RingKey<'_>], out: &mut [Md5Digest]) {
     }
 }
 
+/// Calls `take` for each key in order, with the key's index and its digest.
+#[inline]
+pub(super) fn each_digest(keys: &[RingKey<'_>], mut take: impl FnMut(usize, Md5Digest)) {
+    /// Number of keys that are hashed together before their lookups: their digests fit into the first-level cache.
+    const BATCH: usize = 64;
+    let mut found = [Md5Digest::default(); BATCH];
+    for (batch, keys) in keys.chunks(BATCH).enumerate() {
+        digests(keys, &mut found[..keys.len()]);
+        for (i, &digest) in found[..keys.len()].iter().enumerate() {
+            take(batch * BATCH + i, digest);
+        }
+    }
+}
+
 /// Returns the upper and the lower half of a digest, read as a big-endian number of 16 bytes.
 #[inline]
 pub fn halves([a, b, c, d]: Md5Digest) -> (u64, u64) {

@@ -294,7 +294,7 @@ pub fn moved(ring: &dyn Ring, other: &dyn Ring) -> f64 {
 pub const SAMPLE: usize = 100_000;
 
 /// Returns the position of the node `name`.
-fn position(nodes: &[RingNode], name: &str) -> Result<usize, RingError> {
+pub fn position(nodes: &[RingNode], name: &str) -> Result<usize, RingError> {
     nodes
         .iter()
         .position(|node| &*node.name == name)
@@ -342,52 +342,23 @@ fn by_name(nodes: &[RingNode]) -> Vec<u32> {
     order
 }
 
-/// Collects distinct positions until there are `count` of them, or one for every node.
-struct Distinct {
-    seen: Vec<bool>,
-    found: Vec<u32>,
-    count: usize,
-}
-
-impl Distinct {
-    fn new(nodes: usize, count: usize) -> Self {
-        let count = count.min(nodes);
-        Self { seen: vec![false; nodes], found: Vec::with_capacity(count), count }
-    }
-
-    fn take(&mut self, position: u32) {
-        if !self.is_full() && !std::mem::replace(&mut self.seen[position as usize], true) {
-            self.found.push(position);
-        }
-    }
-
-    fn is_full(&self) -> bool {
-        self.found.len() >= self.count
-    }
-
-    /// Returns the collected positions. If some are missing, the first unseen nodes fill up the rest, in their order.
-    fn fill(mut self) -> Vec<u32> {
-        for position in 0..self.seen.len() as u32 {
-            self.take(position);
-        }
-        self.found
-    }
+/// Returns the first `count` distinct `owners`, or all of the `nodes` nodes if there are fewer. Nodes that
+/// `owners` lacks come last, in their order. Without nodes, `owners` is not read.
+fn first_distinct(owners: impl Iterator<Item = u32>, nodes: usize, count: usize) -> Vec<u32> {
+    let count = count.min(nodes);
+    let (mut seen, mut found) = (vec![false; nodes], Vec::with_capacity(count));
+    let is_new = |owner: &u32| !std::mem::replace(&mut seen[*owner as usize], true);
+    found.extend(owners.chain(0..nodes as u32).filter(is_new).take(count));
+    found
 }
 
 /// Returns `count` distinct nodes for a key of `hash`, on a ring that can only compute a single owner for a hash.
 ///
 /// The further nodes are the owners of the hash salted with 1, 2, 3 and so on.
 fn several_by_salt(hash: u64, nodes: usize, count: usize, owner: impl Fn(u64) -> u32) -> Vec<u32> {
-    let mut distinct = Distinct::new(nodes, count);
-    let mut salted = hash;
     // Finding half of all nodes takes 1.4 draws for each. The last few of nearly all nodes would take many
-    // more, so after this many draws `fill` adds the missing nodes in their order.
-    for salt in 1..=(4 * distinct.count as u64 + 32) {
-        distinct.take(owner(salted));
-        if distinct.is_full() {
-            break;
-        }
-        salted = mix(hash.wrapping_add(salt.wrapping_mul(GOLDEN)));
-    }
-    distinct.fill()
+    // more, so after this many draws the missing nodes follow in their order.
+    let draws = 4 * count.min(nodes) as u64 + 32;
+    let salted = (1..draws).map(|salt| mix(hash.wrapping_add(salt.wrapping_mul(GOLDEN))));
+    first_distinct(std::iter::once(hash).chain(salted).map(owner), nodes, count)
 }

@@ -1,10 +1,8 @@
 //! Points on a circle of hashes, and the search for the first point at or after a hash.
 
 use std::cmp::Ordering;
-use std::iter::Chain;
-use std::slice::Iter;
 
-use super::{Distinct, RingNode};
+use super::RingNode;
 
 /// A point with its whole hash, from which a circle is built.
 #[derive(Clone, Copy, Debug)]
@@ -99,48 +97,25 @@ impl Points {
     }
 
     /// Returns the owners of all points, starting at a hash and once around the circle.
-    pub(super) fn walk(&self, high: u64, low: u64) -> PointWalk<'_> {
+    pub(super) fn walk(&self, high: u64, low: u64) -> impl Iterator<Item = u32> {
         let count = self.len();
         // For a hash beyond the last point this is `count`, the extra point: the walk then starts with the
         // first point.
         let start = if count == 0 { 0 } else { self.search(high, low) };
         let (before, after) = self.sorted[..count].split_at(start);
-        PointWalk(after.iter().chain(before))
-    }
-
-    /// Returns the first `count` distinct owners, starting at a hash.
-    pub(super) fn several(&self, high: u64, low: u64, nodes: usize, count: usize) -> Vec<u32> {
-        let mut distinct = Distinct::new(nodes, count);
-        for owner in self.walk(high, low) {
-            if distinct.is_full() {
-                break;
-            }
-            distinct.take(owner);
-        }
-        distinct.fill()
+        after.iter().chain(before).map(|point| point.owner)
     }
 
     /// Returns the share of the circle that each of `nodes` nodes owns. A point owns the arc that ends at the point.
     pub(super) fn shares(&self, nodes: usize) -> Vec<f64> {
         let mut arcs = vec![0u128; nodes];
-        for (owner, length) in self.arcs() {
-            arcs[owner as usize] += length;
+        let mut start = 0;
+        for point in &self.sorted {
+            let end = u128::from(point.high) + 1;
+            arcs[point.owner as usize] += end - start;
+            start = end;
         }
         arcs.into_iter().map(|arc| arc as f64 / CIRCLE as f64).collect()
-    }
-
-    fn arcs(&self) -> impl Iterator<Item = (u32, u128)> + '_ {
-        let points = &self.sorted[..self.len()];
-        let last = points.last().map_or(0, |point| point.high);
-        points.iter().enumerate().map(move |(i, point)| {
-            let length = match i.checked_sub(1) {
-                Some(before) => u128::from(point.high - points[before].high),
-                // The first point's arc begins after the last point. If there is only one point, it is the
-                // whole circle.
-                None => CIRCLE - u128::from(last - point.high),
-            };
-            (point.owner, length)
-        })
     }
 
     /// Returns the share of the circle on which `same` returns false for the owners in `self` and in `other`.
@@ -199,18 +174,6 @@ impl Points {
     fn placed(&self) -> impl Iterator<Item = Placed> + '_ {
         let points = self.sorted[..self.len()].iter().zip(&self.low);
         points.map(|(&Point { high, owner }, &low)| Placed { high, low, owner })
-    }
-}
-
-/// An iterator over the owners of all points, once around the circle.
-pub(super) struct PointWalk<'a>(Chain<Iter<'a, Point>, Iter<'a, Point>>);
-
-impl Iterator for PointWalk<'_> {
-    type Item = u32;
-
-    #[inline]
-    fn next(&mut self) -> Option<u32> {
-        self.0.next().map(|point| point.owner)
     }
 }
 
