@@ -120,7 +120,7 @@ impl<'a> TileProgram<'a> {
                         *operand = self.values[*value];
                     }
                     let operands = &operands[..inputs.len()];
-                    let is_scalar = operands.iter().all(|operand| operand.is_scalar) && outputs.len() == 1;
+                    let is_scalar = operands.iter().all(|operand| operand.is_scalar);
                     for (target, value) in targets.iter_mut().zip(outputs) {
                         // There is room for one tile only where a result is written directly.
                         let is_own = is_scalar || *more > 0;

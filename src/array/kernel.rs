@@ -230,7 +230,7 @@ unsafe fn fitting_loop<A: Copy>(
 #[inline(always)]
 unsafe fn sin_cos_loop(call: LoopCall<'_>) {
     let is_modern = call.is_modern;
-    // SAFETY: as the caller promises; it is never asked for a scalar.
+    // SAFETY: as the caller promises; for a scalar, `TileProgram::run` asks for one element only.
     let (input, sine, cosine) = unsafe { (call.elements::<f64>(0), call.output(0), call.output(1)) };
     let mut unfit = !is_modern;
     if is_modern {

@@ -252,3 +252,12 @@ def test_a_thousand_functions_and_joins_in_a_row_do_not_end_the_process(step: Ca
     for _ in range(1000):
         x = step(x)
     assert x.sum().compute() == 20_000
+
+
+def test_the_sine_and_the_cosine_of_a_column_are_broadcast_along_long_rows() -> None:
+    def rotated(angles: Any, rows: Any) -> Any:
+        return np.sin(angles) * rows + np.cos(angles)
+
+    angles, rows = np.arange(3.0)[:, None], np.ones((3, 2000))
+    found = rotated(da.from_array(angles), da.from_array(rows))
+    np.testing.assert_allclose(found.compute(), rotated(angles, rows))
