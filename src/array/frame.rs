@@ -338,7 +338,9 @@ fn read(start: *const u8, address: &Address, size: usize, tile: &Tile, target: *
     }
     let start = start.wrapping_offset(first);
     if is_dense || is_scalar {
-        return Operand { start, is_scalar: is_scalar && !is_dense };
+        // A tile of one element is both. `rows::join` makes loops read on beyond the tile, so it is a scalar
+        // exactly if the rest of its row is the same element.
+        return Operand { start, is_scalar: !is_dense || is_scalar && address.steps.last() == Some(&0) };
     }
     // SAFETY: what an expression reads is there, and the buffer has room for a tile.
     unsafe { copy(start, &address.steps, target, &strides(&tile.lengths, size), &tile.lengths, size) }

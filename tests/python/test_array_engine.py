@@ -261,3 +261,10 @@ def test_the_sine_and_the_cosine_of_a_column_are_broadcast_along_long_rows() -> 
     angles, rows = np.arange(3.0)[:, None], np.ones((3, 2000))
     found = rotated(da.from_array(angles), da.from_array(rows))
     np.testing.assert_allclose(found.compute(), rotated(angles, rows))
+
+
+@pytest.mark.parametrize("length", [1025, 1026, 1027])
+def test_neighbours_are_right_where_the_last_tile_has_one_element(length: int) -> None:
+    values = np.arange(float(length))
+    doubled = 2 * da.from_array(values)
+    np.testing.assert_array_equal((doubled[:-1] + doubled[1:]).compute(), 2 * values[:-1] + 2 * values[1:])
