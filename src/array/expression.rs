@@ -11,6 +11,7 @@ use super::dtype::DType;
 use super::fold::Fold;
 use super::kernel::{self, Kernel};
 use super::memory::{ElementMemory, strides};
+use super::part::DEPTH_MAX;
 use super::program::Address;
 use super::random::Distribution;
 use crate::base::random::Random;
@@ -564,7 +565,7 @@ fn reshaped(
         Op::Reshape(below) => Some(ExpressionNode::reshape(below, shape.to_vec())),
         Op::Count => Some(ExpressionNode::count(shape.to_vec())),
         Op::Random(law, seed) => Some(ExpressionNode::random(shape.to_vec(), *law, seed.clone())),
-        Op::Map { inputs, .. } => {
+        Op::Map { inputs, .. } if input.depth <= DEPTH_MAX => {
             let inputs = inputs.iter().map(|input| reshaped(input, shape, known)).collect::<Option<_>>()?;
             Some(input.with_inputs(shape, inputs))
         }

@@ -8,8 +8,9 @@ use super::expression::{ArrayPart, Axis, Call, Expression, ExpressionNode, Funct
 
 type Region = Vec<Range<usize>>;
 
-/// The greatest depth of an expression that is divided: the traversal is recursive, and takes stack.
-const DEPTH_MAX: usize = 1_000;
+/// The greatest depth of an expression that is divided or reshaped operation by operation: the traversal is
+/// recursive, and takes stack.
+pub(super) const DEPTH_MAX: usize = 1_000;
 
 /// Returns the elements of a box, as an expression that reads only the inputs they need.
 pub fn cut(expression: &Expression, region: &[Range<usize>]) -> Expression {

@@ -268,3 +268,10 @@ def test_neighbours_are_right_where_the_last_tile_has_one_element(length: int) -
     values = np.arange(float(length))
     doubled = 2 * da.from_array(values)
     np.testing.assert_array_equal((doubled[:-1] + doubled[1:]).compute(), 2 * values[:-1] + 2 * values[1:])
+
+
+def test_a_very_long_expression_can_be_reshaped() -> None:
+    x = da.arange(6)
+    for _ in range(60_000):
+        x = -x
+    np.testing.assert_array_equal(x.reshape(2, 3).compute(), np.arange(6).reshape(2, 3))
