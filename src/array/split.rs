@@ -121,23 +121,35 @@ pub fn cuts(input: &Expression, axis: usize, length: usize, unit: usize) -> Vec<
 
 /// Returns the blocks of the function that computes the elements, if one does: each can be computed only as a
 /// whole. Of a source, these are its chunks if none is longer than `length`: each is then read only once.
-fn grid(node: &Expression, axis: usize, length: usize) -> Option<&[usize]> {
-    match &node.op {
-        Op::Call(call) if call.is_source() => {
-            let is_short = call.cuts[axis].windows(2).all(|pair| pair[1] - pair[0] <= length);
-            is_short.then_some(&call.cuts[axis])
+fn grid(root: &Expression, axis: usize, length: usize) -> Option<&[usize]> {
+    // Each node is searched once, and without recursion: a loop in a user's program may have built a very deep
+    // expression, in which each step reads the last one twice.
+    let (mut left, mut seen) = (vec![(root, axis)], BTreeSet::new());
+    while let Some((node, axis)) = left.pop() {
+        if !seen.insert((Arc::as_ptr(node), axis)) {
+            continue;
         }
-        Op::Call(call) if !call.is_elastic => Some(&call.cuts[axis]),
-        Op::Call(call) => call.inputs.iter().find_map(|input| grid(&input.expression, axis, length)),
-        Op::Map { inputs, .. } => inputs.iter().find_map(|input| grid(input, axis, length)),
-        Op::View { input, axes } => {
-            let is_it = |at: &Axis| matches!(at, Axis::Along { dim, start: 0, step: 1 } if *dim == axis);
-            let below = axes.iter().position(is_it)?;
-            let is_whole = input.shape[below] == node.shape[axis];
-            if is_whole { grid(input, below, length) } else { None }
+        match &node.op {
+            Op::Call(call) if call.is_elementwise() => {
+                left.extend(call.inputs.iter().rev().map(|input| (&input.expression, axis)));
+            }
+            Op::Call(call) => {
+                let is_short = || call.cuts[axis].windows(2).all(|pair| pair[1] - pair[0] <= length);
+                if !call.is_source() || is_short() {
+                    return Some(&call.cuts[axis]);
+                }
+            }
+            Op::Map { inputs, .. } => left.extend(inputs.iter().rev().map(|input| (input, axis))),
+            Op::View { input, axes } => {
+                let is_it = |at: &Axis| matches!(at, Axis::Along { dim, start: 0, step: 1 } if *dim == axis);
+                let below =
+                    axes.iter().position(is_it).filter(|below| input.shape[*below] == node.shape[axis]);
+                left.extend(below.map(|below| (input, below)));
+            }
+            _ => {}
         }
-        _ => None,
     }
+    None
 }
 
 fn ranges(cuts: &[usize]) -> Vec<Range<usize>> {

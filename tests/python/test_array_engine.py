@@ -275,3 +275,10 @@ def test_a_very_long_expression_can_be_reshaped() -> None:
     for _ in range(60_000):
         x = -x
     np.testing.assert_array_equal(x.reshape(2, 3).compute(), np.arange(6).reshape(2, 3))
+
+
+def test_a_product_is_built_at_once_though_each_step_uses_the_last_one_twice() -> None:
+    x = da.ones((100_000, 100))
+    for _ in range(100):
+        x = (x + 2 / x) / 2
+    assert (x.T @ x).shape == (100, 100)
