@@ -70,13 +70,13 @@ fn found(program: &Program, row: usize) -> (Vec<Shared>, Vec<Place>) {
         let new = |inputs, is_constant| Shared { step, inputs, is_constant, reach: None };
         let (value, start, known, new) = match one {
             Step::Load { leaf, value } => {
-                let loaded = &program.leaves[*leaf];
+                let (loaded, size) = (&program.leaves[*leaf], program.sizes[*value]);
                 let is_constant = matches!(loaded.source, LeafSource::Memory(_))
                     && loaded.address.steps[row] == 0
                     && loaded.address.tables.iter().all(Option::is_none);
                 let distance = |known: &Shared| match &program.steps[known.step] {
-                    Step::Load { leaf, .. } => {
-                        distance(&program.leaves[*leaf], loaded, program.sizes[*value])
+                    Step::Load { leaf, value: other } if program.sizes[*other] == size => {
+                        distance(&program.leaves[*leaf], loaded, size)
                     }
                     _ => None,
                 };

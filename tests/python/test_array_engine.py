@@ -282,3 +282,13 @@ def test_a_product_is_built_at_once_though_each_step_uses_the_last_one_twice() -
     for _ in range(100):
         x = (x + 2 / x) / 2
     assert (x.T @ x).shape == (100, 100)
+
+
+def test_elements_of_two_sizes_at_the_same_addresses_are_not_confused() -> None:
+    def combined(wide: Any, narrow: Any) -> Any:
+        doubled = 2 * wide
+        return doubled[:-1] + doubled[1:] + narrow[::2][:-1]
+
+    values = np.random.default_rng(0).random(2000)
+    found = combined(da.from_array(values), da.from_array(values.view(np.int32)))
+    np.testing.assert_array_equal(found.compute(), combined(values, values.view(np.int32)))
