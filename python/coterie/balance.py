@@ -225,6 +225,8 @@ class Lease(_coterie.Lease, Generic[Backend]):
         if error is None:
             self.close(ok=True)
         else:
+            # A cancellation or Ctrl-C says nothing about the backend, so it must not count toward an
+            # ejection.
             self.close(ok=False if isinstance(error, Exception) else None)
 
     async def __aenter__(self) -> Backend:
@@ -238,6 +240,7 @@ class Lease(_coterie.Lease, Generic[Backend]):
     def __del__(self) -> None:
         # `_closed` is missing if `__new__` has raised because no backend was available.
         if not getattr(self, "_closed", True):
+            # The text is taken first, because afterwards it would say "closed".
             forgotten = repr(self)
             self.close(ok=None)
             warnings.warn(f"{forgotten} was never closed", ResourceWarning, stacklevel=2, source=self)
@@ -793,6 +796,8 @@ class Hashed(Balancer[Backend]):
             raise ConfigError("labels have no effect here: only a Trusted balancer uses them")
         weight = self._checked_weight(backend, weight)
         with self._changes:
+            # The ring refuses a duplicate or a weight before the table changes. Picks see the node only after
+            # `_place`, when it has a slot.
             self._ring.add_node(backend, weight)
             try:
                 self._insert(backend, weight, False)
@@ -810,6 +815,8 @@ class Hashed(Balancer[Backend]):
             )
         with self._changes:
             if weighted:
+                # A ring cannot change a weight in place. Picks keep the old placement until `_place`, so they
+                # never see the node missing.
                 self._ring.remove_node(backend)
                 self._ring.add_node(backend, weight)
             self._weigh(backend, weight)
@@ -817,6 +824,7 @@ class Hashed(Balancer[Backend]):
 
     def remove(self, backend: Backend, *, drain: bool = True) -> None:
         with self._changes:
+            # The ring comes first, because it may refuse: `Jump` removes only its last node.
             self._ring.remove_node(backend)
             self._place(self._ring)
             self._discard(backend, drain)
@@ -999,6 +1007,8 @@ class Trusted(_Layer[Backend]):
             )
         labels = {} if labels is None else labels
         find = labels.get if isinstance(labels, Mapping) else labels
+        # All labels are checked before the layer is built: a rule may raise, and a layer cannot be taken off
+        # the shared balancer again.
         refusals = [(backend, _refusal(require, find(backend))) for backend in below.backends]
         self = cls._build(below=below)
         self._below, self._require, self._labels = below, dict(require), find
@@ -1008,6 +1018,7 @@ class Trusted(_Layer[Backend]):
         return self
 
     def add(self, backend: Backend, weight: SupportsFloat = 1, *, labels: Labels | None = None) -> None:
+        # A rule may raise, so it runs before the backend is added.
         refusal = _refusal(self._require, self._labels(backend) if labels is None else labels)
         # The layer refuses the new backend until `_judge` has run, so no request can reach it before its
         # labels are checked.
@@ -1040,6 +1051,7 @@ def _refusal(require: Mapping[str, Any], labels: Labels | None) -> str | None:
         if callable(wanted):
             if not wanted(value):
                 return f"label {name!r} is {value!r}, which its rule refuses"
+        # A text is a collection too, but `in` would accept any part of it.
         elif isinstance(wanted, Collection) and not isinstance(wanted, (str, bytes, Mapping)):
             if value not in wanted:
                 return f"label {name!r} is {value!r}, not one of {sorted(map(repr, wanted))}"

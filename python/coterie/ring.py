@@ -222,6 +222,7 @@ class Ring(_coterie.Ring, Generic[Node]):
         ConfigError
             The ring has a node of that name already, or does not support the weight. The ring is unchanged.
         """
+        # An unhashable node is refused before the ring changes: `nodes` and `weights` could not hold it.
         hash(node)
         self._add(node, _name_of(node, self._name), checked_weight(node, weight))
 
@@ -276,6 +277,7 @@ class Ring(_coterie.Ring, Generic[Node]):
     def copy(self) -> Self:
         """Return an independent copy of the ring, with the same placement."""
         copied = self._place([], [], [], self._settings, self._name, origin=self)
+        # A subclass without `__slots__` may have attributes of its own.
         if hasattr(self, "__dict__"):
             copied.__dict__.update(self.__dict__)
         return copied
@@ -283,6 +285,8 @@ class Ring(_coterie.Ring, Generic[Node]):
     __copy__ = copy
 
     def __reduce__(self) -> tuple[Any, ...]:
+        # Nodes and weights alone do not define an `Anchor` or a `BoundedLoad`: their history comes along as
+        # `memory`.
         nodes, names, weights, memory = self._state()
         arguments = (type(self), nodes, names, weights, self._settings, self._name, memory)
         return _restore, arguments, getattr(self, "__dict__", None) or None
@@ -324,6 +328,7 @@ def _restore(
     name: Callable[[Node], str],
     memory: tuple[list[int], list[int], list[int]],
 ) -> Ring[Node]:
+    # Pickles refer to this function by name, so its name and its parameters have to stay.
     return cls._place(nodes, names, weights, settings, name, memory)
 
 

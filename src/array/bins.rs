@@ -16,10 +16,13 @@ pub fn count_in_bins(elements: &[f64], edges: &[f64]) -> Vec<i64> {
         // do not.
         let mut guesses = [0_u32; GROUP];
         for (guess, element) in guesses.iter_mut().zip(group) {
+            // The cast saturates and turns nan into 0, so any element may be estimated; those outside of the
+            // edges are skipped below.
             *guess = ((element - low) / width * scale) as i32 as u32;
         }
         for (&guess, &element) in guesses.iter().zip(group) {
             if element >= low && element <= high {
+                // The upper edge itself is estimated one bin too high.
                 let guess = (guess as usize).min(last);
                 let is_above = usize::from(element >= edges[guess + 1] && guess != last);
                 let is_below = usize::from(element < edges[guess]);

@@ -264,8 +264,10 @@ impl Drop for ExpressionNode {
     /// may have built a very deep expression.
     fn drop(&mut self) {
         let mut left: Vec<Expression> = self.op.inputs().cloned().collect();
+        // The inputs are in `left` now, so dropping the operation frees none of them.
         self.op = Op::Gone;
         while let Some(next) = left.pop() {
+            // Only the last reference takes a node apart; others just count down.
             if let Some(mut node) = Arc::into_inner(next) {
                 left.extend(node.op.inputs().cloned());
                 node.op = Op::Gone;
@@ -393,6 +395,7 @@ impl ExpressionNode {
         if input.shape == shape {
             return Arc::clone(input);
         }
+        // As in NumPy, the axes of both shapes are matched from the last one.
         let first = shape.len() - input.shape.len();
         let axes = input.shape.iter().enumerate().map(|(axis, length)| {
             let dim = first + axis;
@@ -409,12 +412,15 @@ impl ExpressionNode {
             return Arc::clone(input);
         }
         match &input.op {
+            // Without a table, a view of memory is the same memory with other strides.
             Op::Memory(memory) if is_affine => {
                 let Address { base, steps, .. } = Address::new(&axes, &memory.strides, &shape);
+                // An empty view may begin outside of the memory.
                 let start =
                     if shape.contains(&0) { memory.start } else { memory.start.wrapping_offset(base) };
                 Self::memory(memory.with(start, steps), shape, input.dtype)
             }
+            // A view of a view becomes one view, so that slicing in a loop does not deepen the expression.
             Op::View { input: below, axes: inner } => {
                 let axes = inner.iter().map(|axis| compose(axis, &axes, &shape)).collect();
                 Self::view(below, shape, axes)
@@ -483,18 +489,21 @@ impl ExpressionNode {
 
     /// The same; `known` has the pairs that were compared already, as a node may be the input of many others.
     fn is_same_as(self: &Arc<Self>, other: &Arc<Self>, known: &mut BTreeSet<[*const Self; 2]>) -> bool {
+        // A pair that was compared before was equal: a difference ends the whole comparison.
         if Arc::ptr_eq(self, other) || !known.insert([Arc::as_ptr(self), Arc::as_ptr(other)]) {
             return true;
         }
         if self.shape != other.shape || self.dtype != other.dtype {
             return false;
         }
+        // The comparison is recursive, so deep expressions count as different.
         if self.depth != other.depth || self.depth > 100 {
             return false;
         }
         match (&self.op, &other.op) {
             (Op::Memory(a), Op::Memory(b)) => {
                 let size = self.dtype.size();
+                // Constants are compared by value, because each use of a number has memory of its own.
                 a.place() == b.place()
                     || a.strides.iter().chain(&b.strides).all(|stride| *stride == 0)
                         && size <= 8
@@ -563,6 +572,7 @@ fn reshaped(
             Some(ExpressionNode::memory(memory.with(memory.start, strides), shape.to_vec(), input.dtype))
         }
         Op::Reshape(below) => Some(ExpressionNode::reshape(below, shape.to_vec())),
+        // Both depend only on the index in C order, which a change of shape keeps.
         Op::Count => Some(ExpressionNode::count(shape.to_vec())),
         Op::Random(law, seed) => Some(ExpressionNode::random(shape.to_vec(), *law, seed.clone())),
         Op::Map { inputs, .. } if input.depth <= DEPTH_MAX => {
@@ -593,9 +603,11 @@ fn without_ones(input: &Expression, shape: &[usize]) -> Option<Expression> {
 /// Returns the strides for the same memory in another shape, if there are any: groups of axes that have the
 /// same number of elements in both shapes must lie in memory without gaps.
 fn merged_strides(old: &[usize], old_strides: &[isize], new: &[usize]) -> Option<Vec<isize>> {
+    // No element is ever read, so any strides will do.
     if new.contains(&0) {
         return Some(strides(new, 1));
     }
+    // An axis of length one may have any stride, which would look like a gap.
     let (old, old_strides): (Vec<usize>, Vec<isize>) =
         old.iter().zip(old_strides).filter(|(length, _)| **length != 1).unzip();
     let mut found = vec![0; new.len()];

@@ -95,6 +95,7 @@ impl Fold {
         const SIGNED: [u64; 2] = [i64::MIN as u64, i64::MAX as u64];
         const UNSIGNED: [u64; 2] = [0, u64::MAX];
         match (self, input) {
+            // Sums of floats need more than one word in a cell, so they do not come from `of_floats`.
             (Self::Deviations, DType::F32) => Some(deviations(|x: f32| f64::from(x))),
             (Self::Deviations, F64) => Some(deviations(|x: f64| x)),
             (Self::Sum, DType::F32) => Some(sum(|x: f32| f64::from(x))),
@@ -117,6 +118,7 @@ impl Fold {
     fn of_floats<T: Copy>(self, widen: impl Fn(T) -> f64 + Copy) -> Option<ReductionLoops> {
         const LOW: u64 = f64::NEG_INFINITY.to_bits();
         const HIGH: u64 = f64::INFINITY.to_bits();
+        // nan wins, as in NumPy. Rust's `max` and `min` would skip it.
         let greater = |a: f64, b: f64| if a >= b || a.is_nan() { a } else { b };
         let less = |a: f64, b: f64| if a <= b || a.is_nan() { a } else { b };
         Some(match self {
@@ -185,6 +187,8 @@ fn place<T: Copy, W: Copy + PartialEq>(
     let same = |a: W, b: W| a == b || a != a && b != b;
     ReductionLoops {
         planes: 2,
+        // Any index is below the initial one, so an element that equals the initial value still takes the
+        // cell.
         initial: [initial, i64::MAX as u64, 0],
         run: run_place(widen, join, same),
         rows: rows_place(widen, join, same),
@@ -199,10 +203,12 @@ fn sum<T: Copy>(widen: impl Fn(T) -> f64 + Copy) -> ReductionLoops {
         // Start with −0, which changes no sum: 0 would turn the sum of −0 alone into 0.
         initial: [(-0f64).to_bits(), 0, 0],
         run: run_sum(widen),
+        // Across rows, sums are compensated only when the cells of tasks are merged.
         rows: rows(widen, |a: f64, b: f64| a + b),
         merge: merge_sum(),
         result: |[high, low, _]| {
             let (high, low) = (f64::from_bits(high), f64::from_bits(low));
+            // Adding 0 would lose the sign of −0, and the error of an infinite sum is nan.
             if low == 0.0 || !high.is_finite() { high } else { high + low }.to_bits()
         },
     }
@@ -242,6 +248,7 @@ fn joined<T: Copy, W: Copy>(elements: &[T], widen: impl Fn(T) -> W, join: impl F
     let mut groups = elements.chunks_exact(LANES);
     let mut lanes: Option<[W; LANES]> = None;
     if let Some(first) = groups.next() {
+        // The lanes begin with the first elements, so `join` needs no neutral element.
         let mut sums = [widen(first[0]); LANES];
         for lane in 1..LANES {
             sums[lane] = widen(first[lane]);
@@ -294,6 +301,8 @@ unsafe fn run_place_loop<T: Copy, W: Copy>(
     // SAFETY: as the caller promises.
     let (elements, at, best, place) =
         unsafe { (call.elements::<T>(0), call.first::<[i64; 2]>(1), call.cell::<W>(0), call.cell::<i64>(1)) };
+    // The extreme is found without its index first, which is vectorized. Only if it can win is its place
+    // searched.
     let Some(found) = joined(elements, widen, join) else { return };
     // The present extreme stays if it is better, and below also if it is equal and has the smaller index.
     if !same(join(*best, found), found) {
@@ -318,6 +327,7 @@ unsafe fn rows_place_loop<T: Copy, W: Copy>(
         unsafe { (call.elements::<T>(0), call.first::<i64>(1), call.output::<W>(0), call.output::<i64>(1)) };
     for ((best, place), element) in bests.iter_mut().zip(places).zip(elements) {
         let found = widen(*element);
+        // `&` and `|` evaluate both sides, so the loop has no branch and is vectorized.
         let wins = same(join(*best, found), found) & (!same(*best, found) | (at < *place));
         *best = if wins { found } else { *best };
         *place = if wins { at } else { *place };
@@ -391,6 +401,8 @@ unsafe fn run_deviations_loop<T: Copy>(call: LoopCall<'_>, widen: impl Fn(T) -> 
     // SAFETY: as the caller promises.
     let (elements, planes) =
         unsafe { (call.elements::<T>(0), [0, 1, 2].map(|plane| call.cell::<f64>(plane))) };
+    // The tile is read twice, from the cache: squares of deviations from its own mean do not cancel as the
+    // difference of two large sums would.
     let Some(sum) = joined(elements, widen, |a, b| a + b) else { return };
     let mean = sum / call.count as f64;
     let square = |x: T| {

@@ -120,6 +120,7 @@ impl<'a> TileProgram<'a> {
                         *operand = self.values[*value];
                     }
                     let operands = &operands[..inputs.len()];
+                    // A function of scalars is a scalar, so it is computed once for the whole tile.
                     let is_scalar = operands.iter().all(|operand| operand.is_scalar);
                     for (target, value) in targets.iter_mut().zip(outputs) {
                         // There is room for one tile only where a result is written directly.
@@ -155,6 +156,7 @@ impl<'a> TileProgram<'a> {
             return operand.start;
         }
         let size = self.program.sizes[value];
+        // Most scalars are the same in the next tile, so their copies are kept together with their value.
         let mut element = [0; 16];
         // SAFETY: a scalar is one element.
         let bytes = unsafe { std::slice::from_raw_parts(operand.start, size) };
@@ -174,6 +176,7 @@ impl<'a> TileProgram<'a> {
             // There is no memory for another buffer: use the value's own, which no step needs any more.
             return spread(operand.start, self.own(value), size, count);
         };
+        // The whole buffer is filled, because a later tile may be longer than this one.
         let start = spread(operand.start, buffer.start(), size, TILE);
         self.spread[place] = Some((buffer, element));
         start
@@ -211,6 +214,8 @@ impl<'a> TileProgram<'a> {
                     // SAFETY: a tile has room for all its elements.
                     let output =
                         unsafe { std::slice::from_raw_parts_mut(target.cast::<u64>().add(at), next.count) };
+                    // Neighbours are drawn in one call: normal numbers are computed in blocks of 16, even if
+                    // only one of them is wanted.
                     if next.table.is_none() && next.step == 1 {
                         law.fill(seed, first as u64, output);
                     } else {
@@ -222,6 +227,7 @@ impl<'a> TileProgram<'a> {
                 own
             }
             LeafSource::Parts(parts) => {
+                // The parts are copied in their order, so that the last one counts where they overlap.
                 for (place, (within, program)) in parts.iter().enumerate() {
                     let Some(inner) = met(within, tile) else { continue };
                     let frames = &mut self.parts[leaf];
@@ -324,6 +330,7 @@ fn read(start: *const u8, address: &Address, size: usize, tile: &Tile, target: *
     let (mut is_dense, mut is_scalar, mut has_table) = (true, true, false);
     for dim in (0..tile.lengths.len()).rev() {
         let (length, step) = (tile.lengths[dim], address.steps[dim]);
+        // The stride of an axis with a single element is never applied, so it may have any value.
         if length > 1 {
             is_dense &= step == dense;
             is_scalar &= step == 0;
@@ -357,6 +364,7 @@ fn gather(start: *const u8, address: &Address, size: usize, tile: &Tile, target:
             } else {
                 for k in 0..next.count {
                     let element = from.wrapping_offset(next.offset(k));
+                    // With a fixed size the copy is a single instruction, and no call of `memcpy`.
                     match size {
                         8 => to.cast::<u64>().add(k).write(element.cast::<u64>().read_unaligned()),
                         4 => to.cast::<u32>().add(k).write(element.cast::<u32>().read_unaligned()),
@@ -436,6 +444,7 @@ unsafe fn copy_row(
         for k in 0..count as isize {
             // SAFETY: as the caller promises.
             unsafe {
+                // Borrowed memory and the fields of records need not be aligned.
                 let element = from.offset(k * from_step).cast::<T>().read_unaligned();
                 to.offset(k * to_step).cast::<T>().write_unaligned(element);
             }

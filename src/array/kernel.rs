@@ -136,6 +136,7 @@ unsafe fn binary_loop<A: Copy, B: Copy, C: Copy>(call: LoopCall<'_>, f: impl Fn(
         match (call.inputs[0].is_scalar, call.inputs[1].is_scalar) {
             (true, true) => output.fill(f(call.first(0), call.first(1))),
             (true, false) => {
+                // A scalar is read once before the loop, so that the loop compiles to vector instructions.
                 let a = call.first(0);
                 for (output, b) in output.iter_mut().zip(call.elements(1)) {
                     *output = f(a, *b);
@@ -164,6 +165,8 @@ unsafe fn ternary_loop<T: Copy>(call: LoopCall<'_>, f: impl Fn(T, T, T) -> T) {
     unsafe {
         let output = call.output::<T>(0);
         let all = |start: *const T| slice::from_raw_parts(start, call.count);
+        // The usual combinations have loops of their own, with the scalars in registers. Any other is read
+        // with a step of 0 or 1.
         match steps {
             [1, 0, 0] => {
                 let (b, c) = (*b, *c);
@@ -212,6 +215,8 @@ unsafe fn fitting_loop<A: Copy>(
     }
     // SAFETY: as the caller promises; the operand is no scalar.
     let (input, output) = unsafe { (call.elements::<A>(0), call.output::<A>(0)) };
+    // The first loop has no branch, so it is vectorized. Only a tile with an unsupported argument is computed
+    // a second time.
     let mut unfit = !is_modern;
     if is_modern {
         for (output, input) in output.iter_mut().zip(input) {
@@ -301,6 +306,7 @@ fn compare(name: &str, operand: DType) -> Option<Kernel> {
 
 fn arithmetic(name: &str, operand: DType) -> Option<Kernel> {
     match name {
+        // As in NumPy, integers wrap around, and the sum and the product of booleans are `or` and `and`.
         "add" => floats!(operand, T, binary(|a: T, b: T| a + b))
             .or_else(|| integers!(operand, T, binary(|a: T, b: T| a.wrapping_add(b))))
             .or_else(|| bools!(operand, binary(|a: u8, b: u8| (a != 0) | (b != 0)))),
@@ -310,6 +316,8 @@ fn arithmetic(name: &str, operand: DType) -> Option<Kernel> {
             .or_else(|| integers!(operand, T, binary(|a: T, b: T| a.wrapping_mul(b))))
             .or_else(|| bools!(operand, binary(|a: u8, b: u8| (a != 0) & (b != 0)))),
         "divide" => floats!(operand, T, binary(|a: T, b: T| a / b)),
+        // As in NumPy, an integer divided by zero is 0, and quotients round down, where Rust's round toward
+        // zero.
         "floor_divide" => floats!(operand, T, binary(|a: T, b: T| floor_divide(a.into(), b.into()) as T))
             .or_else(|| unsigned!(operand, T, binary(|a: T, b: T| a.checked_div(b).unwrap_or(0))))
             .or_else(|| {
@@ -335,6 +343,8 @@ fn arithmetic(name: &str, operand: DType) -> Option<Kernel> {
                 )
             }),
         "power" => floats!(operand, T, binary(|a: T, b: T| a.powf(b))),
+        // `maximum` and `minimum` pass nan on, and `fmax` and `fmin` skip it. Rust's `max` would always skip
+        // it.
         "maximum" => floats!(operand, T, binary(|a: T, b: T| if a >= b || a.is_nan() { a } else { b }))
             .or_else(|| integers!(operand, T, binary(|a: T, b: T| a.max(b))))
             .or_else(|| bools!(operand, binary(|a: u8, b: u8| (a != 0) | (b != 0)))),
@@ -383,6 +393,8 @@ fn bits(name: &str, operand: DType) -> Option<Kernel> {
         "bitwise_or" => integers!(operand, T, binary(|a: T, b: T| a | b)),
         "bitwise_xor" => integers!(operand, T, binary(|a: T, b: T| a ^ b)),
         "invert" => integers!(operand, T, unary(|a: T| !a)),
+        // As in NumPy, a shift by the width of the type or more moves all bits out. `wrapping_shl` alone
+        // would take it modulo the width.
         "left_shift" => integers!(
             operand,
             T,
@@ -460,6 +472,8 @@ fn floor_divide(a: f64, b: f64) -> f64 {
     if b == 0.0 {
         return a / b;
     }
+    // `(a / b).floor()` would not fit the remainder where the division rounds up to an integer: 1 // 0.1 is
+    // 9.
     let rest = a % b;
     let mut quotient = (a - rest) / b;
     if rest != 0.0 && (b < 0.0) != (rest < 0.0) {
@@ -469,6 +483,7 @@ fn floor_divide(a: f64, b: f64) -> f64 {
         return 0f64.copysign(a / b);
     }
     let floor = quotient.floor();
+    // The quotient is an integer but for the rounding of the division, so it is snapped to the nearest one.
     if quotient - floor > 0.5 { floor + 1.0 } else { floor }
 }
 
@@ -489,6 +504,7 @@ fn remainder(a: f64, b: f64) -> f64 {
 
 /// Returns the loop that converts elements from one type to another.
 pub fn cast(from: DType, to: DType) -> Option<Kernel> {
+    // The macros choose a type each, so two of them give an option in an option.
     let loops = match (from, to) {
         (_, Bool) => return numbers!(from, A, unary(|x: A| x != (0 as A))),
         (Bool, _) => return numbers!(to, T, unary(|x: u8| u8::from(x != 0) as T)),
@@ -541,6 +557,7 @@ fn to_u64(x: f64) -> u64 {
 /// Returns the loop that takes each element from the second operand where the first is true, and else from
 /// the third.
 pub fn select(dtype: DType) -> Option<Kernel> {
+    // Elements are only copied, so their size is all that matters.
     match dtype.size() {
         1 => Some(select_loop::<u8>),
         2 => Some(select_loop::<u16>),

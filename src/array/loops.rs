@@ -65,6 +65,8 @@ fn looped(node: &Expression, call: &Call, costs: &[usize]) -> Option<Expression>
             parts.push(ArrayPart { origin, expression: kind.result(&shape, costs)? });
             (parts.len() <= PARTS).then_some(())
         };
+        // The expression depends on the place of the block, or is too expensive to join: try each block as a
+        // part of its own.
         if add(&blocks).is_none() {
             let single: Vec<Vec<usize>> =
                 blocks.into_iter().map(|range| (range.start..=range.end).collect()).collect();
@@ -87,6 +89,8 @@ fn kinds(call: &Call, dim: usize) -> Vec<usize> {
             }
             _ => None,
         });
+        // The blocks at the ends are kinds of their own: `BlockFunction::traced` may return other expressions
+        // for them.
         (block == 0, block == last, cuts[block + 1] - cuts[block], inputs.collect::<Vec<_>>())
     };
     let mut found = vec![0];
@@ -119,6 +123,7 @@ impl Costs {
                 Op::View { .. } | Op::Assemble(_) => below.max().unwrap_or(0),
                 _ => 0, // what lies below is computed before
             };
+            // The entry keeps the node, so that no other one gets its address.
             self.0.insert(Arc::as_ptr(&node), (cost, Arc::clone(&node)));
         }
         self.0[&Arc::as_ptr(root)].0
@@ -193,6 +198,8 @@ impl<'a> Blocks<'a> {
                 self.joined(input, composed, shape)?
             }
             Op::Assemble(parts) => self.assembled(node, parts, &axes, shape)?,
+            // An array that the function makes itself begins anew in each block. One view serves all blocks
+            // only if it does not change along the axes on which they repeat.
             Op::Memory(memory) => {
                 let mut places = axes.iter().zip(&memory.strides);
                 let is_same = places.all(|(axis, stride)| *stride == 0 || self.repeated(axis).is_none());
@@ -254,6 +261,7 @@ impl<'a> Blocks<'a> {
                 if !self.repeats[dim] {
                     (origin[dim], lengths[dim]) = (range.start, range.len());
                 } else if *range != block[dim] {
+                    // The boundary of this part would recur in every block, which one box cannot express.
                     return None;
                 }
             }

@@ -49,6 +49,8 @@ pub(super) fn sin_cos(x: f64) -> (f64, f64) {
     let low = z.mul_add(4.166_666_666_666_66e-2, -0.5);
     let cosine = z.mul_add(w.mul_add(w.mul_add(top, middle), low), 1.0);
 
+    // Each quarter turn exchanges sine and cosine, and every second one flips a sign: bit 1 of the count
+    // becomes the sign bit.
     let (first, second) = if quarter & 1 == 0 { (sine, cosine) } else { (cosine, sine) };
     let flipped = |value: f64, quarter: u64| f64::from_bits(value.to_bits() ^ ((quarter & 2) << 62));
     (flipped(first, quarter), flipped(second, quarter.wrapping_add(1)))
@@ -63,9 +65,11 @@ fn power_of_two(n: f64) -> f64 {
 /// Returns e to the power of x, for every x.
 #[inline(always)]
 pub(super) fn exp(x: f64) -> f64 {
+    // Beyond these bounds the result is infinite or 0 anyway. nan fails both comparisons, and passes through.
     let x = if x > 710.0 { 710.0 } else { x };
     let x = if x < -746.0 { -746.0 } else { x };
     let n = x.mul_add(LOG2_E, ROUND) - ROUND;
+    // ln 2 in two parts, so that the remainder keeps its precision for a large n.
     let r = n.mul_add(-1.908_214_929_270_587_7e-10, n.mul_add(-0.693_147_180_369_123_8, x));
     // Taylor's series, by Estrin's scheme, too.
     let factorials = |high: f64, low: f64| r.mul_add(1.0 / high, 1.0 / low);
@@ -92,10 +96,13 @@ pub(super) fn ln(x: f64) -> f64 {
     const ROOT: u64 = 0x3fe6_a09e_0000_0000; // √½
     const ONE: u64 = 0x3ff0_0000_0000_0000;
     const FRACTION: u64 = (1 << 52) - 1;
+    // The addition carries into the exponent from √2 on, so x becomes 2ᵏ (1 + f) with 1 + f between √½ and
+    // √2.
     let bits = x.to_bits().wrapping_add(ONE - ROOT);
     // Convert the exponent to a float by its bits: before AVX-512 there is no vector instruction for that.
     let k = f64::from_bits((bits >> 52) | 0x4330_0000_0000_0000) - (4_503_599_627_370_496.0 + 1023.0);
     let f = f64::from_bits((bits & FRACTION) + ROOT) - 1.0;
+    // ln(1 + f) = ln(1 + s) - ln(1 - s), whose series has only odd powers of s.
     let s = f / (2.0 + f);
     let z = s * s;
     let w = z * z;
@@ -106,5 +113,6 @@ pub(super) fn ln(x: f64) -> f64 {
         0.666_666_666_666_673_5,
     );
     let half = 0.5 * f * f;
+    // The small terms come first, so that the large ones do not round them away.
     k * 1.908_214_929_270_587_7e-10 + s * (half + even + odd) - half + f + k * 0.693_147_180_369_123_8
 }

@@ -89,8 +89,10 @@ fn reach(start: *const u8, strides: &[isize], shape: &[usize], size: usize) -> R
     let start = start.addr() as isize;
     let (mut low, mut high) = (start, start + size as isize);
     for (stride, length) in strides.iter().zip(shape) {
+        // An array with an empty axis has no element, so nothing may be read.
         let Some(last) = length.checked_sub(1) else { return start..start };
         let far = stride * last as isize;
+        // A negative stride reaches below the first element.
         (low, high) = (low + far.min(0), high + far.max(0));
     }
     low..high
@@ -126,7 +128,9 @@ const HUGE: usize = 2 << 20;
 impl Buffer {
     /// Allocates this many bytes; returns `None` if the system does not have them.
     pub(super) fn new(bytes: usize) -> Option<Self> {
+        // A huge page has to begin at a multiple of its size. Other buffers begin at a cache line.
         let align = if bytes >= 2 * HUGE { HUGE } else { 64 };
+        // An allocator must not be asked for zero bytes.
         let layout = Layout::from_size_align(bytes.max(64), align).ok()?;
         // SAFETY: the size is not zero.
         let start = NonNull::new(unsafe { alloc::alloc(layout) })?;
@@ -141,6 +145,7 @@ impl Buffer {
     /// Allocates memory whose elements lie in a file. The system takes its pages whenever it needs them for
     /// something else, so this is not memory that the process holds.
     pub(super) fn in_file(bytes: usize) -> io::Result<Self> {
+        // `mmap` refuses a length of zero.
         let layout = Layout::from_size_align(bytes.max(64), 64).map_err(io::Error::other)?;
         let file = nameless_file()?;
         reserve(&file, layout.size())?;
@@ -151,6 +156,7 @@ impl Buffer {
             libc::mmap(ptr::null_mut(), layout.size(), access, libc::MAP_SHARED, file.as_raw_fd(), 0)
         };
         match NonNull::new(start.cast::<u8>()) {
+            // The mapping keeps the file alive after its descriptor is closed.
             Some(start) if start.as_ptr().cast::<libc::c_void>() != libc::MAP_FAILED => {
                 Ok(Self { start, layout, is_file: true })
             }
@@ -188,6 +194,8 @@ fn nameless_file() -> io::Result<File> {
     loop {
         let count = COUNT.fetch_add(1, Ordering::Relaxed);
         let path = spill_folder().join(format!("coterie-array-{}-{count}", process::id()));
+        // The folder may be shared with other users: `create_new` follows no link that somebody has put
+        // there, and only the owner may open the file.
         match OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path) {
             Ok(file) => return fs::remove_file(&path).map(|()| file),
             // A process with the same number was killed between these two steps.
@@ -206,6 +214,7 @@ fn reserve(file: &File, bytes: usize) -> io::Result<()> {
         libc::EOPNOTSUPP | libc::EINVAL => {}
         error => return Err(io::Error::from_raw_os_error(error)),
     }
+    // Where space cannot be reserved by a call, writing zeros reserves it.
     let zeros = vec![0; 1 << 20];
     for offset in (0..bytes).step_by(zeros.len()) {
         file.write_all_at(&zeros[..zeros.len().min(bytes - offset)], offset as u64)?;

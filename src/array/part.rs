@@ -25,12 +25,15 @@ struct Cutter {
 
 impl Cutter {
     fn cut(&mut self, node: &Expression, region: &[Range<usize>]) -> Expression {
+        // A shared input stays shared in the box. Otherwise the expression would double with each step that
+        // reads the last one twice.
         let key = (Arc::as_ptr(node), region.iter().map(|range| [range.start, range.end]).collect());
         if let Some(known) = self.known.get(&key) {
             return Arc::clone(known);
         }
         let is_empty = region.iter().any(Range::is_empty);
         let deeper = if is_empty || node.depth > DEPTH_MAX { None } else { self.push(node, region) };
+        // A view of the whole is always right; it only keeps more inputs than the box needs.
         let found = deeper.unwrap_or_else(|| view_of_box(node, region));
         self.known.insert(key, Arc::clone(&found));
         found
@@ -62,6 +65,7 @@ impl Cutter {
                 (!parts.is_empty()).then(|| ExpressionNode::assemble(parts, shape, node.dtype))
             }
             Op::Fold { fold, input, reduced } => {
+                // A box of a reduction needs the reduced axes in full.
                 let mut kept = region.iter().cloned();
                 let read: Region = input
                     .shape
@@ -111,6 +115,7 @@ fn narrowed(axis: &Axis, region: &[Range<usize>]) -> Option<(Range<usize>, Axis)
             let place = |k: usize| usize::try_from(start + step * k as isize).ok();
             let range = &region[*dim];
             let (first, last) = (place(range.start)?, place(range.end - 1)?);
+            // With a negative step, the last element has the lowest index.
             let low = first.min(last);
             let along = Axis::Along { dim: *dim, start: (first - low) as isize, step: *step };
             Some((low..first.max(last) + 1, along))
@@ -144,6 +149,7 @@ pub fn order(roots: &[Expression]) -> Vec<Expression> {
         if is_ready {
             found.push(node);
         } else if known.insert(Arc::as_ptr(&node)) {
+            // The node lies below its inputs on the stack, so it comes up again after all of them.
             stack.push((Arc::clone(&node), true));
             stack.extend(node.op.inputs().map(|input| (Arc::clone(input), false)));
         }
@@ -184,6 +190,7 @@ pub(super) fn rewritten(
     let mut known: BTreeMap<*const ExpressionNode, Expression> = BTreeMap::new();
     for node in order {
         let inputs: Vec<_> = node.op.inputs().map(|input| Arc::clone(&known[&Arc::as_ptr(input)])).collect();
+        // An unchanged node keeps its address, by which other expressions share it.
         let is_same = node.op.inputs().zip(&inputs).all(|(old, new)| Arc::ptr_eq(old, new));
         let new = if is_same { Arc::clone(node) } else { node.with_inputs(&node.shape, inputs) };
         known.insert(Arc::as_ptr(node), change(node, &new).unwrap_or(new));

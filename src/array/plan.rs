@@ -88,6 +88,8 @@ impl Plan {
                 nodes[input].is_kept |= is_reshape || is_read_whole && !nodes[input].is_memory();
             }
         }
+        // Whether a node is shared depends on the passes that read it, and keeping it adds a pass. So the
+        // levels are set before, and again after.
         set_levels(&mut nodes);
         find_shared(&mut nodes, &root_places);
         keep_what_is_repeated(&mut nodes, room);
@@ -131,6 +133,7 @@ fn find_shared(nodes: &mut [Node], roots: &BTreeSet<usize>) {
     for root in roots {
         readers[*root] = Some((usize::MAX, nodes[*root].pass()));
     }
+    // In reverse topological order, all readers of a node are known before its own inputs are visited.
     for at in (0..nodes.len()).rev() {
         let node = &nodes[at];
         let own: Reader = if node.is_kept {
@@ -180,6 +183,8 @@ fn keep_what_is_repeated(nodes: &mut [Node], room: usize) {
         let inner = node.inputs.iter().filter(|input| below(input)).map(|input| nodes[*input].nesting);
         let nesting = inner.max().unwrap_or(0)
             + usize::from(is_users_function || matches!(node.expression.op, Op::Assemble(_)));
+        // A user's function counts as expensive whatever it does. `cost` counts a shared input once for each
+        // use, so the slower `is_dearer` confirms it.
         let bytes = node.expression.size() * node.expression.dtype.size();
         let is_repeated = node.is_shared
             && (is_users_function || cost > REPEATED && is_dearer(nodes, at, REPEATED))
@@ -240,8 +245,11 @@ fn last_reads(nodes: &[Node], roots: &BTreeSet<usize>) -> BTreeMap<*const Expres
     let mut last = vec![0; nodes.len()];
     for at in (0..nodes.len()).rev() {
         if roots.contains(&at) {
+            // The caller reads the results after all levels.
             last[at] = usize::MAX;
         }
+        // A node without memory is computed again wherever it is read, so its inputs live as long as its
+        // readers.
         let reader = if nodes[at].is_kept { nodes[at].level } else { last[at] };
         for input in &nodes[at].inputs {
             last[*input] = last[*input].max(reader);

@@ -38,6 +38,7 @@ impl Address {
                     address.steps[*dim] += step * stride;
                 }
                 Axis::Table { dim, at } => {
+                    // Several lists of indices may run along the same axis of the box: their offsets add up.
                     let before = address.tables[*dim].take();
                     let sum = at
                         .iter()
@@ -230,6 +231,7 @@ impl ProgramPiece {
                 compiler.program.results.push(value);
             }
             let tile = tile(&compiler.within, &compiler.program);
+            // This comes before `finish`, because it cannot handle fused steps.
             rows::join(&mut compiler.program, &tile);
             Ok((within, compiler.finish()))
         };
@@ -264,6 +266,7 @@ fn parts_of(shape: &[usize], program: &Program) -> Vec<Vec<Range<usize>>> {
             }
         }
     }
+    // Each part is compiled by itself, which pays only for few parts with many elements.
     let count = cuts.iter().map(|cuts| cuts.len().saturating_sub(1)).fold(1, usize::saturating_mul);
     if !(2..=PARTS.min(shape.iter().product::<usize>() / PART)).contains(&count) {
         return Vec::new();
@@ -297,6 +300,7 @@ fn tile(within: &[Range<usize>], program: &Program) -> Vec<usize> {
         (!is_last).then_some(next)
     });
     if let Some(dim) = across {
+        // A square of 32 × 32 elements is a whole tile, and uses full cache lines in both directions.
         let side = 32.min(shape[dim]);
         tile[dim] = side;
         left /= side;
@@ -352,6 +356,7 @@ impl<'a> Compiler<'a> {
         let size = node.dtype.size();
         let value = if let Some(memory) = memory_of(node, self.done) {
             let address = Address::new(axes, &memory.strides, self.shape);
+            // The loops read through raw pointers, so this is where a wrong index is caught.
             assert!(address.fits(&self.within, &memory, size), "an expression reads outside of its memory");
             self.leaf(LeafSource::Memory(memory), address, size)
         } else {
@@ -361,6 +366,7 @@ impl<'a> Compiler<'a> {
                 Op::Random(law, seed) => self.leaf(LeafSource::Random(*law, seed.clone()), numbered(), size),
                 Op::Map { name, kernel, inputs } => {
                     let known = match &**name {
+                        // Fused loops exist only for doubles.
                         _ if node.dtype != DType::F64 => None,
                         "sin" => Some(Fusible::Sine),
                         "cos" => Some(Fusible::Cosine),
@@ -388,6 +394,8 @@ impl<'a> Compiler<'a> {
                 }
                 Op::Assemble(parts) => self.parts(node, parts, axes)?,
                 Op::Call(call) if !call.is_whole() => self.site(node, call, axes)?,
+                // Reductions, running sums, changes of shape and functions of whole arrays need a pass of
+                // their own.
                 _ => return Err(PinnedExpression(Arc::clone(node))),
             }
         };
@@ -428,6 +436,8 @@ impl<'a> Compiler<'a> {
     ) -> Result<usize, PinnedExpression> {
         let mut met = Vec::new();
         for part in parts {
+            // A list of indices may jump between parts, so the elements that one part serves would form no
+            // box.
             let mut lengths = axes.iter().zip(part.expression.shape.iter().zip(&node.shape));
             if lengths.any(|(axis, (length, all))| matches!(axis, Axis::Table { .. }) && length != all) {
                 return Err(PinnedExpression(Arc::clone(node)));
@@ -438,6 +448,7 @@ impl<'a> Compiler<'a> {
             }
             met.push((within, inner, &part.expression));
         }
+        // A single part that covers the box is compiled in line, and needs no copy into the tile.
         if let [(within, inner, expression)] = &met[..]
             && *within == self.within
         {
@@ -454,6 +465,8 @@ impl<'a> Compiler<'a> {
             known
         } else {
             let inputs = if call.is_elementwise() {
+                // An elementwise function reads its inputs where it is read itself. Other functions need
+                // blocks of their inputs, whatever this box looks like.
                 let programs = node.op.inputs().map(|input| self.part(self.within.clone(), input, axes));
                 SiteInputs::Elementwise(programs.collect::<Result<_, _>>()?)
             } else {
@@ -487,6 +500,7 @@ impl<'a> Compiler<'a> {
             }
         }
         for value in &program.results {
+            // Results are read after the last step, so their buffers are never reused.
             last[owners[*value]] = usize::MAX;
         }
         program.buffers = vec![usize::MAX; program.sizes.len()];
@@ -523,6 +537,7 @@ impl<'a> Compiler<'a> {
     fn join_sines(&mut self) {
         let steps = &mut self.program.steps;
         for at in 0..steps.len() {
+            // `get`, because each fusion shortens the list.
             let wanted = match steps.get(at).and_then(Step::fusible) {
                 Some((Fusible::Sine, inputs)) => (Fusible::Cosine, inputs),
                 Some((Fusible::Cosine, inputs)) => (Fusible::Sine, inputs),
@@ -535,6 +550,7 @@ impl<'a> Compiler<'a> {
                 *kernel = kernel::sin_cos();
                 *more = longer.max(*more);
                 outputs.extend(others);
+                // The fused loop writes the sine first.
                 if known.take() == Some(Fusible::Cosine) {
                     outputs.reverse();
                 }
@@ -557,6 +573,7 @@ impl<'a> Compiler<'a> {
                 continue;
             };
             let is_sum = known == Fusible::Sum;
+            // The fused loops compute `first ± other`, so only a sum may swap its operands.
             let sides: &[(usize, usize)] = if is_sum { &[(0, 1), (1, 0)] } else { &[(0, 1)] };
             let writer = |value: usize| steps.iter().position(|step| step.outputs() == [value]);
             let is_number = |value: usize| {
@@ -580,6 +597,7 @@ impl<'a> Compiler<'a> {
                 Some((place, joined, inputs))
             });
             if let Some((place, joined, operands)) = found {
+                // The fused step takes the place of the later one, where all three operands are computed.
                 steps.remove(place);
                 at -= 1;
                 if let Step::Apply { kernel, known, inputs, .. } = &mut steps[at] {
@@ -606,6 +624,7 @@ pub(super) fn read_part(
         inner.push(match axis {
             Axis::Fixed(at) => {
                 is_met &= wanted.contains(&(*at as isize));
+                // If the index lies before the part, `is_met` is false and this axis is discarded.
                 Axis::Fixed(at.saturating_sub(*origin))
             }
             Axis::Along { dim, start, step } => {

@@ -68,6 +68,8 @@ impl Distribution {
                 let mut done = 0;
                 while done < output.len() {
                     let place = first + done as u64;
+                    // Blocks begin at multiples of `BLOCK`, so an element does not depend on where a tile
+                    // begins.
                     let skipped = place as usize % BLOCK;
                     let block = normal_block(seed, place - skipped as u64, is_modern);
                     let rest = &mut output[done..];
@@ -85,6 +87,7 @@ impl Distribution {
 /// Returns a float in `[0, 1)` from the upper 52 bits of a word.
 #[inline(always)]
 fn uniform(word: u64) -> f64 {
+    // With the exponent of 1, the bits are a float in [1, 2). That needs no conversion from an integer.
     f64::from_bits((word >> 12) | 0x3ff0_0000_0000_0000) - 1.0
 }
 

@@ -44,6 +44,7 @@ pub(super) fn join(program: &mut Program, tile: &[usize]) {
         return;
     }
     let (mut shared, places) = found(program, tile.len() - 1);
+    // If no two operations have anything in common, nothing would be saved.
     if shared.iter().filter(|known| !known.inputs.is_empty()).count() == count {
         return;
     }
@@ -51,6 +52,7 @@ pub(super) fn join(program: &mut Program, tile: &[usize]) {
         let (place, start) = places[*value];
         shared[place].extend(start, start);
     }
+    // In reverse, because a value's reach is complete only when all of its readers have extended it.
     for place in (0..shared.len()).rev() {
         let Some((start, end)) = shared[place].reach else { continue };
         for (input, at) in shared[place].inputs.clone() {
@@ -87,6 +89,8 @@ fn found(program: &Program, row: usize) -> (Vec<Shared>, Vec<Place>) {
             Step::Apply { kernel, inputs, outputs, .. } => {
                 let inputs = || inputs.iter().map(|input| places[*input]);
                 let first = inputs().filter(|(input, _)| !shared[*input].is_constant).map(|(_, at)| at).min();
+                // Operands are placed relative to the leftmost one, so that the same operation further on in
+                // the row has equal inputs.
                 let start = first.unwrap_or(0);
                 let inputs = inputs()
                     .map(|(input, at)| (input, if shared[input].is_constant { 0 } else { at - start }));
@@ -117,6 +121,7 @@ fn distance(one: &Leaf, other: &Leaf, size: usize) -> Option<isize> {
     };
     let is_alike = one.address.steps == other.address.steps
         && one.address.tables.iter().chain(&other.address.tables).all(Option::is_none)
+        // The elements between two leaves are read too, so both have to lie in the same memory.
         && memory.has_owner_of(others);
     let start = |memory: &ElementMemory, leaf: &Leaf| memory.start.addr() as isize + leaf.address.base;
     let bytes = start(others, other) - start(memory, one);
@@ -149,6 +154,8 @@ fn rebuild(program: &mut Program, shared: &[Shared], places: &[Place]) {
         let Some((start, end)) = known.reach else { continue };
         match &old[known.step] {
             Step::Load { leaf, value } => {
+                // The load begins at the leftmost of its values. It reads contiguous memory in place, so the
+                // elements beyond the tile are there too.
                 program.leaves[*leaf].address.base += start * program.sizes[*value] as isize;
                 program.steps.push(Step::Load { leaf: *leaf, value: *value });
             }

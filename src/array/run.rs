@@ -125,6 +125,8 @@ impl ComputeBudget {
 
     /// Reserves memory until the returned value is dropped; fails if the limit does not allow it.
     pub(super) fn reserve(self: &Arc<Self>, bytes: usize, what: &str) -> Result<Reserved, ComputeError> {
+        // The check and the addition need not be one atomic step: only the thread that runs the solver
+        // reserves memory.
         if bytes > self.left() {
             return Err(ComputeError::TooLarge {
                 what: what.to_owned(),
@@ -327,10 +329,13 @@ impl Pass {
         }
         let _working = crew.budget.reserve(needed * threads, "blocks")?;
         let progress = Arc::new(PassProgress::default());
+        // A function cannot be interrupted, so the caller calls none and only waits. The engine's own loops
+        // pause after each tile, so there the caller works too.
         if calls && crew.threads > 0 {
             let (pass, known) = (Arc::clone(self), Arc::clone(&progress));
             let share = || progress.next.load(Ordering::Relaxed).min(tasks) as f64 / tasks as f64;
             let waited = watched(threads, crew.watch, share, move || pass.work(tasks, &known, None));
+            // The threads are abandoned. Each ends before its next tile or call.
             if waited.is_err() {
                 progress.stopped.store(true, Ordering::Relaxed);
             }
@@ -360,6 +365,7 @@ impl Pass {
         progress: &PassProgress,
         watch: Option<&dyn ComputeObserver>,
     ) -> Result<(), ComputeError> {
+        // Both outlive a task, so that a thread reuses its buffers.
         let mut frame = None;
         let mut functions = Vec::new();
         let mut looked = Instant::now();
@@ -409,6 +415,8 @@ impl Pass {
             // to the system, and getting them again takes as long as a simple function.
             *functions = called(&self.piece.sites, &self.piece.shape, &region).map_err(Some)?;
         }
+        // Cells belong to the task and not to the thread, so the result does not depend on which thread takes
+        // which task.
         let mut states: Vec<SinkState> =
             self.sinks.iter().map(|sink| SinkState::new(sink, task, &region, &self.piece.shape)).collect();
         for (number, (within, program)) in self.piece.programs.iter().enumerate() {
@@ -444,6 +452,7 @@ impl Pass {
                 let mut cells = folding.cells.lock().unwrap_or_else(PoisonError::into_inner);
                 cells.waiting += state.cells.len();
                 cells.of_tasks[task] = Some(state.cells);
+                // A scan needs the sums of each task, so its cells are never merged.
                 if cells.waiting > CELLS && !folding.keeps_cells {
                     folding.merge(&self.piece.shape, &self.cuts, &mut cells);
                 }
@@ -526,6 +535,7 @@ impl Sink {
     fn take(&self, found: *const u8, tile: &Tile, shape: &[usize], size: usize, state: &mut SinkState) {
         match self {
             Self::Write(output) => {
+                // The last loop has written the tile to its place already.
                 if dense_place(output, tile, shape, size) == Some(found.cast_mut()) {
                     return;
                 }
@@ -584,10 +594,13 @@ impl Folding {
             cell += (tile.start[dim] - state.start[dim]) as isize * state.steps[dim];
             let place_step = state.places[dim];
             place += tile.start[dim] as isize * place_step;
+            // An axis of length one needs no loop, and must not keep its neighbours from merging.
             if length == 1 {
                 continue;
             }
             let group = AxisGroup { length, is_reduced, cell_step: state.steps[dim], place_step };
+            // Axes merge into one longer loop if their cells follow without a gap, and for an index their
+            // places too.
             let times = length as isize;
             match groups.last_mut() {
                 Some(last)
@@ -616,6 +629,8 @@ impl Folding {
             ];
             let start = state.cells.as_mut_ptr();
             let planes = [0, 1, 2].map(|plane| {
+                // A kernel ignores the planes that it does not have; they repeat the last one to stay in
+                // bounds.
                 let plane = plane.min(self.folder.planes - 1);
                 start.wrapping_add(plane * state.plane).wrapping_offset(cell).cast::<u8>()
             });
@@ -668,6 +683,7 @@ impl Folding {
         if found.merged.is_empty() {
             found.merged = self.empty_cells(size);
         }
+        // Floating-point addition is not associative, so any other order could change the last bits.
         while let Some(cells) = found.of_tasks.get_mut(found.next).and_then(Option::take) {
             let region = region(cuts, found.next);
             found.next += 1;
@@ -675,6 +691,7 @@ impl Folding {
             let plane = cells.len() / planes;
             let inner: Vec<usize> =
                 region.iter().enumerate().map(|(dim, range)| length(dim, range.len())).collect();
+            // A task's cells are a box of the result, which is contiguous only along its last axis.
             let row = inner.last().copied().unwrap_or(1);
             let rows: Vec<Range<usize>> = inner.iter().map(|length| 0..*length).collect();
             let mut steps = vec![1; inner.len()];
@@ -710,6 +727,7 @@ pub(super) fn joined(fold: Fold, dtype: DType, a: u64, b: u64) -> u64 {
     match (dtype, fold) {
         (DType::F64, Fold::Product) => (f64::from_bits(a) * f64::from_bits(b)).to_bits(),
         (DType::F64, _) => (f64::from_bits(a) + f64::from_bits(b)).to_bits(),
+        // In two's complement, signed and unsigned integers have the same sums and products.
         (_, Fold::Product) => a.wrapping_mul(b),
         _ => a.wrapping_add(b),
     }

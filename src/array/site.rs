@@ -106,6 +106,8 @@ impl Sites {
     pub(super) fn add(&mut self, site: Site, shape: &[usize]) -> Result<usize, PinnedExpression> {
         site.check_inputs()?;
         if site.is_once() {
+            // A task computes one block of each such function. So all need the same blocks, and none may be
+            // read in two ways or with repeated elements.
             let mut others = self.list.iter().filter(|other| other.is_once());
             let grid = site.grid(shape);
             let is_alone =
@@ -131,6 +133,7 @@ impl Sites {
                 }
             }
         }
+        // What the program itself reads has to stay until the end of the task.
         program.each_site(&mut |site| last_reader[site] = None);
         for (site, reader) in last_reader.into_iter().enumerate() {
             if let Some(reader) = reader {
@@ -167,6 +170,7 @@ impl Site {
     /// Whether each block may be computed only once, too.
     pub(super) fn is_once(&self) -> bool {
         let SiteInputs::Blocks(pieces) = &self.inputs else { return false };
+        // Repeating this function would repeat those that compute its inputs.
         let is_once_below = || pieces.iter().flat_map(|piece| &piece.sites).any(Self::is_once);
         self.has_grid() && (!self.call().function.may_repeat() || is_once_below())
     }
@@ -268,6 +272,7 @@ impl Site {
         inputs: Vec<Block>,
     ) -> Result<Block, ComputeError> {
         let block = self.call().function.call(place, region, inputs).map_err(ComputeError::Failed)?;
+        // The block comes from foreign code, and is read through raw pointers.
         let is_right = block.dtype.size() == self.node.dtype.size()
             && block.shape.iter().copied().eq(region.iter().map(Range::len));
         if is_right { Ok(block) } else { Err(ComputeError::Internal("a function's block has another shape")) }
@@ -296,6 +301,7 @@ impl Site {
             });
             Ok((self.called(place, &part, inputs.collect::<Result<_, _>>()?)?, part))
         };
+        // A single block is used where it lies, without a copy.
         if size_of(&numbers) == 1 {
             return one(&numbers.iter().map(|range| range.start).collect::<Vec<_>>());
         }
@@ -346,6 +352,7 @@ impl Site {
             let chosen: Vec<&[usize]> =
                 groups.iter().zip(&tile.start).map(|(groups, number)| &groups[*number][..]).collect();
             let around = |axis: &Axis| {
+                // A fixed axis has the same index for any element, so one is enough.
                 let places = axis.dim().map_or(&[0][..], |dim| chosen[dim]).iter().map(|k| axis.index(*k));
                 let (low, high) = (places.clone().min(), places.max());
                 low.unwrap_or(0)..high.map_or(0, |high| high + 1)
@@ -422,6 +429,7 @@ fn called_with(
             Some(result)
         };
         results.push(result);
+        // Freeing them here keeps a long chain of functions from holding all of its blocks at once.
         for finished in &site.finished {
             results[*finished] = None;
         }
@@ -444,6 +452,8 @@ pub(super) fn bytes(sites: &[Site], region: &[Range<usize>]) -> usize {
     if region.iter().any(Range::is_empty) {
         return 0;
     }
+    // This follows `called_with`: a result stays until its last reader has returned, and inputs only during
+    // their call.
     let mut kept = Vec::with_capacity(sites.len());
     let (mut now, mut most) = (0, 0);
     for site in sites {
@@ -531,6 +541,7 @@ impl Program {
             }
             _ => return None,
         };
+        // A block has only strides, so it cannot express a list of indices.
         if address.tables.iter().any(Option::is_some) || region.iter().any(Range::is_empty) {
             return None;
         }
@@ -559,6 +570,7 @@ fn size_of(region: &[Range<usize>]) -> usize {
 fn placed(block: Block, axes: &[Axis], region: &[Range<usize>], shape: &[usize]) -> SiteResult {
     let mut address = Address::new(axes, &block.memory.strides, shape);
     let origin = region.iter().zip(&block.memory.strides).map(|(range, step)| range.start as isize * step);
+    // The box counts its indices in the whole result, and the block from its own first element.
     address.base -= origin.sum::<isize>();
     SiteResult { memory: block.memory, address }
 }
@@ -640,6 +652,7 @@ fn fits(call: &Call, spans: &[AxisSpan], inner: &Site, shape: &[usize]) -> bool 
             }
         }
     });
+    // Along an axis on which the input does not change, all blocks would need the same inner block.
     are_whole && call.cuts.iter().zip(differ).all(|(cuts, differ)| differ || cuts.len() <= 2)
 }
 
@@ -658,6 +671,7 @@ fn cuts_along(cuts: &[Vec<usize>], axes: &[Axis], dim: usize, length: usize) -> 
             };
             let inner = cuts.iter().filter_map(|cut| before(*cut)).filter(|cut| (1..length).contains(cut));
             let mut cuts: Vec<usize> = std::iter::once(0).chain(inner).chain([length]).collect();
+            // A negative step meets the cuts in reverse, and a long one may skip whole blocks.
             cuts.sort_unstable();
             cuts.dedup();
             return cuts;

@@ -94,6 +94,8 @@ struct Solver<'a> {
 impl Solver<'_> {
     /// Computes expressions. Returns those that have their results in `done`.
     fn solve(&mut self, roots: &[Expression], spills_results: bool) -> Result<Vec<Expression>, ComputeError> {
+        // `room` bounds what is kept in memory only to save time, so that most memory stays free for what has
+        // to be there.
         let room = (self.crew.budget.left() / 2).min(machine_memory() / 8);
         let roots = split(roots, room).unwrap_or_else(|| roots.to_vec());
         let plan = Plan::new(&roots, room);
@@ -155,6 +157,8 @@ impl Solver<'_> {
                 None => groups.push(vec![job]),
             }
         }
+        // A group compiled when it was formed. If its pass is refused all the same, each job is computed
+        // alone.
         for group in groups {
             if group.len() == 1 || !self.pass(&group)? {
                 for job in &group {
@@ -175,6 +179,7 @@ impl Solver<'_> {
             Op::Call(call) if call.is_whole() => self.whole(node, call),
             Op::Reshape(input) => self.rename(node, input),
             _ => {
+                // Each refusal has computed one more input, so the loop ends.
                 while !self.pass(std::slice::from_ref(node))? {}
                 Ok(())
             }
@@ -193,6 +198,7 @@ impl Solver<'_> {
 
     /// Computes an expression that `node` needs in memory.
     fn first(&mut self, node: &Expression, first: &Expression) -> Result<(), ComputeError> {
+        // Without this check the solver would recurse without end.
         if Arc::ptr_eq(node, first) {
             return Err(ComputeError::Internal("an expression needs itself"));
         }
@@ -206,6 +212,8 @@ impl Solver<'_> {
         let piece = match ProgramPiece::new(shape, &inputs, &self.done) {
             Ok(piece) => Arc::new(piece),
             Err(PinnedExpression(first)) => {
+                // Several jobs may be refused only because they do not fit together, so nothing is computed
+                // for them here: the caller divides them first.
                 if let [job] = inputs[..] {
                     self.first(job, &first)?;
                 }
@@ -248,9 +256,11 @@ impl Solver<'_> {
     /// file if it would take most of the memory.
     fn output(&mut self, node: &Expression) -> Result<Arc<Buffer>, ComputeError> {
         let bytes = node.size() * node.dtype.size();
+        // `explain` counts the memory against the budget, but does not take it.
         let taken = if self.notes.is_some() { 0 } else { bytes };
         let what = format!("an array of shape {:?}", node.shape);
         let is_result = self.results.remove(&Arc::as_ptr(node)).is_some();
+        // The results that are still to come may not lie in files, so their memory is not available.
         let wanted: usize = self.results.values().sum();
         if !is_result && bytes > self.crew.budget.left_in_machine().saturating_sub(wanted) / 2 {
             self.in_files.insert(Arc::as_ptr(node));
@@ -275,6 +285,7 @@ impl Solver<'_> {
         }
         let renamed = memory.with(memory.place().0, strides(&node.shape, node.dtype.size()));
         self.done.insert(Arc::as_ptr(node), renamed);
+        // The memory outlives the input under its new shape, so the reservation moves with it.
         if let Some(reserved) = reserved.or_else(|| self.reserved.remove(&Arc::as_ptr(input))) {
             self.reserved.insert(Arc::as_ptr(node), reserved);
         }
@@ -322,6 +333,7 @@ impl Solver<'_> {
             }
             let mut memory =
                 memory_of(input, &self.done).ok_or(ComputeError::Internal("an input was not computed"))?;
+            // The function may change or keep its inputs, so it gets copies.
             if !call.borrows {
                 let reserved;
                 (memory, reserved) = self.copied(memory, input)?;
@@ -329,6 +341,7 @@ impl Solver<'_> {
             }
             inputs.push(input.block(memory));
         }
+        // A copy without a reservation lies in a file.
         let in_file = copies.last().is_some_and(Option::is_none);
         let copy = inputs.last().filter(|_| in_file).map(|input| input.memory.place().0);
         let region: Vec<Range<usize>> = node.shape.iter().map(|length| 0..*length).collect();
@@ -337,6 +350,8 @@ impl Solver<'_> {
             self.crew.watch.on_progress(0.0).map_err(ComputeError::Failed)?;
             call.function.call(&place, &region, inputs)
         } else {
+            // `watched` takes a closure that may be called many times, so the inputs can leave it only
+            // through a mutex. A clone would keep them alive during the call.
             let (function, inputs) = (Arc::clone(&call.function), Mutex::new(Some(inputs)));
             let (sender, found) = mpsc::channel();
             let work = move || {
@@ -347,9 +362,11 @@ impl Solver<'_> {
             found.try_recv().map_err(|_| ComputeError::Internal("a function ended without a result"))?
         };
         let block = block.map_err(ComputeError::Failed)?;
+        // Later passes read the block through raw pointers, by the shape of the node.
         if block.shape != node.shape || block.dtype.size() != node.dtype.size() {
             return Err(ComputeError::Internal("a function's result has another shape"));
         }
+        // The copies are given back to the budget first, so that the result can take their place.
         drop(copies);
         if may_overwrite && copy != Some(block.memory.place().0) {
             self.reserved.insert(Arc::as_ptr(node), self.crew.budget.reserve(bytes, call.function.name())?);
@@ -393,6 +410,7 @@ impl Solver<'_> {
         let pass = Arc::new(Pass { piece: Arc::new(piece), cuts, sinks: vec![Sink::Fold(folding)] });
         self.note(&pass, std::slice::from_ref(node));
         if self.notes.is_none() {
+            // Otherwise each task has whole lines, and the first pass is not needed.
             let carries = if is_cut && tasks > 1 {
                 pass.run(self.crew)?;
                 carries(&pass, axis, fold, node.dtype, start)

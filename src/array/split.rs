@@ -43,6 +43,7 @@ pub fn compute_block(expression: Expression) -> Result<Block, ComputeError> {
     if let Op::Memory(memory) = &expression.op {
         return Ok(expression.block(memory.clone()));
     }
+    // The other threads are busy with other blocks of the caller's pass, which also watches for signals.
     let settings = SolveSettings { threads: 0, limit: None, spills_results: false, watch: &NoObserver };
     Ok(compute(&[expression], settings)?.remove(0))
 }
@@ -85,6 +86,7 @@ fn call(
     cuts: Vec<usize>,
 ) -> Expression {
     let mut shape = node.shape.clone();
+    // The sums of blocks are shorter than `node` along the axis: they have one element for each block.
     shape[axis] = cuts.last().copied().unwrap_or(0);
     let mut all: Vec<Vec<usize>> = shape.iter().map(|length| vec![0, *length]).collect();
     all[axis] = cuts;
@@ -185,6 +187,8 @@ fn scan(node: &Expression, fold: Fold, below: &Expression, axis: usize) -> Optio
         return Some(call(EngineFunction(sums_of, "running sums"), inputs, node, other, cuts));
     }
     let lanes = node.size() / node.shape[axis];
+    // With blocks at least as long as the square root of the axis, the sums of all blocks are no larger than
+    // about one block.
     let cuts = cuts(below, axis, BLOCK.div_ceil(lanes).max(node.shape[axis].isqrt()), 1);
     let blocks = ranges(&cuts);
     let total = move |shape: Vec<usize>, inputs: &[Expression]| {
@@ -203,6 +207,7 @@ fn scan(node: &Expression, fold: Fold, below: &Expression, axis: usize) -> Optio
         }
         ExpressionNode::map(name, vec![Arc::clone(&inputs[1]), sums], &shape)
     };
+    // Each block continues from the total of all blocks before it; the first one gets an empty input.
     let first = std::iter::once(0..0).chain((1..blocks.len()).map(|block| block - 1..block)).collect();
     let inputs = vec![input(below, axis, axis, blocks), input(&before, axis, axis, first)];
     Some(call(EngineFunction(resumed, "running sums"), inputs, node, axis, cuts))

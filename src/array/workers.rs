@@ -53,6 +53,7 @@ pub(super) fn watched(
     let work = Arc::new(work);
     let (ended, all_ended) = mpsc::channel::<FunctionFailure>();
     for number in 0..threads {
+        // A thread counts from before it starts, so that `wait_for_functions` cannot miss it.
         let (work, ended, running) = (Arc::clone(&work), ended.clone(), Running::new());
         let started =
             thread::Builder::new().name("coterie-array".into()).stack_size(STACK).spawn(move || {
@@ -63,10 +64,12 @@ pub(super) fn watched(
                 }
                 drop(ended);
             });
+        // Threads take their tasks from a shared counter, so one is enough to do all of the work.
         if started.is_err() && number == 0 {
             return Err(ComputeError::NoMemory(ByteCount(0), "a thread".into()));
         }
     }
+    // The channel disconnects only when all senders are gone, this one included.
     drop((work, ended));
     loop {
         match all_ended.recv_timeout(LOOK) {
@@ -92,6 +95,7 @@ struct RelayedObserver {
 
 impl ComputeObserver for RelayedObserver {
     fn on_progress(&self, share: f64) -> Result<(), FunctionFailure> {
+        // `Relaxed` is enough: the share is only displayed, and publishes no other data.
         self.share.store(share.to_bits(), Ordering::Relaxed);
         self.failure.lock().unwrap_or_else(PoisonError::into_inner).take().map_or(Ok(()), Err)
     }
@@ -107,6 +111,7 @@ pub(super) fn with_deep_stack<T: Send>(
     body: impl FnOnce(&dyn ComputeObserver) -> Result<T, ComputeError> + Send,
 ) -> Result<T, ComputeError> {
     const FRAME: usize = 4096;
+    // Most expressions are shallow, and are not worth the start of a thread.
     if depth < 200 {
         return body(watch);
     }
@@ -124,6 +129,8 @@ pub(super) fn with_deep_stack<T: Send>(
         while !running.is_finished() {
             thread::park_timeout(LOOK);
             if let Err(failure) = watch.on_progress(f64::from_bits(relay.share.load(Ordering::Relaxed))) {
+                // The thread borrows from the caller and cannot be abandoned. It ends when it next asks its
+                // observer.
                 *relay.failure.lock().unwrap_or_else(PoisonError::into_inner) = Some(failure);
                 break;
             }

@@ -85,10 +85,12 @@ impl<'a> JsonReader<'a> {
 
     fn all(&mut self, end: u8, mut one: impl FnMut(&mut Self) -> Option<()>) -> Option<()> {
         self.depth += 1;
+        // Values are read recursively, so a line of brackets could overflow the stack.
         if self.depth > DEPTH_MAX {
             return None;
         }
         if self.next()? != end {
+            // That byte begins the first element, which has to read it again.
             self.at -= 1;
             loop {
                 one(self)?;
@@ -122,6 +124,7 @@ impl<'a> JsonReader<'a> {
     }
 
     fn number(&mut self) -> Option<JsonToken<'a>> {
+        // `token` has read the first byte already.
         let start = self.at - 1;
         let bytes = self.text.as_bytes();
         if bytes[start] == b'-' && !self.digits() {
@@ -129,6 +132,7 @@ impl<'a> JsonReader<'a> {
         }
         let first = start + usize::from(bytes[start] == b'-');
         self.digits();
+        // JSON allows no leading zeros, but Rust's `parse` does.
         if bytes[first] == b'0' && self.at > first + 1 {
             return None;
         }
@@ -148,6 +152,8 @@ impl<'a> JsonReader<'a> {
         }
         let text = &self.text[start..self.at];
         if is_integer {
+            // Python's integers have no bound, so one beyond 64 bits is left to it and not rounded to a
+            // float.
             text.parse().ok().map(JsonToken::Integer)
         } else {
             text.parse().ok().map(JsonToken::Float)
@@ -204,6 +210,7 @@ impl<'a> JsonReader<'a> {
                     decoded.push(self.escaped()?);
                     start = self.at;
                 }
+                // `json.loads` refuses control characters in a string.
                 0..0x20 => return None,
                 _ => self.at += 1,
             }
@@ -223,6 +230,7 @@ impl<'a> JsonReader<'a> {
             b't' => '\t',
             b'u' => {
                 let first = self.hexadecimal()?;
+                // A character beyond 16 bits is written as a surrogate pair of UTF-16.
                 if (0xd800..0xdc00).contains(&first) && self.rest("\\u") {
                     let second = self.hexadecimal().filter(|second| (0xdc00..0xe000).contains(second))?;
                     return char::from_u32(0x1_0000 + ((first - 0xd800) << 10) + second - 0xdc00);
@@ -235,6 +243,7 @@ impl<'a> JsonReader<'a> {
     }
 
     fn hexadecimal(&mut self) -> Option<u32> {
+        // `from_str_radix` alone would accept a plus sign.
         let digits = self
             .text
             .get(self.at..self.at + 4)

@@ -45,6 +45,7 @@ impl<'a> JsonSums<'a> {
         }
         let (mut key, mut value) = (None, self.value.is_none().then_some(JsonSum::Integer(1)));
         reader.members(|reader, name| {
+            // Of several members with one name the last one counts, as in Python's dict.
             if name == self.key {
                 key =
                     Some(reader.token().filter(|key| !matches!(key, JsonToken::Object | JsonToken::Array))?);
@@ -115,6 +116,7 @@ fn bytes_of<'b>(key: &'b JsonToken<'_>, integer: &'b mut [u8; 9]) -> Option<&'b 
 impl JsonSum {
     fn plus(self, other: Self) -> Option<Self> {
         match (self, other) {
+            // Python's integers do not overflow, so such a sum is left to it.
             (Self::Integer(one), Self::Integer(other)) => one.checked_add(other).map(Self::Integer),
             _ => Some(Self::Float(self.float() + other.float())),
         }

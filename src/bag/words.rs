@@ -38,6 +38,7 @@ impl WordCounts {
             while marks != 0 {
                 let end = base + marks.trailing_zeros() as usize;
                 marks &= marks - 1;
+                // A mark outside of ASCII may also begin a character that is no space.
                 if let Some(length) = space_length(text, end) {
                     add(start, end);
                     start = end + length;
@@ -60,6 +61,7 @@ impl WordCounts {
 
     /// Returns the words in the order in which they first came, with spaces between them, and how often each comes.
     pub fn into_parts(self) -> (String, Vec<u64>) {
+        // The table has no order, but a word's place in the text says when it first came.
         let mut words: Vec<_> = self.words.into_iter().collect();
         words.sort_unstable_by_key(|word| word.at);
         (self.text, words.into_iter().map(|word| word.count).collect())
@@ -97,6 +99,7 @@ fn marks(block: &[u8]) -> u64 {
         // Eight bytes at a time: the highest bit of each byte says whether that byte is at least so much.
         let words = block.as_chunks().0.iter().map(|bytes| u64::from_le_bytes(*bytes));
         return words.rev().fold(0, |marks, bytes| {
+            // No sum carries into the next byte, because all bytes of ASCII are below 0x80.
             let at_least = |least: u64| bytes + (0x80 - least) * ONES;
             let spaces = (at_least(0x09) & !at_least(0x0e) | at_least(0x1c) & !at_least(0x21)) >> 7 & ONES;
             // The product brings the eight bits together in its highest byte.
@@ -120,6 +123,8 @@ fn space_length(text: &str, at: usize) -> Option<usize> {
 /// Returns up to eight bytes of the word that begins at a place, as a number.
 fn first_bytes(text: &[u8], at: usize, length: usize) -> u64 {
     let length = length.min(8);
+    // One load and a mask avoid a copy of variable length. Only near the end of the text are there too few
+    // bytes for it.
     if let Some(bytes) = text[at..].first_chunk() {
         return u64::from_le_bytes(*bytes) & u64::MAX >> (64 - 8 * length);
     }
@@ -132,6 +137,8 @@ fn hash(word: &str, start: u64) -> u64 {
     if word.len() > 8 {
         return xxh3_64(word.as_bytes());
     }
+    // `start` has the whole word. Folding the product mixes all of its bits into both ends of the hash, which
+    // the table uses.
     let product = u128::from(start ^ 0x9e37_79b9_7f4a_7c15) * 0xa076_1d64_78bd_642f;
     (product >> 64) as u64 ^ product as u64
 }

@@ -50,6 +50,7 @@ fn borrowed(array: &Bound<'_, PyAny>) -> PyResult<Block> {
     let dtype = parsed(&kind);
     let strides = match get("strides")? {
         Some(strides) => strides.extract()?,
+        // The array interface gives no strides for an array in C order.
         None => array::strides(&shape, dtype.size()),
     };
     let owner = Arc::new(Owner(Some(array.clone().unbind())));
@@ -61,12 +62,14 @@ fn borrowed(array: &Bound<'_, PyAny>) -> PyResult<Block> {
 /// Parses a type string of NumPy's: byte order, kind and size.
 fn parsed(kind: &str) -> DType {
     let native = if cfg!(target_endian = "little") { "<|=" } else { ">|=" };
+    // Dates and durations have their unit in brackets after the size, as in `<M8[ns]`.
     let size = |text: &str| text.split('[').next().and_then(|size| size.parse::<u32>().ok()).unwrap_or(0);
     let mut letters = kind.chars();
     match (letters.next(), letters.next()) {
         (Some(order), Some(letter)) => {
             // The size of text is its number of characters, which have four bytes each.
             let bytes = size(letters.as_str()) * if letter == 'U' { 4 } else { 1 };
+            // The engine computes only in the machine's byte order; other elements it can still copy.
             if native.contains(order) { DType::new(letter, bytes) } else { DType::Opaque(bytes) }
         }
         _ => DType::Opaque(0),
@@ -152,6 +155,8 @@ impl ArrayNode {
     /// Returns random numbers: uniform, normal, or integers below a bound.
     #[staticmethod]
     fn random(shape: Vec<usize>, law: &str, bound: u64, seed: u64, draw: u64) -> Self {
+        // Each draw from a seed gets a stream of its own, so that two arrays of one generator are
+        // independent.
         let mut seeds = Random::new(Random::new(seed).nth(draw));
         Self(ExpressionNode::random(shape, law_of(law, bound), seeds.split()))
     }
@@ -277,6 +282,7 @@ fn typestr(dtype: DType) -> String {
         DType::F32 | DType::F64 => 'f',
         DType::Opaque(size) => return format!("|V{size}"),
     };
+    // NumPy writes `|` where the byte order has no meaning.
     let order = match (dtype.size(), cfg!(target_endian = "little")) {
         (1, _) => '|',
         (_, true) => '<',
@@ -384,6 +390,7 @@ struct PyWatch {
 impl ComputeObserver for PyWatch {
     fn on_progress(&self, share: f64) -> Result<(), FunctionFailure> {
         let looked = Python::attach(|py| -> PyResult<()> {
+            // The thread is detached while it computes, so Python handles Ctrl-C only here.
             py.check_signals()?;
             let Some(progress) = &self.progress else { return Ok(()) };
             let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
@@ -391,6 +398,7 @@ impl ComputeObserver for PyWatch {
                 return Ok(());
             }
             *told = Instant::now();
+            // No lock may be held while Python code runs.
             drop(told);
             progress.call1(py, (share,)).map(drop)
         });
@@ -401,6 +409,7 @@ impl ComputeObserver for PyWatch {
 fn raised(error: ComputeError) -> PyErr {
     match error {
         ComputeError::Failed(failure) => match failure.downcast::<PyErr>() {
+            // An exception of a user's function or of a signal reaches the caller as it was raised.
             Ok(error) => *error,
             Err(other) => errors::internal(&other.to_string()),
         },
@@ -442,6 +451,7 @@ pub(super) fn array_compute(
 #[shielded]
 #[pyfunction]
 pub(super) fn array_wait(py: Python<'_>) -> PyResult<()> {
+    // The functions need the interpreter to end, so this waits detached, and briefly, so that Ctrl-C works.
     while !py.detach(|| array::wait_for_functions(Duration::from_millis(50))) {
         py.check_signals()?;
     }

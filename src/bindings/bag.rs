@@ -72,6 +72,7 @@ pub(super) fn bag_json<'py>(
             None => values.value(&mut reader),
             Some(keys) => values.items(&mut reader, keys),
         };
+        // Anything after the value is an error, which Python has to raise with its own message.
         if let Some(value) = found.filter(|_| reader.is_at_end()) {
             rows.append(value)?;
         } else {
@@ -164,6 +165,7 @@ impl<'a, 'py> JsonValues<'a, 'py> {
         }
         let mut found: SmallVec<[Option<Bound<'py, PyAny>>; 4]> = smallvec![None; keys.len()];
         reader.members(|reader, name| {
+            // The caller may ask for the same key several times.
             let mut places = (0..keys.len()).filter(|place| keys[*place] == name);
             let Some(first) = places.next() else { return reader.skip() };
             let value = self.value(reader)?;
@@ -176,6 +178,7 @@ impl<'a, 'py> JsonValues<'a, 'py> {
         if found.iter().any(Option::is_none) {
             return None;
         }
+        // A single key gives the item itself, as `operator.itemgetter` does.
         if let [value] = &mut found[..] {
             return value.take();
         }
@@ -184,6 +187,8 @@ impl<'a, 'py> JsonValues<'a, 'py> {
 
     fn name(&mut self, name: Cow<'a, str>) -> Bound<'py, PyString> {
         let count = self.names.len();
+        // The search begins after the last name, where it mostly ends at once. A shared string also has its
+        // hash computed already.
         let mut places = (self.next..count).chain(0..self.next);
         let Some(place) = places.find(|place| self.names[*place].0 == name) else {
             let text = PyString::new(self.py, &name);
@@ -211,6 +216,8 @@ pub(super) fn bag_sums(
     for pair in pairs.try_iter()? {
         let (key, value) = unpacked(&pair?)?;
         let total = totals.get_item(&key)?;
+        // Adding an int to 0 changes nothing. Other values may change or fail as in Python's `sum`: 0 + True
+        // is 1.
         if total.is_none() && (!from_zero || value.is_exact_instance_of::<PyInt>()) {
             totals.set_item(key, value)?;
         } else {
@@ -239,6 +246,7 @@ pub(super) fn bag_packed<'py>(pairs: &Bound<'py, PyAny>) -> PyResult<Bound<'py, 
     let (mut encoded, mut decoder) = (Vec::new(), nested::Decoder::default());
     for pair in pairs.try_iter()? {
         let (key, value) = unpacked(&pair?)?;
+        // A dict finds the keys, so that they are compared by Python's own rules.
         let place = if let Some(place) = places.get_item(&key)? {
             place.extract()?
         } else {
@@ -247,6 +255,7 @@ pub(super) fn bag_packed<'py>(pairs: &Bound<'py, PyAny>) -> PyResult<Bound<'py, 
             groups.len() - 1
         };
         let values = &mut groups[place].1;
+        // A value is encoded apart from the others, because an encoding that fails may leave a part behind.
         encoded.clear();
         match values {
             PackedValues::Objects(objects) => objects.append(value)?,
@@ -261,6 +270,7 @@ pub(super) fn bag_packed<'py>(pairs: &Bound<'py, PyAny>) -> PyResult<Bound<'py, 
             }
         }
     }
+    // The same dict becomes the result: replacing its values keeps the order in which the keys first came.
     for (key, values) in groups {
         match values {
             PackedValues::Encoded(bytes) => places.set_item(key, PyBytes::new(py, &bytes))?,
@@ -286,6 +296,7 @@ pub(super) fn bag_unpacked<'py>(parts: &Bound<'py, PyList>) -> PyResult<Bound<'p
 
 /// Unpacks a pair as Python does, whatever its type.
 fn unpacked<'py>(pair: &Bound<'py, PyAny>) -> PyResult<(Bound<'py, PyAny>, Bound<'py, PyAny>)> {
+    // Only an exact tuple is read directly: a subclass may iterate in its own way.
     if let Ok(pair) = pair.cast_exact::<PyTuple>()
         && pair.len() == 2
     {

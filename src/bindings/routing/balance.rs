@@ -124,6 +124,8 @@ impl Hasher for AddressHasher {
         }
     }
     fn write_usize(&mut self, address: usize) {
+        // The low bits of the product are as empty as those of the address, but the table uses them. The
+        // rotation brings better ones there.
         self.0 = (self.0 ^ address as u64).wrapping_mul(GOLDEN).rotate_right(20);
     }
 }
@@ -175,6 +177,7 @@ impl PyBalancer {
         if let Some(ring) = ring {
             let (ring, nodes) = ring.get().parts(py)?;
             let wraps = ring.wraps();
+            // No node has a slot yet: Python inserts the backends, and then calls `_place`.
             let policy = RingBackends { ring, slots: vec![NOWHERE; nodes.len()] }.policy();
             return Self::lowest(py, policy, clock, Some(wraps));
         }
@@ -230,6 +233,7 @@ impl PyBalancer {
         {
             return Ok(backend);
         }
+        // Both may run Python code, so they come before the lock is taken.
         let now = self.now(py)?;
         let exclude = self.shared.slots_of(exclude)?;
         self.choose(py, BackendRequest { now, key, exclude: &exclude }, |_, _| ())
@@ -282,6 +286,7 @@ impl PyBalancer {
     fn insert(&self, py: Python<'_>, backend: &Bound<'_, PyAny>, weight: f64, first: bool) -> PyResult<()> {
         let shared = &self.shared;
         let now = shared.now(py)?;
+        // A removed backend stays in `slots` until it is purged, and would count as present.
         let _changing = shared.changing(py)?;
         shared.purge(py)?;
         let slots = shared.slots.bind(py);
@@ -420,6 +425,8 @@ impl PyBalancer {
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
+        // The collector must meet each reference only once, so a layer leaves the shared ones to the lowest
+        // balancer.
         if let Some(below) = &self.below {
             return visit.call(below);
         }
@@ -446,6 +453,7 @@ impl PyBalancer {
         if self.below.is_some() {
             return;
         }
+        // The backends are dropped after the lock is released, because that may run Python code.
         let backends = self.shared.inner.try_lock().map(|mut inner| std::mem::take(&mut inner.backends));
         drop(self.shared.fast.swap(None));
         drop(backends);
@@ -547,6 +555,8 @@ impl PyBalancer {
         let by_identity =
             |inner: &mut BalancerTable| inner.identities.find(backend.as_ptr()).map(|slot| done(inner, slot));
         if shared.reporting(py, by_identity)?.is_none() {
+            // The object is only equal to a backend. The lock keeps its slot from being reused between the
+            // lookup and the count.
             let changing = shared.changing(py)?;
             let slot = shared.slot(py, backend)?;
             guard::attached(py, &shared.inner, |inner| done(inner, slot))?;
@@ -568,6 +578,8 @@ impl PyBalancer {
         let version = shared.version.load(Ordering::SeqCst);
         let fast = shared.fast.load();
         let Some(fast) = &*fast else { return Ok(false) };
+        // A draining backend is not in the snapshot, so the end of its request takes the lock, where it can
+        // be removed.
         let Some(slot) = fast.identities.find(backend.as_ptr()) else { return Ok(false) };
         let Some((_, counters)) = &fast.members[slot as usize] else { return Ok(false) };
         counters.end(outcome);
@@ -646,6 +658,7 @@ impl SharedBalancer {
             let events = inner.balancer.take_events();
             events.into_iter().map(|event| inner.name(py, event)).collect::<Vec<_>>()
         })?;
+        // The events have their backends by now, so these can be named even if they are purged here.
         self.purge(py)?;
         for (event, backend) in events {
             let name =
@@ -666,6 +679,7 @@ impl SharedBalancer {
         self.alone(|inner| match inner.balancer.pick(request, view) {
             Ok(slot) => {
                 let address = inner.addresses[slot as usize].clone();
+                // The pick has counted a request that will never be sent. It ends without a failure.
                 if address.is_none() {
                     inner.balancer.done(request.now, slot, RequestOutcome::Abandoned(Duration::ZERO), view);
                 }
@@ -719,6 +733,7 @@ impl SharedBalancer {
 
     /// Releases the objects of removed backends. Only after this may their slots be reused.
     fn purge(&self, py: Python<'_>) -> PyResult<()> {
+        // Mostly there is nothing to release, and then the slower Python lock is not taken.
         if !guard::attached(py, &self.inner, |inner| inner.balancer.has_gone())? {
             return Ok(());
         }
@@ -733,6 +748,7 @@ impl SharedBalancer {
             inner.identities = Identities::of(inner.backends.iter().map(Option::as_ref));
             gone
         })?;
+        // Outside the lock of the table, because this calls the backend's `__hash__` and `__eq__`.
         for backend in gone {
             self.slots.bind(py).del_item(backend)?;
         }
@@ -762,9 +778,12 @@ impl SharedBalancer {
     #[inline]
     fn pick_without_lock(&self, py: Python<'_>, key: Option<RingKey<'_>>) -> PyResult<Option<Py<PyAny>>> {
         loop {
+            // The version is read before the snapshot, so a change that this snapshot lacks shows in the
+            // version below.
             let version = self.version.load(Ordering::SeqCst);
             let fast = self.fast.load();
             let Some(fast) = &*fast else { return Ok(None) };
+            // The path with the lock collects the reasons for the error.
             if fast.active.is_empty() {
                 return Ok(None);
             }
@@ -920,6 +939,8 @@ impl PyLease {
         let py = balancer.py();
         let this = balancer.get();
         let now = this.shared.now(py)?;
+        // No thread watches the time-outs. Expired leases end here, before their load could affect the
+        // choice.
         guard::attached(py, &this.shared.inner, |inner| inner.balancer.expire(now, &this.view))?;
         let exclude = this.shared.slots_of(exclude)?;
         let until = timeout.map_or(Instant::NEVER, |timeout| now + seconds(timeout));

@@ -135,6 +135,7 @@ impl PyRing {
     /// True
     fn get(&self, py: Python<'_>, key: &Bound<'_, PyAny>) -> PyResult<Py<PyAny>> {
         let mut kept = None;
+        // `load` borrows the snapshot without changing its reference count, for which threads would contend.
         let snapshot = self.snapshot.load();
         let key = read_key(key.as_borrowed(), self.wraps, &mut kept)?;
         let Some(ring) = &snapshot.ring else {
@@ -259,6 +260,7 @@ impl PyRing {
         py: Python<'py>,
         keys: &Bound<'py, PyAny>,
     ) -> PyResult<Bound<'py, PyAny>> {
+        // First, so that a missing NumPy is reported before a large batch is looked up.
         let numpy = py.import("numpy").map_err(|cause| without_numpy(py, cause))?;
         let (owners, _) = self.batch(py, keys)?;
         let positions: Vec<isize> = owners.into_iter().map(|owner| owner as isize).collect();
@@ -298,6 +300,7 @@ impl PyRing {
 
     /// Return the share of the keys that belong to a node of a different name in `other`.
     fn _moved(&self, py: Python<'_>, other: &Bound<'_, Self>) -> PyResult<f64> {
+        // One after the other, so that no thread holds the locks of two rings.
         let ((mine, _), (theirs, _)) = (self.current(py)?, other.get().current(py)?);
         Ok(py.detach(|| mine.moved(&*theirs).unwrap_or_else(|| moved(&*mine, &*theirs))))
     }
@@ -332,6 +335,7 @@ impl PyRing {
     }
 
     fn __clear__(&self) {
+        // A finalizer may still use a cleared ring, so it becomes a valid ring without nodes.
         let empty = Jump::new(Vec::new()).expect("no node to refuse");
         self.snapshot.store(Arc::new(RingSnapshot { nodes: Vec::new(), ring: Some(Arc::new(empty)) }));
     }
@@ -371,11 +375,13 @@ impl PyRing {
     ) -> PyResult<R> {
         guard::attached(py, &self.bounded, |bounded| {
             let bounded = bounded.as_mut().expect("only BoundedLoad asks for the lock to read");
+            // The snapshot is loaded under the lock, because a change swaps both together.
             body(bounded, self.snapshot.load_full())
         })
     }
 
     fn batch(&self, py: Python<'_>, keys: &Bound<'_, PyAny>) -> PyResult<(Vec<u32>, Arc<RingSnapshot>)> {
+        // Reading keys may run Python code that changes the ring, so the snapshot is taken afterwards.
         let batch = KeyBatch::read(keys, self.wraps)?;
         let keys = batch.keys();
         let mut owners = vec![0; keys.len()];
@@ -417,6 +423,7 @@ impl PyRing {
             // because that may free Python objects and so run Python code.
             let mut spare = Some(Arc::new(RingSnapshot { nodes, ring }));
             let swapped = guard::attached(py, &self.bounded, |held| {
+                // `current` keeps the old snapshot alive, so no new one can have its address.
                 if !Arc::ptr_eq(&self.snapshot.load(), &current) {
                     return false;
                 }
@@ -505,8 +512,10 @@ fn build(
 
 fn owners_in_parallel(ring: &dyn Ring, keys: &[RingKey<'_>], owners: &mut [u32]) {
     let threads = if keys.len() < PARALLEL_MIN { 1 } else { threads() };
+    // `chunks` panics for a length of 0, which an empty batch would give.
     let share = keys.len().div_ceil(threads).max(1);
     let mut shares = keys.chunks(share).zip(owners.chunks_mut(share));
+    // The calling thread takes a share itself, so a small batch starts no thread.
     let first = shares.next();
     #[expect(
         clippy::disallowed_methods,
@@ -578,6 +587,7 @@ impl<'py> KeyBatch<'py> {
             list.iter().try_for_each(|item| batch.add(item, wraps))?;
             return Ok(batch);
         }
+        // A text is iterable too, and would silently become one key for each character.
         if keys.is_instance_of::<PyString>() || keys.is_instance_of::<PyBytes>() {
             let kind = keys.get_type().name()?;
             return Err(PyTypeError::new_err(format!(
@@ -607,6 +617,7 @@ impl<'py> KeyBatch<'py> {
         let Self { mut keys, full, open, mut spare, .. } = self;
         keys.clear();
         keys.shrink_to(MEMORY_KEYS_MAX);
+        // Only buffers of the usual size are kept, so that their number bounds the memory.
         let used = full.into_iter().chain([open]).filter(|texts| texts.capacity() == TEXTS);
         spare.extend(used.map(|mut texts| {
             texts.clear();
@@ -676,6 +687,7 @@ impl<'py> KeyBatch<'py> {
         if format.to_bytes() == b"c" {
             return Ok(false); // single bytes, which Python reads as `bytes` of length 1
         }
+        // Elements in another byte order are left to `tolist`, which converts them.
         let foreign: &[u8] = if cfg!(target_endian = "little") { b">!" } else { b"<" };
         if format.to_bytes().first().is_some_and(|order| foreign.contains(order)) {
             return Ok(false);
@@ -700,6 +712,8 @@ impl<'py> KeyBatch<'py> {
         let format = buffer.format().to_bytes();
         let (&unit, digits) = format.split_last()?;
         let digits = if let [b'<' | b'>' | b'=' | b'@', digits @ ..] = digits { digits } else { digits };
+        // In a buffer's format, `s` stands for bytes and `w` for code points of four bytes, each after their
+        // count.
         if !digits.iter().all(u8::is_ascii_digit) || (unit != b'w' && unit != b's') {
             return None;
         }
@@ -714,6 +728,7 @@ impl<'py> KeyBatch<'py> {
             } else {
                 let points = element[..length_without_padding(element, 4)].chunks_exact(4);
                 let points = points.map(|point| u32::from_ne_bytes([point[0], point[1], point[2], point[3]]));
+                // ASCII is its own UTF-8, so such a text needs no encoding.
                 if points.clone().fold(0, |all, point| all | point) < 0x80 {
                     text.extend(points.map(|point| point as u8));
                 } else {
@@ -788,9 +803,12 @@ fn read_integer<'a, 'py>(
         return Ok(RingKey::Integer(small));
     }
     if wraps {
+        // Python's `&` treats a negative number as two's complement, so this is the remainder modulo 2^64.
         let low: u64 = integer.call_method1("__and__", (u64::MAX,))?.extract()?;
         return Ok(RingKey::Integer(low as i64));
     }
+    // `int.__repr__` gives the digits also for a subclass that prints itself differently, such as an
+    // `IntEnum`.
     let digits = kept.insert(integer.py().get_type::<PyInt>().call_method1("__repr__", (integer,))?);
     utf8(digits.as_ptr(), digits.py()).map(RingKey::Text)
 }

@@ -16,11 +16,13 @@ impl Alias {
     pub fn new(weights: &[f64]) -> Self {
         let count = weights.len() as f64;
         let total: f64 = weights.iter().sum();
+        // The heights have the average 1, so all columns can be filled exactly.
         let mut height: Vec<f64> = weights.iter().map(|weight| weight * count / total).collect();
         let mut columns: Vec<(f64, u32)> = (0..weights.len()).map(|column| (1.0, column as u32)).collect();
         let (mut low, mut high): (Vec<usize>, Vec<usize>) =
             (0..weights.len()).partition(|&column| height[column] < 1.0);
         while let (Some(short), Some(&tall)) = (low.pop(), high.last()) {
+            // A tall column fills up a short one, and may become short itself by that.
             columns[short] = (height[short], tall as u32);
             height[tall] -= 1.0 - height[short];
             if height[tall] < 1.0 {

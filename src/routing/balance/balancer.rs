@@ -138,6 +138,7 @@ impl RequestCounters {
         }
         self.ends.fetch_add(1, Ordering::SeqCst);
         if matches!(outcome, RequestOutcome::Failed(_)) {
+            // `Relaxed` is enough, because only statistics read this counter.
             self.failures.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -155,6 +156,8 @@ impl RequestCounters {
     /// Returns the number of requests that have not ended. It never falls below zero, even if `done` is called without
     /// `pick`.
     pub fn in_flight(&self) -> u64 {
+        // `ends` is read first: a request that begins and ends between the two loads then counts as open, and
+        // never hides another one.
         let ends = self.ends.load(Ordering::SeqCst);
         self.picks.load(Ordering::SeqCst).saturating_sub(ends)
     }
@@ -336,6 +339,7 @@ impl Balancer {
     /// Chooses a backend for `request`. The caller must call [`Balancer::done`] once when the request has ended.
     #[inline]
     pub fn pick(&mut self, request: BackendRequest<'_>, view: &LayerView) -> Result<BackendIndex, NoBackend> {
+        // Without layers and exclusions the list is not copied, so a pick can take constant time.
         let candidates = if view.is_bare() && request.exclude.is_empty() {
             &self.active
         } else {
@@ -356,17 +360,21 @@ impl Balancer {
     /// Records the end of a request that was picked for `slot`.
     #[inline]
     pub fn done(&mut self, now: Instant, slot: BackendIndex, outcome: RequestOutcome, view: &LayerView) {
+        // The backend may have been removed at once, while this request was open.
         let Some(backend) = self.backends.get(slot as usize).and_then(Option::as_ref) else { return };
         backend.counters.end(outcome);
         let draining = backend.draining;
         self.policy.done(now, slot, outcome);
         if !view.healthy.is_empty() {
             let now = self.advance(now);
+            // The limit on ejections is a share of the trusted backends, since only those can take over
+            // requests.
             self.admit_trusted(view);
             for &layer in &view.healthy {
                 self.healthy[layer].done(now, slot, outcome, &self.candidates, &mut self.events);
             }
         }
+        // Last, because removing the backend clears the state that the calls above update.
         if draining {
             self.remove_if_drained(slot);
         }
@@ -388,6 +396,7 @@ impl Balancer {
         outcome: impl FnOnce(Duration) -> RequestOutcome,
         view: &LayerView,
     ) -> bool {
+        // Ids are never reused, so closing a lease again cannot end another request.
         let Some(lease) = self.leases.remove(&id) else { return false };
         self.expiries.remove(&(lease.until, id));
         self.done(now, lease.slot, outcome(now - lease.began), view);

@@ -64,6 +64,8 @@ fn first_candidate(
             // These were all nodes of the ring, and no candidate is among them, so any candidate will do.
             return candidates.first().copied();
         }
+        // Each round begins again at the owner. Growing by a factor keeps the total work close to that of the
+        // last round.
         count *= 4;
     }
 }
@@ -101,6 +103,7 @@ impl BoundedHashed {
 impl Policy for BoundedHashed {
     fn pick(&mut self, request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
         let slot = first_candidate((&self.ring, request.key?), &self.slots, candidates)?;
+        // Not `acquire`: the node that takes the request may differ from the one that the ring would choose.
         if let Some(position) = self.position(slot) {
             self.ring.charge(position);
         }
@@ -115,6 +118,7 @@ impl Policy for BoundedHashed {
 
     fn place(&mut self, places: RingBackends) {
         let Some(ring) = places.bounded() else { return };
+        // Open requests carry over by slot, because positions change with the ring.
         let load = |slot: BackendIndex| match self.position(slot) {
             Some(before) if slot != NOWHERE => self.ring.loads()[before as usize],
             _ => 0,

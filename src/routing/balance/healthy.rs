@@ -207,7 +207,9 @@ impl Healthy {
     fn readmit(&mut self, now: Instant, slot: BackendIndex, events: &mut Vec<BalancerEvent>) {
         let health = cell(&mut self.health, slot);
         let Some(ejection) = health.ejected.take_if(|ejection| ejection.until <= now) else { return };
+        // The warm-up counts from the end of the ejection, however late a call notices it.
         health.returned = Some(ejection.until);
+        // Otherwise the failures that caused this ejection would cause the next one at the first error.
         health.failures_in_a_row = 0;
         health.window = Window::default();
         events.push(BalancerEvent::Returned { slot });
@@ -223,6 +225,7 @@ impl Healthy {
         if warm == 0 {
             return; // all candidates are warming up, so no warm backend could take their requests
         }
+        // The generator is copied, because the closure borrows all of `self`.
         let mut random = self.random.clone();
         candidates.retain(|&slot| self.warmth(now, slot).is_none_or(|warmth| random.unit() < warmth));
         self.random = random;
@@ -257,10 +260,12 @@ impl Healthy {
         backends: &[BackendIndex],
         events: &mut Vec<BalancerEvent>,
     ) {
+        // Ejections end only when a call notices it. Those that are over must not count against the limit.
         for &other in backends {
             self.readmit(now, other, events);
         }
         let ejected = backends.iter().filter(|&&other| self.ejected(other).is_some()).count();
+        // The small addend keeps a product such as 0.29 · 100 from being rounded down to 28.
         let limit = ((self.settings.ejected_max * backends.len() as f64 + 1e-9).floor() as usize).max(1);
         if ejected >= limit {
             // Report this only once until the backend succeeds again: an outage would flood the log.

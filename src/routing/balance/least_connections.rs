@@ -49,6 +49,7 @@ impl OpenRequestCounts {
     pub(super) fn forget(&mut self, slot: BackendIndex) {
         *cell(&mut self.open, slot) = Open::default();
         *cell(&mut self.after_next, slot) = 0.0;
+        // Otherwise these failures would expire later, and lower the load of the next backend in this slot.
         self.held.retain(|&(_, held)| held != slot);
     }
 
@@ -136,6 +137,8 @@ impl Policy for LeastConnections {
 
     fn pick(&mut self, _request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
         self.load.begin(candidates.len());
+        // The search begins after the last choice, and only a lower load replaces a find, so ties are
+        // resolved in turn.
         let first = if self.turn < candidates.len() { self.turn } else { 0 };
         let (mut least, mut chosen) = (f64::INFINITY, 0);
         // Two plain loops are faster than a modulo operation for each candidate.

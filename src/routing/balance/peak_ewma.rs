@@ -46,6 +46,7 @@ impl PeakEwma {
     /// Returns the weight that an observation of weight 1 has after `age`.
     #[inline]
     fn rest(&self, age: Duration) -> f64 {
+        // `libm::exp` gives the same result on every platform, so a seed gives the same choices.
         libm::exp(-age.as_secs_f64() / self.decay)
     }
 
@@ -54,6 +55,7 @@ impl PeakEwma {
         let expectation = &self.slots[slot as usize];
         let open = f64::from(expectation.open);
         match expectation.latency {
+            // The expectation also decays without answers, so a backend that was slow once is tried again.
             Some(latency) => {
                 latency * self.rest(now - expectation.stamp) * (open + 1.0) * expectation.inverse_weight
             }
@@ -68,6 +70,8 @@ impl PeakEwma {
         let age = now - self.slots[slot as usize].stamp;
         let rest = self.rest(age);
         let expectation = &mut self.slots[slot as usize];
+        // A slower answer replaces the average at once; a faster one counts the more, the older the average
+        // is.
         expectation.latency = Some(match expectation.latency {
             Some(latency) if seconds < latency => latency * rest + seconds * (1.0 - rest),
             _ => seconds,

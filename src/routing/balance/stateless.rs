@@ -120,6 +120,7 @@ impl WeightedRandom {
                 return Some(slot);
             }
         }
+        // Rounding errors may leave a tiny rest after the last candidate.
         candidates.last().copied()
     }
 }
@@ -141,6 +142,7 @@ impl Stateless for WeightedRandom {
         for _ in 0..4 {
             let column = self.table.draw(self.draws.word(), self.draws.word())?;
             let slot = self.members[column];
+            // Candidates are always members, so equal numbers make the linear search unnecessary.
             if candidates.len() == self.members.len() || candidates.contains(&slot) {
                 return Some(slot);
             }

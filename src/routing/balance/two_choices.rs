@@ -32,6 +32,7 @@ pub(super) fn pair(random: &mut Random, candidates: &[BackendIndex]) -> (Backend
     // Both draws use the same random word, because its two halves are independent.
     let word = random.word();
     let first = ((word >> 32) * count) >> 32;
+    // An offset of 1 to count - 1 gives each other candidate the same chance, without a second try.
     let second =
         if count > 1 { (first + 1 + (((word & 0xffff_ffff) * (count - 1)) >> 32)) % count } else { first };
     (candidates[first as usize], candidates[second as usize])

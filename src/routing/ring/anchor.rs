@@ -39,6 +39,8 @@ impl Anchor {
     /// Returns a ring of these nodes, in this order, with room for `capacity` nodes.
     pub fn new(nodes: Vec<RingNode>, capacity: usize) -> Result<Self, RingError> {
         check_capacity(capacity)?;
+        // The spare buckets count as removed from the highest down, so that new nodes get them in ascending
+        // order.
         let removed: Vec<u32> = (nodes.len() as u32..capacity as u32).rev().collect();
         let buckets = (0..nodes.len() as u32).collect();
         Self::restore(nodes, capacity, &removed, buckets)
@@ -58,6 +60,7 @@ impl Anchor {
         }
         admit_all(&nodes)?;
         nodes.iter().try_for_each(|node| refuse_weight("Anchor", node))?;
+        // The state may come from a pickle, and lookups use its buckets as indices without a further check.
         let mut all: Vec<u32> = removed.iter().chain(&buckets).copied().collect();
         all.sort_unstable();
         if buckets.len() != nodes.len() || !all.into_iter().eq(0..capacity as u32) {
@@ -67,6 +70,7 @@ impl Anchor {
         for (&bucket, position) in buckets.iter().zip(0..) {
             positions[bucket as usize] = position;
         }
+        // An addition undoes a removal exactly, so replaying the removals that remain gives the same arrays.
         let mut history = Buckets::new(capacity);
         for &bucket in removed {
             history.remove(bucket);
@@ -174,6 +178,7 @@ impl Ring for Anchor {
     fn insert(&mut self, node: RingNode) -> Result<(), RingError> {
         admit(&self.nodes, &node)?;
         refuse_weight("Anchor", &node)?;
+        // This is the last step that can fail, and it changes nothing if it does.
         let bucket = self.history.add().ok_or(RingError::Full { capacity: self.capacity() })?;
         self.positions[bucket as usize] = self.nodes.len() as u32;
         self.buckets.push(bucket);
@@ -185,6 +190,7 @@ impl Ring for Anchor {
         let at = position(&self.nodes, name)?;
         self.nodes.remove(at);
         self.history.remove(self.buckets.remove(at));
+        // Later nodes move up by one position, but keep their buckets, and so their keys.
         for &bucket in &self.buckets[at..] {
             self.positions[bucket as usize] -= 1;
         }

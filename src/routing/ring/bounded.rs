@@ -142,6 +142,8 @@ impl Ring for BoundedLoad {
     fn several(&self, key: RingKey<'_>, count: usize) -> Vec<u32> {
         let allowed = self.allowance();
         let with_room = self.ring.walk(key).filter(|&owner| self.has_room(owner, allowed));
+        // The second round adds only full nodes, as all others are seen by then. It is rarely needed, so the
+        // key is hashed for it lazily.
         let all = iter::once_with(|| self.ring.walk(key)).flatten();
         first_distinct(with_room.chain(all), self.nodes().len(), count)
     }

@@ -34,6 +34,7 @@ impl ConsistentHash {
         }
         admit_all(&nodes)?;
         let mut ring = Self { nodes: Vec::new(), points: Points::default(), replicas, hash };
+        // This comes before any point is allocated: a large weight could exhaust the memory.
         ring.check_size(&nodes)?;
         let placed = nodes.iter().zip(0..).flat_map(|(node, owner)| ring.place(node, owner)).collect();
         ring.points = Points::new(placed, &nodes);
@@ -54,12 +55,15 @@ impl ConsistentHash {
     }
 
     fn points_of(&self, node: &RingNode) -> f64 {
+        // Ties go to the even number, as with Python's `round`, in terms of which the count is documented.
         (f64::from(self.replicas) * node.weight).round_ties_even().max(1.0)
     }
 
     fn place(&self, node: &RingNode, owner: u32) -> Vec<Placed> {
         let count = self.points_of(node) as usize;
         let mut digits = itoa::Buffer::new();
+        // All texts share one buffer, so that they are hashed as a batch without an allocation for each
+        // point.
         let mut text = Vec::with_capacity(count * (node.name.len() + 4));
         let ends: Vec<usize> = (0..count)
             .map(|i| {
@@ -131,6 +135,7 @@ impl Ring for ConsistentHash {
         admit(&self.nodes, &node)?;
         self.check_size(self.nodes.iter().chain([&node]))?;
         let placed = self.place(&node, self.nodes.len() as u32);
+        // The node comes first, because equal points are ordered by the names of their owners.
         self.nodes.push(node);
         self.points = self.points.with(placed, &self.nodes);
         Ok(())

@@ -132,6 +132,7 @@ impl Ring for Ketama {
 
     fn insert(&mut self, node: RingNode) -> Result<(), RingError> {
         admit(&self.nodes, &node)?;
+        // A new ring is built from a copy, so that an error leaves this one unchanged.
         *self = Self::new(self.nodes.iter().cloned().chain([node]).collect(), self.variant)?;
         Ok(())
     }

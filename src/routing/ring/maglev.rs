@@ -72,7 +72,9 @@ fn populate(nodes: &[RingNode], size: usize) -> Vec<u32> {
         NodeTurn {
             owner,
             slot: (hash(1) as u64 % size as u64) as usize,
+            // Any skip from 1 to size - 1 visits every slot, because the size is a prime.
             skip: (hash(2) as u64 % (size as u64 - 1)) as usize + 1,
+            // The heaviest node takes a slot in every round, so there are at most `size` rounds.
             weight: node.weight / heaviest,
             due: 0.0,
         }
@@ -102,6 +104,7 @@ fn populate(nodes: &[RingNode], size: usize) -> Vec<u32> {
 }
 
 const fn step(slot: usize, skip: usize, size: usize) -> usize {
+    // Both are below `size`, so a subtraction replaces the division.
     let next = slot + skip;
     if next >= size { next - size } else { next }
 }
@@ -148,6 +151,7 @@ impl Ring for Maglev {
     /// Compares two tables of the same size, slot by slot.
     fn moved(&self, other: &dyn Ring) -> Option<f64> {
         let other = downcast::<Self>(other).filter(|other| other.size == self.size)?;
+        // The sizes are equal, so exactly one of the rings has no nodes.
         if self.table.len() != other.table.len() {
             return Some(1.0);
         }

@@ -43,6 +43,8 @@ pub fn digest(text: &[u8]) -> Md5Digest {
         state = one(state, &words(block.try_into().expect("a chunk of 64 bytes")));
     }
     let rest = blocks.remainder();
+    // The padding is a one bit, zeros, and the length in bits (RFC 1321, sections 3.1 and 3.2). It may need a
+    // second block.
     let mut tail = [0u8; 128];
     tail[..rest.len()].copy_from_slice(rest);
     tail[rest.len()] = 0x80;
@@ -89,6 +91,7 @@ pub fn halves([a, b, c, d]: Md5Digest) -> (u64, u64) {
 }
 
 fn digest_lanes(keys: &[RingKey<'_>], out: &mut [Md5Digest]) {
+    // The blocks are transposed: each row has the same word of all keys, and so fills vector registers.
     let mut message = [[0u32; LANES]; 16];
     for (lane, &key) in keys.iter().enumerate() {
         key.with_text(|text| {
@@ -103,6 +106,7 @@ fn digest_lanes(keys: &[RingKey<'_>], out: &mut [Md5Digest]) {
     let state = compress(&message);
     for (lane, (&key, out)) in keys.iter().zip(out).enumerate() {
         *out = match key {
+            // The lane of a long text was left empty. An integer has at most 20 characters, and always fits.
             RingKey::Text(text) if text.len() > SINGLE_BLOCK_MAX => digest(text),
             _ => std::array::from_fn(|word| state[word][lane]),
         };
@@ -113,6 +117,7 @@ fn padded(text: &[u8]) -> [u8; 64] {
     let mut block = [0u8; 64];
     block[..text.len()].copy_from_slice(text);
     block[text.len()] = 0x80;
+    // At most 440 bits, so two of the length's eight bytes are enough.
     block[56] = (text.len() * 8) as u8;
     block[57] = ((text.len() * 8) >> 8) as u8;
     block
@@ -164,6 +169,7 @@ fn steps<const N: usize>(start: [[u32; N]; 4], message: &[[u32; N]; 16]) -> [[u3
                 let mut next = [0u32; N];
                 for lane in 0..N {
                     let (b, c, d) = (b[lane], c[lane], d[lane]);
+                    // The RFC's functions F, G, H and I; the first two in a form with one operation fewer.
                     let chosen = match round {
                         0 => d ^ (b & (c ^ d)),
                         1 => c ^ (d & (b ^ c)),

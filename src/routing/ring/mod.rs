@@ -279,8 +279,10 @@ pub fn moved(ring: &dyn Ring, other: &dyn Ring) -> f64 {
     if ring.nodes().is_empty() || other.nodes().is_empty() {
         return if ring.nodes().len() == other.nodes().len() { 0.0 } else { 1.0 };
     }
+    // A fixed seed gives the same answer for the same two rings every time.
     let mut random = Random::new(0);
     let keys: Vec<RingKey<'_>> = (0..SAMPLE).map(|_| RingKey::Integer(random.word() as i64)).collect();
+    // Owners are compared by name, because a node may have different positions in the two rings.
     let names = |ring: &dyn Ring| {
         let mut owners = vec![0; SAMPLE];
         ring.owners(&keys, &mut owners);
@@ -313,6 +315,7 @@ fn admit(nodes: &[RingNode], node: &RingNode) -> Result<(), RingError> {
 /// Checks the weights of all nodes of a new ring, and that their names differ.
 fn admit_all(nodes: &[RingNode]) -> Result<(), RingError> {
     nodes.iter().try_for_each(check_weight)?;
+    // Sorting finds duplicates in O(n log n); `admit` for each node would take O(n²).
     let sorted = by_name(nodes);
     sorted.windows(2).try_for_each(|pair| {
         let (one, other) = (&nodes[pair[0] as usize].name, &nodes[pair[1] as usize].name);

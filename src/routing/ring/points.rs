@@ -56,6 +56,8 @@ impl Points {
         let Some(first) = placed.first() else { return Self::default() };
         let end = Placed { high: u64::MAX, low: u64::MAX, owner: first.owner };
         let points = || placed.iter().chain([&end]);
+        // The index has two to four entries for each point, so most entries have no point to skip. The bound
+        // keeps it within 64 MiB.
         let bits = (placed.len().ilog2() + 2).min(24);
         let mut circle = Self {
             sorted: points().map(|&Placed { high, owner, .. }| Point { high, owner }).collect(),
@@ -87,6 +89,7 @@ impl Points {
     #[inline]
     fn search(&self, high: u64, low: u64) -> usize {
         let mut at = self.index[(high >> self.shift) as usize] as usize;
+        // No hash is greater than that of the extra last point, so both loops end.
         while self.sorted[at].high < high {
             at += 1;
         }
@@ -109,6 +112,7 @@ impl Points {
     /// Returns the share of the circle that each of `nodes` nodes owns. A point owns the arc that ends at the point.
     pub(super) fn shares(&self, nodes: usize) -> Vec<f64> {
         let mut arcs = vec![0u128; nodes];
+        // The extra last point gives the arc after the last real point to the owner of the first one.
         let mut start = 0;
         for point in &self.sorted {
             let end = u128::from(point.high) + 1;
@@ -123,6 +127,8 @@ impl Points {
         if self.len() == 0 || other.len() == 0 {
             return if self.len() == other.len() { 0.0 } else { 1.0 };
         }
+        // Between two neighbouring points of either circle neither owner changes, so one merge of both lists
+        // is exact.
         let (mut mine, mut theirs) = (0, 0);
         let (mut before, mut moved) = (None, 0u128);
         loop {

@@ -104,6 +104,7 @@ impl Bidder {
 /// Maps a random word to a float above 0 and below 1.
 #[inline]
 fn open_unit(word: u64) -> f64 {
+    // The half step keeps the result above 0, whose logarithm is infinite.
     ((word >> 11) as f64 + 0.5) * (1.0 / (1u64 << 53) as f64)
 }
 
