@@ -575,7 +575,8 @@ impl<'a> Compiler<'a> {
             let is_sum = known == Fusible::Sum;
             // The fused loops compute `first ± other`, so only a sum may swap its operands.
             let sides: &[(usize, usize)] = if is_sum { &[(0, 1), (1, 0)] } else { &[(0, 1)] };
-            let writer = |value: usize| steps.iter().position(|step| step.outputs() == [value]);
+            // An operand is mostly computed just before its use, so the search goes backward.
+            let writer = |value: usize| steps[..at].iter().rposition(|step| step.outputs() == [value]);
             let is_number = |value: usize| {
                 writer(value).is_some_and(
                     |at| matches!(steps[at], Step::Load { leaf, .. } if leaves[leaf].is_constant()),
