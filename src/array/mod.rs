@@ -68,4 +68,4 @@ pub use random::Distribution;
 pub use run::{ByteCount, ComputeError, ComputeObserver};
 pub use solve::{SolveSettings, compute, explain};
 pub use split::{compute_block, cuts};
-pub use workers::wait_for_functions;
+pub use workers::functions_run;

@@ -7,7 +7,7 @@ use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
@@ -21,24 +21,32 @@ pub(super) const LOOK: Duration = Duration::from_millis(20);
 /// Rust's default of 2 MiB when it inverts a matrix. Only pages that are used take memory.
 const STACK: usize = 16 << 20;
 
-/// The number of threads that run functions, in the whole process.
-static RUNNING: Mutex<usize> = Mutex::new(0);
-static ENDED: Condvar = Condvar::new();
+/// The id of a process in the upper half, and the number of its threads that run functions in the lower half. A
+/// forked child inherits the number without the threads, and sees from the id that it is not its own.
+static RUNNING: AtomicU64 = AtomicU64::new(0);
 
 /// Counts a thread while it runs, even if it panics.
 struct Running;
 
 impl Running {
     fn new() -> Self {
-        *RUNNING.lock().unwrap_or_else(PoisonError::into_inner) += 1;
+        Self::count(|threads| threads + 1);
         Self
+    }
+
+    /// Changes the number of this process's threads, and returns the number before.
+    fn count(change: impl Fn(u32) -> u32) -> u32 {
+        let process = u64::from(std::process::id());
+        let threads = |word: u64| if word >> 32 == process { word as u32 } else { 0 };
+        let changed = |word| Some(process << 32 | u64::from(change(threads(word))));
+        RUNNING.fetch_update(Ordering::AcqRel, Ordering::Acquire, changed).map_or(0, threads)
     }
 }
 
 impl Drop for Running {
     fn drop(&mut self) {
-        *RUNNING.lock().unwrap_or_else(PoisonError::into_inner) -= 1;
-        ENDED.notify_all();
+        // The number is 0 in a child that a function has forked.
+        Self::count(|threads| threads.saturating_sub(1));
     }
 }
 
@@ -53,7 +61,7 @@ pub(super) fn watched(
     let work = Arc::new(work);
     let (ended, all_ended) = mpsc::channel::<FunctionFailure>();
     for number in 0..threads {
-        // A thread counts from before it starts, so that `wait_for_functions` cannot miss it.
+        // A thread counts from before it starts, so that `functions_run` cannot miss it.
         let (work, ended, running) = (Arc::clone(&work), ended.clone(), Running::new());
         let started =
             thread::Builder::new().name("coterie-array".into()).stack_size(STACK).spawn(move || {
@@ -142,10 +150,7 @@ pub(super) fn with_deep_stack<T: Send>(
     })
 }
 
-/// Waits until the functions of abandoned computations have ended, at most for this time. Returns whether
-/// they have.
-pub fn wait_for_functions(timeout: Duration) -> bool {
-    let running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
-    let waited = ENDED.wait_timeout_while(running, timeout, |running| *running > 0);
-    !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
+/// Whether functions still run in this process, as those of abandoned computations may.
+pub fn functions_run() -> bool {
+    Running::count(|threads| threads) > 0
 }

@@ -452,7 +452,8 @@ pub(super) fn array_compute(
 #[pyfunction]
 pub(super) fn array_wait(py: Python<'_>) -> PyResult<()> {
     // The functions need the interpreter to end, so this waits detached, and briefly, so that Ctrl-C works.
-    while !py.detach(|| array::wait_for_functions(Duration::from_millis(50))) {
+    while array::functions_run() {
+        py.detach(|| std::thread::sleep(Duration::from_millis(5)));
         py.check_signals()?;
     }
     Ok(())

@@ -292,3 +292,40 @@ def test_elements_of_two_sizes_at_the_same_addresses_are_not_confused() -> None:
     values = np.random.default_rng(0).random(2000)
     found = combined(da.from_array(values), da.from_array(values.view(np.int32)))
     np.testing.assert_array_equal(found.compute(), combined(values, values.view(np.int32)))
+
+
+FORKING = """
+import os, signal, sys, threading
+import coterie.array as da
+
+begun, go_on = threading.Event(), threading.Event()
+def work(block, block_id):
+    if block_id == (0,):
+        begun.wait()
+        raise KeyError
+    begun.set()
+    go_on.wait()
+    return block
+
+def compute():
+    try:
+        da.ones(2, chunks=1).map_blocks(work, meta=da.ones(1).compute()).compute(threads=2)
+    except KeyError:
+        pass
+
+try:
+    da.ones(1).map_blocks(lambda block: {}[0], meta=da.ones(1).compute()).compute()
+except KeyError:
+    pass  # from now on, the process waits for functions when it ends
+threading.Thread(target=compute).start()
+begun.wait()
+if (child := os.fork()) == 0:
+    signal.alarm(10)
+    sys.exit()
+print(os.waitpid(child, 0)[1])
+go_on.set()
+"""
+
+
+def test_a_forked_child_ends_without_waiting_for_the_functions_of_its_parent() -> None:
+    assert subprocess.check_output([sys.executable, "-W", "ignore", "-c", FORKING], text=True) == "0\n"
