@@ -25,7 +25,7 @@ use pyo3::gc::PyVisit;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyMemoryView};
 
-use super::errors::{ConfigError, StoppedError};
+use super::errors::{ConfigError, StoppedError, internal};
 use super::guard;
 use crate::base::time::Instant;
 use crate::pool::arena::THRESHOLD;
@@ -37,12 +37,11 @@ use crate::pool::parcel::PartMode;
 use crate::pool::scheduler::{JobId, PoolSettings};
 use crate::pool::store::{ResultOrder, ResultRun};
 use crate::pool::system;
-use codec::{Arrival, Encoded, LentBytes, Objects, PoolBuffer, Sender};
+use codec::{Arrival, Encoded, LentBytes, Objects, PoolBuffer, Receiver, Sender};
 use held::HeldOffers;
 pub(super) use job::{PoolFunction, PoolJob};
 pub(super) use listen::PoolListener;
 pub(super) use map::PoolMap;
-use offer::hand_out;
 use stopwatch::Spent;
 use work::PARCEL;
 pub(super) use work::{PoolDesk, pool_follow};
@@ -64,60 +63,51 @@ pub(super) struct PoolCore {
 
 /// The Python object that the pool calls, and the exception that kept a worker from starting.
 struct PyHost {
-    host: Py<PyAny>,
+    object: Py<PyAny>,
     problem: Mutex<Option<PyErr>>,
 }
 
 impl PyHost {
-    fn bind<'py>(&self, py: Python<'py>) -> &Bound<'py, PyAny> {
-        self.host.bind(py)
+    /// Runs `body` with the host object, attached to the interpreter. Waits first while another thread forks.
+    fn attach<R>(&self, body: impl FnOnce(&Bound<'_, PyAny>) -> R) -> R {
+        let _inside = gate::enter();
+        Python::attach(|py| body(self.object.bind(py)))
+    }
+
+    /// Does the same where no caller could handle an exception: reports it, and returns `None`.
+    fn report<R>(&self, body: impl FnOnce(&Bound<'_, PyAny>) -> PyResult<R>) -> Option<R> {
+        self.attach(|host| body(host).map_err(|error| error.write_unraisable(host.py(), None)).ok())
     }
 }
 
 impl PoolHost for Arc<PyHost> {
     fn start(&self, worker: usize) -> Result<i32, String> {
-        let _inside = gate::enter();
-        Python::attach(|py| {
-            let started = self.host.bind(py).call_method1("start", (worker,)).and_then(|id| id.extract());
-            started.map_err(|error| {
+        self.attach(|host| {
+            host.call_method1("start", (worker,)).and_then(|id| id.extract()).map_err(|error| {
                 let why = error.to_string();
-                let _ = guard::attached(py, &self.problem, |problem| *problem = Some(error));
+                let _ = guard::attached(host.py(), &self.problem, |problem| *problem = Some(error));
                 why
             })
         })
     }
 
     fn reap(&self, worker: usize) -> Option<i32> {
-        let _inside = gate::enter();
-        Python::attach(|py| {
-            let status =
-                self.host.bind(py).call_method1("reap", (worker,)).and_then(|status| status.extract());
-            status.unwrap_or_else(|error| {
-                error.write_unraisable(py, None);
-                None
-            })
-        })
+        self.report(|host| host.call_method1("reap", (worker,))?.extract::<Option<i32>>())?
     }
 
     fn dismiss(&self) {
-        let _inside = gate::enter();
-        Python::attach(|py| {
-            if let Err(error) = self.host.bind(py).call_method0("dismiss") {
-                error.write_unraisable(py, None);
-            }
-        });
+        self.report(|host| host.call_method0("dismiss").map(drop));
     }
 
     fn notify(&self, notices: Vec<PoolNotice>) {
-        let _inside = gate::enter();
-        Python::attach(|py| {
+        self.attach(|host| {
             for notice in notices {
                 let (method, job) = match notice {
                     PoolNotice::Results(job) => ("notify", job),
                     PoolNotice::Room(job) => ("serve", job),
                 };
-                if let Err(error) = self.host.bind(py).call_method1(method, (job,)) {
-                    error.write_unraisable(py, None);
+                if let Err(error) = host.call_method1(method, (job,)) {
+                    error.write_unraisable(host.py(), None);
                 }
             }
         });
@@ -154,7 +144,7 @@ impl PoolCore {
                 "the shared memory for {workers} workers could not be created: {error}"
             ))
         })?;
-        let host = Arc::new(PyHost { host, problem: Mutex::new(None) });
+        let host = Arc::new(PyHost { object: host, problem: Mutex::new(None) });
         let pool = Pool::new(memory, settings, Box::new(Arc::clone(&host)))?;
         Ok(Self {
             pool,
@@ -185,7 +175,7 @@ impl PoolCore {
     /// Returns the descriptors that a worker inherits: that of the shared memory, and others where the system
     /// needs them.
     fn files(&self, worker: usize) -> Vec<i32> {
-        self.pool.files(worker)
+        self.pool.memory().files(worker)
     }
 
     /// Starts the workers that are missing.
@@ -222,8 +212,7 @@ impl PoolCore {
         let mut kept = Vec::new();
         if self.threads {
             for freed in self.ours()?.freed() {
-                let handle = freed[1..].first_chunk::<8>().copied().unwrap_or_default();
-                self.objects.take(py, u64::from_le_bytes(handle))?;
+                self.objects.take(py, codec::word(&freed[1..]))?;
             }
             definition.extend(self.objects.put(function)?.to_le_bytes());
         } else if views.is_empty() {
@@ -303,15 +292,15 @@ impl PoolCore {
 
     /// Waits until all workers have ended.
     fn wait_stopped(&self, py: Python<'_>) -> PyResult<()> {
-        self.wait(py, None, |pool, deadline| pool.wait_stopped(deadline, check_signals).map(drop))
+        let pool = self.ours()?;
+        py.detach(|| pool.wait_stopped(Instant::NEVER, check_signals).map(drop))
     }
 
     /// Stops accepting work. The pool stops when all items are finished.
-    fn close(&self) -> PyResult<()> {
+    fn close(&self) {
         if self.pool.is_ours() {
             self.pool.close();
         }
-        Ok(())
     }
 
     /// Ends all workers at once.
@@ -324,8 +313,8 @@ impl PoolCore {
     }
 
     /// Whether no worker is left.
-    fn is_stopped(&self) -> PyResult<bool> {
-        Ok(!self.pool.is_ours() || self.pool.state() == PoolState::Stopped)
+    fn is_stopped(&self) -> bool {
+        !self.pool.is_ours() || self.pool.state() == PoolState::Stopped
     }
 
     /// Waits until the pool's threads have ended, after it has stopped.
@@ -355,16 +344,15 @@ impl PoolCore {
     }
 
     /// Registers that a worker thread has ended.
-    fn left(&self, worker: usize) -> PyResult<()> {
+    fn left(&self, worker: usize) {
         self.pool.left(worker);
-        Ok(())
     }
 
     /// Hides objects from the garbage collector while the pool's threads still use them, because they are not
     /// garbage.
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
         if Arc::strong_count(&self.pool) == 1 {
-            visit.call(&self.host.host)?;
+            visit.call(&self.host.object)?;
         }
         if Arc::strong_count(&self.objects) == 1 {
             self.objects.traverse(&visit)?;
@@ -387,12 +375,11 @@ pub(super) fn pool_hold(py: Python<'_>, timeout: f64) -> PyResult<bool> {
 #[shielded]
 #[pyfunction]
 #[pyo3(signature = (child = false))]
-pub(super) fn pool_resume(child: bool) -> PyResult<()> {
+pub(super) fn pool_resume(child: bool) {
     if child {
         gate::renew();
     }
     gate::release();
-    Ok(())
 }
 
 /// Waits until a process has ended, at most `timeout` seconds if that is given; returns whether it has ended.
@@ -419,41 +406,41 @@ fn shared_memory(workers: usize, limit: Option<usize>) -> std::io::Result<PoolMe
         return PoolMemory::shared(workers, limit);
     }
     let quarter = usize::try_from(system::memory() / 4).unwrap_or(usize::MAX);
-    [quarter, quarter / 8]
-        .into_iter()
-        .find_map(|limit| PoolMemory::shared(workers, limit).ok())
-        .map_or_else(|| PoolMemory::shared(workers, 0), Ok)
+    let shared = |limit| PoolMemory::shared(workers, limit);
+    shared(quarter).or_else(|_| shared(quarter / 8)).or_else(|_| shared(0))
 }
 
 /// Prepares a fork: the child will see this process's buffers in arenas as they are now.
 #[shielded]
 #[pyfunction]
-pub(super) fn pool_pin() -> PyResult<()> {
+pub(super) fn pool_pin() {
     pin_arenas();
-    Ok(())
 }
 
 impl PoolCore {
     fn encode_call(&self, job: JobId, function: u32, item: &Bound<'_, PyAny>, waits: bool) -> PyResult<u64> {
         let (py, pool) = (item.py(), self.ours()?);
         let mut watch = Spent::on(&self.encoding);
-        let mut batch = Encoded::new(usize::MAX);
+        let mut batch = Encoded::default();
         let encoded = if self.threads {
             batch.push_object(function, item, &self.objects)
         } else {
             self.sender(py).and_then(|sender| batch.push(function, item, &sender))
         };
-        Ok(match encoded {
-            Ok(_) => watch.uncounted(|| hand_out(pool, job, function, &mut batch, false, waits)),
-            Err(error) => {
-                let handle = self.objects.put(error.value(py))?;
-                pool.offer_finished(job, Some((BodyKind::ObjectError, &handle.to_le_bytes())))
-            }
-        })
+        match encoded {
+            Ok(_) => Ok(watch.uncounted(|| pool.offer(job, function, batch.take(), false, waits))),
+            Err(error) => self.offer_error(py, job, &error),
+        }
+    }
+
+    /// Adds an item that cannot be encoded, and so has failed already; returns its index.
+    fn offer_error(&self, py: Python<'_>, job: JobId, error: &PyErr) -> PyResult<u64> {
+        let handle = self.objects.put(error.value(py))?.to_le_bytes();
+        Ok(self.pool.offer_finished(job, Some((BodyKind::ObjectError, &handle))))
     }
 
     fn sender<'a, 'py>(&'a self, py: Python<'py>) -> PyResult<Sender<'a, 'py>> {
-        let dumps = self.host.bind(py).getattr("dumps")?;
+        let dumps = self.host.object.bind(py).getattr("dumps")?;
         Ok(Sender::new(dumps, self.pool.arena(), self.mode))
     }
 
@@ -464,16 +451,6 @@ impl PoolCore {
         Err(StoppedError::new_err("this pool belongs to the parent process; make a new one here"))
     }
 
-    fn wait<R: Send>(
-        &self,
-        py: Python<'_>,
-        timeout: Option<f64>,
-        body: impl FnOnce(&Pool, Instant) -> PyResult<R> + Send,
-    ) -> PyResult<R> {
-        let (pool, deadline) = (self.ours()?, deadline(timeout));
-        py.detach(|| body(pool, deadline))
-    }
-
     /// Calls `each` with the results, and whether each is a failure, until it returns false.
     fn decode<'py>(
         &self,
@@ -482,65 +459,33 @@ impl PoolCore {
         mut each: impl FnMut(Bound<'py, PyAny>, bool) -> PyResult<bool>,
     ) -> PyResult<()> {
         let _watch = Spent::on(&self.decoding);
-        let loads = self.host.bind(py).getattr("loads")?;
-        let (mut bytes, mut nested) = (&run.bytes[..], nested::Decoder::default());
+        let host = self.host.object.bind(py);
+        let mut receiver = Receiver::new(host.getattr("loads")?, Some(&self.objects));
+        let mut bytes = &run.bytes[..];
         for index in run.first..run.first + run.count {
             if let Some((number, rest)) = Number::split(bytes) {
                 each(codec::from_number(py, number)?, false)?;
                 bytes = rest;
                 continue;
             }
-            let Some((header, body, rest)) = split(bytes) else {
-                return Err(super::errors::internal("a result is not a message"));
+            let (header, body, rest) = split(bytes).ok_or_else(|| internal("a result is not a message"))?;
+            let number = |at| body.as_chunks().0.get(at).copied().map_or(0, i32::from_le_bytes);
+            let (outcome, is_failure) = match header.kind {
+                BodyKind::Error => (host.call_method1("failed", (index, PyBytes::new(py, body)))?, true),
+                BodyKind::ObjectError => (self.objects.take(py, codec::word(body))?, true),
+                BodyKind::Died => (host.call_method1("died", (index, number(0), number(1)))?, true),
+                BodyKind::TimedOut => (host.call_method1("timed_out", (index, number(0)))?, true),
+                kind => match receiver.decode(kind, body, &mut Arrival::Worker(&mut run.slots)) {
+                    Ok(value) => (value, false),
+                    Err(error) => (host.call_method1("cannot_load", (index, error.value(py)))?, true),
+                },
             };
-            if header.kind.is_failure() {
-                if !each(self.explain(py, header.kind, index, body)?, true)? {
-                    return Ok(());
-                }
-            } else {
-                let mut arrival = Arrival::Worker(&mut run.slots);
-                let value = if header.kind == BodyKind::Nested {
-                    nested.decode(py, body)
-                } else {
-                    codec::decode(py, header.kind, body, Some(&loads), Some(&self.objects), &mut arrival)
-                };
-                match value {
-                    Ok(value) => {
-                        each(value, false)?;
-                    }
-                    Err(error) => {
-                        let failure =
-                            self.host.bind(py).call_method1("cannot_load", (index, error.value(py)))?;
-                        if !each(failure, true)? {
-                            return Ok(());
-                        }
-                    }
-                }
+            if !each(outcome, is_failure)? {
+                break;
             }
             bytes = rest;
         }
         Ok(())
-    }
-
-    fn explain<'py>(
-        &self,
-        py: Python<'py>,
-        kind: BodyKind,
-        index: u64,
-        body: &[u8],
-    ) -> PyResult<Bound<'py, PyAny>> {
-        let host = self.host.bind(py);
-        let number = |at: usize| {
-            body.get(at..at + 4).map_or(0, |four| i32::from_le_bytes([four[0], four[1], four[2], four[3]]))
-        };
-        match kind {
-            BodyKind::ObjectError => {
-                codec::decode(py, BodyKind::Object, body, None, Some(&self.objects), &mut Arrival::Nothing)
-            }
-            BodyKind::Died => host.call_method1("died", (index, number(0), number(4))),
-            BodyKind::TimedOut => host.call_method1("timed_out", (index, number(0))),
-            _ => host.call_method1("failed", (index, PyBytes::new(py, body))),
-        }
     }
 }
 

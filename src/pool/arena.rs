@@ -30,10 +30,9 @@
 
 use std::any::Any;
 use std::collections::BTreeMap;
-use std::fmt;
 use std::process;
 use std::ptr::{self, NonNull};
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering, fence};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 /// Size of a granule, the smallest extent, in bytes. It is a multiple of the page size, so that a single extent
@@ -93,6 +92,7 @@ pub struct ArenaPlace {
 }
 
 /// Shared memory that is divided into granules.
+#[derive(Debug)]
 pub struct Arena {
     /// The lowest granule that may be free: a hint, which may be late when a lower one is freed.
     lowest: NonNull<AtomicU64>,
@@ -107,8 +107,8 @@ pub struct Arena {
     /// In the pool's process: the shared extents, by head.
     shared: Mutex<BTreeMap<u32, Weak<SharedExtent>>>,
     /// Returns free memory to the operating system.
-    release: Option<fn(NonNull<u8>, usize)>,
-    retired: AtomicU32,
+    release: fn(NonNull<u8>, usize),
+    retired: AtomicBool,
     /// The process that opened the arena. Its forked child has only copies of pinned extents, and no index.
     process: u32,
     _memory: Arc<dyn Any + Send + Sync>,
@@ -157,12 +157,6 @@ impl Layout {
     }
 }
 
-impl fmt::Debug for Arena {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "Arena({} granules, {:?})", self.granules, self.party)
-    }
-}
-
 impl Arena {
     /// Returns an arena whose index and granules lie at these addresses, as `party` sees it. `release`
     /// returns the memory of free granules to the operating system.
@@ -175,7 +169,7 @@ impl Arena {
         base: NonNull<u8>,
         layout: Layout,
         party: ArenaParty,
-        release: Option<fn(NonNull<u8>, usize)>,
+        release: fn(NonNull<u8>, usize),
         memory: Arc<dyn Any + Send + Sync>,
     ) -> Self {
         assert!(index.as_ptr().addr().is_multiple_of(8) && base.as_ptr().addr().is_multiple_of(4096));
@@ -194,7 +188,7 @@ impl Arena {
             view_counts: Mutex::default(),
             shared: Mutex::default(),
             release,
-            retired: AtomicU32::new(0),
+            retired: AtomicBool::new(false),
             process: process::id(),
             _memory: memory,
         }
@@ -244,11 +238,8 @@ impl Arena {
     pub fn claim(self: &Arc<Self>, length: usize) -> Option<OwnedExtent> {
         let count = length.div_ceil(GRANULE).max(1);
         let lowest = self.lowest().load(Ordering::Relaxed);
-        let head = match self.find(lowest as usize, count) {
-            Some(head) => head,
-            None if lowest > 0 => self.find(0, count)?,
-            None => return None,
-        };
+        let from_start = || if lowest > 0 { self.find(0, count) } else { None };
+        let head = self.find(lowest as usize, count).or_else(from_start)?;
         if count == 1 {
             // If a lower granule was freed meanwhile, the hint has changed, and this exchange leaves it
             // alone.
@@ -312,8 +303,8 @@ impl Arena {
     /// Frees an extent that this party owns.
     fn free(&self, head: usize) {
         let count = self.count(head);
-        if let Some(release) = self.release.filter(|_| self.retired.load(Ordering::Acquire) != 0) {
-            release(self.at(head), count * GRANULE);
+        if self.retired.load(Ordering::Acquire) {
+            (self.release)(self.at(head), count * GRANULE);
         }
         self.free_taken(head, count);
         self.counter().fetch_add(1, Ordering::Relaxed);
@@ -331,13 +322,11 @@ impl Arena {
 
     /// Changes the owner of the extent, if it still belongs to `from`; returns whether it did.
     fn transfer(&self, head: u32, generation: u64, from: u64, to: u64) -> bool {
-        let old = (generation * GENERATION) | from;
-        let new = (generation * GENERATION) | to;
-        (head as usize) < self.granules
-            && self
-                .word(head as usize)
-                .compare_exchange(old, new, Ordering::SeqCst, Ordering::Relaxed)
-                .is_ok()
+        if head as usize >= self.granules {
+            return false;
+        }
+        let (old, new) = ((generation * GENERATION) | from, (generation * GENERATION) | to);
+        self.word(head as usize).compare_exchange(old, new, Ordering::SeqCst, Ordering::Relaxed).is_ok()
     }
 
     /// Takes over the extent that a message of `from` refers to. Returns `None` if the extent does not belong
@@ -347,18 +336,13 @@ impl Arena {
             return None;
         }
         let slot = OwnedExtent { arena: Arc::clone(self), head: place.head, generation: place.generation };
-        slot.holds(place).then_some(slot)
+        self.has(place).then_some(slot)
     }
 
     /// Copies bytes of an extent that stays the pool's. Returns false if the pool has freed the extent
     /// meanwhile.
     pub fn copy(&self, place: &ArenaPlace, into: &mut [u8]) -> bool {
-        let is_there = || {
-            (place.head as usize) < self.granules
-                && self.is_extent(place.head, place.generation)
-                && self.has(place)
-        };
-        if !is_there() || into.len() != place.length {
+        if !self.is_live(place) || into.len() != place.length {
             return false;
         }
         // SAFETY: inside the extent. If its next owner writes there already, the copy is a mixture, which is
@@ -368,12 +352,17 @@ impl Arena {
             ptr::copy_nonoverlapping(from.as_ptr(), into.as_mut_ptr(), place.length);
         }
         fence(Ordering::Acquire); // the copy is over before the extent is checked again
-        is_there()
+        self.is_live(place)
     }
 
-    fn is_extent(&self, head: u32, generation: u64) -> bool {
-        let word = self.word(head as usize).load(Ordering::SeqCst);
-        word / GENERATION == generation && !matches!(word & OWNER, FREE | LEAVING | ORPHAN | TAIL)
+    /// Returns whether these bytes lie in an extent that its owner has not given up.
+    fn is_live(&self, place: &ArenaPlace) -> bool {
+        if place.head as usize >= self.granules {
+            return false;
+        }
+        let word = self.word(place.head as usize).load(Ordering::SeqCst);
+        let is_owned = !matches!(word & OWNER, FREE | LEAVING | ORPHAN | TAIL);
+        is_owned && word / GENERATION == place.generation && self.has(place)
     }
 
     fn has(&self, place: &ArenaPlace) -> bool {
@@ -417,7 +406,7 @@ impl Arena {
     /// Returns free memory to the operating system, now and whenever an extent is freed from now on. For a
     /// pool that has ended.
     pub fn retire(&self) {
-        self.retired.store(1, Ordering::Release);
+        self.retired.store(true, Ordering::Release);
         // To walk through an arena that was never used would take as long as ending a worker.
         if self.changes() > 0 {
             self.trim();
@@ -427,7 +416,6 @@ impl Arena {
     /// Returns free memory to the operating system. The granules are taken meanwhile, so that no party writes
     /// to them.
     pub fn trim(&self) {
-        let Some(release) = self.release else { return };
         let is_free = |&granule: &usize| self.word(granule).load(Ordering::Relaxed) & OWNER == FREE;
         let mut head = 0;
         while head < self.granules {
@@ -435,7 +423,7 @@ impl Arena {
             let end = self.granules.min(head + TRIMMED);
             let count = (head..end).take_while(is_free).count();
             if count > 0 && self.take(head, count).is_ok() {
-                release(self.at(head), count * GRANULE);
+                (self.release)(self.at(head), count * GRANULE);
                 self.free_taken(head, count);
             }
             head += count.max(1);
@@ -484,13 +472,8 @@ impl Arena {
         for (&head, look) in looks.iter_mut().filter(|(_, look)| !look.pinned) {
             look.pinned = true;
             // The extent belongs to this party, or to the pool, which may be dropping it at this moment.
-            let word = self.word(head as usize);
-            let mut seen = word.load(Ordering::SeqCst);
-            while let Err(now) =
-                word.compare_exchange(seen, seen & !OWNER | PINNED, Ordering::SeqCst, Ordering::SeqCst)
-            {
-                seen = now;
-            }
+            let pin = |seen| Some(seen & !OWNER | PINNED);
+            let _ = self.word(head as usize).fetch_update(Ordering::SeqCst, Ordering::SeqCst, pin);
             keep(self.at(head as usize), self.count(head as usize) * GRANULE);
         }
     }
@@ -505,12 +488,8 @@ impl Arena {
         let (&head, found) = shared.range(..=(offset / GRANULE) as u32).next_back()?;
         let found = found.upgrade()?;
         drop(shared); // dropping the last handle takes this lock, too
-        let place = ArenaPlace {
-            head,
-            generation: found.generation,
-            offset: offset - head as usize * GRANULE,
-            length,
-        };
+        let offset = offset - head as usize * GRANULE;
+        let place = ArenaPlace { head, generation: found.generation, offset, length };
         self.has(&place).then_some((found, place))
     }
 
@@ -525,31 +504,22 @@ impl Arena {
         view.fetch_or(bit, Ordering::SeqCst);
         let view = ExtentView { arena: Arc::clone(self), head: place.head };
         // If the item was dropped, its shared extents may be freed already: then the view is dropped at once.
-        (self.is_extent(place.head, place.generation) && self.has(place)).then_some(view)
+        self.is_live(place).then_some(view)
     }
 }
 
 /// An extent that this party owns, and that is freed when this value is dropped.
+#[derive(Debug)]
 pub struct OwnedExtent {
     arena: Arc<Arena>,
     head: u32,
     generation: u64,
 }
 
-impl fmt::Debug for OwnedExtent {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "Slot({}, {})", self.head, self.generation)
-    }
-}
-
 impl OwnedExtent {
     /// Returns a reference to the first `length` bytes, for a message.
     pub fn place(&self, length: usize) -> ArenaPlace {
         ArenaPlace { head: self.head, generation: self.generation, offset: 0, length }
-    }
-
-    fn holds(&self, place: &ArenaPlace) -> bool {
-        self.arena.has(place)
     }
 
     /// Returns the address of the first byte.
@@ -562,7 +532,7 @@ impl OwnedExtent {
     /// # Panics
     /// If there are more bytes than the extent holds.
     pub fn fill(&self, bytes: &[u8]) {
-        assert!(self.holds(&self.place(bytes.len())));
+        assert!(bytes.len() <= self.size());
         // SAFETY: the extent is ours, and nobody else looks at it yet.
         unsafe { ptr::copy_nonoverlapping(bytes.as_ptr(), self.base().as_ptr(), bytes.len()) };
     }
@@ -657,16 +627,11 @@ impl Drop for ViewedExtent {
 }
 
 /// A read-only extent that workers may refer to; in the pool's process.
+#[derive(Debug)]
 pub struct SharedExtent {
     arena: Arc<Arena>,
     head: u32,
     generation: u64,
-}
-
-impl fmt::Debug for SharedExtent {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "Shared({}, {})", self.head, self.generation)
-    }
 }
 
 impl SharedExtent {

@@ -33,7 +33,6 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use super::arena::{Arena, ArenaParty, Layout};
-
 use super::message::{BodyKind, Header, Number};
 use super::ring::{ByteRing, FragmentReader, FragmentWriter, ReaderResult, publish};
 use super::system::{self, HUGE_PAGE, Mapping, Sleeper, Sleepers, WaitResult};
@@ -41,6 +40,8 @@ use crate::base::time::Instant;
 
 /// Size of one ring in bytes. The two rings of a worker fit into a core's second-level cache.
 pub const RING: usize = 1 << 18;
+/// The largest body, in bytes, that fits into one message.
+pub const BODY_MAX: usize = ByteRing::body_max(RING);
 const PAGE: usize = 4096;
 const STRIDE: usize = PAGE + 2 * RING;
 
@@ -134,14 +135,13 @@ impl PoolMemory {
             return None;
         }
         let granules = Self::granules(self.workers);
-        let release = |memory: NonNull<u8>, length: usize| system::release(memory, length);
         // SAFETY: both lie inside the mapping, which the arena keeps alive, and only the arena's parties
         // access them.
         let arena = unsafe {
             let base = self.mapping.base().add(granules);
             let index = base.add(self.arena.bytes());
             let memory: Arc<dyn Any + Send + Sync> = Arc::clone(self) as _;
-            Arena::new(index, base, self.arena, party, Some(release), memory)
+            Arena::new(index, base, self.arena, party, system::release, memory)
         };
         let arena = Arc::new(arena);
         let mut all = arenas();
@@ -150,16 +150,10 @@ impl PoolMemory {
         Some(arena)
     }
 
-    fn keep_for_children(&self, memory: NonNull<u8>, length: usize) {
-        // After a failure the child lacks these pages. It cannot be told, and it may never read them.
-        let _ = self.mapping.keep_for_children(memory, length);
-    }
-
     /// The descriptors that a worker inherits; none when workers are threads.
     pub fn files(&self, worker: usize) -> Vec<RawFd> {
-        self.mapping
-            .file()
-            .map_or_else(Vec::new, |file| [file].into_iter().chain(self.sleepers.files(worker)).collect())
+        let Some(file) = self.mapping.file() else { return Vec::new() };
+        [file].into_iter().chain(self.sleepers.files(worker)).collect()
     }
 
     /// Whether workers are processes.
@@ -205,8 +199,7 @@ impl PoolMemory {
         let words = self.words(worker);
         let quits = words.quit.load(Ordering::SeqCst) != 0;
         // Read after `quit`: no item is handed over once `quit` is set, so these counts are final.
-        let (claimed, handed) = halves(words.claim.load(Ordering::SeqCst));
-        quits && claimed == handed
+        quits && unclaimed(words.claim.load(Ordering::SeqCst)) == 0
     }
 
     #[inline]
@@ -259,7 +252,8 @@ pub fn pin_arenas() {
         if let (Some(memory), Some(arena)) = (memory.upgrade(), arena.upgrade())
             && arena.is_ours()
         {
-            arena.pin(|bytes, length| memory.keep_for_children(bytes, length));
+            // After a failure the child lacks these pages. It cannot be told, and it may never read them.
+            arena.pin(|bytes, length| drop(memory.mapping.keep_for_children(bytes, length)));
         }
     }
 }
@@ -283,17 +277,8 @@ impl WorkerLane {
     pub fn new(memory: &Arc<PoolMemory>, worker: usize) -> Self {
         // Relaxed: the worker does not exist yet, and its start makes all of this visible to it.
         let words = memory.words(worker);
-        for word in [
-            &words.claim,
-            &words.result_tail,
-            &words.task_head,
-            &words.task_tail,
-            &words.result_head,
-            &words.interrupt,
-        ] {
-            word.store(0, Ordering::Relaxed);
-        }
-        for word in &words.spent {
+        let positions = [&words.task_tail, &words.task_head, &words.result_tail, &words.result_head];
+        for word in positions.into_iter().chain([&words.claim, &words.interrupt]).chain(&words.spent) {
             word.store(0, Ordering::Relaxed);
         }
         for word in [&words.ready, &words.asleep, &words.wake, &words.refill, &words.quit] {
@@ -392,11 +377,6 @@ impl WorkerLane {
         self.handed
     }
 
-    /// Returns the largest body, in bytes, that fits into one message.
-    pub fn body_max(&self) -> usize {
-        self.tasks.body_max()
-    }
-
     fn publish_bytes(&self) {
         publish(&self.words().task_tail, self.task_tail);
     }
@@ -407,48 +387,28 @@ impl WorkerLane {
         // Publish the bytes first: an item that can be claimed must be readable.
         self.publish_bytes();
         self.handed += count;
-        let words = self.words();
-        let mut seen = words.claim.load(Ordering::Relaxed);
-        loop {
+        let (words, handed) = (self.words(), self.handed as u32);
+        let _ = words.claim.fetch_update(Ordering::SeqCst, Ordering::Relaxed, |seen| {
             let (claimed, _) = halves(seen);
-            let open = (self.handed as u32).wrapping_sub(claimed);
             // Stored before the items can be claimed, so that the worker knows when to ring.
-            words.refill.store((self.handed as u32).wrapping_sub(open / 2), Ordering::Relaxed);
-            let next = joined(claimed, self.handed as u32);
-            match words.claim.compare_exchange_weak(seen, next, Ordering::SeqCst, Ordering::Relaxed) {
-                Ok(_) => break,
-                Err(now) => seen = now,
-            }
-        }
+            words.refill.store(handed.wrapping_sub(handed.wrapping_sub(claimed) / 2), Ordering::Relaxed);
+            Some(joined(claimed, handed))
+        });
         self.wake_if_asleep();
     }
 
     /// Takes back all items that were not claimed, but none if there are fewer than `least`; returns how many.
     /// `back_to` is passed that number and returns the position of the first of them.
     pub fn recall(&mut self, least: u64, back_to: impl FnOnce(u64) -> u64) -> u64 {
-        let words = self.words();
-        let mut seen = words.claim.load(Ordering::Acquire);
-        loop {
-            let (claimed, handed) = halves(seen);
-            if claimed == handed || u64::from(handed.wrapping_sub(claimed)) < least {
-                return 0;
-            }
-            match words.claim.compare_exchange_weak(
-                seen,
-                joined(claimed, claimed),
-                Ordering::SeqCst,
-                Ordering::Acquire,
-            ) {
-                Ok(_) => {
-                    let count = u64::from(handed.wrapping_sub(claimed));
-                    self.handed -= count;
-                    self.task_tail = back_to(count);
-                    self.publish_bytes();
-                    return count;
-                }
-                Err(now) => seen = now,
-            }
-        }
+        let recalled = self.words().claim.fetch_update(Ordering::SeqCst, Ordering::Acquire, |seen| {
+            let (claimed, _) = halves(seen);
+            (unclaimed(seen) >= least.max(1)).then_some(joined(claimed, claimed))
+        });
+        let Ok(count) = recalled.map(unclaimed) else { return 0 };
+        self.handed -= count;
+        self.task_tail = back_to(count);
+        self.publish_bytes();
+        count
     }
 
     /// Returns the number of items claimed since the channel was opened.
@@ -613,37 +573,29 @@ impl WorkerDesk {
     #[inline]
     pub fn claim(&mut self) -> NextTask {
         let words = self.words();
-        let mut seen = words.claim.load(Ordering::Acquire);
-        loop {
+        // Both counts are in one word, so that the pool cannot take back an item that is being claimed.
+        let taken = words.claim.fetch_update(Ordering::SeqCst, Ordering::Acquire, |seen| {
             let (claimed, handed) = halves(seen);
-            if claimed == handed {
-                // No further claim would tell the pool of the results so far, so ring now.
-                if self.announced_tail != self.result_tail {
-                    self.ring();
-                    self.announced_tail = self.result_tail;
-                }
-                // Only now: a worker that is told to leave still runs the items that it was handed.
-                return if self.words().quit.load(Ordering::SeqCst) != 0 {
-                    NextTask::Quit
-                } else {
-                    NextTask::Nothing
-                };
-            }
-            // Both counts are in one word, so that the pool cannot take back an item that is being claimed.
-            let next = joined(claimed.wrapping_add(1), handed);
-            match words.claim.compare_exchange_weak(seen, next, Ordering::SeqCst, Ordering::Acquire) {
-                Ok(_) => {
-                    // Relaxed: the exchange above has read a count that was stored after `refill`.
-                    if claimed == words.refill.load(Ordering::Relaxed)
-                        && self.announced_tail != self.result_tail
-                    {
-                        self.ring();
-                        self.announced_tail = self.result_tail;
-                    }
-                    return NextTask::Item;
-                }
-                Err(now) => seen = now,
-            }
+            (claimed != handed).then_some(joined(claimed.wrapping_add(1), handed))
+        });
+        let Ok((claimed, _)) = taken.map(halves) else {
+            // No further claim would tell the pool of the results so far, so ring now.
+            self.ring_for_new_results();
+            // Only now: a worker that is told to leave still runs the items that it was handed.
+            let quits = self.words().quit.load(Ordering::SeqCst) != 0;
+            return if quits { NextTask::Quit } else { NextTask::Nothing };
+        };
+        // Relaxed: the exchange above has read a count that was stored after `refill`.
+        if claimed == words.refill.load(Ordering::Relaxed) {
+            self.ring_for_new_results();
+        }
+        NextTask::Item
+    }
+
+    fn ring_for_new_results(&mut self) {
+        if self.announced_tail != self.result_tail {
+            self.ring();
+            self.announced_tail = self.result_tail;
         }
     }
 
@@ -684,8 +636,7 @@ impl WorkerDesk {
     #[inline]
     fn ring_if_half_full(&mut self) {
         if self.result_tail - self.announced_tail > RING as u64 / 2 {
-            self.ring();
-            self.announced_tail = self.result_tail;
+            self.ring_for_new_results();
         }
     }
 
@@ -694,17 +645,10 @@ impl WorkerDesk {
         publish(&self.words().task_head, self.reader.head);
     }
 
-    /// Makes room for the rest of a large task, and rings for it. The fragments so far are copied out of the
-    /// ring.
-    pub fn ask_for_rest(&self) {
-        publish(&self.words().task_head, self.reader.head);
-        self.ring();
-    }
-
     /// Writes a result that is one message and publishes it; returns false when there is no room now.
     #[inline]
     pub fn write(&mut self, kind: BodyKind, body: &[u8]) -> bool {
-        debug_assert!(body.len() <= self.results.body_max());
+        debug_assert!(body.len() <= BODY_MAX);
         let words = self.memory.words(self.worker);
         let head = words.result_head.load(Ordering::Acquire);
         let header = Header::new(kind, 0, body.len());
@@ -724,11 +668,6 @@ impl WorkerDesk {
         self.ring();
         self.announced_tail = self.result_tail;
         done
-    }
-
-    /// Returns the largest body, in bytes, that fits into one message.
-    pub fn body_max(&self) -> usize {
-        self.results.body_max()
     }
 
     /// Rings the bell, and wakes one of the pool's threads unless one is awake and checks the bell anyway.
@@ -767,8 +706,8 @@ impl WorkerDesk {
 
     /// Returns whether there is an item to claim, or the worker was told to leave.
     pub fn has_next(&self) -> bool {
-        let (claimed, handed) = halves(self.words().claim.load(Ordering::SeqCst));
-        claimed != handed || self.words().quit.load(Ordering::SeqCst) != 0
+        let words = self.words();
+        unclaimed(words.claim.load(Ordering::SeqCst)) > 0 || words.quit.load(Ordering::SeqCst) != 0
     }
 
     /// Returns whether bytes of a task are published that were not read yet.
@@ -794,6 +733,12 @@ const SPINS_MIN: u32 = 32;
 
 const fn halves(word: u64) -> (u32, u32) {
     ((word >> 32) as u32, word as u32)
+}
+
+/// Returns how many items were handed over and are not claimed.
+const fn unclaimed(word: u64) -> u64 {
+    let (claimed, handed) = halves(word);
+    handed.wrapping_sub(claimed) as u64
 }
 
 const fn joined(claimed: u32, handed: u32) -> u64 {

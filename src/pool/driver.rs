@@ -21,7 +21,6 @@ use std::time::Duration;
 use super::arena::{Arena, ArenaParty, ExtentKeeper, OwnedExtent};
 use super::backlog::{Backlog, EncodedLoad};
 use super::channel::{PoolMemory, ReadRun, WorkerLane};
-use super::functions::FunctionTable;
 use super::message::{BodyKind, append, split};
 use super::outgoing::{OutgoingItems, RingLanes};
 use super::parcel::{self, PartMode};
@@ -96,7 +95,7 @@ pub enum WaitEnd {
 }
 
 /// Encoded items that are offered together.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct ItemOffer {
     /// The items' messages, one after another.
     pub bytes: Vec<u8>,
@@ -107,12 +106,16 @@ pub struct ItemOffer {
 }
 
 /// A worker that was started: a process or a thread.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct WorkerProcess {
     pub(super) id: i32,
     pub(super) handle: Option<system::Process>,
     /// Whether the worker is known to have ended: a thread has reported it, or a process could not be opened.
     pub(super) ended: bool,
+    /// Whether the worker is being started and may be handed items, though its process id is not known yet.
+    pub(super) is_unidentified: bool,
+    /// Whether the worker must be killed as soon as its process id is known.
+    is_kill_pending: bool,
 }
 
 /// A pool, shared by its Python handle, its supervisor and dispatcher threads, and worker threads.
@@ -139,27 +142,23 @@ pub struct Pool {
 /// The state that the core's lock protects.
 pub(super) struct LockedPool {
     pub(super) scheduler: Scheduler,
-    pub(super) lanes: Vec<WorkerLane>,
+    pub(super) rings: RingLanes,
     arena: Option<Arc<Arena>>,
     /// Whether results in the arena have arrived since the supervisor was last told of them.
     has_adopted: bool,
-    outgoing: Vec<OutgoingItems>,
-    pub(super) functions: FunctionTable,
-    items: BTreeMap<JobId, PendingItems>,
     jobs: BTreeMap<JobId, JobState>,
     load: EncodedLoad,
     /// Jobs with offers that wait until there is room.
     backlogged: BTreeSet<JobId>,
     next_job: JobId,
     pub(super) processes: Vec<Option<WorkerProcess>>,
-    /// Workers that are being started and whose process ids are not known yet.
-    pub(super) unidentified: BTreeSet<usize>,
-    /// Workers among `unidentified` that must be killed as soon as their process ids are known.
-    pending_kills: BTreeSet<usize>,
     pub(super) state: PoolState,
     pub(super) failure: Option<PoolFailure>,
     notices: Vec<PoolNotice>,
-    past: PastCounts,
+    /// Totals of workers that have ended, and counts that are kept nowhere else.
+    past: PoolStatistics,
+    created_at: Instant,
+    /// How many threads wait on `Pool::changed`.
     waiting: u32,
     /// When some thread must pump at the latest.
     deadline: Instant,
@@ -191,19 +190,6 @@ impl JobState {
             notices.push(PoolNotice::Results(job));
         }
     }
-}
-
-/// Totals of workers that have ended, and counts that are kept nowhere else.
-#[derive(Debug, Default)]
-struct PastCounts {
-    since: Instant,
-    done: u64,
-    started: u64,
-    deaths: u64,
-    traffic: [u64; 2],
-    spent: [u64; 3],
-    /// Nanoseconds that threads spent in `pump`, moving tasks and results.
-    pumping: u64,
 }
 
 /// Statistics of a pool.
@@ -240,32 +226,25 @@ impl Pool {
     ) -> std::io::Result<Arc<Self>> {
         let memory = Arc::new(memory);
         let arena = memory.arena(ArenaParty::Pool);
-        let mut core = LockedPool {
+        let core = LockedPool {
             scheduler: Scheduler::new(settings),
-            lanes: (0..settings.workers).map(|worker| WorkerLane::new(&memory, worker)).collect(),
+            rings: RingLanes::new(&memory, settings.workers),
             arena: arena.clone(),
             has_adopted: false,
-            outgoing: (0..settings.workers).map(|_| OutgoingItems::default()).collect(),
-            functions: FunctionTable::default(),
-            items: BTreeMap::new(),
             jobs: BTreeMap::new(),
             load: EncodedLoad::new(settings.workers, arena.as_ref().map_or(0, |arena| arena.capacity())),
             backlogged: BTreeSet::new(),
             next_job: 0,
             processes: (0..settings.workers).map(|_| None).collect(),
-            unidentified: BTreeSet::new(),
-            pending_kills: BTreeSet::new(),
             state: PoolState::Running,
             failure: None,
             notices: Vec::new(),
-            past: PastCounts { since: system::now(), ..PastCounts::default() },
+            past: PoolStatistics::default(),
+            created_at: system::now(),
             waiting: 0,
             deadline: Instant::NEVER,
             terminated_at: None,
         };
-        if !memory.is_shared() {
-            core.functions.remember_freed(); // definitions hold objects when workers are threads
-        }
         Ok(Arc::new(Self {
             memory,
             arena,
@@ -285,11 +264,6 @@ impl Pool {
     /// held forever.
     pub fn is_ours(&self) -> bool {
         system::process_id() == self.owner
-    }
-
-    /// The descriptors that a worker inherits.
-    pub fn files(&self, worker: usize) -> Vec<i32> {
-        self.memory.files(worker)
     }
 
     /// The shared memory.
@@ -320,26 +294,21 @@ impl Pool {
         self.core.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the largest body, in bytes, of an item that shares a batch with other items.
-    pub fn body_max(&self) -> usize {
-        self.lock().lanes[0].body_max()
-    }
-
     /// Adds the definition of a function with one user, and with the arena extents that it refers to. Returns
     /// the function's number, or `None` when there are too many functions.
     pub fn define(&self, definition: &[u8], kept: Vec<ExtentKeeper>) -> Option<u32> {
-        self.lock().functions.define(definition, kept)
+        self.lock().rings.functions.define(definition, kept)
     }
 
     /// Returns the definitions that lost their last user since the previous call; only when workers are
     /// threads.
     pub fn freed(&self) -> Vec<Arc<[u8]>> {
-        self.lock().functions.freed()
+        self.lock().rings.functions.freed()
     }
 
     /// Removes a user from a function.
     pub fn release(&self, function: u32) {
-        self.lock().functions.release(function);
+        self.lock().rings.functions.release(function);
     }
 
     /// Opens a job; `is_observed`: the host is told when results may be fetched. Returns `None` when the pool
@@ -352,7 +321,7 @@ impl Pool {
         let job = core.next_job;
         core.next_job += 1;
         core.scheduler.open(job, chunk);
-        core.items.insert(job, PendingItems::default());
+        core.rings.items.insert(job, PendingItems::default());
         let state = JobState {
             results: PendingResults::new(order),
             sealed: false,
@@ -369,15 +338,14 @@ impl Pool {
     /// for them.
     pub fn offer(&self, job: JobId, function: u32, offer: ItemOffer, sealed: bool, waits: bool) -> u64 {
         let ItemOffer { bytes, starts, kept } = offer;
-        let mut core = self.lock();
-        let core = &mut *core;
-        let Some(items) = core.items.get_mut(&job) else { return 0 };
+        let core = &mut *self.lock();
+        let Some(items) = core.rings.items.get_mut(&job) else { return 0 };
         let (first, count) = (items.count(), starts.len() as u64);
         if count > 0 {
             let kept_bytes = kept.iter().flat_map(|(_, kept)| kept).map(ExtentKeeper::size).sum::<usize>();
             core.load.add(job, first, bytes.len() + kept_bytes);
             if items.push(function, bytes, starts) {
-                core.functions.share(function);
+                core.rings.functions.share(function);
             }
             if !kept.is_empty() {
                 self.arena_is_used();
@@ -400,7 +368,7 @@ impl Pool {
     /// withdrawn while it waited for room. Returns the item's index.
     pub fn offer_finished(&self, job: JobId, outcome: Option<(BodyKind, &[u8])>) -> u64 {
         let mut core = self.lock();
-        let Some(items) = core.items.get_mut(&job) else { return 0 };
+        let Some(items) = core.rings.items.get_mut(&job) else { return 0 };
         let index = items.skip();
         core.scheduler.offer_finished(job);
         core.entered(job);
@@ -420,7 +388,7 @@ impl Pool {
     /// its index, and the call must wait until the host is told of [`PoolNotice::Room`].
     pub fn enter(&self, job: JobId) -> Option<u64> {
         let mut core = self.lock();
-        let (count, has_room) = (core.items.get(&job)?.count(), core.load.is_short());
+        let (count, has_room) = (core.rings.items.get(&job)?.count(), core.load.is_short());
         let index = core.jobs.get_mut(&job)?.backlog.enter(count, has_room);
         if index.is_some() {
             core.backlogged.insert(job);
@@ -438,7 +406,7 @@ impl Pool {
     /// position of the rest in the order of entry.
     pub fn wait_for_room(&self, job: JobId) -> Option<u64> {
         let mut core = self.lock();
-        let count = core.items.get(&job)?.count();
+        let count = core.rings.items.get(&job)?.count();
         let place = core.jobs.get_mut(&job)?.backlog.wait(count);
         core.backlogged.insert(job);
         Some(place)
@@ -450,7 +418,7 @@ impl Pool {
         let mut core = self.lock();
         let has_room = core.load.has_room();
         let is_next = core.jobs.get_mut(&job)?.backlog.host_responded();
-        (is_next && has_room).then(|| core.items.get(&job).map(PendingItems::count))?
+        (is_next && has_room).then(|| core.rings.items.get(&job).map(PendingItems::count))?
     }
 
     /// Registers that all items of a map that had to wait have entered.
@@ -465,13 +433,6 @@ impl Pool {
     /// Pumps once: reads new results, and tells the host if waiting offers may enter.
     pub fn look(&self) {
         self.pump(&mut self.lock());
-    }
-
-    /// Marks the job as complete: no more items will come.
-    pub fn seal(&self, job: JobId) {
-        let mut core = self.lock();
-        core.seal(job);
-        self.pump(&mut core);
     }
 
     /// Marks the results of the job as unwanted. Its items are run all the same.
@@ -510,9 +471,8 @@ impl Pool {
     pub fn wanted_items(&self, job: JobId, most: u64) -> u64 {
         let core = self.lock();
         let Some(found) = core.jobs.get(&job) else { return 0 };
-        let there = core.items.get(&job).map_or(0, PendingItems::count);
-        let fetched = found.results.fetched();
-        core.scheduler.window(job).min(most).saturating_sub(there - fetched)
+        let there = core.rings.items.get(&job).map_or(0, PendingItems::count);
+        core.scheduler.window(job).min(most).saturating_sub(there - found.results.fetched())
     }
 
     /// Waits until the result of a single `call` may be fetched. Without `call`, waits until any result may be
@@ -563,9 +523,7 @@ impl Pool {
                 core.forget(job);
             }
         }
-        for lane in &core.lanes {
-            lane.quit();
-        }
+        core.rings.quit();
         self.tell(&core);
         self.bell.ring();
         self.poke_dispatcher();
@@ -584,15 +542,15 @@ impl Pool {
     /// Interrupts the running items of this job, or only `item`, by SIGINT. Without `item`, no further item
     /// of the job is begun. Returns the number of worker processes that are interrupted.
     pub fn interrupt(&self, job: JobId, item: Option<u64>) -> usize {
-        let mut core = self.lock();
+        let core = &mut *self.lock();
         if item.is_none() {
-            core.cancel(job);
+            core.scheduler.cancel(job, &mut core.rings);
         }
-        self.pump(&mut core);
+        self.pump(core);
         let mut count = 0;
-        for worker in 0..core.lanes.len() {
+        for worker in 0..core.processes.len() {
             let Some(claim) = core.runs(worker, job, item) else { continue };
-            core.lanes[worker].interrupt(claim);
+            core.rings.lanes[worker].interrupt(claim);
             core.signal(worker, libc::SIGINT);
             count += usize::from(core.is_process(worker));
         }
@@ -603,7 +561,7 @@ impl Pool {
     pub fn runners(&self, job: JobId, item: Option<u64>) -> Vec<usize> {
         let mut core = self.lock();
         self.pump(&mut core);
-        core.runners(job, item).collect()
+        (0..core.processes.len()).filter(|&worker| core.runs(worker, job, item).is_some()).collect()
     }
 
     /// Kills the workers that still run an item of this job, or `item`, and returns how many. The supervisor
@@ -612,7 +570,7 @@ impl Pool {
         let mut core = self.lock();
         self.pump(&mut core);
         let mut count = 0;
-        for worker in 0..core.lanes.len() {
+        for worker in 0..core.processes.len() {
             if core.is_process(worker) && core.runs(worker, job, item).is_some() {
                 // The item still gets an outcome, wanted or not: a pool that closes waits for all items.
                 core.scheduler.mark_overdue(worker);
@@ -625,17 +583,20 @@ impl Pool {
 
     /// Drops the job. No further item is begun, and the results of running items are discarded.
     pub fn cancel(&self, job: JobId) {
-        let mut core = self.lock();
-        core.cancel(job);
+        let core = &mut *self.lock();
+        core.scheduler.cancel(job, &mut core.rings);
         core.forget(job);
-        self.pump(&mut core);
+        self.pump(core);
     }
 
     /// Withdraws a single call that has not been begun. Returns false if it is too late.
     pub fn withdraw(&self, job: JobId, index: u64) -> bool {
-        let mut core = self.lock();
-        let withdrawn = core.withdraw(job, index);
-        self.pump(&mut core);
+        let core = &mut *self.lock();
+        let withdrawn = core.scheduler.withdraw(job, index, &mut core.rings);
+        if withdrawn {
+            core.finish_items(job, index, 1);
+        }
+        self.pump(core);
         withdrawn
     }
 
@@ -644,7 +605,7 @@ impl Pool {
     pub fn progress(&self, job: JobId) -> Option<(u64, u64, bool)> {
         let mut core = self.lock();
         self.pump(&mut core);
-        let count = core.items.get(&job)?.count();
+        let count = core.rings.items.get(&job)?.count();
         Some((count - core.scheduler.unfinished(job), count, core.is_over(job)))
     }
 
@@ -652,20 +613,14 @@ impl Pool {
     pub fn statistics(&self) -> PoolStatistics {
         let mut core = self.lock();
         self.pump(&mut core);
-        let (now, past) = (system::now(), &core.past);
+        let now = system::now();
         let mut found = PoolStatistics {
-            seconds: (now - past.since).as_secs_f64(),
-            done: past.done,
+            seconds: (now - core.created_at).as_secs_f64(),
             waiting: core.jobs.keys().map(|&job| core.scheduler.unfinished(job)).sum(),
-            started: past.started,
-            deaths: past.deaths,
-            traffic: past.traffic,
-            spent: past.spent,
-            pumping: past.pumping,
             memory: self.arena.as_ref().map_or([0; 2], |arena| [arena.capacity(), arena.used()]),
-            workers: Vec::new(),
+            ..core.past.clone()
         };
-        for (worker, lane) in core.lanes.iter().enumerate() {
+        for (worker, lane) in core.rings.lanes.iter().enumerate() {
             let mut spent = lane.spent();
             // Workers report the time of an item when it ends. The running item is added here, so that a long
             // one shows at once.
@@ -772,7 +727,7 @@ impl Pool {
     pub(super) fn pump(&self, core: &mut LockedPool) {
         let now = system::now();
         let mut arrived = false;
-        for worker in 0..core.lanes.len() {
+        for worker in 0..core.processes.len() {
             arrived |= core.read_worker(worker, now);
         }
         if std::mem::take(&mut core.has_adopted) {
@@ -785,9 +740,7 @@ impl Pool {
             self.tell(core);
         }
         if core.state == PoolState::Closing && core.is_idle() {
-            for lane in &core.lanes {
-                lane.quit();
-            }
+            core.rings.quit();
             self.bell.ring();
         }
         core.past.pumping += (system::now() - now).as_nanos() as u64;
@@ -821,19 +774,12 @@ impl Pool {
     /// Marks a missing worker as being started. Returns its number, or `None` if no worker is to be started.
     pub(super) fn claim_absent(&self) -> Option<usize> {
         let mut core = self.lock();
-        let wanted = core.failure.is_none()
-            && match core.state {
-                PoolState::Running => true,
-                PoolState::Closing => !core.is_idle(),
-                PoolState::Terminating | PoolState::Stopped => false,
-            };
-        if !wanted {
+        if core.failure.is_some() || core.is_ending() {
             return None;
         }
-        let core = &mut *core;
         let worker = core.scheduler.absent().find(|&worker| core.processes[worker].is_none())?;
         core.past.started += 1;
-        core.processes[worker] = Some(WorkerProcess { id: 0, handle: None, ended: false });
+        core.processes[worker] = Some(WorkerProcess::default());
         Some(worker)
     }
 
@@ -845,7 +791,7 @@ impl Pool {
         // The worker may have ended already: a thread has reported it, a process is not found.
         let has_left = core.processes[worker].as_ref().is_some_and(|process| process.ended);
         let ended = has_left || id != 0 && handle.is_none();
-        core.processes[worker] = Some(WorkerProcess { id, handle, ended });
+        core.processes[worker] = Some(WorkerProcess { id, handle, ended, ..WorkerProcess::default() });
         core.scheduler.start(worker, system::now());
         self.pump(&mut core);
         self.wake_dispatcher_if_due(&core, false);
@@ -858,8 +804,8 @@ impl Pool {
         let mut core = self.lock();
         core.past.started += core.processes.len() as u64;
         for worker in 0..core.processes.len() {
-            core.processes[worker] = Some(WorkerProcess { id: 0, handle: None, ended: false });
-            core.unidentified.insert(worker);
+            core.processes[worker] =
+                Some(WorkerProcess { is_unidentified: true, ..WorkerProcess::default() });
             core.scheduler.start(worker, system::now());
         }
     }
@@ -869,11 +815,11 @@ impl Pool {
         let handle = system::Process::open(id).ok();
         let ended = handle.is_none();
         let mut core = self.lock();
-        core.unidentified.remove(&worker);
-        core.processes[worker] = Some(WorkerProcess { id, handle, ended });
+        let process = WorkerProcess { id, handle, ended, ..WorkerProcess::default() };
+        let before = core.processes[worker].replace(process);
         // The worker may run items already. It could not be killed or interrupted while its process id was
         // unknown.
-        if core.pending_kills.remove(&worker) {
+        if before.is_some_and(|before| before.is_kill_pending) {
             core.kill(worker);
         } else if self.memory.is_interrupted(worker) {
             core.signal(worker, libc::SIGINT);
@@ -883,21 +829,18 @@ impl Pool {
     /// Resets the channel of a worker that has ended. The next worker may use the channel before `register_started`
     /// registers it.
     pub(super) fn clear(&self, core: &mut LockedPool, worker: usize) {
-        let (traffic, spent) = (core.lanes[worker].traffic(), core.lanes[worker].spent());
-        add(&mut core.past.traffic, traffic);
-        add(&mut core.past.spent, spent);
+        add(&mut core.past.traffic, core.rings.lanes[worker].traffic());
+        add(&mut core.past.spent, core.rings.lanes[worker].spent());
         if let Some(arena) = &core.arena {
             arena.sweep(worker);
         }
-        core.lanes[worker] = WorkerLane::new(&self.memory, worker);
-        core.outgoing[worker] = OutgoingItems::default();
+        core.rings.lanes[worker] = WorkerLane::new(&self.memory, worker);
+        core.rings.outgoing[worker] = OutgoingItems::default();
     }
 
     /// Registers that the worker could not be started: the pool fails.
     pub(super) fn start_failed(&self, worker: usize, why: String) {
         let mut core = self.lock();
-        core.unidentified.remove(&worker);
-        core.pending_kills.remove(&worker);
         core.processes[worker] = None;
         core.fail(PoolFailure::CannotStart(why));
         self.changed.notify_all();
@@ -947,11 +890,6 @@ impl LockedPool {
     fn runs(&self, worker: usize, job: JobId, item: Option<u64>) -> Option<u64> {
         let (whose, index, claim) = self.scheduler.running(worker)?;
         (whose == job && item.is_none_or(|item| item == index)).then_some(claim)
-    }
-
-    /// Returns the workers that run an item of the job, or `item` if one is given.
-    fn runners(&self, job: JobId, item: Option<u64>) -> impl Iterator<Item = usize> {
-        (0..self.lanes.len()).filter(move |&worker| self.runs(worker, job, item).is_some())
     }
 
     /// Tells the host that waiting offers may enter, if there is room.
@@ -1004,21 +942,10 @@ impl LockedPool {
         }
     }
 
-    fn withdraw(&mut self, job: JobId, index: u64) -> bool {
-        let mut overdue = Vec::new();
-        let (scheduler, mut hands) = self.parts(&mut overdue);
-        if !scheduler.withdraw(job, index, &mut hands) {
-            return false;
-        }
-        self.finish_items(job, index, 1);
-        true
-    }
-
     /// Drops items that are finished, and their users of functions.
     fn finish_items(&mut self, job: JobId, first: u64, count: u64) {
-        let functions = &mut self.functions;
-        if let Some(items) = self.items.get_mut(&job) {
-            items.finished(first, count, |function| functions.release(function));
+        if let Some(items) = self.rings.items.get_mut(&job) {
+            items.finished(first, count, |function| self.rings.functions.release(function));
         }
         self.load.remove(job, first..first + count);
     }
@@ -1027,8 +954,8 @@ impl LockedPool {
         self.scheduler.close(job);
         self.load.remove(job, 0..u64::MAX);
         self.backlogged.remove(&job);
-        for function in self.items.remove(&job).iter().flat_map(PendingItems::functions) {
-            self.functions.release(function);
+        for function in self.rings.items.remove(&job).iter().flat_map(PendingItems::functions) {
+            self.rings.functions.release(function);
         }
         if let Some(mut found) = self.jobs.remove(&job) {
             found.notify(job, &mut self.notices);
@@ -1076,26 +1003,27 @@ impl LockedPool {
             return false;
         }
         let mut arrived = false;
-        while self.lanes[worker].has_results() && self.read(worker) {
+        while self.rings.lanes[worker].has_results() && self.read(worker) {
             arrived = true;
         }
         if arrived {
-            self.lanes[worker].release();
+            self.rings.lanes[worker].release();
             self.scheduler.measure(worker, now);
         }
-        let claimed = self.lanes[worker].claimed();
+        let claimed = self.rings.lanes[worker].claimed();
         self.scheduler.claimed(worker, claimed, now);
-        self.outgoing[worker].go_on(&mut self.lanes[worker]);
+        self.rings.outgoing[worker].go_on(&mut self.rings.lanes[worker]);
         arrived
     }
 
     fn read(&mut self, worker: usize) -> bool {
         let piece = self.scheduler.front(worker);
         let mut bytes = Vec::new();
-        let mut found =
-            piece.map_or_else(ReadRun::default, |piece| self.lanes[worker].read_run(piece.count, &mut bytes));
+        let mut found = piece.map_or_else(ReadRun::default, |piece| {
+            self.rings.lanes[worker].read_run(piece.count, &mut bytes)
+        });
         if found.count == 0 {
-            match self.lanes[worker].read_one() {
+            match self.rings.lanes[worker].read_one() {
                 ReaderResult::Message(header, body) if header.kind == BodyKind::Broken => {
                     let failure = PoolFailure::Initializer(body.into());
                     self.fail(failure);
@@ -1103,11 +1031,10 @@ impl LockedPool {
                 }
                 ReaderResult::Message(header, body) => {
                     append(&mut bytes, header.kind, 0, body);
-                    let has_parcels = header.kind == BodyKind::Parcel;
-                    found = ReadRun { count: 1, has_parcels };
+                    found = ReadRun { count: 1, has_parcels: header.kind == BodyKind::Parcel };
                 }
                 ReaderResult::Nothing => {
-                    self.lanes[worker].release(); // fragments were read: their space is free for more
+                    self.rings.lanes[worker].release(); // fragments were read: their space is free for more
                     return false;
                 }
                 ReaderResult::Nonsense => {
@@ -1123,10 +1050,9 @@ impl LockedPool {
             self.kill(worker); // it sent extents that it does not own
             return false;
         };
-        let ReadRun { count, has_parcels } = found;
-        self.has_adopted |= has_parcels;
-        self.scheduler.finished(worker, count);
-        self.deliver(piece.job, ResultRun { slots, ..ResultRun::new(piece.first, count, bytes) });
+        self.has_adopted |= found.has_parcels;
+        self.scheduler.finished(worker, found.count);
+        self.deliver(piece.job, ResultRun { first: piece.first, count: found.count, bytes, slots });
         true
     }
 
@@ -1149,43 +1075,24 @@ impl LockedPool {
         Some(slots)
     }
 
-    fn cancel(&mut self, job: JobId) {
-        let mut overdue = Vec::new();
-        let (scheduler, mut hands) = self.parts(&mut overdue);
-        scheduler.cancel(job, &mut hands);
-    }
-
-    fn parts<'a>(&'a mut self, overdue: &'a mut Vec<usize>) -> (&'a mut Scheduler, RingLanes<'a>) {
-        let hands = RingLanes {
-            lanes: &mut self.lanes,
-            outgoing: &mut self.outgoing,
-            functions: &self.functions,
-            items: &self.items,
-            overdue,
-        };
-        (&mut self.scheduler, hands)
-    }
-
     fn schedule(&mut self, now: Instant) {
-        let mut overdue = Vec::new();
         if self.failure.is_none() {
-            let (scheduler, mut hands) = self.parts(&mut overdue);
-            scheduler.poll(now, &mut hands);
+            self.scheduler.poll(now, &mut self.rings);
         }
-        for worker in overdue {
+        for worker in std::mem::take(&mut self.rings.overdue) {
             self.kill(worker);
         }
         self.deadline = self.scheduler.deadline(now);
     }
 
     pub(super) fn kill(&mut self, worker: usize) {
-        if self.unidentified.contains(&worker) {
-            self.pending_kills.insert(worker);
+        if let Some(process) = &mut self.processes[worker] {
+            process.is_kill_pending = process.is_unidentified;
         }
         self.signal(worker, libc::SIGKILL);
     }
 
-    fn signal(&self, worker: usize, signal: i32) {
+    pub(super) fn signal(&self, worker: usize, signal: i32) {
         if let Some(handle) = self.processes[worker].as_ref().and_then(|process| process.handle.as_ref()) {
             handle.signal(signal);
         }
@@ -1193,8 +1100,9 @@ impl LockedPool {
 
     /// Returns whether the worker can be sent signals, now or as soon as its process id is known.
     fn is_process(&self, worker: usize) -> bool {
-        let is_known = self.processes[worker].as_ref().is_some_and(|process| process.handle.is_some());
-        is_known || self.unidentified.contains(&worker)
+        self.processes[worker]
+            .as_ref()
+            .is_some_and(|process| process.handle.is_some() || process.is_unidentified)
     }
 
     /// Handles the end of a worker: reads its last results, and settles the item that it was running.
@@ -1207,34 +1115,25 @@ impl LockedPool {
             self.read_worker(worker, now);
         }
         let Some(process) = self.processes[worker].take() else { return };
-        let is_useless = !self.lanes[worker].is_ready() && status.is_some_and(|status| status > 0);
-        if is_useless && process.id != 0 {
+        let failed_start = status.filter(|&status| status > 0 && !self.rings.lanes[worker].is_ready());
+        if let Some(code) = failed_start.filter(|_| process.id != 0) {
             // Every replacement would fail in the same way.
-            self.fail(PoolFailure::CannotStart(format!(
-                "worker {} ended with exit code {} before it could work",
-                process.id,
-                status.unwrap_or_default()
-            )));
+            let why = format!("worker {} ended with exit code {code} before it could work", process.id);
+            self.fail(PoolFailure::CannotStart(why));
         }
-        if self.is_ending() && self.scheduler.stage(worker) == WorkerStage::Working {
-            self.scheduler.give_up(worker);
-        }
-        if !self.is_ending() && self.scheduler.stage(worker) == WorkerStage::Working {
-            self.past.deaths += 1;
+        if self.scheduler.stage(worker) == WorkerStage::Working {
+            if self.is_ending() {
+                self.scheduler.give_up(worker);
+            } else {
+                self.past.deaths += 1;
+            }
         }
         let signal = status.filter(|&status| status < 0).map_or(0, |status| -status);
-        let (job, run) = match self.scheduler.died(worker, now) {
-            Some(ItemVerdict::Died { job, index }) => (job, died(index, process.id, signal)),
-            Some(ItemVerdict::TimedOut { job, index }) => (job, timed_out(index, process.id)),
-            None => {
-                if self.scheduler.is_hopeless() {
-                    self.fail(PoolFailure::Hopeless(process.id, signal));
-                }
-                return;
-            }
-        };
-        self.scheduler.failed(job);
-        self.deliver(job, run);
+        match self.scheduler.died(worker, now) {
+            Some(ItemVerdict::Died { job, index }) => self.deliver(job, died(index, process.id, signal)),
+            Some(ItemVerdict::TimedOut { job, index }) => self.deliver(job, timed_out(index, process.id)),
+            None => {}
+        }
         if self.scheduler.is_hopeless() {
             self.fail(PoolFailure::Hopeless(process.id, signal));
         }

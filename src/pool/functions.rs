@@ -26,6 +26,12 @@ pub struct FunctionTable {
 }
 
 impl FunctionTable {
+    /// Returns an empty table. `remembers_freed`: whether it keeps definitions that lose their last user, for
+    /// [`FunctionTable::freed`].
+    pub fn new(remembers_freed: bool) -> Self {
+        Self { freed: remembers_freed.then(Vec::new), ..Self::default() }
+    }
+
     /// Adds a definition with one user, and with the arena extents that it refers to. Returns its number, or
     /// `None` when there are too many functions.
     pub fn define(&mut self, definition: &[u8], kept: Vec<ExtentKeeper>) -> Option<u32> {
@@ -43,11 +49,6 @@ impl FunctionTable {
         entry.definition = Some(definition.into());
         entry.kept = kept;
         Some(place)
-    }
-
-    /// Makes the table remember definitions that lose their last user, for [`FunctionTable::freed`].
-    pub fn remember_freed(&mut self) {
-        self.freed = Some(Vec::new());
     }
 
     /// Returns the definitions that have lost their last user since the previous call.
@@ -139,8 +140,7 @@ mod tests {
 
     #[test]
     fn a_definition_without_users_is_handed_back_once() {
-        let mut functions = FunctionTable::default();
-        functions.remember_freed();
+        let mut functions = FunctionTable::new(true);
         let place = functions.define(b"f", Vec::new()).expect("room");
         functions.share(place);
         functions.release(place);

@@ -77,11 +77,6 @@ impl BodyKind {
             _ => return None,
         })
     }
-
-    /// Whether this is the outcome of an item that failed.
-    pub const fn is_failure(self) -> bool {
-        matches!(self, Self::Error | Self::ObjectError | Self::Died | Self::TimedOut)
-    }
 }
 
 /// The first word of a message.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::channel::WorkerLane;
+use super::channel::{BODY_MAX, PoolMemory, WorkerLane};
 use super::functions::{FunctionTable, KnownFunctions};
 use super::message::{BodyKind, HEADER, Header, split};
 use super::ring::FragmentWriter;
@@ -50,8 +50,8 @@ impl OutgoingItems {
     ) -> u64 {
         let (bytes, starts) = batch.run(place, most);
         let definition = self.known.missing(functions, batch.function).cloned();
-        let is_large = starts.len() == 1 && bytes.len() - starts[0] as usize > HEADER + lane.body_max();
-        if is_large || definition.as_ref().is_some_and(|definition| definition.len() > lane.body_max()) {
+        let is_large = starts.len() == 1 && bytes.len() - starts[0] as usize > HEADER + BODY_MAX;
+        if is_large || definition.as_ref().is_some_and(|definition| definition.len() > BODY_MAX) {
             return u64::from(self.send_large(lane, functions, batch, place, definition));
         }
         if let Some(definition) = definition {
@@ -80,13 +80,9 @@ impl OutgoingItems {
         let position = lane.tail();
         if let Some(definition) = definition {
             self.known.tell(functions, batch.function, position, lane.head());
-            self.sending.push_back((
-                FragmentWriter::new(BodyKind::Function, batch.function, definition.len()),
-                definition,
-            ));
+            self.sending.push_back((FragmentWriter::new(BodyKind::Function, batch.function), definition));
         }
-        self.sending
-            .push_back((FragmentWriter::new(header.kind, header.function, header.length), body.into()));
+        self.sending.push_back((FragmentWriter::new(header.kind, header.function), body.into()));
         // Hand the item over before it is written: the worker claims it and reads the fragments as they come.
         // Otherwise a full ring would wait for a reader for ever.
         self.hand(lane, 1, position);
@@ -128,27 +124,45 @@ impl OutgoingItems {
     }
 }
 
-/// Carries out the scheduler's effects on the pool's rings.
-pub(super) struct RingLanes<'a> {
+/// The pool's rings and what is written to them. Carries out the scheduler's effects.
+pub(super) struct RingLanes {
     /// By worker.
-    pub(super) lanes: &'a mut [WorkerLane],
+    pub(super) lanes: Vec<WorkerLane>,
     /// By worker.
-    pub(super) outgoing: &'a mut [OutgoingItems],
+    pub(super) outgoing: Vec<OutgoingItems>,
     /// The functions that tasks call, by number.
-    pub(super) functions: &'a FunctionTable,
+    pub(super) functions: FunctionTable,
     /// The items of each job.
-    pub(super) items: &'a BTreeMap<JobId, PendingItems>,
+    pub(super) items: BTreeMap<JobId, PendingItems>,
     /// Workers to be killed.
-    pub(super) overdue: &'a mut Vec<usize>,
+    pub(super) overdue: Vec<usize>,
 }
 
-impl Lanes for RingLanes<'_> {
+impl RingLanes {
+    pub(super) fn new(memory: &Arc<PoolMemory>, workers: usize) -> Self {
+        Self {
+            lanes: (0..workers).map(|worker| WorkerLane::new(memory, worker)).collect(),
+            outgoing: (0..workers).map(|_| OutgoingItems::default()).collect(),
+            // Definitions hold objects when workers are threads.
+            functions: FunctionTable::new(!memory.is_shared()),
+            items: BTreeMap::new(),
+            overdue: Vec::new(),
+        }
+    }
+
+    /// Tells all workers to leave when they have nothing to do.
+    pub(super) fn quit(&self) {
+        self.lanes.iter().for_each(WorkerLane::quit);
+    }
+}
+
+impl Lanes for RingLanes {
     fn hand(&mut self, worker: usize, job: JobId, items: Range<u64>) -> u64 {
         let (lane, outgoing) = (&mut self.lanes[worker], &mut self.outgoing[worker]);
         let mut next = items.start;
         while next < items.end && outgoing.sending.is_empty() {
             let Some((batch, place)) = self.items.get(&job).and_then(|found| found.find(next)) else { break };
-            let count = outgoing.hand_run(lane, self.functions, batch, place, items.end - next);
+            let count = outgoing.hand_run(lane, &self.functions, batch, place, items.end - next);
             if count == 0 {
                 break;
             }

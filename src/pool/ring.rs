@@ -34,9 +34,9 @@ impl ByteRing {
         Self { base, size }
     }
 
-    /// Returns the largest body of one message in bytes; a larger body is sent in fragments.
-    pub const fn body_max(&self) -> usize {
-        self.size / 4 - HEADER
+    /// Returns the largest body of one message in a ring of `size` bytes; a larger body is sent in fragments.
+    pub const fn body_max(size: usize) -> usize {
+        size / 4 - HEADER
     }
 
     /// Returns how many bytes may be written at `tail` in one piece.
@@ -163,16 +163,16 @@ impl ByteRing {
 /// Writes one message in as many fragments as its body needs.
 #[derive(Clone, Copy, Debug)]
 pub struct FragmentWriter {
-    /// The header of the whole message.
-    pub header: Header,
+    kind: BodyKind,
+    function: u32,
     /// The number of bytes of the body that were written.
-    pub sent: usize,
+    sent: usize,
 }
 
 impl FragmentWriter {
     /// Returns a writer that has written nothing yet.
-    pub const fn new(kind: BodyKind, function: u32, length: usize) -> Self {
-        Self { header: Header::new(kind, function, length), sent: 0 }
+    pub const fn new(kind: BodyKind, function: u32) -> Self {
+        Self { kind, function, sent: 0 }
     }
 
     /// Writes as many fragments as there is room for; returns whether all are written. `tail` is the writer's
@@ -180,10 +180,10 @@ impl FragmentWriter {
     pub fn push(&mut self, ring: &ByteRing, tail: &mut u64, head: u64, body: &[u8]) -> bool {
         loop {
             let left = &body[self.sent..];
-            let part = &left[..left.len().min(ring.body_max())];
+            let part = &left[..left.len().min(ByteRing::body_max(ring.size))];
             let Some(at) = ring.reserve(*tail, head, span(part.len())) else { return false };
             let more = part.len() < left.len();
-            let header = Header { more, length: part.len(), ..self.header };
+            let header = Header { kind: self.kind, more, function: self.function, length: part.len() };
             *tail = ring.put_message(at, header, part);
             self.sent += part.len();
             if !more {
@@ -233,28 +233,22 @@ impl FragmentReader {
             self.parts.clear();
             self.parts.shrink_to(1 << 20); // do not keep the memory of a large message for ever
         }
-        loop {
-            if self.head >= tail {
-                return ReaderResult::Nothing;
-            }
+        while self.head < tail {
             let Some((header, body)) = ring.message(self.head) else { return ReaderResult::Nonsense };
+            self.head += header.span() as u64;
             if header.kind == BodyKind::Pad {
-                self.head += header.span() as u64;
                 continue;
             }
             if self.parts.is_empty() && !header.more {
-                self.head += header.span() as u64;
                 return ReaderResult::Message(header, body);
             }
             self.parts.extend_from_slice(body);
-            self.head += header.span() as u64;
-            if header.more {
-                continue;
+            if !header.more {
+                self.is_whole = true;
+                return ReaderResult::Message(Header { length: self.parts.len(), ..header }, &self.parts);
             }
-            self.is_whole = true;
-            let header = Header { length: self.parts.len(), ..header };
-            return ReaderResult::Message(header, &self.parts);
         }
+        ReaderResult::Nothing
     }
 
     /// Returns whether the reader holds fragments of an unfinished message.
@@ -294,7 +288,7 @@ mod tests {
                     lengths.iter().enumerate().map(|(place, &length)| vec![place as u8; length]).collect();
                 let (mut tail, mut reader, mut heard) = (0, FragmentReader::default(), Vec::new());
                 for (place, body) in bodies.iter().enumerate() {
-                    let mut stream = FragmentWriter::new(BodyKind::Bytes, place as u32, body.len());
+                    let mut stream = FragmentWriter::new(BodyKind::Bytes, place as u32);
                     while !stream.push(&ring, &mut tail, reader.head, body) {
                         hear(&ring, &mut reader, tail, eagerness, &mut heard);
                     }

@@ -118,7 +118,7 @@ pub struct Scheduler {
 impl Scheduler {
     /// Returns a scheduler whose workers are all absent.
     pub fn new(settings: PoolSettings) -> Self {
-        let workers = (0..settings.workers).map(|_| PoolWorker::absent()).collect();
+        let workers = (0..settings.workers).map(|_| PoolWorker::default()).collect();
         Self {
             settings,
             jobs: BTreeMap::new(),
@@ -258,9 +258,9 @@ impl Scheduler {
     }
 
     /// Registers that the worker has ended; its results were reported before. Returns the outcome of the item
-    /// that it was running, unless the item is retried.
+    /// that it was running, which then counts as finished, unless the item is retried.
     pub fn died(&mut self, worker: usize, now: Instant) -> Option<ItemVerdict> {
-        let mut gone = std::mem::replace(&mut self.workers[worker], PoolWorker::absent());
+        let mut gone = std::mem::take(&mut self.workers[worker]);
         #[cfg(feature = "mutants")]
         self.spoil(&mut gone);
         let running = gone.take_running();
@@ -274,10 +274,8 @@ impl Scheduler {
         // The pool has killed the worker because its item ran too long. A retry would take as long.
         if gone.stage == WorkerStage::Overdue {
             let piece = running?;
-            return self
-                .jobs
-                .contains_key(&piece.job)
-                .then_some(ItemVerdict::TimedOut { job: piece.job, index: piece.first });
+            self.jobs.get_mut(&piece.job)?.finished += 1;
+            return Some(ItemVerdict::TimedOut { job: piece.job, index: piece.first });
         }
         self.count_death(now);
         let piece = running?;
@@ -286,6 +284,7 @@ impl Scheduler {
         *tries += 1;
         if *tries > self.settings.retries {
             job.tries.remove(&piece.first);
+            job.finished += 1;
             return Some(ItemVerdict::Died { job: piece.job, index: piece.first });
         }
         self.give_back(piece);
@@ -299,8 +298,9 @@ impl Scheduler {
         match (self.settings.mutant, ends) {
             (Some(PoolMutant::Lost), (Some(last), _)) if last.count > 1 => {
                 last.count -= 1;
-                let job = last.job;
-                self.failed(job);
+                if let Some(found) = self.jobs.get_mut(&last.job) {
+                    found.finished += 1;
+                }
             }
             (Some(PoolMutant::Doubled), (Some(last), 1..)) if last.first > 0 => {
                 let again = HandedItems { first: last.first - 1, count: 1, ..*last };
@@ -330,13 +330,6 @@ impl Scheduler {
     /// Returns whether workers die again and again without finishing an item.
     pub fn is_hopeless(&self) -> bool {
         self.hopeless
-    }
-
-    /// Counts an item that ended by a verdict as finished.
-    pub fn failed(&mut self, job: JobId) {
-        if let Some(found) = self.jobs.get_mut(&job) {
-            found.finished += 1;
-        }
     }
 
     /// Returns how many items of the job are not finished.
@@ -379,10 +372,7 @@ impl Scheduler {
     pub fn deadline(&self, now: Instant) -> Instant {
         let mut deadline = Instant::NEVER;
         let idle = self.has_idle();
-        for worker in &self.workers {
-            if worker.stage != WorkerStage::Working {
-                continue;
-            }
+        for worker in self.workers.iter().filter(|worker| worker.stage == WorkerStage::Working) {
             if worker.may_be_relieved() || worker.open() > 0 && worker.is_new() && idle {
                 // Items wait that may have to be given to another worker. A worker that claims nothing may
                 // still be starting, so it is checked at growing intervals.

@@ -104,10 +104,7 @@ impl PendingItems {
     /// Registers that items are finished, and frees batches and extents that are no longer needed. Calls
     /// `release` with the function of each batch that is finished now.
     pub fn finished(&mut self, mut first: u64, mut count: u64, mut release: impl FnMut(u32)) {
-        for index in first..first + count {
-            if self.kept.is_empty() {
-                break;
-            }
+        while let Some((&index, _)) = self.kept.range(first..first + count).next() {
             self.kept.remove(&index);
         }
         let mut place = self.batches.partition_point(|batch| batch.end() <= first);
@@ -140,13 +137,6 @@ pub struct ResultRun {
     pub bytes: Vec<u8>,
     /// The arena extents of the results, in their order.
     pub slots: VecDeque<OwnedExtent>,
-}
-
-impl ResultRun {
-    /// Returns results that have nothing in the arena.
-    pub fn new(first: u64, count: u64, bytes: Vec<u8>) -> Self {
-        Self { first, count, bytes, slots: VecDeque::new() }
-    }
 }
 
 /// In what order results are fetched.
@@ -194,9 +184,7 @@ impl PendingResults {
                     let Some((header, body, rest)) = split(bytes) else { return };
                     let slots = run.slots.drain(..slots(header.kind, body).min(run.slots.len())).collect();
                     if !self.forgotten.remove(&index) {
-                        let mut own = Vec::new();
-                        append(&mut own, header.kind, 0, body);
-                        self.sorted.insert(index, ResultRun { slots, ..ResultRun::new(index, 1, own) });
+                        self.sorted.insert(index, ResultRun { slots, ..single(index, header.kind, body) });
                     }
                     bytes = rest;
                 }
@@ -247,10 +235,7 @@ impl PendingResults {
 
 /// Returns the outcome of an item whose worker died: its process id, and the signal that killed it.
 pub fn died(index: u64, process: i32, signal: i32) -> ResultRun {
-    let mut body = [0; 8];
-    body[..4].copy_from_slice(&process.to_le_bytes());
-    body[4..].copy_from_slice(&signal.to_le_bytes());
-    single(index, BodyKind::Died, &body)
+    single(index, BodyKind::Died, [process.to_le_bytes(), signal.to_le_bytes()].as_flattened())
 }
 
 /// Returns the outcome of an item that ran too long.
@@ -262,7 +247,7 @@ pub fn timed_out(index: u64, process: i32) -> ResultRun {
 pub fn single(index: u64, kind: BodyKind, body: &[u8]) -> ResultRun {
     let mut bytes = Vec::new();
     append(&mut bytes, kind, 0, body);
-    ResultRun::new(index, 1, bytes)
+    ResultRun { first: index, count: 1, bytes, slots: VecDeque::new() }
 }
 
 /// Returns how many arena extents a result brings with it.

@@ -1,11 +1,12 @@
 //! Detects that workers have ended, cleans up after them and starts replacements; ends all workers when the
 //! pool stops.
 
+use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use super::driver::{Pool, PoolFailure, PoolState};
+use super::driver::{Pool, PoolFailure, PoolState, WorkerProcess};
 use super::system;
 use crate::base::time::Instant;
 
@@ -103,8 +104,8 @@ impl Pool {
     /// wait for their end, which would go unnoticed.
     fn give_up(&self) {
         let mut core = self.lock();
+        core.rings.quit();
         for worker in 0..core.processes.len() {
-            core.lanes[worker].quit();
             core.kill(worker);
         }
         core.state = PoolState::Stopped;
@@ -124,10 +125,8 @@ impl Pool {
             let ended = system::ended(Some(self.bell.descriptor()), &watched, deadline);
             self.bell.reset();
             let ended = workers.iter().zip(ended).filter(|(_, ended)| *ended);
-            let mut gone: Vec<usize> = ended.map(|(&(worker, _), _)| worker).collect();
-            gone.extend(self.threads_that_left());
-            gone.sort_unstable();
-            gone.dedup();
+            let mut gone: BTreeSet<usize> = ended.map(|(&(worker, _), _)| worker).collect();
+            gone.extend(self.workers_where(|process| process.ended));
             for worker in gone {
                 self.report_exit(worker);
             }
@@ -145,8 +144,7 @@ impl Pool {
     }
 
     fn identify_workers(&self) {
-        let strangers = self.lock().unidentified.clone();
-        for worker in strangers {
+        for worker in self.workers_where(|process| process.is_unidentified) {
             match self.host.start(worker) {
                 Ok(id) => self.register_pid(worker, id),
                 Err(why) => self.start_failed(worker, why),
@@ -164,10 +162,9 @@ impl Pool {
         (living.collect(), core.terminated_at.map_or(Instant::NEVER, |at| at + GRACE))
     }
 
-    fn threads_that_left(&self) -> Vec<usize> {
-        let core = self.lock();
-        let left = |worker: &usize| core.processes[*worker].as_ref().is_some_and(|process| process.ended);
-        (0..core.processes.len()).filter(left).collect()
+    fn workers_where(&self, is_wanted: fn(&WorkerProcess) -> bool) -> Vec<usize> {
+        let processes = &self.lock().processes;
+        (0..processes.len()).filter(|&worker| processes[worker].as_ref().is_some_and(is_wanted)).collect()
     }
 
     fn report_exit(&self, worker: usize) {
@@ -194,34 +191,20 @@ impl Pool {
     /// Takes the steps that the pool's state requires. Returns whether the pool has stopped.
     fn finish(&self) -> bool {
         let mut core = self.lock();
-        let now = system::now();
-        match core.state {
-            PoolState::Running => return false,
-            PoolState::Closing if !core.is_idle() => return false,
-            PoolState::Closing | PoolState::Stopped => {}
-            PoolState::Terminating => {
-                let signal = match core.terminated_at {
-                    None => Some(libc::SIGTERM),
-                    Some(at) if now >= at + GRACE => Some(libc::SIGKILL),
-                    Some(_) => None,
-                };
-                if let Some(signal) = signal {
-                    core.terminated_at = Some(now);
-                    for process in core.processes.iter().flatten() {
-                        if let Some(handle) = &process.handle {
-                            handle.signal(signal);
-                        }
-                    }
-                }
+        if !core.is_ending() {
+            return false;
+        }
+        let (now, is_terminating) = (system::now(), core.state == PoolState::Terminating);
+        if is_terminating && core.terminated_at.is_none_or(|at| now >= at + GRACE) {
+            let signal = if core.terminated_at.is_none() { libc::SIGTERM } else { libc::SIGKILL };
+            core.terminated_at = Some(now);
+            for worker in 0..core.processes.len() {
+                core.signal(worker, signal);
             }
         }
         // Threads cannot be killed: those that still run an item leave when it is finished.
-        let abandons = core.state == PoolState::Terminating;
-        let is_over = core
-            .processes
-            .iter()
-            .flatten()
-            .all(|process| abandons && process.handle.is_none() && process.id == 0);
+        let is_thread = |process: &WorkerProcess| process.handle.is_none() && process.id == 0;
+        let is_over = core.processes.iter().flatten().all(|process| is_terminating && is_thread(process));
         if is_over {
             core.state = PoolState::Stopped;
             drop(core);

@@ -39,7 +39,8 @@ use posix as native;
 pub const IS_PORTABLE: bool = cfg!(any(feature = "portable-pool", target_os = "macos"));
 
 pub use native::{
-    Process, SleepBell, Sleepers, ended, memory, wait_here, wake_here, wake_nobody_here, wake_one,
+    Process, SleepBell, Sleepers, ended, memory, read_word, release, wait_here, wake_here, wake_nobody_here,
+    wake_one,
 };
 
 /// Bytes of a huge page.
@@ -156,11 +157,6 @@ impl Mapping {
         self.base
     }
 
-    /// Returns the size in bytes.
-    pub fn length(&self) -> usize {
-        self.length
-    }
-
     /// Returns the descriptor by which another process opens the memory; private memory has none.
     pub fn file(&self) -> Option<RawFd> {
         self.file.as_ref().map(AsRawFd::as_raw_fd)
@@ -177,17 +173,6 @@ impl Drop for Mapping {
         // SAFETY: the range is the mapping, and no borrower outlives it.
         unsafe { libc::munmap(self.base.as_ptr().cast(), self.length) };
     }
-}
-
-/// Returns the word at `offset` of the memory behind a descriptor.
-pub fn read_word(file: RawFd, offset: usize) -> io::Result<u64> {
-    native::read_word(file, offset)
-}
-
-/// Returns the whole pages of a range of shared memory to the operating system. Their content is lost, at once
-/// or later.
-pub fn release(memory: NonNull<u8>, length: usize) {
-    native::release(memory, length);
 }
 
 /// Returns the current time, on the clock that sleepers wait by.

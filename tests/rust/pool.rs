@@ -155,7 +155,7 @@ fn answers(pool: &Pool, order: ResultOrder, items: usize) -> Result<Vec<ResultRu
         let offer = ItemOffer { bytes, starts, kept: Vec::new() };
         pool.offer(job, function, offer, false, true);
     }
-    pool.seal(job);
+    pool.offer(job, function, ItemOffer::default(), true, true);
     let mut runs = Vec::new();
     loop {
         let (more, is_over, _) = pool.turn(job).ok_or("the job was dropped")?;

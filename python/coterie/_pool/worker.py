@@ -28,11 +28,6 @@ class Codec:
         self.dumps = _Results()
         self._explained = _Explained()
 
-    @staticmethod
-    def load_function(definition: bytes) -> Any:
-        """Unpickle a function that tasks call."""
-        return loads(definition)
-
     def failure(self, error: BaseException) -> bytes:
         """Pickle an exception, the text of its traceback, and a summary in case it cannot be rebuilt."""
         text, summary = self._explained.text(error)

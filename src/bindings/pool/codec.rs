@@ -17,14 +17,15 @@ use pyo3::exceptions::PyValueError;
 use pyo3::ffi;
 use pyo3::gc::PyVisit;
 use pyo3::prelude::*;
-use pyo3::types::{PyByteArray, PyBytes, PyDict, PyFloat, PyInt, PyMemoryView, PyString, PyTuple};
+use pyo3::types::{IntoPyDict, PyByteArray, PyBytes, PyFloat, PyInt, PyMemoryView, PyString, PyTuple};
 
 use super::super::{errors, guard};
 use super::nested;
-use crate::pool::arena::ArenaPlace;
 use crate::pool::arena::{
-    Arena, ArenaParty, ExtentKeeper, ExtentView, OwnedExtent, SharedExtent, THRESHOLD, ViewedExtent,
+    Arena, ArenaParty, ArenaPlace, ExtentKeeper, ExtentView, OwnedExtent, SharedExtent, THRESHOLD,
+    ViewedExtent,
 };
+use crate::pool::channel::BODY_MAX;
 use crate::pool::driver::ItemOffer;
 use crate::pool::message::{BodyKind, Number, append};
 use crate::pool::parcel::{self, MessageOutline, MessagePart, PartMode, ReadMessage};
@@ -54,11 +55,9 @@ impl Objects {
 
     pub(super) fn take<'py>(&self, py: Python<'py>, handle: u64) -> PyResult<Bound<'py, PyAny>> {
         let taken = guard::attached(py, &self.0, |table| {
-            let taken = table.places.get_mut(handle as usize).and_then(Option::take);
-            if taken.is_some() {
-                table.free.push(handle);
-            }
-            taken
+            let taken = table.places.get_mut(handle as usize)?.take()?;
+            table.free.push(handle);
+            Some(taken)
         })?;
         taken.map(|object| object.into_bound(py)).ok_or_else(|| errors::internal("an object was lost"))
     }
@@ -66,10 +65,7 @@ impl Objects {
     /// Returns an object that stays in the table: a function, which is called more than once.
     pub(super) fn look<'py>(&self, py: Python<'py>, handle: u64) -> PyResult<Bound<'py, PyAny>> {
         let found = guard::attached(py, &self.0, |table| {
-            table
-                .places
-                .get(handle as usize)
-                .and_then(|object| object.as_ref().map(|object| object.clone_ref(py)))
+            table.places.get(handle as usize)?.as_ref().map(|object| object.clone_ref(py))
         })?;
         found.map(|object| object.into_bound(py)).ok_or_else(|| errors::internal("a function was lost"))
     }
@@ -82,31 +78,18 @@ impl Objects {
 
 /// An object that is sent by its value.
 pub(super) enum PlainObject<'a> {
-    None,
-    Int(i64),
-    Float(f64),
+    Number(Number),
     Str(&'a str),
     Bytes(&'a [u8]),
 }
 
 impl PlainObject<'_> {
-    /// Returns whether the object is too short for the arena.
-    pub(super) fn is_short(&self) -> bool {
-        !matches!(self, Self::Str(value) if value.len() >= THRESHOLD)
-            && !matches!(self, Self::Bytes(value) if value.len() >= THRESHOLD)
-    }
-
     /// Returns the kind and the body of the object's message. `scratch` holds the body of a number.
-    pub(super) fn parts<'s>(&'s self, scratch: &'s mut [u8; 8]) -> (BodyKind, &'s [u8]) {
+    fn parts<'s>(&'s self, scratch: &'s mut [u8; 8]) -> (BodyKind, &'s [u8]) {
         match self {
-            Self::None => (BodyKind::None, &[]),
-            Self::Int(value) => {
-                *scratch = value.to_le_bytes();
-                (BodyKind::Int, scratch)
-            }
-            Self::Float(value) => {
-                *scratch = value.to_bits().to_le_bytes();
-                (BodyKind::Float, scratch)
+            Self::Number(number) => {
+                *scratch = number.bits.to_le_bytes();
+                (number.kind, &scratch[..number.header(0).length])
             }
             Self::Str(value) => (BodyKind::Str, value.as_bytes()),
             Self::Bytes(value) => (BodyKind::Bytes, value),
@@ -117,19 +100,8 @@ impl PlainObject<'_> {
 /// Returns the value of the object, if it can be sent by its value.
 #[inline]
 pub(super) fn plain<'a>(object: &'a Bound<'_, PyAny>) -> Option<PlainObject<'a>> {
-    if object.is_exact_instance_of::<PyInt>() {
-        // This function belongs to the stable interface, and reports an int that does not fit without an
-        // exception.
-        let mut overflow = 0;
-        // SAFETY: the object is an int, alive and attached.
-        let value = unsafe { pyo3::ffi::PyLong_AsLongLongAndOverflow(object.as_ptr(), &raw mut overflow) };
-        return (overflow == 0).then_some(PlainObject::Int(value));
-    }
-    if object.is_exact_instance_of::<PyFloat>() {
-        return object.extract().ok().map(PlainObject::Float);
-    }
-    if object.is_none() {
-        return Some(PlainObject::None);
+    if let Some(number) = number(object) {
+        return Some(PlainObject::Number(number));
     }
     if object.is_exact_instance_of::<PyString>() {
         // Text with lone surrogates is not valid UTF-8, but pickle can encode it.
@@ -145,8 +117,10 @@ pub(super) fn plain<'a>(object: &'a Bound<'_, PyAny>) -> Option<PlainObject<'a>>
 #[inline]
 pub(super) fn number(object: &Bound<'_, PyAny>) -> Option<Number> {
     if object.is_exact_instance_of::<PyInt>() {
+        // This function belongs to the stable interface, and reports an int that does not fit without an
+        // exception.
         let mut overflow = 0;
-        // SAFETY: as in `plain`.
+        // SAFETY: the object is an int, alive and attached.
         let value = unsafe { ffi::PyLong_AsLongLongAndOverflow(object.as_ptr(), &raw mut overflow) };
         return (overflow == 0).then_some(Number { kind: BodyKind::Int, bits: value as u64 });
     }
@@ -195,10 +169,10 @@ impl LentBytes {
 
 /// Encodes objects that leave this process.
 pub(super) struct Sender<'a, 'py> {
-    pub(super) dumps: Bound<'py, PyAny>,
+    dumps: Bound<'py, PyAny>,
     pub(super) arena: Option<&'a Arc<Arena>>,
     /// Whether the reader takes over the extents in the arena, or copies them.
-    pub(super) mode: PartMode,
+    mode: PartMode,
     /// Whether some data has found no room in the arena.
     pub(super) is_crowded: Cell<bool>,
     /// Whether to fail instead of pickling an object.
@@ -231,23 +205,20 @@ impl<'a, 'py> Sender<'a, 'py> {
         let Some(plain) = plain(object) else {
             let mut bytes = self.scratch.take();
             bytes.clear();
-            if !nested::encode(object, &mut bytes) {
-                self.scratch.set(bytes);
-                return self.pickle(object, send);
-            }
-            let sent = send(PackedObject::Small(BodyKind::Nested, &bytes));
+            let sent = if nested::encode(object, &mut bytes) {
+                Ok(send(PackedObject::Small(BodyKind::Nested, &bytes)))
+            } else {
+                self.pickle(object, send)
+            };
             self.scratch.set(bytes);
-            return Ok(sent);
+            return sent;
         };
         let mut scratch = [0; 8];
         let (kind, body) = plain.parts(&mut scratch);
-        if body.len() >= THRESHOLD
-            && let Some(slot) = self.place(object.py(), body)
-        {
-            let (bytes, kept) = self.outline(object.py(), kind, body, Some(slot), &[]);
-            return Ok(send(PackedObject::Parcel(bytes, kept)));
+        if body.len() < THRESHOLD {
+            return Ok(send(PackedObject::Small(kind, body)));
         }
-        Ok(send(PackedObject::Small(kind, body)))
+        Ok(send(self.body(object.py(), kind, body, &[])))
     }
 
     fn pickle<R>(&self, object: &Bound<'py, PyAny>, send: impl FnOnce(PackedObject<'_>) -> R) -> PyResult<R> {
@@ -257,24 +228,30 @@ impl<'a, 'py> Sender<'a, 'py> {
         let py = object.py();
         let made = self.dumps.call1((object,))?;
         if let Ok(bytes) = made.cast::<PyBytes>() {
-            return Ok(send(self.body(py, bytes.as_bytes(), &[])));
+            return Ok(send(self.body(py, BodyKind::Pickle, bytes.as_bytes(), &[])));
         }
         let Ok(pair) = made.cast::<PyTuple>() else {
             let body = LentBytes::of(&made)?;
-            return Ok(send(self.body(py, body.bytes(), &[])));
+            return Ok(send(self.body(py, BodyKind::Pickle, body.bytes(), &[])));
         };
         let body = LentBytes::of(&pair.get_item(0)?)?;
         let buffers = pair.get_item(1)?.try_iter()?.map(|buffer| LentBytes::of(&buffer?));
         let buffers = buffers.collect::<PyResult<Vec<LentBytes>>>()?;
-        Ok(send(self.body(py, body.bytes(), &buffers)))
+        Ok(send(self.body(py, BodyKind::Pickle, body.bytes(), &buffers)))
     }
 
-    fn body<'b>(&self, py: Python<'_>, body: &'b [u8], buffers: &[LentBytes]) -> PackedObject<'b> {
+    fn body<'b>(
+        &self,
+        py: Python<'_>,
+        kind: BodyKind,
+        body: &'b [u8],
+        buffers: &[LentBytes],
+    ) -> PackedObject<'b> {
         let slot = if body.len() >= THRESHOLD { self.place(py, body) } else { None };
         if slot.is_none() && buffers.is_empty() {
-            return PackedObject::Small(BodyKind::Pickle, body);
+            return PackedObject::Small(kind, body);
         }
-        let (bytes, kept) = self.outline(py, BodyKind::Pickle, body, slot, buffers);
+        let (bytes, kept) = self.outline(py, kind, body, slot, buffers);
         PackedObject::Parcel(bytes, kept)
     }
 
@@ -305,10 +282,8 @@ impl<'a, 'py> Sender<'a, 'py> {
                 parts.push((self.mode, slot.place(bytes.len())));
                 kept.push(ExtentKeeper::Own(slot));
             } else {
-                parts.push((
-                    PartMode::Here,
-                    ArenaPlace { head: 0, generation: 0, offset: 0, length: bytes.len() },
-                ));
+                let place = ArenaPlace { head: 0, generation: 0, offset: 0, length: bytes.len() };
+                parts.push((PartMode::Here, place));
                 here.push(bytes);
             }
         }
@@ -358,21 +333,21 @@ impl Arrival<'_> {
     /// Returns the part as an object that lends its bytes through the buffer protocol.
     fn object<'py>(&mut self, py: Python<'py>, part: &MessagePart<'_>) -> PyResult<Bound<'py, PyAny>> {
         let gone = || errors::internal("the shared memory of an item is missing");
-        let place = match part {
+        let (mode, place) = match *part {
             MessagePart::Here(bytes) => return Ok(PyByteArray::new(py, bytes).into_any()),
-            MessagePart::Placed(_, place) => *place,
+            MessagePart::Placed(mode, place) => (mode, place),
         };
-        let held = match (part, self) {
-            (MessagePart::Placed(PartMode::Owned, _), Self::Worker(slots)) => {
+        let held = match (mode, self) {
+            (PartMode::Owned, Self::Worker(slots)) => {
                 BufferOwner::Own(slots.pop_front().ok_or_else(gone)?.look())
             }
-            (MessagePart::Placed(PartMode::Owned, _), Self::Pool(arena)) => {
+            (PartMode::Owned, Self::Pool(arena)) => {
                 BufferOwner::Own(arena.adopt(&place, ArenaParty::Pool).ok_or_else(gone)?.look())
             }
-            (MessagePart::Placed(PartMode::Shared, _), Self::Pool(arena)) => {
+            (PartMode::Shared, Self::Pool(arena)) => {
                 BufferOwner::View(arena.view_shared(&place).ok_or_else(gone)?)
             }
-            (MessagePart::Placed(PartMode::Kept, _), Self::Pool(arena)) => {
+            (PartMode::Kept, Self::Pool(arena)) => {
                 let copied = PyByteArray::new_with(py, place.length, |into| {
                     if arena.copy(&place, into) { Ok(()) } else { Err(gone()) }
                 });
@@ -437,73 +412,78 @@ impl PoolBuffer {
     }
 }
 
-/// Returns the object that a message holds.
-#[inline]
-pub(super) fn decode<'py>(
-    py: Python<'py>,
-    kind: BodyKind,
-    body: &[u8],
-    loads: Option<&Bound<'py, PyAny>>,
-    objects: Option<&Objects>,
-    arrival: &mut Arrival<'_>,
-) -> PyResult<Bound<'py, PyAny>> {
-    let word = || body.first_chunk::<8>().copied().unwrap_or_default();
-    Ok(match (kind, loads, objects) {
-        (BodyKind::None, ..) => py.None().into_bound(py),
-        (BodyKind::Int, ..) => i64::from_le_bytes(word()).into_pyobject(py)?.into_any(),
-        (BodyKind::Float, ..) => PyFloat::new(py, f64::from_bits(u64::from_le_bytes(word()))).into_any(),
-        (BodyKind::Str, ..) => PyString::from_bytes(py, body)?.into_any(),
-        (BodyKind::Bytes, ..) => PyBytes::new(py, body).into_any(),
-        (BodyKind::Pickle, Some(loads), _) => loads.call1((PyBytes::new(py, body),))?,
-        (BodyKind::Parcel, Some(loads), _) => unpack(py, body, loads, arrival)?,
-        (BodyKind::Object, _, Some(objects)) => objects.take(py, u64::from_le_bytes(word()))?,
-        _ => return Err(errors::internal("a message has an unknown kind")),
-    })
+/// Decodes objects that reach this process or thread.
+pub(super) struct Receiver<'a, 'py> {
+    loads: Bound<'py, PyAny>,
+    /// The table of objects that are passed by handle; a worker process has none.
+    pub(super) objects: Option<&'a Objects>,
+    nested: nested::Decoder,
 }
 
-/// Returns the object that a parcel holds.
-pub(super) fn unpack<'py>(
-    py: Python<'py>,
-    message: &[u8],
-    loads: &Bound<'py, PyAny>,
-    arrival: &mut Arrival<'_>,
-) -> PyResult<Bound<'py, PyAny>> {
-    let parcel = ReadMessage::read(message)
-        .ok_or_else(|| errors::internal("a message with buffers cannot be read"))?;
-    // Take all parts before an error is returned: the extents of later results follow in the same queue.
-    let body = arrival.object(py, &parcel.body);
-    let buffers: Vec<_> = parcel.buffers.iter().map(|part| arrival.object(py, part)).collect();
-    let (body, buffers) = (body?, buffers.into_iter().collect::<PyResult<Vec<_>>>()?);
-    if parcel.kind == BodyKind::Pickle {
-        if buffers.is_empty() {
-            return loads.call1((body,));
-        }
-        let keywords = PyDict::new(py);
-        keywords.set_item("buffers", buffers)?;
-        return loads.call((body,), Some(&keywords));
+impl<'a, 'py> Receiver<'a, 'py> {
+    pub(super) fn new(loads: Bound<'py, PyAny>, objects: Option<&'a Objects>) -> Self {
+        Self { loads, objects, nested: nested::Decoder::default() }
     }
-    let lent = LentBytes::of(&body)?;
-    decode(py, parcel.kind, lent.bytes(), None, None, &mut Arrival::Nothing)
+
+    /// Returns the object that a message holds.
+    #[inline]
+    pub(super) fn decode(
+        &mut self,
+        kind: BodyKind,
+        body: &[u8],
+        arrival: &mut Arrival<'_>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let py = self.loads.py();
+        match (kind, self.objects) {
+            (BodyKind::None | BodyKind::Int | BodyKind::Float, _) => {
+                from_number(py, Number { kind, bits: word(body) })
+            }
+            (BodyKind::Str, _) => PyString::from_bytes(py, body).map(Bound::into_any),
+            (BodyKind::Bytes, _) => Ok(PyBytes::new(py, body).into_any()),
+            (BodyKind::Nested, _) => self.nested.decode(py, body),
+            (BodyKind::Pickle, _) => self.loads.call1((PyBytes::new(py, body),)),
+            (BodyKind::Parcel, _) => self.unpack(body, arrival),
+            (BodyKind::Object, Some(objects)) => objects.take(py, word(body)),
+            _ => Err(errors::internal("a message has an unknown kind")),
+        }
+    }
+
+    /// Returns the object that a parcel holds.
+    fn unpack(&mut self, message: &[u8], arrival: &mut Arrival<'_>) -> PyResult<Bound<'py, PyAny>> {
+        let py = self.loads.py();
+        let parcel = ReadMessage::read(message)
+            .ok_or_else(|| errors::internal("a message with buffers cannot be read"))?;
+        // Take all parts before an error is returned: the extents of later results follow in the same queue.
+        let body = arrival.object(py, &parcel.body);
+        let buffers: Vec<_> = parcel.buffers.iter().map(|part| arrival.object(py, part)).collect();
+        let (body, buffers) = (body?, buffers.into_iter().collect::<PyResult<Vec<_>>>()?);
+        if parcel.kind != BodyKind::Pickle {
+            return self.decode(parcel.kind, LentBytes::of(&body)?.bytes(), &mut Arrival::Nothing);
+        }
+        if buffers.is_empty() {
+            return self.loads.call1((body,));
+        }
+        self.loads.call((body,), Some(&[("buffers", buffers)].into_py_dict(py)?))
+    }
+}
+
+/// Returns the word at the start of a body: the bits of a number, or a handle. Zero if there is none.
+#[inline]
+pub(super) fn word(body: &[u8]) -> u64 {
+    body.first_chunk().copied().map_or(0, u64::from_le_bytes)
 }
 
 /// A batch of encoded items that call the same function.
+#[derive(Default)]
 pub(super) struct Encoded {
-    pub(super) bytes: Vec<u8>,
-    pub(super) starts: Vec<u32>,
-    /// The arena extents of items, by the item's position in the batch.
-    kept: Vec<(u32, Vec<ExtentKeeper>)>,
-    body_max: usize,
+    pub(super) items: ItemOffer,
     /// How many bytes and items the last batch had, to reserve memory for the next one.
     expected: (usize, usize),
 }
 
 impl Encoded {
-    pub(super) fn new(body_max: usize) -> Self {
-        Self { bytes: Vec::new(), starts: Vec::new(), kept: Vec::new(), body_max, expected: (0, 0) }
-    }
-
     pub(super) fn is_empty(&self) -> bool {
-        self.starts.is_empty()
+        self.items.starts.is_empty()
     }
 
     /// Appends one item; returns whether the batch should end with it, because it is large.
@@ -514,32 +494,33 @@ impl Encoded {
         item: &Bound<'py, PyAny>,
         sender: &Sender<'_, 'py>,
     ) -> PyResult<bool> {
-        let (start, place) = (self.bytes.len(), self.starts.len() as u32);
-        let (bytes, all_kept) = (&mut self.bytes, &mut self.kept);
-        let is_large = sender.pack(item, |packed| match packed {
+        let ItemOffer { bytes, starts, kept } = &mut self.items;
+        let start = bytes.len();
+        let is_parcel = sender.pack(item, |packed| match packed {
             PackedObject::Small(kind, body) => {
                 append(bytes, kind, function, body);
                 false
             }
-            PackedObject::Parcel(body, kept) => {
+            PackedObject::Parcel(body, extents) => {
                 append(bytes, BodyKind::Parcel, function, &body);
-                all_kept.push((place, kept));
+                kept.push((starts.len() as u32, extents));
                 true
             }
         })?;
-        self.starts.push(start as u32);
-        Ok(is_large || self.bytes.len() - start > self.body_max)
+        starts.push(start as u32);
+        Ok(is_parcel || bytes.len() - start > BODY_MAX)
     }
 
     /// Appends one item that is a number.
     #[inline]
     pub(super) fn push_number(&mut self, function: u32, number: Number) {
-        if self.starts.is_empty() {
-            self.bytes.reserve(self.expected.0);
-            self.starts.reserve(self.expected.1);
+        let ItemOffer { bytes, starts, .. } = &mut self.items;
+        if starts.is_empty() {
+            bytes.reserve(self.expected.0);
+            starts.reserve(self.expected.1);
         }
-        self.starts.push(self.bytes.len() as u32);
-        number.append(&mut self.bytes, function);
+        starts.push(bytes.len() as u32);
+        number.append(bytes, function);
     }
 
     pub(super) fn push_object(
@@ -548,26 +529,24 @@ impl Encoded {
         item: &Bound<'_, PyAny>,
         objects: &Objects,
     ) -> PyResult<bool> {
-        self.starts.push(self.bytes.len() as u32);
-        append(&mut self.bytes, BodyKind::Object, function, &objects.put(item)?.to_le_bytes());
+        self.items.starts.push(self.items.bytes.len() as u32);
+        append(&mut self.items.bytes, BodyKind::Object, function, &objects.put(item)?.to_le_bytes());
         Ok(false)
     }
 
-    /// Removes and returns the items of the batch. If the last item is too large to share a batch, it is
-    /// returned by itself, after the others. The arena extents go with their items.
-    pub(super) fn parts(&mut self) -> Vec<ItemOffer> {
-        self.expected = (self.bytes.len(), self.starts.len());
-        let mut bytes = mem::take(&mut self.bytes);
-        let (mut starts, mut kept) = (mem::take(&mut self.starts), mem::take(&mut self.kept));
-        let last = starts.last().map_or(0, |&start| start as usize);
-        let is_large = bytes.len() - last > self.body_max;
-        if !is_large || starts.len() == 1 {
-            return vec![ItemOffer { bytes, starts, kept }];
-        }
-        starts.pop();
+    /// Removes and returns the items of the batch.
+    pub(super) fn take(&mut self) -> ItemOffer {
+        self.expected = (self.items.bytes.len(), self.items.starts.len());
+        mem::take(&mut self.items)
+    }
+
+    /// Removes and returns the last item, with its arena extents, if it is too large to share the batch with
+    /// the items before it.
+    pub(super) fn split_off_large(&mut self) -> Option<ItemOffer> {
+        let ItemOffer { bytes, starts, kept } = &mut self.items;
+        let start = starts.pop_if(|start| *start > 0 && bytes.len() - *start as usize > BODY_MAX)?;
         let of_last = kept.pop_if(|(place, _)| *place as usize == starts.len());
-        let of_last = of_last.into_iter().map(|(_, kept)| (0, kept)).collect();
-        let large = bytes.split_off(last);
-        vec![ItemOffer { bytes, starts, kept }, ItemOffer { bytes: large, starts: vec![0], kept: of_last }]
+        let kept = of_last.into_iter().map(|(_, extents)| (0, extents)).collect();
+        Some(ItemOffer { bytes: bytes.split_off(start as usize), starts: vec![0], kept })
     }
 }

@@ -80,9 +80,7 @@ impl HeldOffers {
 
     /// Drops all offers.
     pub(super) fn clear(&self, py: Python<'_>) -> PyResult<()> {
-        let gone = guard::attached(py, &self.0, std::mem::take)?;
-        drop(gone);
-        Ok(())
+        guard::attached(py, &self.0, std::mem::take).map(drop)
     }
 }
 

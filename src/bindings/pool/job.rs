@@ -104,9 +104,9 @@ impl PoolJob {
     /// Returns false if the time is up before that.
     #[pyo3(signature = (timeout, call = None))]
     fn wait(&self, py: Python<'_>, timeout: Option<f64>, call: Option<u64>) -> PyResult<bool> {
-        self.core.get().wait(py, timeout, |pool, deadline| {
-            pool.wait_results(self.id, call, deadline, super::check_signals).map(|end| is_in_time(&end))
-        })
+        let (pool, deadline) = (self.core.get().ours()?, super::deadline(timeout));
+        let end = py.detach(|| pool.wait_results(self.id, call, deadline, super::check_signals))?;
+        Ok(is_in_time(&end))
     }
 
     /// Returns the results that may be fetched now, and the positions of those that are failures.

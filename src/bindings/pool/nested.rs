@@ -13,6 +13,7 @@ use pyo3::types::{PyBool, PyBytes, PyDict, PyFloat, PyList, PyString};
 
 use super::super::errors;
 use super::codec::{self, PlainObject};
+use crate::pool::message::{BodyKind, Number};
 
 /// The largest encoding in bytes. For larger objects pickle pays, because it sends an object that occurs
 /// twice only once.
@@ -111,9 +112,9 @@ unsafe fn append_element(
 
 fn append_plain(plain: &PlainObject<'_>, bytes: &mut Vec<u8>) -> Option<()> {
     match plain {
-        PlainObject::None => bytes.push(NONE),
-        PlainObject::Int(value) => append_word(INT, *value as u64, bytes),
-        PlainObject::Float(value) => append_word(FLOAT, value.to_bits(), bytes),
+        PlainObject::Number(Number { kind: BodyKind::Int, bits }) => append_word(INT, *bits, bytes),
+        PlainObject::Number(Number { kind: BodyKind::Float, bits }) => append_word(FLOAT, *bits, bytes),
+        PlainObject::Number(_) => bytes.push(NONE),
         PlainObject::Str(value) => {
             begin(STR, value.len(), bytes)?;
             bytes.extend_from_slice(value.as_bytes());

@@ -9,7 +9,7 @@ use pyo3::types::{PyIterator, PyList, PyRange, PyRangeMethods, PyTuple};
 use super::codec::{self, Encoded, Sender};
 use super::stopwatch::Spent;
 use super::{PoolCore, PoolFunction};
-use crate::pool::driver::Pool;
+use crate::pool::driver::{ItemOffer, Pool};
 use crate::pool::message::{BodyKind, Number};
 use crate::pool::scheduler::JobId;
 
@@ -239,7 +239,6 @@ pub(super) struct Offering<'a, 'py> {
     function: u32,
     waits: bool,
     batch: Encoded,
-    first: Option<u64>,
     /// Whether `some` ends when a batch is handed out, and whether one was handed out since it began.
     pauses: bool,
     has_handed_out: bool,
@@ -254,22 +253,18 @@ impl<'a, 'py> Offering<'a, 'py> {
         waits: bool,
     ) -> PyResult<Self> {
         let (py, pool) = (function.py(), core.ours()?);
-        let batch = Encoded::new(pool.body_max());
-        let watch = Spent::on(&core.encoding);
-        let sender = core.sender(py)?;
         Ok(Self {
             core,
             pool,
             py,
-            sender,
+            sender: core.sender(py)?,
             job,
             function: function.get().place,
             waits,
-            batch,
-            first: None,
+            batch: Encoded::default(),
             pauses: false,
             has_handed_out: false,
-            watch,
+            watch: Spent::on(&core.encoding),
         })
     }
 
@@ -307,19 +302,13 @@ impl<'a, 'py> Offering<'a, 'py> {
     /// of its items, or `None` if they are to be handed out one by one.
     fn join(&mut self, source: &mut ItemSource, first: Option<&Bound<'py, PyAny>>) -> PyResult<Option<u64>> {
         let (count, Some(function)) = source.join(self.py, first)? else { return Ok(None) };
-        if !self.batch.is_empty() {
-            self.hand_out(false);
-        }
+        self.hand_out(false);
         self.pool.keep_together(self.job);
-        let mut numbers = Encoded::new(self.pool.body_max());
+        let mut numbers = Encoded::default();
         for index in 0..count as u64 {
             numbers.push_number(function.get().place, Number { kind: BodyKind::Int, bits: index });
         }
-        let Self { pool, job, waits, .. } = self;
-        let place = function.get().place;
-        let index = self.watch.uncounted(|| hand_out(pool, *job, place, &mut numbers, false, *waits));
-        self.has_handed_out = true;
-        self.first.get_or_insert(index);
+        self.offer(function.get().place, numbers.take(), false);
         Ok(Some(count as u64))
     }
 
@@ -340,7 +329,7 @@ impl<'a, 'py> Offering<'a, 'py> {
     #[inline]
     fn push_number(&mut self, number: Number) {
         self.batch.push_number(self.function, number);
-        if self.batch.bytes.len() > SLICE {
+        if self.batch.items.bytes.len() > SLICE {
             self.hand_out(false);
         }
     }
@@ -371,58 +360,38 @@ impl<'a, 'py> Offering<'a, 'py> {
         };
         match encoded {
             Ok(is_large) => {
-                if is_large || self.batch.bytes.len() > SLICE {
+                if is_large || self.batch.items.bytes.len() > SLICE {
                     self.hand_out(false);
                 }
             }
             Err(_) if self.sender.refuses_pickle.get() => return Ok(false),
             Err(error) => {
-                if !self.batch.is_empty() {
-                    self.hand_out(false);
-                }
-                let handle = self.core.objects.put(error.value(self.py))?.to_le_bytes();
-                let index = self.pool.offer_finished(self.job, Some((BodyKind::ObjectError, &handle)));
-                self.first.get_or_insert(index);
+                self.hand_out(false);
+                self.core.offer_error(self.py, self.job, &error)?;
             }
         }
         Ok(true)
     }
 
+    /// Hands out the remaining items, and stops counting the time of encoding.
+    pub(super) fn finish(mut self, sealed: bool) {
+        self.hand_out(sealed);
+    }
+
+    /// Hands out the items that are encoded. `sealed`: no more items will come.
     fn hand_out(&mut self, sealed: bool) {
-        let Self { pool, job, function, waits, batch, .. } = self;
-        let index = self.watch.uncounted(|| hand_out(pool, *job, *function, batch, sealed, *waits));
-        self.has_handed_out = true;
-        self.first.get_or_insert(index);
-    }
-
-    /// Hands out the remaining items; returns the index of the first item, if there was one.
-    pub(super) fn finish(mut self, sealed: bool) -> Option<u64> {
-        if !self.batch.is_empty() {
-            self.hand_out(sealed);
-        } else if sealed {
-            let first = self.first;
-            self.hand_out(true);
-            self.first = first;
+        if self.batch.is_empty() && !sealed {
+            return;
         }
-        self.first
+        let (large, items) = (self.batch.split_off_large(), self.batch.take());
+        self.offer(self.function, items, sealed && large.is_none());
+        if let Some(large) = large {
+            self.offer(self.function, large, sealed);
+        }
     }
-}
 
-/// Hands out the items of the batch, which is empty then; returns the index of the first.
-pub(super) fn hand_out(
-    pool: &Pool,
-    job: JobId,
-    function: u32,
-    batch: &mut Encoded,
-    sealed: bool,
-    waits: bool,
-) -> u64 {
-    let parts = batch.parts();
-    let last = parts.len() - 1;
-    let mut first = None;
-    for (place, offer) in parts.into_iter().enumerate() {
-        let index = pool.offer(job, function, offer, sealed && place == last, waits);
-        first.get_or_insert(index);
+    fn offer(&mut self, function: u32, items: ItemOffer, sealed: bool) {
+        self.watch.uncounted(|| self.pool.offer(self.job, function, items, sealed, self.waits));
+        self.has_handed_out = true;
     }
-    first.unwrap_or_default()
 }

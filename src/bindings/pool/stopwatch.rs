@@ -102,9 +102,7 @@ impl<'a> Spent<'a> {
     pub(super) fn on(sum: &'a AtomicU64) -> Self {
         Self { sum, began: system::now() }
     }
-}
 
-impl Spent<'_> {
     /// Runs `body` without counting its time.
     pub(super) fn uncounted<R>(&mut self, body: impl FnOnce() -> R) -> R {
         let from = system::now();

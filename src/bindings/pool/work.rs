@@ -7,13 +7,12 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyTuple};
 
-use super::super::guard;
+use super::super::{errors, guard};
 use super::call;
-use super::codec::{self, Arrival, Objects, PackedObject, PlainObject, Sender};
-use super::nested;
+use super::codec::{self, Arrival, Objects, PackedObject, Receiver, Sender};
 use super::stopwatch::Stopwatch;
 use crate::pool::arena::{Arena, ArenaParty, ExtentKeeper};
-use crate::pool::channel::{NextTask, PoolMemory, WorkerDesk};
+use crate::pool::channel::{BODY_MAX, NextTask, PoolMemory, WorkerDesk};
 use crate::pool::message::BodyKind;
 use crate::pool::parcel::PartMode;
 use crate::pool::ring::{FragmentWriter, ReaderResult};
@@ -87,22 +86,19 @@ impl PoolDesk {
         send(py, &mut desk, BodyKind::Broken, why)
     }
 
-    /// Runs items until the pool tells the worker to leave. `codec` has `loads`, `dumps`, `load_function`,
-    /// `failure` and `encoding_failure`.
+    /// Runs items until the pool tells the worker to leave. `codec` has `loads`, `dumps`, `failure` and
+    /// `encoding_failure`.
     fn run(&self, py: Python<'_>, codec: &Bound<'_, PyAny>) -> PyResult<()> {
         let mut desk = self.take(py)?;
         desk.ready();
         let worker = WorkerLoop {
             py,
-            objects: self.objects.as_deref(),
             codec: codec.clone(),
-            loads: codec.getattr("loads")?,
+            receiver: Receiver::new(codec.getattr("loads")?, self.objects.as_deref()),
             sender: Sender::new(codec.getattr("dumps")?, self.arena.as_ref(), PartMode::Owned),
             functions: Vec::new(),
             gathered: Vec::new(),
-            again: None,
             failure: None,
-            nested: nested::Decoder::default(),
             watch: Stopwatch::new(),
         };
         worker.run(&mut desk)
@@ -130,18 +126,14 @@ pub(in super::super) fn pool_follow(file: i32, group: bool) -> PyResult<()> {
 
 struct WorkerLoop<'a, 'py> {
     py: Python<'py>,
-    objects: Option<&'a Objects>,
     codec: Bound<'py, PyAny>,
-    loads: Bound<'py, PyAny>,
+    receiver: Receiver<'a, 'py>,
     sender: Sender<'a, 'py>,
     functions: Vec<WorkerFunction>,
     /// Which of the functions belong to a map.
     gathered: Vec<bool>,
-    /// The definition of the function that is called, if the next call needs it again.
-    again: Option<Vec<u8>>,
     /// The last function of a map that has failed, and its failure.
     failure: Option<(u32, Vec<u8>)>,
-    nested: nested::Decoder,
     watch: Stopwatch,
 }
 
@@ -156,7 +148,7 @@ impl<'py> WorkerLoop<'_, 'py> {
                         None => self.read(desk)?,
                     };
                     self.watch.lap();
-                    let result = item.and_then(|item| self.call(function, &item));
+                    let result = item.and_then(|item| self.call(function as usize, &item));
                     self.watch.lap();
                     self.answer(desk, function, result)?;
                     self.watch.end(|spent| desk.spend(spent));
@@ -185,43 +177,45 @@ impl<'py> WorkerLoop<'_, 'py> {
                     }
                     self.gathered[place] = body.first().is_some_and(|first| first & GATHERED != 0);
                     self.functions[place] = WorkerFunction::Told(body.to_vec());
+                    desk.release();
                 }
                 ReaderResult::Message(header, body) => {
-                    let mut arrival = self.sender.arena.map_or(Arrival::Nothing, Arrival::Pool);
-                    let (loads, objects) = (Some(&self.loads), self.objects);
-                    let item = if header.kind == BodyKind::Nested {
-                        self.nested.decode(self.py, body)
-                    } else {
-                        codec::decode(self.py, header.kind, body, loads, objects, &mut arrival)
-                    };
+                    let item = self.decode(header.kind, body);
                     desk.release();
                     return Ok((header.function, item));
                 }
                 ReaderResult::Nothing => {
-                    desk.ask_for_rest();
+                    // The fragments so far are copied out of the ring: make room for the rest, and ask for it.
+                    desk.release();
+                    desk.ring();
                     wait(self.py, desk, WorkerDesk::has_more)?;
-                    continue;
                 }
-                ReaderResult::Nonsense => {
-                    return Err(super::super::errors::internal("a task is not a message"));
-                }
+                ReaderResult::Nonsense => return Err(errors::internal("a task is not a message")),
             }
-            desk.release();
         }
     }
 
-    fn call(&mut self, place: u32, item: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
-        self.load(place)?;
+    fn decode(&mut self, kind: BodyKind, body: &[u8]) -> PyResult<Bound<'py, PyAny>> {
+        self.receiver.decode(kind, body, &mut self.sender.arena.map_or(Arrival::Nothing, Arrival::Pool))
+    }
+
+    fn call(&mut self, place: usize, item: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
+        let Some(WorkerFunction::Told(definition)) = self.functions.get_mut(place) else {
+            return self.call_loaded(place, item);
+        };
+        let definition = std::mem::take(definition);
+        let (&flags, body) = definition.split_first().unwrap_or((&0, &[]));
+        self.functions[place] = self.load(flags, body);
         let result = self.call_loaded(place, item);
-        if let Some(definition) = self.again.take() {
-            self.functions[place as usize] = WorkerFunction::Told(definition);
+        if flags & FRESH != 0 {
+            self.functions[place] = WorkerFunction::Told(definition);
         }
         result
     }
 
     #[inline]
-    fn call_loaded(&self, place: u32, item: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
-        match &self.functions[place as usize] {
+    fn call_loaded(&self, place: usize, item: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
+        match self.functions.get(place).unwrap_or(&WorkerFunction::Unknown) {
             WorkerFunction::Loaded(CallStyle::One, function) => {
                 // SAFETY: both are alive and attached.
                 unsafe {
@@ -242,39 +236,27 @@ impl<'py> WorkerLoop<'_, 'py> {
             }
             WorkerFunction::Broken(error) => Err(PyErr::from_value(error.bind(self.py).clone())),
             WorkerFunction::Unknown | WorkerFunction::Told(_) => {
-                Err(super::super::errors::internal("a worker has not received the function of a task"))
+                Err(errors::internal("a worker has not received the function of a task"))
             }
         }
     }
 
-    fn load(&mut self, place: u32) -> PyResult<()> {
-        let Some(entry) = self.functions.get_mut(place as usize) else {
-            return Err(super::super::errors::internal("a worker has not received the function of a task"));
-        };
-        let WorkerFunction::Told(definition) = entry else { return Ok(()) };
-        let definition = std::mem::take(definition);
-        let first = definition.first().copied().unwrap_or_default();
-        let style = match first & !(PARCEL | FRESH | GATHERED) {
+    /// Loads a function from the first byte of its definition and the rest.
+    fn load(&mut self, flags: u8, body: &[u8]) -> WorkerFunction {
+        let style = match flags & !(PARCEL | FRESH | GATHERED) {
             0 => CallStyle::One,
             1 => CallStyle::Star,
             _ => CallStyle::Call,
         };
-        let body = definition.get(1..).unwrap_or_default();
-        let loaded = match self.objects {
-            Some(objects) => objects
-                .look(self.py, u64::from_le_bytes(body.first_chunk::<8>().copied().unwrap_or_default())),
-            None if first & PARCEL != 0 => {
-                let mut arrival = self.sender.arena.map_or(Arrival::Nothing, Arrival::Pool);
-                codec::unpack(self.py, body, &self.loads, &mut arrival)
-            }
-            None => self.codec.call_method1("load_function", (PyBytes::new(self.py, body),)),
+        let loaded = match self.receiver.objects {
+            Some(objects) => objects.look(self.py, codec::word(body)),
+            None if flags & PARCEL != 0 => self.decode(BodyKind::Parcel, body),
+            None => self.decode(BodyKind::Pickle, body),
         };
-        *entry = match loaded {
+        match loaded {
             Ok(function) => WorkerFunction::Loaded(style, function.unbind()),
             Err(error) => WorkerFunction::Broken(error.value(self.py).clone().into_any().unbind()),
-        };
-        self.again = (first & FRESH != 0).then_some(definition);
-        Ok(())
+        }
     }
 
     fn answer(
@@ -287,14 +269,11 @@ impl<'py> WorkerLoop<'_, 'py> {
             Ok(result) => result,
             Err(error) => return self.answer_failure(desk, function, &error),
         };
-        if let Some(objects) = self.objects {
+        if let Some(objects) = self.receiver.objects {
             return send(self.py, desk, BodyKind::Object, &objects.put(&result)?.to_le_bytes());
         }
         if codec::number(&result).is_some_and(|number| desk.write_number(number)) {
             return Ok(());
-        }
-        if let Some(plain) = codec::plain(&result).filter(PlainObject::is_short) {
-            return self.answer_plain(desk, &plain);
         }
         let sent = self.sender.pack(&result, |packed| match packed {
             PackedObject::Small(kind, body) => send(self.py, desk, kind, body),
@@ -313,28 +292,16 @@ impl<'py> WorkerLoop<'_, 'py> {
         }
     }
 
-    #[inline]
-    fn answer_plain(&self, desk: &mut WorkerDesk, plain: &PlainObject<'_>) -> PyResult<()> {
-        let mut scratch = [0; 8];
-        let (kind, body) = plain.parts(&mut scratch);
-        if body.len() <= 8 && desk.write(kind, body) {
-            return Ok(());
-        }
-        send(self.py, desk, kind, body)
-    }
-
     fn answer_failure(&mut self, desk: &mut WorkerDesk, function: u32, error: &PyErr) -> PyResult<()> {
         if let Some((_, told)) = self.failure.as_ref().filter(|(failed, _)| *failed == function) {
             return send(self.py, desk, BodyKind::Error, told);
         }
         let value = error.value(self.py);
-        if let Some(objects) = self.objects {
-            // Store the traceback in the exception, or it is lost when the exception is raised again
-            // elsewhere.
-            value.setattr("__traceback__", error.traceback(self.py))?;
+        // Store the traceback in the exception, or it is lost when the exception is raised again elsewhere.
+        value.setattr("__traceback__", error.traceback(self.py))?;
+        if let Some(objects) = self.receiver.objects {
             return send(self.py, desk, BodyKind::ObjectError, &objects.put(value)?.to_le_bytes());
         }
-        value.setattr("__traceback__", error.traceback(self.py))?;
         let told = self.codec.call_method1("failure", (value,))?;
         let told = told.cast::<PyBytes>()?.as_bytes();
         if self.gathered.get(function as usize).copied().unwrap_or_default() {
@@ -346,7 +313,7 @@ impl<'py> WorkerLoop<'_, 'py> {
 
 /// Sends a result of any size, and waits for room if it must.
 fn send(py: Python<'_>, desk: &mut WorkerDesk, kind: BodyKind, body: &[u8]) -> PyResult<()> {
-    if body.len() <= desk.body_max() {
+    if body.len() <= BODY_MAX {
         loop {
             let head = desk.result_head();
             if desk.write(kind, body) {
@@ -356,7 +323,7 @@ fn send(py: Python<'_>, desk: &mut WorkerDesk, kind: BodyKind, body: &[u8]) -> P
             wait(py, desk, move |desk| desk.has_room_since(head))?;
         }
     }
-    let mut stream = FragmentWriter::new(kind, 0, body.len());
+    let mut stream = FragmentWriter::new(kind, 0);
     loop {
         let head = desk.result_head();
         if desk.write_stream(&mut stream, body) {

@@ -32,7 +32,7 @@ fn parties(granules: usize, workers: usize) -> Vec<Arc<Arena>> {
     let arena = |party| {
         // SAFETY: the memory is as large as the layout says, and kept alive; boxes and vectors do not move
         // what they own.
-        unsafe { Arena::new(places.0, places.1, layout, party, Some(forget), Arc::clone(&memory)) }
+        unsafe { Arena::new(places.0, places.1, layout, party, forget, Arc::clone(&memory)) }
     };
     parties.map(|party| Arc::new(arena(party))).collect()
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct PoolJob {
     pub(super) chunk: u64,
     pub(super) offered: u64,
@@ -24,17 +24,7 @@ pub(super) struct PoolJob {
 
 impl PoolJob {
     pub(super) fn new(chunk: u64) -> Self {
-        Self {
-            chunk: chunk.max(1),
-            offered: 0,
-            finished: 0,
-            tries: BTreeMap::new(),
-            pending: VecDeque::new(),
-            waiting: 0,
-            together_from: None,
-            cancelled: false,
-            mean: None,
-        }
+        Self { chunk: chunk.max(1), ..Self::default() }
     }
 
     /// Keeps the chunks together that are offered from now on.

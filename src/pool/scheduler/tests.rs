@@ -131,11 +131,7 @@ impl TestPool {
 
     fn die(&mut self, worker: usize) -> Option<ItemVerdict> {
         self.rings.0[worker] = PretendedWorker { room: 1000, ..PretendedWorker::default() };
-        let verdict = self.scheduler.died(worker, self.now);
-        if let Some(ItemVerdict::Died { job, .. } | ItemVerdict::TimedOut { job, .. }) = verdict {
-            self.scheduler.failed(job);
-        }
-        verdict
+        self.scheduler.died(worker, self.now)
     }
 
     fn restart(&mut self, worker: usize) {

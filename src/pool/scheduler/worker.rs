@@ -19,9 +19,10 @@ pub struct HandedItems {
 }
 
 /// The stages of a worker's life cycle.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WorkerStage {
     /// There is no worker: it should be started.
+    #[default]
     Absent,
     /// The worker runs items, or will as soon as it has started.
     Working,
@@ -31,7 +32,7 @@ pub enum WorkerStage {
     Overdue,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct PoolWorker {
     pub(super) stage: WorkerStage,
     /// Items that the worker was handed and has not finished, in order.
@@ -56,25 +57,8 @@ pub(super) struct PoolWorker {
 }
 
 impl PoolWorker {
-    pub(super) fn absent() -> Self {
-        Self {
-            stage: WorkerStage::Absent,
-            pieces: VecDeque::new(),
-            handed: 0,
-            claims: 0,
-            finished: 0,
-            since: Instant::ZERO,
-            measured: 0,
-            job: None,
-            budget: None,
-            chunk: None,
-            is_together: false,
-            rest: None,
-        }
-    }
-
     pub(super) fn started(budget: Option<u64>, now: Instant) -> Self {
-        Self { stage: WorkerStage::Working, budget, since: now, ..Self::absent() }
+        Self { stage: WorkerStage::Working, budget, since: now, ..Self::default() }
     }
 
     pub(super) fn open(&self) -> u64 {
@@ -167,13 +151,7 @@ impl PoolWorker {
 
     /// Registers that the first `count` items of the front piece are finished; returns their job.
     pub(super) fn finish(&mut self, count: u64) -> Option<JobId> {
-        let piece = self.pieces.front_mut()?;
-        let job = piece.job;
-        piece.first += count;
-        piece.count -= count;
-        if piece.count == 0 {
-            self.pieces.pop_front();
-        }
+        let job = self.take_front(count)?.job;
         self.finished += count;
         self.claims = self.claims.max(self.finished);
         self.measured += count;
@@ -212,16 +190,18 @@ impl PoolWorker {
 
     /// Removes and returns the item that was running when the worker ended.
     pub(super) fn take_running(&mut self) -> Option<HandedItems> {
-        if !self.is_running() {
-            return None;
-        }
+        if self.is_running() { self.take_front(1) } else { None }
+    }
+
+    /// Removes and returns the first `count` items of the front piece.
+    fn take_front(&mut self, count: u64) -> Option<HandedItems> {
         let piece = self.pieces.front_mut()?;
-        let running = HandedItems { count: 1, ..*piece };
-        piece.first += 1;
-        piece.count -= 1;
+        let taken = HandedItems { count, ..*piece };
+        piece.first += count;
+        piece.count -= count;
         if piece.count == 0 {
             self.pieces.pop_front();
         }
-        Some(running)
+        Some(taken)
     }
 }

@@ -30,7 +30,9 @@ fn inherit(memory: NonNull<u8>, length: usize, how: libc::c_int) -> io::Result<(
     Ok(())
 }
 
-pub(super) fn release(memory: NonNull<u8>, length: usize) {
+/// Returns the whole pages of a range of shared memory to the operating system. Their content is lost, at once
+/// or later.
+pub fn release(memory: NonNull<u8>, length: usize) {
     // SAFETY: the caller owns the range, and this is only advice.
     unsafe { libc::madvise(memory.as_ptr().cast(), length, libc::MADV_FREE) };
 }

@@ -83,14 +83,17 @@ pub(super) fn keep_for_children(
     if mapped == libc::MAP_FAILED { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-pub(super) fn read_word(file: RawFd, offset: usize) -> io::Result<u64> {
+/// Returns the word at `offset` of the memory behind a descriptor.
+pub fn read_word(file: RawFd, offset: usize) -> io::Result<u64> {
     let mut word = [0; 8];
     // SAFETY: the buffer outlives the call.
     let count = unsafe { libc::pread(file, word.as_mut_ptr().cast(), word.len(), offset as libc::off_t) };
     if count == 8 { Ok(u64::from_ne_bytes(word)) } else { Err(io::Error::last_os_error()) }
 }
 
-pub(super) fn release(memory: NonNull<u8>, length: usize) {
+/// Returns the whole pages of a range of shared memory to the operating system. Their content is lost, at once
+/// or later.
+pub fn release(memory: NonNull<u8>, length: usize) {
     // The kernel would round the length up, and free bytes behind the range that are in use.
     let page = page_size();
     let skipped = memory.as_ptr().addr().next_multiple_of(page) - memory.as_ptr().addr();

@@ -21,8 +21,8 @@ use super::linux as own;
 use super::{Sleeper, WaitResult, checked, duplicate, now, poll, process_id};
 use crate::base::time::Instant;
 
-pub use own::{Process, ended};
-pub(super) use own::{keep_for_children, leave_out_of_children, release};
+pub use own::{Process, ended, release};
+pub(super) use own::{keep_for_children, leave_out_of_children};
 
 pub(super) fn memory_file() -> io::Result<OwnedFd> {
     let mut number = now().as_nanos();
@@ -58,8 +58,9 @@ pub(super) fn map(length: usize, flags: libc::c_int, file: RawFd) -> io::Result<
 
 pub(super) const fn expect_buffers(_memory: NonNull<u8>, _length: usize) {}
 
-/// Maps the memory to read the word: shared memory need not be readable like a file.
-pub(super) fn read_word(file: RawFd, offset: usize) -> io::Result<u64> {
+/// Returns the word at `offset` of the memory behind a descriptor.
+pub fn read_word(file: RawFd, offset: usize) -> io::Result<u64> {
+    // The memory is mapped, because POSIX shared memory need not be readable like a file.
     let end = offset + size_of::<u64>();
     let base = map(end, libc::MAP_SHARED, file)?;
     // SAFETY: inside the new mapping, which is aligned to a page and not used after it is unmapped.
@@ -268,31 +269,26 @@ pub fn wake_nobody_here() {
 
 /// A bell that wakes a thread which sleeps in [`ended`].
 #[derive(Debug)]
-pub struct SleepBell {
-    pipe: Pipe,
-    file: RawFd,
-}
+pub struct SleepBell(Pipe);
 
 impl SleepBell {
     /// Returns a silent bell.
     pub fn new() -> io::Result<Self> {
-        let pipe = Pipe::new()?;
-        let file = pipe.read.as_ref().map_or(-1, AsRawFd::as_raw_fd);
-        Ok(Self { pipe, file })
+        Pipe::new().map(Self)
     }
 
     /// Rings the bell until [`SleepBell::reset`] is called.
     pub fn ring(&self) {
-        self.pipe.write();
+        self.0.write();
     }
 
     /// Silences the bell.
     pub fn reset(&self) {
-        self.pipe.drain();
+        self.0.drain();
     }
 
     /// Returns the descriptor that [`ended`] takes as `bell`.
     pub fn descriptor(&self) -> RawFd {
-        self.file
+        self.0.read.as_ref().map_or(-1, AsRawFd::as_raw_fd)
     }
 }

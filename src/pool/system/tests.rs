@@ -49,7 +49,7 @@ fn memory_is_shared_by_its_descriptor_and_has_its_length() {
         theirs.base().add(length - 1).write(7);
         assert_eq!(ours.base().add(length - 1).read(), 7);
     }
-    let wrong = Mapping::open(file, length + HUGE_PAGE, buffers).map(|memory| memory.length());
+    let wrong = Mapping::open(file, length + HUGE_PAGE, buffers).map(|memory| memory.length);
     assert_eq!(wrong.map_err(|error| error.kind()), Err(io::ErrorKind::InvalidInput));
     drop(ours);
     // SAFETY: inside the mapping, which keeps the memory.
@@ -110,10 +110,10 @@ fn memory_that_was_given_back_can_be_used_again() {
     for round in 1..4 {
         // SAFETY: inside the mapping.
         unsafe {
-            memory.base().write_bytes(round, memory.length());
+            memory.base().write_bytes(round, memory.length);
             assert_eq!(memory.base().add(HUGE_PAGE).read_volatile(), round);
         }
-        release(memory.base(), memory.length());
+        release(memory.base(), memory.length);
     }
 }
 
@@ -126,7 +126,7 @@ fn only_whole_pages_are_given_back() {
     // SAFETY: inside the mapping.
     let read = |offset: usize| unsafe { memory.base().add(offset).read_volatile() };
     // SAFETY: as above.
-    unsafe { memory.base().write_bytes(1, memory.length()) };
+    unsafe { memory.base().write_bytes(1, memory.length) };
     release(memory.base(), page - 1);
     release(place(&memory, 1), page);
     assert_eq!((read(0), read(page)), (1, 1), "no page is wholly inside these ranges");
