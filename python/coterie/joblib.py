@@ -220,7 +220,7 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     def terminate(self) -> None:
         """Finish a call of joblib, and keep the workers for the next one."""
         if self._pool is not None:
-            _idle.keep(self._wanted, self._pool)
+            _idle.keep((self._wanted, self._pool))
             self._pool = None
         self._end_files()
         self.reset_batch_stats()
@@ -251,32 +251,29 @@ class _Idle:
 
     def take(self, wanted: _Wanted) -> Pool:
         """Return the idle pool if it has these settings; otherwise end it and return a new pool."""
-        with self._lock:
-            found, self._pool = self._pool, None
-        if found is not None and found[1]._owner == os.getpid():
+        found = self._swap(None)
+        if found is not None:
             if found[0] == wanted and found[1]._is_alive():
                 return found[1]
             found[1].terminate()
         workers, inner_threads, initializer, initargs = wanted
         return Pool(workers, initializer, initargs, blas_threads=inner_threads)
 
-    def keep(self, wanted: _Wanted, pool: Pool) -> None:
-        """Keep a pool for reuse, and end the one that was kept before."""
-        with self._lock:
-            before, self._pool = self._pool, (wanted, pool)
-        if before is not None and before[1]._owner == os.getpid():
+    def keep(self, idle: tuple[_Wanted, Pool] | None) -> None:
+        """Keep a pool with its settings for reuse, or none, and end the one that was kept before."""
+        before = self._swap(idle)
+        if before is not None:
             before[1].terminate()
 
-    def end(self) -> None:
-        """End the idle pool, before the interpreter ends."""
+    def _swap(self, idle: tuple[_Wanted, Pool] | None) -> tuple[_Wanted, Pool] | None:
+        """Replace the idle pool. Return the previous one, unless a fork has inherited it from the parent."""
         with self._lock:
-            found, self._pool = self._pool, None
-        if found is not None and found[1]._owner == os.getpid():
-            found[1].terminate()
+            before, self._pool = self._pool, idle
+        return before if before is not None and before[1]._owner == os.getpid() else None
 
 
 _idle = _Idle()
-atexit.register(_idle.end)
+atexit.register(_idle.keep, None)
 
 
 def __dir__() -> list[str]:

@@ -100,7 +100,7 @@ class SharedCopies:
         if not isinstance(buffer, pickle.PickleBuffer):
             return None
         copy = self._copy(buffer.raw(), _address(array), at_once=at_once)
-        return None if copy is None else (rebuild, (_Private(copy), *shape))
+        return None if copy is None else (rebuild, (_Rebuilt(map_privately, [copy]), *shape))
 
     def share_view(self, view: memoryview, *, at_once: bool = False) -> memoryview:
         """Return the shared copy of a large buffer that nobody writes to, like one of Arrow; or else the buffer."""
@@ -140,7 +140,8 @@ class SharedCopies:
                 return body, views
             self._function = body, copy
         parts = [self._function[1], *views]
-        return pickle.dumps(_Pickled(parts), pickle.HIGHEST_PROTOCOL, buffer_callback=lambda _: False), parts
+        outer = _Rebuilt(load, parts)
+        return pickle.dumps(outer, pickle.HIGHEST_PROTOCOL, buffer_callback=lambda _: False), parts
 
     def _place(self, view: memoryview) -> memoryview | None:
         core = self._core()
@@ -166,24 +167,14 @@ def _address(array: Any) -> int:
     return int(array.__array_interface__["data"][0])
 
 
-class _Private:
-    """A shared copy that is pickled as a buffer which the receiver may write to."""
+class _Rebuilt:
+    """An object that the receiver gets by calling `rebuild` with buffers in shared memory."""
 
-    def __init__(self, copy: memoryview) -> None:
-        self._copy = copy
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return map_privately, (pickle.PickleBuffer(self._copy),)
-
-
-class _Pickled:
-    """An object whose pickle lies in shared memory."""
-
-    def __init__(self, parts: list[memoryview]) -> None:
-        self._parts = parts
+    def __init__(self, rebuild: Callable[..., Any], buffers: list[memoryview]) -> None:
+        self._rebuild, self._buffers = rebuild, buffers
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return load, tuple(map(pickle.PickleBuffer, self._parts))
+        return self._rebuild, tuple(map(pickle.PickleBuffer, self._buffers))
 
 
 def load(body: Any, *buffers: Any) -> Any:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
 
@@ -61,11 +62,11 @@ def _told() -> int | None:
 
 def _quota(root: str, membership: str) -> float | None:
     """Return the least CPU quota of this process's control group and its ancestors, in processors."""
-    least: float | None = None
     try:
         lines = _read(membership).splitlines()
     except (OSError, ValueError):
         return None
+    quotas = []
     for line in lines:
         _, controllers, path = line.split(":", 2)
         if not controllers:
@@ -76,10 +77,10 @@ def _quota(root: str, membership: str) -> float | None:
             continue
         names = [name for name in path.split("/") if name]
         for depth in range(len(names) + 1):
-            found = read("/".join([folder, *names[:depth]]))
-            if found is not None:
-                least = found if least is None else min(least, found)
-    return least
+            # A group has these files only if its CPU controller is enabled.
+            with contextlib.suppress(OSError, ValueError, ZeroDivisionError):
+                quotas.append(read("/".join([folder, *names[:depth]])))
+    return min((quota for quota in quotas if quota is not None), default=None)
 
 
 def _read(path: str) -> str:
@@ -89,17 +90,10 @@ def _read(path: str) -> str:
 
 
 def _quota_of_version_2(group: str) -> float | None:
-    try:
-        quota, period = _read(f"{group}/cpu.max").split()
-        return None if quota == "max" else int(quota) / int(period)
-    except (OSError, ValueError, ZeroDivisionError):
-        return None
+    quota, period = _read(f"{group}/cpu.max").split()
+    return None if quota == "max" else int(quota) / int(period)
 
 
 def _quota_of_version_1(group: str) -> float | None:
-    try:
-        quota = int(_read(f"{group}/cpu.cfs_quota_us"))
-        period = int(_read(f"{group}/cpu.cfs_period_us"))
-        return None if quota <= 0 else quota / period
-    except (OSError, ValueError, ZeroDivisionError):
-        return None
+    quota = int(_read(f"{group}/cpu.cfs_quota_us"))
+    return None if quota <= 0 else quota / int(_read(f"{group}/cpu.cfs_period_us"))

@@ -443,9 +443,8 @@ class Executor(concurrent.futures.Executor):
 
     def stats(self) -> statistics.PoolStats:
         """Return the executor's counters, and how its time was spent; see `Pool.stats`."""
-        return statistics.read(
-            self._works.pool._core.statistics(), self._works.pool._name or type(self).__name__
-        )
+        pool = self._works.pool
+        return statistics.read(pool._core.statistics(), pool._name or type(self).__name__)
 
     def _check(self) -> None:
         if self._works.pool._owner != os.getpid():
@@ -549,9 +548,5 @@ def _is_interrupted() -> bool:
     return last is not None and issubclass(last, KeyboardInterrupt) and not hasattr(sys, "ps1")
 
 
-def _forked() -> None:
-    _all_works.clear()
-
-
 threading._register_atexit(_at_exit)  # type: ignore[attr-defined]  # what concurrent.futures does
-os.register_at_fork(after_in_child=_forked)
+os.register_at_fork(after_in_child=_all_works.clear)

@@ -179,10 +179,9 @@ def _native_threads() -> tuple[list[str], dict[int, tuple[str, int]]]:
     native = {task: stat for task, stat in others.items() if task not in ours}
     # A thread without a name of its own has the program's: then the libraries say more.
     program = found[os.getpid()][0]
-    openmp = [
-        path.rsplit("/", 1)[1] for path in limits.loaded() if path.rsplit("/", 1)[1].startswith(limits.OPENMP)
-    ]
-    names = {name for name, _, _ in native.values() if name != program} or set(openmp) or {program}
+    libraries = (path.rsplit("/", 1)[1] for path in limits.loaded())
+    openmp = {library for library in libraries if library.startswith(limits.OPENMP)}
+    names = {name for name, _, _ in native.values() if name != program} or openmp or {program}
     return sorted(names), {task: (state, ticks) for task, (_, state, ticks) in native.items()}
 
 

@@ -17,7 +17,7 @@ import pickle
 import sys
 from collections.abc import Callable, Mapping
 from multiprocessing.reduction import ForkingPickler
-from types import BuiltinFunctionType, FunctionType, WrapperDescriptorType
+from types import BuiltinFunctionType, CodeType, FunctionType, WrapperDescriptorType
 from typing import Any, cast
 
 from coterie._coterie import PoolCore
@@ -70,10 +70,7 @@ class InheritedMain(Main):
 
     def knows(self, thing: Any) -> bool:
         root, *path = thing.__qualname__.split(".")
-        found = self._things.get(root)
-        for name in path:
-            found = getattr(found, name, None)
-        return found is thing
+        return _attribute(self._things.get(root), path) is thing
 
 
 class ImportedMain(Main):
@@ -88,10 +85,7 @@ class ImportedMain(Main):
             return False
         if getattr(main, "__spec__", None) is None and (file is None or not os.path.exists(file)):  # noqa: PTH110 - a str
             return False
-        found: Any = main
-        for name in thing.__qualname__.split("."):
-            found = getattr(found, name, None)
-        if found is not thing:
+        if _attribute(main, thing.__qualname__.split(".")) is not thing:
             return False
         code = getattr(thing, "__code__", None)
         if code is None or "." in thing.__qualname__:
@@ -151,8 +145,6 @@ def flat(chain: Any) -> Reducers:
 @functools.cache
 def _pickler() -> Any:
     """Return the class that pickles by value, made on first use: importing cloudpickle is slow."""
-    from types import CodeType  # noqa: PLC0415
-
     import cloudpickle  # type: ignore[import-untyped,unused-ignore]  # noqa: PLC0415
 
     def reduce_code(code: CodeType) -> tuple[Any, ...]:
@@ -321,7 +313,7 @@ class Dumper:
 
         Objects that `pickle` cannot pickle are tried with cloudpickle.
         """
-        left_out = self._left_out()
+        left_out = LeftOut(is_large, self._share)
         try:
             made: Any = self._by_name(thing, left_out)
         except Exception:
@@ -337,15 +329,11 @@ class Dumper:
         else:
             if b"__main__" in bytes(made[:_LOOK]):
                 # The pickle refers to ``__main__`` by name, perhaps to a class that workers do not have.
-                again = self._left_out()
-                with contextlib.suppress(
-                    Exception
-                ):  # e.g. a lock among a function's globals: then the pickle by name may still work
+                again = LeftOut(is_large, self._share)
+                # With a lock among a function's globals, for instance, the pickle by name may still work.
+                with contextlib.suppress(Exception):
                     made, left_out = self._by_value(thing, again), again
         return (made, left_out.views) if left_out.views else made
-
-    def _left_out(self) -> LeftOut:
-        return LeftOut(is_large, self._share)
 
     def _share(self, view: memoryview, *, at_once: bool = False) -> memoryview:
         return view if self.copies is None else self.copies.share_view(view, at_once=at_once)
@@ -489,7 +477,11 @@ def is_importable(function: Any, main: Main) -> bool:
         return False
     if function.__module__ == "__main__":
         return isinstance(function, (FunctionType, type)) and main.knows(function)
-    found: Any = sys.modules.get(function.__module__)
-    for name in function.__qualname__.split("."):
-        found = getattr(found, name, None)
-    return found is function
+    return _attribute(sys.modules.get(function.__module__), function.__qualname__.split(".")) is function
+
+
+def _attribute(owner: Any, path: list[str]) -> Any:
+    """Return the attribute that a path of names leads to, as pickle looks it up; None if there is none."""
+    for name in path:
+        owner = getattr(owner, name, None)
+    return owner

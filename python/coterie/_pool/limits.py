@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import sys
 from collections.abc import Iterable
@@ -119,22 +120,15 @@ def _limit_openblas(path: str, threads: int) -> None:
         library = ctypes.CDLL(path)
     except OSError:
         return
-    try:
+    with contextlib.suppress(ValueError):  # the library does not export the variable
         # Write the variable instead of calling OpenBLAS's function, which would first start all threads: a
         # forked process has none yet.
         count = ctypes.c_int.in_dll(library, "blas_cpu_number")
-    except ValueError:
-        pass
-    else:
         if threads <= count.value <= SANE:
             count.value = threads
             return
-    for name in (
-        f"{prefix}openblas_set_num_threads{suffix}"
-        for prefix in ("scipy_", "")
-        for suffix in ("64_", "", "_64")
-    ):
-        function = getattr(library, name, None)
+    for prefix, suffix in itertools.product(("scipy_", ""), ("64_", "", "_64")):
+        function = getattr(library, f"{prefix}openblas_set_num_threads{suffix}", None)
         if function is not None:
             function(ctypes.c_int(threads))
             return

@@ -36,7 +36,8 @@ from coterie._pool.functions import (
 from coterie._pool.method import wished
 from coterie._pool.relay import Begin, Relay
 from coterie._pool.results import AsyncResult, CallResult, Calls, IMapIterator, MapResult, batches, typed_as
-from coterie._pool.starters import ByContext, ForkedTemplate, FreshTemplate, Late, Settings, Starter, Threads
+from coterie._pool.starters import ByContext, ForkedTemplate, FreshTemplate, Late, Starter, Threads
+from coterie._pool.template import Settings
 from coterie._pool.timeouts import TaskTimeoutError
 from coterie._pool.worker import Place
 from coterie.exceptions import ConfigError, StoppedError, TaskError, WorkerDiedError
@@ -609,11 +610,8 @@ class Pool:
         if self._cluster is not None:
             if self._seeds is not None:
                 func, args, kwds = self._seeds.of(func, CALL), ((0, (args, kwds)),), {}
-            return self._cached_function(_call, ONE, lambda call: call), (
-                self._cluster.call,
-                (func, args, kwds),
-                {},
-            )
+            remote: tuple[Any, ...] = (self._cluster.call, (func, args, kwds), {})
+            return self._cached_function(_call, ONE, lambda call: call), remote
         if self._threads:
             # The function is sent along with its arguments, so that nothing refers to it after the call.
             return self._cached_function(_call, ONE, lambda call: call), (InContext(func), args, kwds)
@@ -785,10 +783,7 @@ class Pool:
             self._relay.catch_up()
 
     def _is_alive(self) -> bool:
-        return not self._core.is_stopped() and not self._is_broken()
-
-    def _is_broken(self) -> bool:
-        return self._state == TERMINATE or self._core.failure() is not None
+        return not self._core.is_stopped() and self._state != TERMINATE and self._core.failure() is None
 
     def _termination_error(self) -> BaseException:
         """Return the error that says why a result will never arrive."""
@@ -852,8 +847,7 @@ class _Host:
 
     def notify(self, job: int) -> None:
         pool = self._pool()
-        listener = None if pool is None else pool._listeners.get(job)
-        if pool is not None and listener is not None:
+        if pool is not None and (listener := pool._listeners.get(job)) is not None:
             listener._notify(pool)
 
     def serve(self, job: int) -> None:
@@ -921,18 +915,17 @@ def _is_positive_int(value: Any) -> bool:
     return isinstance(value, int) and value > 0
 
 
+def _is_bool_or_callable(value: Any) -> bool:
+    return isinstance(value, bool) or callable(value)
+
+
 # What each setting must be, unless it is None, and the error otherwise. Those of multiprocessing keep its errors.
 _RULES: tuple[tuple[str, Callable[[Any], bool], type[Exception], str], ...] = (
     *((name, _has("__index__"), ConfigError, "an int") for name in ("processes", "seed", *_SIZES)),
     ("task_timeout", _has("__float__"), ConfigError, "a number of seconds"),
     ("task_timeout", lambda value: value > 0, ConfigError, "positive"),
     ("context", _has("get_start_method"), ConfigError, "one like multiprocessing.get_context('spawn')"),
-    (
-        "progress",
-        lambda value: isinstance(value, bool) or callable(value),
-        ConfigError,
-        "a bool or a function",
-    ),
+    ("progress", _is_bool_or_callable, ConfigError, "a bool or a function"),
     ("backend", lambda value: value in ("process", "thread"), ConfigError, "'process' or 'thread'"),
     *((name, lambda value: 0 <= value < _SANE, ConfigError, "0 or more") for name in _SIZES),
     ("processes", lambda value: value >= 1, ValueError, "Number of processes must be at least 1"),

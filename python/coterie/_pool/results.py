@@ -549,9 +549,7 @@ class IMapIterator(Iterator[R]):
         """Draw items from the input in whole chunks, and hand them out."""
         pool = self._pool
         while pool is not None and not self._sealed:
-            wanted = self._job.appetite(self._window)
-            if everything:
-                wanted = 1 << 12
+            wanted = 1 << 12 if everything else self._job.appetite(self._window)
             if wanted == 0:
                 return
             wanted = -(-wanted // self._chunksize) * self._chunksize
@@ -560,9 +558,8 @@ class IMapIterator(Iterator[R]):
                 batch.extend(itertools.islice(self._input, wanted))
             except Exception as error:  # noqa: BLE001 - whatever the user's generator raises, in its place
                 self._error = error
-                del batch[
-                    len(batch) - len(batch) % self._chunksize :
-                ]  # as in multiprocessing, the items of an incomplete chunk are lost
+                # As in multiprocessing, the items of an incomplete chunk are lost.
+                del batch[len(batch) - len(batch) % self._chunksize :]
             self._sealed = self._error is not None or len(batch) < wanted
             self._job.offer(self._function, batch, self._sealed, self._chunks)
 

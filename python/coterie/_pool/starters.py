@@ -26,14 +26,13 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from multiprocessing import process as processes, reduction, util
 from multiprocessing.context import BaseContext, set_spawning_popen
-from multiprocessing.process import BaseProcess
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 from coterie._coterie import PoolDesk, pool_await_end, pool_hold, pool_pin, pool_resume
 from coterie._pool import forks, template
 from coterie._pool.functions import ImportedMain, InheritedMain, Main, dump_by_value, loads
-from coterie._pool.relay import READY, Begin
-from coterie._pool.template import LEAVE, REAP, REPLY, REQUEST, START, UNKNOWN, Plan
+from coterie._pool.relay import READY
+from coterie._pool.template import LEAVE, REAP, REPLY, REQUEST, START, UNKNOWN, Plan, Settings
 from coterie._pool.worker import Place, work
 
 Initializer = Callable[..., object] | None
@@ -135,20 +134,14 @@ def _children() -> set[Any]:
     return found
 
 
+def _next_number() -> int:
+    """Return the number that multiprocessing would give to the next child of this process."""
+    return int(next(processes._process_counter))  # type: ignore[attr-defined]
+
+
 # Seconds to wait for the threads of pools to stop running Python code. A callback or a task of the user may
 # keep them busy for longer.
 _TIMEOUT = 0.2
-
-
-class Settings(NamedTuple):
-    """The part of a template's `Plan` that the pool gives."""
-
-    files: list[tuple[int, ...]]
-    place: Place
-    initializer: Begin
-    initargs: tuple[Any, ...]
-    names: str
-    process: type[BaseProcess]
 
 
 class _Template(abc.ABC):
@@ -195,29 +188,25 @@ class _Template(abc.ABC):
 
     def _plan(self) -> Plan:
         current: Any = processes.current_process()
-        counter: Any = processes._process_counter  # type: ignore[attr-defined]
-        numbers = tuple(next(counter) for _ in self._settings.files) if self.starts_early else ()
+        numbers = tuple(_next_number() for _ in self._settings.files) if self.starts_early else ()
         if numbers:
             self._list(_FirstWorkers(self))
         self._numbers.extend(enumerate(numbers))
         return Plan(
-            **self._settings._asdict(),
-            numbers=numbers,
-            sentinel=self._sentinel,
-            identity=tuple(current._identity),
-            parent_id=os.getpid(),
-            parent_name=current.name,
+            self._settings, numbers, self._sentinel, tuple(current._identity), os.getpid(), current.name
         )
 
     def start(self, worker: int) -> int:
         with self._lock:
             while self._numbers and worker not in self._begun:
                 self._read_first_pid()
-            if worker in self._begun:
-                return self._answered(self._begun.pop(worker))
-            counter: Any = processes._process_counter  # type: ignore[attr-defined]
-            number = next(counter)
-            return self._answered(self._register_member(worker, number, self._ask(START, worker, number)))
+            pid = self._begun.pop(worker, None)
+            if pid is None:
+                number = _next_number()
+                pid = self._register_member(worker, number, self._ask(START, worker, number))
+        if pid < 0:
+            raise OSError(-pid, f"a worker could not be forked: {os.strerror(-pid)}")
+        return pid
 
     def _read_first_pid(self) -> None:
         """Read the process id of the next of the first workers."""
@@ -234,12 +223,6 @@ class _Template(abc.ABC):
     def _list(self, child: Any) -> None:
         self._listed.add(child)
         _children().add(child)
-
-    @staticmethod
-    def _answered(pid: int) -> int:
-        if pid < 0:
-            raise OSError(-pid, f"a worker could not be forked: {os.strerror(-pid)}")
-        return pid
 
     def reap(self, worker: int) -> int | None:
         with self._lock:
@@ -410,22 +393,17 @@ class FreshTemplate(_Template):
             raise
         finally:
             set_spawning_popen(None)
-        command = spawn.get_executable()
+        command = os.fsencode(spawn.get_executable())
         flags: list[str] = util._args_from_interpreter_flags()  # type: ignore[attr-defined]
         code = f"from coterie._pool.template import main; main({self._theirs.fileno()}, {data})"
-        arguments = [
-            os.fsencode(command),
-            *map(os.fsencode, flags),
-            b"-c",
-            code.encode(),
-        ]
+        arguments = [command, *map(os.fsencode, flags), b"-c", code.encode()]
         # Sockets and files in the plan are inherited under the same descriptor numbers.
         own = (data, self._sentinel, self._theirs.fileno())
         kept = {*own, *self._lent, *(file for each in self._settings.files for file in each)}
         # The interpreter inherits the mask: a Ctrl-C in the terminal must not end it before it can ignore that.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
         try:
-            self._pid = util.spawnv_passfds(os.fsencode(command), arguments, sorted(kept))
+            self._pid = util.spawnv_passfds(command, arguments, sorted(kept))
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         self._theirs.close()
@@ -651,22 +629,19 @@ class Threads:
         with self._lock:
             self._count += 1
             desk = self.core.desk(worker)
-            thread = threading.Thread(
-                target=self._work, args=(worker, desk), name=f"{self._name}-{self._count}"
-            )
-            thread.daemon = True
+            name = f"{self._name}-{self._count}"
+            thread = threading.Thread(target=self._work, args=(worker, desk), name=name, daemon=True)
             self._members[worker] = thread
             thread.start()
             return 0
 
     def _work(self, worker: int, desk: PoolDesk) -> None:
         try:
-            try:
-                if self._initializer is not None:
-                    self._initializer(*self._initargs)
-            except BaseException as error:  # noqa: BLE001 - it is told to whoever waits for a result
-                self.core.fail(error)
-                return
+            if self._initializer is not None:
+                self._initializer(*self._initargs)
+        except BaseException as error:  # noqa: BLE001 - it is told to whoever waits for a result
+            self.core.fail(error)
+        else:
             desk.run(_NoCodec)
         finally:
             self.core.left(worker)

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import pickle
 import signal
 import socket
 import struct
 import sys
-from collections.abc import Callable
 from multiprocessing import process as processes
 from typing import Any, NamedTuple
 
+from coterie._pool.relay import Begin
 from coterie._pool.worker import Place, work
 
 REQUEST = struct.Struct("=cii")
@@ -21,22 +22,28 @@ START, REAP, LEAVE = b"S", b"R", b"L"
 UNKNOWN = -(1 << 31)
 
 
-class Plan(NamedTuple):
-    """The settings that a template needs to start the workers of a pool."""
+class Settings(NamedTuple):
+    """The settings of a pool that a template needs to start its workers."""
 
     # The descriptors that each worker inherits.
     files: list[tuple[int, ...]]
+    place: Place
+    initializer: Begin
+    initargs: tuple[Any, ...]
+    names: str
+    process: type[processes.BaseProcess]
+
+
+class Plan(NamedTuple):
+    """All that one template needs: the pool's settings, and what it must know of the pool's process."""
+
+    settings: Settings
     # The process numbers (for names and identities) of the first workers, which the template starts at once.
     numbers: tuple[int, ...]
     sentinel: int
-    process: type[processes.BaseProcess]
     identity: tuple[int, ...]
     parent_id: int
     parent_name: str
-    names: str
-    place: Place
-    initializer: Callable[..., object] | None
-    initargs: tuple[Any, ...]
 
 
 def serve(channel: socket.socket, plan: Plan) -> None:
@@ -46,7 +53,7 @@ def serve(channel: socket.socket, plan: Plan) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})  # see `FreshTemplate`
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # it ends with the pool's process
-    plan.place.take()  # once for all workers
+    plan.settings.place.take()  # once for all workers
     workers: set[int] = set()
 
     def start(worker: int, number: int) -> int:
@@ -71,7 +78,10 @@ def serve(channel: socket.socket, plan: Plan) -> None:
         else:
             workers.discard(number)
             channel.sendall(REPLY.pack(_reap(number)))
-    _wait_for_all()
+    # Reap all workers. If the pool's process dies meanwhile, they end by themselves.
+    with contextlib.suppress(ChildProcessError):
+        while True:
+            os.waitpid(-1, 0)
     os._exit(0)
 
 
@@ -97,13 +107,14 @@ def _start(channel: socket.socket, plan: Plan, worker: int, number: int) -> int:
 
 
 def _process(plan: Plan, worker: int, number: int) -> Any:
-    arguments = (plan.files[worker], len(plan.files), worker, plan.sentinel, True, plan.place)
-    process: Any = plan.process(target=work, args=(*arguments, plan.initializer, plan.initargs))
+    files, place, initializer, initargs, names, kind = plan.settings
+    arguments = (files[worker], len(files), worker, plan.sentinel, True, place, initializer, initargs)
+    process: Any = kind(target=work, args=arguments)
     process._identity = (*plan.identity, number)
     process._parent_pid = plan.parent_id
     process._parent_name = plan.parent_name
     process._config["daemon"] = False
-    process.name = plan.names.format(":".join(map(str, process._identity)))
+    process.name = names.format(":".join(map(str, process._identity)))
     return process
 
 
@@ -113,15 +124,6 @@ def _reap(process: int) -> int:
     except OSError:
         return UNKNOWN
     return os.waitstatus_to_exitcode(status)
-
-
-def _wait_for_all() -> None:
-    """Reap all workers. If the pool's process dies meanwhile, they end by themselves."""
-    try:
-        while True:
-            os.waitpid(-1, 0)
-    except ChildProcessError:
-        return
 
 
 def main(channel: int, data: int) -> None:
