@@ -595,6 +595,13 @@ def test_the_first_failure_that_comes_is_the_maps() -> None:
         assert isinstance(caught.value.__cause__, RemoteTraceback)
 
 
+def test_a_map_raises_its_own_failure_and_not_that_of_an_earlier_map() -> None:
+    with Pool(1) as pool:
+        for text in ("first", "second"):
+            with pytest.raises(ValueError, match=text):
+                pool.map(int, [text])
+
+
 def _one_over(x: Any) -> float:
     return 1 / x
 

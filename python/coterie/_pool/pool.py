@@ -574,7 +574,10 @@ class Pool:
             return core.define(style, InContext(func))
         if not is_importable(func, self._starter.main):
             return core.define(style | FRESH if is_fresh else style, *self._dumps.function(func))
-        return self._cached_function(func, style, lambda func: bytes(ForkingPickler.dumps(func)))
+        if style & FAILS_ONCE:
+            # Workers repeat the first failure of such a definition, so no other map may use it.
+            return core.define(style, _by_name(func))
+        return self._cached_function(func, style, _by_name)
 
     def _cached_function(
         self, func: Callable[..., Any], style: int, definition: Callable[[Callable[..., Any]], Any]
@@ -884,6 +887,10 @@ def _call(call: tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]) -> A
     """Run a single call. Worker threads, and those that wait for a cluster, call this for each."""
     function, args, kwds = call
     return function(*args, **kwds)
+
+
+def _by_name(function: Callable[..., Any]) -> bytes:
+    return bytes(ForkingPickler.dumps(function))
 
 
 def rebuilt(told: bytes, what: str, index: int | None = None) -> BaseException:
