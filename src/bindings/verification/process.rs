@@ -1,9 +1,8 @@
 //! The members of a simulated world with processes in Python, beside which native members may take part.
 
-use std::collections::BTreeMap;
 use std::fmt::{self, Debug, Display};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use coterie_macros::shielded;
 use pyo3::exceptions::{PyRuntimeError, PyTypeError, PyValueError};
@@ -12,6 +11,7 @@ use pyo3::types::{PyList, PySequence, PyString, PyTuple};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::effects::show_effect;
+use super::simulation::RequestResult;
 use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::{Application, Effect, Outbox, PeerLink, Protocol};
 use crate::base::random::Random;
@@ -35,6 +35,14 @@ pub(in crate::bindings) enum WorldMessage<N> {
 impl<N> WorldMessage<N> {
     /// Returns the value if it is one of Raft's.
     pub(in crate::bindings) const fn native(&self) -> Option<&N> {
+        match self {
+            Self::Native(word) => Some(word),
+            Self::Value(_) => None,
+        }
+    }
+
+    /// Like [`WorldMessage::native`], by value.
+    pub(in crate::bindings) fn into_native(self) -> Option<N> {
         match self {
             Self::Native(word) => Some(word),
             Self::Value(_) => None,
@@ -114,13 +122,11 @@ fn read_alarm(timer: &Bound<'_, PyAny>) -> PyResult<AlarmName> {
 /// The state that all processes of one world share.
 pub(in crate::bindings) struct WorldShared {
     pub(in crate::bindings) classes: Arc<Classes>,
-    members: u64,
-    /// By process: the time on its clock when it started for the first time.
-    first_starts: Mutex<BTreeMap<NodeId, Instant>>,
-    failed: AtomicBool,
+    /// By process, from id 1 on: the time on its clock when it started for the first time.
+    first_starts: Vec<OnceLock<Instant>>,
     /// Whether an exception that is to end the program, such as `KeyboardInterrupt`, was passed on.
     passed_on: AtomicBool,
-    failure: Mutex<Option<RaisedError>>,
+    failure: OnceLock<RaisedError>,
 }
 
 /// An exception that a process has raised.
@@ -134,52 +140,37 @@ impl WorldShared {
     pub(in crate::bindings) fn new(members: u64) -> Arc<Self> {
         Arc::new(Self {
             classes: Arc::default(),
-            members,
-            first_starts: Mutex::default(),
-            failed: AtomicBool::new(false),
+            first_starts: vec![OnceLock::new(); members as usize],
             passed_on: AtomicBool::new(false),
-            failure: Mutex::new(None),
+            failure: OnceLock::new(),
         })
     }
 
     /// Whether a process has raised an exception, which ends the world.
     pub(in crate::bindings) fn has_failed(&self) -> bool {
-        // Relaxed is enough: the thread that runs the world sets and reads the flag.
-        self.failed.load(Ordering::Relaxed)
+        self.failure().is_some()
     }
 
-    pub(in crate::bindings) fn fail(&self, py: Python<'_>, node: NodeId, verb: &'static str, error: PyErr) {
-        // Normalizes the exception now, because no Python code may run under the lock.
-        error.value(py);
-        let raised = RaisedError { node, verb, error };
-        if !self.failed.swap(true, Ordering::Relaxed) {
-            // No other thread reads the failure while the world runs. If an earlier panic has poisoned the
-            // lock, the failure may be lost.
-            let _ = guard::attached(py, &self.failure, |failure| *failure = Some(raised));
-        }
+    /// Keeps the exception of a process, unless there was an earlier one.
+    pub(in crate::bindings) fn fail(&self, node: NodeId, verb: &'static str, error: PyErr) {
+        let _ = self.failure.set(RaisedError { node, verb, error });
     }
 
     /// Returns the error to raise after a process was interrupted (Ctrl-C, `sys.exit()`): the first time the
     /// exception itself, and then a `StoppedError`. The interrupted method may have done half of its work, so
     /// the world cannot go on.
-    pub(in crate::bindings) fn stop(&self, raised: RaisedError) -> PyErr {
+    pub(in crate::bindings) fn stop(&self, py: Python<'_>, raised: &RaisedError) -> PyErr {
         if self.passed_on.swap(true, Ordering::Relaxed) {
             let RaisedError { node, verb, .. } = raised;
             let told = format!("this world was interrupted in {verb}() of process {node}; create a new one");
             return errors::StoppedError::new_err(told);
         }
-        raised.error
+        raised.error.clone_ref(py)
     }
 
     /// Returns the first exception of a process, with the process and its method.
-    pub(in crate::bindings) fn failure(&self, py: Python<'_>) -> PyResult<Option<RaisedError>> {
-        guard::attached(py, &self.failure, |failure| {
-            failure.as_ref().map(|raised| RaisedError {
-                node: raised.node,
-                verb: raised.verb,
-                error: raised.error.clone_ref(py),
-            })
-        })
+    pub(in crate::bindings) fn failure(&self) -> Option<&RaisedError> {
+        self.failure.get()
     }
 }
 
@@ -232,45 +223,52 @@ impl PyProcess {
         verb: &'static str,
         now: Instant,
         out: &mut Outbox<WorldMember>,
-        arguments: impl FnOnce(Python<'_>, &Classes) -> PyResult<Vec<Py<PyAny>>>,
+        arguments: impl for<'py> FnOnce(Python<'py>, &Classes) -> PyResult<Vec<Bound<'py, PyAny>>>,
     ) {
         if self.shared.has_failed() {
             return;
         }
         self.last = (now, if self.last.0 == now { self.last.1 + 1 } else { 1 });
         Python::attach(|py| {
-            let emitted = || -> PyResult<Vec<Effect<WorldMember>>> {
-                if self.last.1 > INPUTS_AT_ONCE_MAX {
-                    return Err(PyRuntimeError::new_err(format!(
-                        "process {} got {INPUTS_AT_ONCE_MAX} inputs at {now:?} on its clock, so simulated time would never \
-                         pass: set timers to later times, such as now + 0.5",
-                        self.id
-                    )));
-                }
-                let first_start = guard::attached(py, &self.shared.first_starts, |starts| {
-                    *starts.entry(self.id).or_insert(now)
-                })?;
-                let (classes, members) = (Arc::clone(&self.shared.classes), self.shared.members);
-                let box_ = Bound::new(py, SimOutbox { members, first_start, ..SimOutbox::of(classes) })?;
-                let mut arguments = arguments(py, &self.shared.classes)?;
-                arguments.insert(0, now.show(py)?.unbind());
-                arguments.push(box_.clone().into_any().unbind());
-                let returned = self.object.bind(py).call_method1(verb, PyTuple::new(py, arguments)?)?;
-                if !returned.is_none() {
-                    let kind = returned.get_type().name()?;
-                    return Err(PyTypeError::new_err(format!(
-                        "{verb}() returned a {kind}; it must return None, because every effect goes through \
-                         `out`"
-                    )));
-                }
-                // From now on a push to this outbox raises an error: the process may have kept it.
-                box_.get().close(py)
-            };
-            match emitted() {
+            let arguments = arguments(py, &self.shared.classes);
+            match arguments.and_then(|arguments| self.effects_of(py, verb, now, arguments)) {
                 Ok(effects) => effects.into_iter().for_each(|effect| out.push(effect)),
-                Err(error) => self.shared.fail(py, self.id, verb, error),
+                Err(error) => self.shared.fail(self.id, verb, error),
             }
         });
+    }
+
+    // Apart from `call`, so that this is compiled once and not for each verb.
+    fn effects_of<'py>(
+        &self,
+        py: Python<'py>,
+        verb: &str,
+        now: Instant,
+        mut arguments: Vec<Bound<'py, PyAny>>,
+    ) -> PyResult<Vec<Effect<WorldMember>>> {
+        if self.last.1 > INPUTS_AT_ONCE_MAX {
+            return Err(PyRuntimeError::new_err(format!(
+                "process {} got {INPUTS_AT_ONCE_MAX} inputs at {now:?} on its clock, so simulated time would never \
+                 pass: set timers to later times, such as now + 0.5",
+                self.id
+            )));
+        }
+        let WorldShared { classes, first_starts, .. } = &*self.shared;
+        let first_start = *first_starts[self.id.0 as usize - 1].get_or_init(|| now);
+        let members = first_starts.len() as u64;
+        let outbox =
+            Bound::new(py, SimOutbox { members, first_start, ..SimOutbox::of(Arc::clone(classes)) })?;
+        arguments.insert(0, now.show(py)?);
+        arguments.push(outbox.clone().into_any());
+        let returned = self.object.bind(py).call_method1(verb, PyTuple::new(py, arguments)?)?;
+        if !returned.is_none() {
+            let kind = returned.get_type().name()?;
+            return Err(PyTypeError::new_err(format!(
+                "{verb}() returned a {kind}; it must return None, because every effect goes through `out`"
+            )));
+        }
+        // From now on a push to this outbox raises an error: the process may have kept it.
+        Ok(guard::attached(py, &outbox.get().effects, Option::take)?.unwrap_or_default())
     }
 }
 
@@ -332,18 +330,14 @@ impl Protocol for WorldMember {
     fn start(&mut self, now: Instant, random: Random, records: Vec<Self::Record>, out: &mut Outbox<Self>) {
         match self {
             Self::Native(machine) => {
-                let own = |record| match record {
-                    WorldMessage::Native(record) => Some(record),
-                    WorldMessage::Value(_) => None,
-                };
-                let records = records.into_iter().filter_map(own).collect();
+                let records = records.into_iter().filter_map(WorldMessage::into_native).collect();
                 native(out, |out| machine.start(now, random, records, out));
             }
             Self::Python(process) => process.call("start", now, out, |py, classes| {
                 let records =
                     records.iter().map(|record| show(py, classes, record)).collect::<PyResult<Vec<_>>>()?;
                 let random = Bound::new(py, SimRandom::of(random))?;
-                Ok(vec![random.into_any().unbind(), PyList::new(py, records)?.into_any().unbind()])
+                Ok(vec![random.into_any(), PyList::new(py, records)?.into_any()])
             }),
             Self::Absent => {}
         }
@@ -358,7 +352,7 @@ impl Protocol for WorldMember {
                 }
             }
             Self::Python(process) => process.call("receive", now, out, |py, classes| {
-                Ok(vec![from.show(py)?.unbind(), show(py, classes, &message)?.unbind()])
+                Ok(vec![from.show(py)?, show(py, classes, &message)?])
             }),
             Self::Absent => {}
         }
@@ -369,28 +363,23 @@ impl Protocol for WorldMember {
             (Self::Native(machine), AlarmName::Native(timer)) => {
                 native(out, |out| machine.expire(now, timer, out));
             }
-            (Self::Python(process), AlarmName::Named(name)) => process.call("expire", now, out, |py, _| {
-                Ok(vec![PyString::new(py, name.as_str()).into_any().unbind()])
-            }),
+            (Self::Python(process), AlarmName::Named(name)) => process
+                .call("expire", now, out, |py, _| Ok(vec![PyString::new(py, name.as_str()).into_any()])),
             _ => {}
         }
     }
 
     fn request(&mut self, now: Instant, id: RequestId, request: Self::Request, out: &mut Outbox<Self>) {
         match self {
-            Self::Native(machine) => match request {
-                WorldMessage::Native(request) => {
-                    native(out, |out| machine.request(now, id, request, out));
-                }
-                WorldMessage::Value(_) => {
-                    out.answer(
-                        id,
-                        Err(WorldMessage::Value(WireValue::Str("this is no request to Raft".to_owned()))),
-                    );
-                }
-            },
+            Self::Native(machine) => {
+                let Some(request) = request.into_native() else {
+                    let refusal = WireValue::Str("this is no request to Raft".to_owned());
+                    return out.answer(id, Err(WorldMessage::Value(refusal)));
+                };
+                native(out, |out| machine.request(now, id, request, out));
+            }
             Self::Python(process) => process.call("request", now, out, |py, classes| {
-                Ok(vec![id.0.show(py)?.unbind(), show(py, classes, &request)?.unbind()])
+                Ok(vec![id.0.show(py)?, show(py, classes, &request)?])
             }),
             Self::Absent => {}
         }
@@ -399,8 +388,9 @@ impl Protocol for WorldMember {
     fn link(&mut self, now: Instant, peer: NodeId, link: PeerLink, out: &mut Outbox<Self>) {
         match self {
             Self::Native(machine) => native(out, |out| machine.link(now, peer, link, out)),
-            Self::Python(process) if process.links => process
-                .call("link", now, out, |py, _| Ok(vec![peer.show(py)?.unbind(), link.show(py)?.unbind()])),
+            Self::Python(process) if process.links => {
+                process.call("link", now, out, |py, _| Ok(vec![peer.show(py)?, link.show(py)?]));
+            }
             _ => {}
         }
     }
@@ -459,10 +449,8 @@ pub(in crate::bindings) struct NativeKeys(KeyWrites);
 
 impl Application<WorldMember> for NativeKeys {
     fn hear(&mut self, event: WorldMessage<raft::RaftEvent>) -> Vec<WorldMessage<RaftRequest>> {
-        match event {
-            WorldMessage::Native(event) => self.0.hear(event).into_iter().map(WorldMessage::Native).collect(),
-            WorldMessage::Value(_) => Vec::new(),
-        }
+        let Some(event) = event.into_native() else { return Vec::new() };
+        self.0.hear(event).into_iter().map(WorldMessage::Native).collect()
     }
 }
 
@@ -526,10 +514,6 @@ impl SimOutbox {
                 "this outbox was for an earlier input; use the one that came with this input",
             )
         })
-    }
-
-    fn close(&self, py: Python<'_>) -> PyResult<Vec<Effect<WorldMember>>> {
-        Ok(guard::attached(py, &self.effects, Option::take)?.unwrap_or_default())
     }
 
     fn message(&self, value: &Bound<'_, PyAny>) -> PyResult<WorldMessage<raft::RaftMessage>> {
@@ -683,7 +667,7 @@ impl SimOutbox {
 pub(in crate::bindings) fn show_answer<'py>(
     py: Python<'py>,
     classes: &Classes,
-    answer: &Result<WorldMessage<raft::RaftAnswer>, WorldMessage<raft::RaftError>>,
+    answer: &RequestResult,
 ) -> PyResult<(Bound<'py, PyAny>, Bound<'py, PyAny>)> {
     let none = || py.None().into_bound(py);
     match answer {

@@ -80,8 +80,7 @@ impl PythonValue for CommandBatch {
 
 impl PythonValue for Entries {
     fn show<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        let runs = self.runs().iter().map(|run| run.show(py)).collect::<PyResult<Vec<_>>>()?;
-        Ok(PyTuple::new(py, runs)?.into_any())
+        self.runs().to_vec().show(py)
     }
 
     fn read(value: &Bound<'_, PyAny>) -> PyResult<Self> {
@@ -155,13 +154,9 @@ pub(in crate::bindings) struct RaftNode {
 }
 
 impl RaftNode {
-    /// Returns the settings from which an equal machine can be made.
-    pub(in crate::bindings) const fn settings(&self) -> &RaftSettings {
-        &self.settings
-    }
-
-    pub(in crate::bindings) const fn node(&self) -> NodeId {
-        self.id
+    /// Returns a new machine with the id and the settings of this one.
+    pub(in crate::bindings) fn fresh(&self) -> Raft {
+        Raft::new(self.id, self.settings.clone()).expect("settings that were checked when the node was made")
     }
 
     /// Passes one input to the machine, and returns the effects in their order.

@@ -7,7 +7,7 @@ use pyo3::exceptions::PyStopIteration;
 use pyo3::prelude::*;
 
 use crate::bindings::words::{PythonValue, span};
-use crate::verification::sim::{Fault, FaultPlan, ShrinkTrial, shrink};
+use crate::verification::sim::{Fault, FaultPlan, ShrinkTrial, Shrunk, shrink};
 
 /// The smaller plan, the time of its failure in seconds, the number of trials, and whether there was time for
 /// all trials.
@@ -39,11 +39,8 @@ pub(in crate::bindings) fn sim_shrink<'py>(
     if let Some(error) = raised {
         return Err(error);
     }
-    let show = |shrunk: crate::verification::sim::Shrunk| {
-        let faults = shrunk.plan.faults.show(py)?;
-        Ok((faults, shrunk.length.as_nanos() as f64 / 1e9, shrunk.trials, shrunk.exhausted))
-    };
-    shrunk.map(show).transpose()
+    let Some(Shrunk { plan, length, trials, exhausted }) = shrunk else { return Ok(None) };
+    Ok(Some((plan.faults.show(py)?, length.as_nanos() as f64 / 1e9, trials, exhausted)))
 }
 
 fn try_plan(trial: &Bound<'_, PyAny>, plan: &FaultPlan, length: Duration) -> PyResult<ShrinkTrial> {

@@ -11,25 +11,29 @@ use pyo3::gc::PyVisit;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 
-use super::process::{NativeKeys, PyProcess, WorldMember, WorldShared, read_request, show_answer};
+use super::process::{
+    NativeKeys, PyProcess, RaisedError, WorldMember, WorldMessage, WorldShared, read_request, show_answer,
+};
 use super::raft::RaftNode;
-use super::simulation::Simulation;
+use super::simulation::{PythonMembers as _, Simulation};
 use crate::base::id::{NodeId, RequestId};
 use crate::base::random::mix;
-use crate::base::time::Instant;
 use crate::bindings::words::{PythonValue, class, field, instant, seconds_of, span};
 use crate::bindings::{errors, guard};
-use crate::cluster::raft::{self, Membership, Raft};
+use crate::cluster::raft::{Membership, Raft, RaftRequest, RaftSettings};
 use crate::cluster::replica;
 use crate::verification::check::Violation;
 use crate::verification::sim::standard::replicated::ReplicatedScenario;
 use crate::verification::sim::standard::{KeyWrites, Orders, RaftWatcher};
 use crate::verification::sim::{
-    ByteMedium, ClientOperation, ClientWorkload, Fault, FaultKind, FaultPlan, Row, Swarm, Trace, World,
-    WorldFailure, WorldSettings,
+    ByteMedium, ClientOperation, ClientWorkload, Fault, FaultKind, FaultPlan, Latency, Row, Swarm, Trace,
+    World, WorldFailure, WorldSettings,
 };
 
 type BoxedSimulation = Box<dyn Simulation>;
+
+/// The settings of the members that are Raft machines.
+type NativeSettings = BTreeMap<NodeId, RaftSettings>;
 
 /// The compiled half of `coterie.sim.World`.
 #[pyclass(frozen, subclass, module = "coterie._coterie")]
@@ -74,13 +78,17 @@ impl SimWorld {
             .unwrap_or_else(|| Membership::of((1..=members).map(NodeId)));
         let (shared, factory) = (WorldShared::new(members), Arc::new(factory));
         // All members are made first, because they decide which kind of world this is.
-        let first = first_members(py, &factory, members, &shared)?;
-        let native = first.values().any(|member| matches!(member, FactoryMember::Native(_)));
+        let first = (1..=members).map(NodeId).map(|id| Ok((id, make(py, &factory, id, &shared)?)));
+        let first: BTreeMap<NodeId, WorldMember> = first.collect::<PyResult<_>>()?;
+        let native: NativeSettings = first
+            .iter()
+            .filter_map(|(id, member)| Some((*id, member.native()?.settings().clone())))
+            .collect();
+        // In a world with clients, the load generator tells the members their first membership.
+        let bootstraps = !native.is_empty() && clients.is_none();
         let mut simulation = match clients {
-            Some(arguments) => standard(world, &first, arguments, through_bytes)?,
-            None if first.values().all(|member| matches!(member, FactoryMember::Native(_))) => {
-                bare(world, &first, through_bytes)
-            }
+            Some(arguments) => standard(world, &native, arguments, through_bytes)?,
+            None if native.len() == first.len() => bare(world, native, through_bytes),
             None if through_bytes => {
                 return Err(errors::ConfigError::new_err(
                     "fidelity must be \"values\" for processes in Python, whose messages are always encoded",
@@ -88,8 +96,11 @@ impl SimWorld {
             }
             None => mixed(world, first, &factory, &shared),
         };
-        if native {
-            simulation.bootstrap(&membership);
+        if bootstraps {
+            for node in (1..=members).map(NodeId) {
+                let request = WorldMessage::Native(RaftRequest::Bootstrap(membership.clone()));
+                simulation.request(node, request).map_err(errors::internal)?;
+            }
         }
         Ok(Self { world: Mutex::new(Some(simulation)), shared, factory, members, seed })
     }
@@ -97,7 +108,12 @@ impl SimWorld {
     /// Run until ``end``, in seconds since the beginning, with regular checks for Ctrl-C.
     fn _run(&self, py: Python<'_>, end: f64) -> PyResult<()> {
         let end = instant(end)?;
-        self.alone(py, |simulation| self.drive(py, simulation, end))
+        self.alone(py, |simulation| {
+            while py.detach(|| simulation.slice(end, &self.shared)) {
+                py.check_signals()?;
+            }
+            Ok(())
+        })
     }
 
     /// Raise the violation of an invariant, or the exception of a process, if there is one.
@@ -299,42 +315,28 @@ impl SimWorld {
         guard::attached(py, &self.world, |world| world.as_mut().map(look))?.ok_or_else(running)
     }
 
-    fn drive(&self, py: Python<'_>, simulation: &mut BoxedSimulation, end: Instant) -> PyResult<()> {
-        loop {
-            let more = py.detach(|| simulation.slice(end, &self.shared));
-            if !more {
-                // Nothing is left to do before `end`, but the clock still has to get there.
-                if !self.shared.has_failed() && simulation.failure().is_none() {
-                    py.detach(|| simulation.arrive(end));
-                }
-                return Ok(());
-            }
-            py.check_signals()?;
-        }
-    }
-
     fn verdict(&self, py: Python<'_>, simulation: &BoxedSimulation) -> PyResult<()> {
-        let failure = simulation.failure();
-        let failed = failure.is_some() || self.shared.has_failed();
-        if !failed {
-            return Ok(());
-        }
-        let (step, at, seed) = (simulation.steps(), simulation.now(), self.seed);
-        let trace = TraceRows::of(simulation.trace());
         // A process's exception comes first: its effects were dropped, which may be what has violated an invariant.
-        if let Some(raised) = self.shared.failure(py)? {
-            let violation = Violation::new(
-                "no process raises",
-                format!("{}() of process {} raised {}", raised.verb, raised.node, raised.error),
-            );
-            let failure = WorldFailure { seed, step, at, node: raised.node, violation };
+        let (failure, cause) = match (self.shared.failure(), simulation.failure()) {
             // Others, such as `KeyboardInterrupt`, are to end the program.
-            if !raised.error.is_instance_of::<PyException>(py) {
-                return Err(self.shared.stop(raised));
+            (Some(raised), _) if !raised.error.is_instance_of::<PyException>(py) => {
+                return Err(self.shared.stop(py, raised));
             }
-            return Err(violated(py, &failure, trace, Some(raised.error)));
-        }
-        failure.map_or(Ok(()), |failure| Err(violated(py, &failure, trace, None)))
+            (Some(RaisedError { node, verb, error }), _) => {
+                let violation =
+                    Violation::new("no process raises", format!("{verb}() of process {node} raised {error}"));
+                let (step, at) = (simulation.steps(), simulation.now());
+                (
+                    WorldFailure { seed: self.seed, step, at, node: *node, violation },
+                    Some(error.clone_ref(py)),
+                )
+            }
+            (None, Some(failure)) => (failure, None),
+            (None, None) => return Ok(()),
+        };
+        let error = violated(py, &failure, simulation.trace())?;
+        error.set_cause(py, cause);
+        Err(error)
     }
 }
 
@@ -345,62 +347,32 @@ fn running() -> PyErr {
 }
 
 /// Returns an `InvariantViolated` with its fields.
-fn violated(py: Python<'_>, failure: &WorldFailure, trace: TraceRows, cause: Option<PyErr>) -> PyErr {
-    let error = || -> PyResult<PyErr> {
-        let fields = PyDict::new(py);
-        fields.set_item("seed", failure.seed)?;
-        fields.set_item("step", failure.step)?;
-        fields.set_item("invariant", failure.violation.invariant)?;
-        fields.set_item("trace", trace.show(py, Some(failure))?)?;
-        let WorldFailure { seed, step, at, violation, .. } = failure;
-        let message = format!("seed {seed}, step {step}, {:.6} s: {violation}", seconds_of(*at));
-        let kind = py.get_type::<errors::InvariantViolated>();
-        let error = PyErr::from_value(kind.call((message,), Some(&fields))?);
-        error.set_cause(py, cause);
-        Ok(error)
-    };
-    error().unwrap_or_else(|error| error)
-}
-
-/// A member that the factory has made.
-enum FactoryMember {
-    Native(raft::RaftSettings),
-    Python(WorldMember),
-}
-
-fn first_members(
-    py: Python<'_>,
-    factory: &Py<PyAny>,
-    members: u64,
-    shared: &Arc<WorldShared>,
-) -> PyResult<BTreeMap<NodeId, FactoryMember>> {
-    (1..=members).map(NodeId).map(|id| Ok((id, make(py, factory, id, shared)?))).collect()
+fn violated(py: Python<'_>, failure: &WorldFailure, trace: &Trace) -> PyResult<PyErr> {
+    let WorldFailure { seed, step, at, violation, .. } = failure;
+    let fields = PyDict::new(py);
+    fields.set_item("seed", seed)?;
+    fields.set_item("step", step)?;
+    fields.set_item("invariant", violation.invariant)?;
+    fields.set_item("trace", TraceRows::of(trace).show(py, Some(failure))?)?;
+    let message = format!("seed {seed}, step {step}, {:.6} s: {violation}", seconds_of(*at));
+    Ok(PyErr::from_value(py.get_type::<errors::InvariantViolated>().call((message,), Some(&fields))?))
 }
 
 /// Asks the factory for a member.
-fn make(
-    py: Python<'_>,
-    factory: &Py<PyAny>,
-    id: NodeId,
-    shared: &Arc<WorldShared>,
-) -> PyResult<FactoryMember> {
+fn make(py: Python<'_>, factory: &Py<PyAny>, id: NodeId, shared: &Arc<WorldShared>) -> PyResult<WorldMember> {
     let made = factory.bind(py).call1((id.0,))?;
     if let Ok(node) = made.cast::<RaftNode>() {
-        let node = node.get();
-        if node.node() != id {
+        let machine = node.get().fresh();
+        if machine.id() != id {
             return Err(errors::ConfigError::new_err(format!(
                 "the factory was asked for member {id}, but made one with id {}",
-                node.node()
+                machine.id()
             )));
         }
-        return Ok(FactoryMember::Native(node.settings().clone()));
+        return Ok(WorldMember::Native(Box::new(machine)));
     }
     if made.is_instance(class!(py, "coterie.sim", "Process")?)? {
-        return Ok(FactoryMember::Python(WorldMember::Python(PyProcess::new(
-            id,
-            &made,
-            Arc::clone(shared),
-        )?)));
+        return PyProcess::new(id, &made, Arc::clone(shared)).map(WorldMember::Python);
     }
     let kind = made.get_type().name()?;
     Err(errors::ConfigError::new_err(format!(
@@ -408,25 +380,8 @@ fn make(
     )))
 }
 
-fn machine(id: NodeId, settings: &raft::RaftSettings) -> Raft {
-    Raft::new(id, settings.clone()).expect("settings that were checked when the node was made")
-}
-
-fn settings_of(first: &BTreeMap<NodeId, FactoryMember>) -> BTreeMap<NodeId, raft::RaftSettings> {
-    let native = |(id, made): (&NodeId, &FactoryMember)| match made {
-        FactoryMember::Native(settings) => Some((*id, settings.clone())),
-        FactoryMember::Python(_) => None,
-    };
-    first.iter().filter_map(native).collect()
-}
-
-fn bare(
-    world: WorldSettings,
-    first: &BTreeMap<NodeId, FactoryMember>,
-    through_bytes: bool,
-) -> BoxedSimulation {
-    let settings = settings_of(first);
-    let factory = move |id: NodeId| machine(id, &settings[&id]);
+fn bare(world: WorldSettings, native: NativeSettings, through_bytes: bool) -> BoxedSimulation {
+    let factory = move |id| Raft::new(id, native[&id].clone()).expect("the settings of a machine");
     let watch = RaftWatcher::default();
     if through_bytes {
         return Box::new(World::<Raft, KeyWrites, _, _, ByteMedium>::with(world, factory, watch, ()));
@@ -436,14 +391,12 @@ fn bare(
 
 fn standard(
     world: WorldSettings,
-    first: &BTreeMap<NodeId, FactoryMember>,
+    native: &NativeSettings,
     arguments: ClientArguments,
     through_bytes: bool,
 ) -> PyResult<BoxedSimulation> {
-    let settings = settings_of(first);
-    let one = settings.values().next().cloned();
-    let alike = settings.len() == first.len() && settings.values().all(|other| Some(other) == one.as_ref());
-    let Some(raft) = one.filter(|_| alike) else {
+    let all_have = |one: &&RaftSettings| (1..=world.members).all(|id| native.get(&NodeId(id)) == Some(one));
+    let Some(raft) = native.values().next().filter(all_have).cloned() else {
         return Err(errors::ConfigError::new_err(
             "clients need members that are all raft.Node, with equal settings",
         ));
@@ -470,31 +423,22 @@ fn standard(
 
 fn mixed(
     world: WorldSettings,
-    mut first: BTreeMap<NodeId, FactoryMember>,
+    mut first: BTreeMap<NodeId, WorldMember>,
     factory: &Arc<Py<PyAny>>,
     shared: &Arc<WorldShared>,
 ) -> BoxedSimulation {
     let (again, shared) = (Arc::clone(factory), Arc::clone(shared));
-    let member = move |made, id| match made {
-        FactoryMember::Native(settings) => WorldMember::Native(Box::new(machine(id, &settings))),
-        FactoryMember::Python(member) => member,
-    };
-    let make = move |id: NodeId| {
-        // The first lives were made when the world was. Each restart asks the factory again, so no state survives a
-        // crash.
-        if let Some(made) = first.remove(&id) {
-            return member(made, id);
-        }
+    let remake = move |id: NodeId| {
         Python::attach(|py| {
-            make(py, &again, id, &shared).map_or_else(
-                |error| {
-                    shared.fail(py, id, "factory", error);
-                    WorldMember::Absent
-                },
-                |made| member(made, id),
-            )
+            make(py, &again, id, &shared).unwrap_or_else(|error| {
+                shared.fail(id, "factory", error);
+                WorldMember::Absent
+            })
         })
     };
+    // The first lives were made when the world was. Each restart asks the factory again, so no state survives a
+    // crash.
+    let make = move |id| first.remove(&id).unwrap_or_else(|| remake(id));
     Box::new(World::<WorldMember, NativeKeys, _, _>::with(world, make, RaftWatcher::default(), ()))
 }
 
@@ -502,9 +446,9 @@ fn mixed(
 fn world_settings(seed: u64, members: u64, given: &Bound<'_, PyDict>) -> PyResult<WorldSettings> {
     let mut settings = WorldSettings::new(seed, members);
     for (name, value) in given.iter() {
-        let latency = || -> PyResult<crate::verification::sim::Latency> {
+        let latency = || -> PyResult<Latency> {
             let (least, tail): (f64, f64) = value.extract()?;
-            Ok(crate::verification::sim::Latency::new(span(least)?, span(tail)?))
+            Ok(Latency::new(span(least)?, span(tail)?))
         };
         match name.extract::<String>()?.as_str() {
             "latency" => settings.network.latency = latency()?,

@@ -8,14 +8,14 @@ use pyo3::prelude::*;
 use super::process::{WorldMember, WorldMessage, WorldShared};
 use crate::base::id::{NodeId, RequestId};
 use crate::base::time::Instant;
-use crate::cluster::raft::{self, Membership, Raft, RaftRequest, RaftRole};
+use crate::cluster::raft::{self, Raft, RaftRequest};
 use crate::cluster::replica::asks::RefusalReason;
 use crate::cluster::replica::{self, Replica};
 use crate::verification::check::Violation;
 use crate::verification::sim::standard::{RaftWatcher, replicated};
 use crate::verification::sim::{
-    Fault, FaultKind, FaultPlan, Fingerprint, Medium, SimulatedHost, Trace, World, WorldFailure, WorldLoad,
-    WorldStatistics, WorldWatch,
+    Fault, FaultKind, FaultPlan, Fingerprint, LEADER, Medium, SimulatedHost, Trace, World, WorldFailure,
+    WorldLoad, WorldStatistics, WorldWatch,
 };
 
 /// Why a request is refused in a world with clients.
@@ -45,10 +45,6 @@ pub(in crate::bindings) trait PythonMembers: Fingerprint {
 
     /// Converts an answer to one of Raft.
     fn answered(answer: &Result<Self::Answer, Self::Error>) -> RequestResult;
-
-    /// Returns the request that tells a member the initial membership, or `None` if the world's clients send
-    /// it.
-    fn bootstrap(membership: &Membership) -> Option<Self::Request>;
 }
 
 impl PythonMembers for Raft {
@@ -57,18 +53,11 @@ impl PythonMembers for Raft {
     }
 
     fn asked(said: WorldMessage<RaftRequest>) -> Result<RaftRequest, &'static str> {
-        match said {
-            WorldMessage::Native(request) => Ok(request),
-            WorldMessage::Value(_) => Err(NOT_OF_RAFT),
-        }
+        said.into_native().ok_or(NOT_OF_RAFT)
     }
 
     fn answered(answer: &Result<raft::RaftAnswer, raft::RaftError>) -> RequestResult {
         answer.clone().map(WorldMessage::Native).map_err(WorldMessage::Native)
-    }
-
-    fn bootstrap(membership: &Membership) -> Option<RaftRequest> {
-        Some(RaftRequest::Bootstrap(membership.clone()))
     }
 }
 
@@ -79,12 +68,11 @@ impl PythonMembers for Replica {
 
     /// Accepts only the requests of an operator.
     fn asked(said: WorldMessage<RaftRequest>) -> Result<replica::ReplicaRequest, &'static str> {
-        match said {
-            WorldMessage::Native(
-                request @ (RaftRequest::Transfer { .. } | RaftRequest::Change { .. } | RaftRequest::Campaign),
-            ) => Ok(replica::ReplicaRequest::Raft(request)),
-            WorldMessage::Native(_) => Err(NOT_OF_CLIENTS),
-            WorldMessage::Value(_) => Err(NOT_OF_RAFT),
+        match Raft::asked(said)? {
+            request @ (RaftRequest::Transfer { .. } | RaftRequest::Change { .. } | RaftRequest::Campaign) => {
+                Ok(replica::ReplicaRequest::Raft(request))
+            }
+            _ => Err(NOT_OF_CLIENTS),
         }
     }
 
@@ -107,10 +95,6 @@ impl PythonMembers for Replica {
             Err(_) => Err(raft::RaftError::Unknown),
         };
         Raft::answered(&answer)
-    }
-
-    fn bootstrap(_: &Membership) -> Option<replica::ReplicaRequest> {
-        None
     }
 }
 
@@ -139,19 +123,10 @@ impl PythonMembers for WorldMember {
     fn answered(answer: &RequestResult) -> RequestResult {
         answer.clone()
     }
-
-    fn bootstrap(membership: &Membership) -> Option<WorldMessage<RaftRequest>> {
-        Raft::bootstrap(membership).map(WorldMessage::Native)
-    }
 }
 
-/// Watchers that may know the leader, and may expect progress.
-pub(in crate::bindings) trait LeaderAwareJudge {
-    /// Returns the leader, if this watcher knows it.
-    fn leader(&self) -> Option<NodeId> {
-        None
-    }
-
+/// Watchers that may expect progress.
+pub(in crate::bindings) trait ExpectsProgress {
     /// Expects progress from then on, because a quorum is healthy.
     fn expect_progress(&mut self, _from: Instant) {}
 
@@ -161,13 +136,9 @@ pub(in crate::bindings) trait LeaderAwareJudge {
     }
 }
 
-impl LeaderAwareJudge for RaftWatcher {
-    fn leader(&self) -> Option<NodeId> {
-        Self::leader(self)
-    }
-}
+impl ExpectsProgress for RaftWatcher {}
 
-impl LeaderAwareJudge for replicated::ReplicatedJudge {
+impl ExpectsProgress for replicated::ReplicatedJudge {
     fn expect_progress(&mut self, from: Instant) {
         self.progress.expect_from(from);
     }
@@ -179,10 +150,9 @@ impl LeaderAwareJudge for replicated::ReplicatedJudge {
 
 /// A world with any kind of members.
 pub(in crate::bindings) trait Simulation: Send {
-    /// Runs a slice of steps, but not beyond `end`. Returns whether there may be more.
+    /// Runs a slice of steps, but not beyond `end`. Returns whether there may be more; if not, the time is `end`,
+    /// unless the world has failed.
     fn slice(&mut self, end: Instant, shared: &WorldShared) -> bool;
-    /// Moves the clock to `end`, if nothing is due before that.
-    fn arrive(&mut self, end: Instant);
     fn failure(&self) -> Option<WorldFailure>;
     fn trace(&self) -> &Trace;
     fn statistics(&self) -> &WorldStatistics;
@@ -204,28 +174,26 @@ pub(in crate::bindings) trait Simulation: Send {
     fn heal(&mut self);
     fn request(&mut self, node: NodeId, said: WorldMessage<RaftRequest>) -> Result<RequestId, &'static str>;
     fn answer(&self, id: RequestId) -> Option<RequestResult>;
-    /// Tells all members the initial membership.
-    fn bootstrap(&mut self, membership: &Membership);
 }
 
 impl<P, H, W, L, M> Simulation for World<P, H, W, L, M>
 where
     P: PythonMembers,
     H: SimulatedHost<P>,
-    W: WorldWatch<P, H> + LeaderAwareJudge,
+    W: WorldWatch<P, H> + ExpectsProgress,
     L: WorldLoad<P>,
     M: Medium<P>,
     Self: Send,
 {
     fn slice(&mut self, end: Instant, shared: &WorldShared) -> bool {
         let length = end - Instant::ZERO;
-        (0..P::SLICE).all(|_| !shared.has_failed() && self.step_within(length))
-    }
-
-    fn arrive(&mut self, end: Instant) {
-        let left = end - self.now();
-        // `failure` returns the violation, if there is one.
-        let _ = self.run(left);
+        let more = (0..P::SLICE).all(|_| !shared.has_failed() && self.step_within(length));
+        if !more && !shared.has_failed() {
+            // Nothing is left to do before `end`, but the clock still has to get there. `failure` returns the
+            // violation, if there is one.
+            let _ = self.run(end - self.now());
+        }
+        more
     }
 
     fn failure(&self) -> Option<WorldFailure> {
@@ -269,11 +237,7 @@ where
     }
 
     fn leader(&self) -> Option<NodeId> {
-        self.watch().leader().or_else(|| {
-            let members = self.nodes().filter_map(|node| self.native(node));
-            let leaders = members.filter(|machine| machine.role() == RaftRole::Leader);
-            leaders.max_by_key(|machine| machine.term()).map(Raft::id)
-        })
+        self.watch().target(LEADER)
     }
 
     fn expect_progress(&mut self, from: Instant) {
@@ -282,7 +246,7 @@ where
 
     fn check_progress(&mut self) {
         // `failure` returns the violation, if there is one.
-        let _ = self.finish(LeaderAwareJudge::check_progress);
+        let _ = self.finish(ExpectsProgress::check_progress);
     }
 
     fn inject(&mut self, fault: Fault) {
@@ -312,13 +276,5 @@ where
 
     fn answer(&self, id: RequestId) -> Option<RequestResult> {
         Self::answer(self, id).map(P::answered)
-    }
-
-    fn bootstrap(&mut self, membership: &Membership) {
-        for node in self.nodes() {
-            if let Some(request) = P::bootstrap(membership) {
-                Self::request(self, node, request);
-            }
-        }
     }
 }
