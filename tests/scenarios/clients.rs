@@ -102,12 +102,7 @@ impl SimulatedClient for RaftClient {
         Some(PendingRequest { id: asks.request(node, request), node, intent: (), timeout: timeout * 2 })
     }
 
-    fn answered<P: Serves<Self>>(
-        &mut self,
-        request: PendingRequest<()>,
-        answer: Result<RaftAnswer, RaftError>,
-        _script: &mut RaftClientScript,
-    ) {
+    fn answered(&mut self, request: PendingRequest<()>, answer: Result<RaftAnswer, RaftError>) {
         self.leader = match answer {
             Ok(_) => Some(self.leader.unwrap_or(request.node)),
             Err(RaftError::NotLeader { leader, .. }) => leader,

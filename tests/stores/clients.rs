@@ -270,11 +270,10 @@ impl SimulatedClient for StoreClient {
         Some(PendingRequest { id, node, intent, timeout })
     }
 
-    fn answered<P: Serves<Self>>(
+    fn answered(
         &mut self,
         request: PendingRequest<Intent>,
         answer: Result<replica::MemberAnswer, ReplicaError>,
-        _script: &mut Script,
     ) {
         self.learn(request.intent, answer);
     }

@@ -161,6 +161,11 @@ impl Links {
     pub const fn between(from: NodeId, to: NodeId) -> Self {
         Self { from: Some(from), to: Some(to) }
     }
+
+    /// Returns whether the link from `from` to `to` is one of these.
+    pub(super) fn contains(self, from: NodeId, to: NodeId) -> bool {
+        self.from.is_none_or(|own| own == from) && self.to.is_none_or(|own| own == to)
+    }
 }
 
 /// Stands for the process that leads when the fault begins, as reported by
@@ -218,11 +223,6 @@ impl FaultKind {
         }
     }
 
-    /// Returns the name of this kind.
-    pub const fn name(&self) -> &'static str {
-        Self::NAMES[self.number()]
-    }
-
     /// Returns the process that the fault affects, if it affects a single process and not links.
     pub const fn node(&self) -> Option<NodeId> {
         match self {
@@ -243,8 +243,7 @@ impl FaultKind {
     /// Returns the process that this fault cuts off, so that its connections may be reported as ended.
     fn cut_off(&self) -> Option<NodeId> {
         match self {
-            Self::Partition { side } => side.first().copied(),
-            Self::OneWay { from, .. } if !from.is_empty() => from.first().copied(),
+            Self::Partition { side } | Self::OneWay { from: side, .. } => side.first().copied(),
             Self::Pause { node } => Some(*node),
             _ => None,
         }
@@ -464,16 +463,13 @@ impl Swarm {
             let lasting = share(length, 20, 1_980, random);
             let Some(drawn) = self.kind(kind, random) else { continue };
             let key = random.word() | 1;
-            let aim = FaultTarget::draw(self.aimed, random);
-            let drawn = aim.at(drawn, random);
+            let drawn = self.aim(drawn, random);
             let evident = random.below(1_000) < self.evident;
             // Drawn even if unused, so that `evident` does not change the draws of later faults.
             let (after, refused) = (share(Duration::from_millis(20), 0, 1_000, random), random.below(2) == 0);
             if let (true, Some(about)) = (evident, drawn.cut_off()) {
-                plan.push(
-                    Fault::new(at + after, lasting, FaultKind::FalseEvidence { about, refused })
-                        .keyed(mix(key)),
-                );
+                let evidence = FaultKind::FalseEvidence { about, refused };
+                plan.push(Fault::new(at + after, lasting, evidence).keyed(mix(key)));
             }
             plan.push(Fault::new(at, lasting, drawn).keyed(key));
         }
@@ -577,34 +573,16 @@ impl Swarm {
         }
         ids
     }
-}
 
-/// The process at which a fault is aimed.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum FaultTarget {
-    Anybody,
-    Leader,
-    Voter,
-}
-
-impl FaultTarget {
-    fn draw(aimed: u64, random: &mut Random) -> Self {
-        match (random.below(1_000) < aimed, random.below(4)) {
-            (false, _) => Self::Anybody,
-            (true, 0) => Self::Voter,
-            (true, _) => Self::Leader,
-        }
-    }
-
-    /// Returns the fault, aimed at this target.
-    fn at(self, kind: FaultKind, random: &mut Random) -> FaultKind {
-        let whom = match self {
-            Self::Anybody => return kind,
-            Self::Leader => LEADER,
-            Self::Voter => VOTER,
+    /// Returns the fault, which is sometimes aimed at the leader or at the last voter.
+    fn aim(&self, kind: FaultKind, random: &mut Random) -> FaultKind {
+        let whom = match (random.below(1_000) < self.aimed, random.below(4)) {
+            (false, _) => return kind,
+            (true, 0) => VOTER,
+            (true, _) => LEADER,
         };
         let first = |mut nodes: Vec<NodeId>| {
-            nodes.truncate(nodes.len().min(2));
+            nodes.truncate(2);
             nodes[0] = whom;
             nodes
         };

@@ -43,12 +43,8 @@ impl<P: Protocol> SimulatedHost<P> for NoApplication {
 pub struct ProcessView<'a, P, H> {
     /// The simulated time.
     pub at: Instant,
-    /// How many inputs had been handled in this world.
-    pub step: u64,
     /// The id of the process.
     pub node: NodeId,
-    /// The number of the process's current life, counted from 1.
-    pub life: u32,
     /// The protocol machine, after the whole batch of inputs whose effects are seen now.
     pub machine: &'a P,
     /// The application of the process.
@@ -150,7 +146,7 @@ pub struct LoadRequests<'a, P: Protocol> {
 
 pub(super) enum LoadAction<P: Protocol> {
     Request(usize, RequestId, P::Request),
-    Wake(u64, u64),
+    Wake(Instant, u64),
 }
 
 impl<P: Protocol> LoadRequests<'_, P> {
@@ -181,6 +177,6 @@ impl<P: Protocol> LoadRequests<'_, P> {
 
     /// Requests a wake-up at `at`, which gets `token`.
     pub fn wake_at(&mut self, at: Instant, token: u64) {
-        self.wishes.push(LoadAction::Wake(at.as_nanos().max(self.now), token));
+        self.wishes.push(LoadAction::Wake(at, token));
     }
 }

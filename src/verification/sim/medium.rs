@@ -1,5 +1,7 @@
 //! How messages travel and how records are stored: by value, which is fast, or through bytes, as in a real cluster.
 
+use std::collections::VecDeque;
+
 use crate::base::protocol::Protocol;
 use crate::base::random::Random;
 use crate::verification::check::Violation;
@@ -108,21 +110,37 @@ impl<P: Protocol> Medium<P> for ValueMedium {
 /// A journal that keeps records by value.
 #[derive(Clone, Debug)]
 pub struct ValueJournal<R> {
-    durable: Vec<R>,
+    pub(super) durable: Vec<R>,
     /// Records that are not durable yet; `true` marks a checkpoint.
-    queued: std::collections::VecDeque<(R, bool)>,
+    pub(super) queued: VecDeque<(R, bool)>,
     /// The number of appends of this life that are durable.
     synced: u64,
 }
 
 impl<R> Default for ValueJournal<R> {
     fn default() -> Self {
-        Self { durable: Vec::new(), queued: std::collections::VecDeque::new(), synced: 0 }
+        Self { durable: Vec::new(), queued: VecDeque::new(), synced: 0 }
     }
 }
 
 impl<R> ValueJournal<R> {
-    fn keep(&mut self, count: usize) {
+    /// Makes the first `count` appends of this life durable. Returns how many are durable.
+    #[inline]
+    pub(super) fn confirm(&mut self, count: u64) -> u64 {
+        let fresh = count.saturating_sub(self.synced);
+        self.keep((fresh as usize).min(self.queued.len()));
+        self.synced = self.synced.max(count);
+        self.synced
+    }
+
+    /// Ends a life: the records that are not durable are lost.
+    pub(super) fn reset(&mut self) {
+        self.queued.clear();
+        self.synced = 0;
+    }
+
+    /// Makes the next `count` queued records durable.
+    pub(super) fn keep(&mut self, count: usize) {
         for (record, replaces) in self.queued.drain(..count) {
             if replaces {
                 self.durable.clear();
@@ -144,19 +162,12 @@ impl<P: Protocol> SimulatedJournal<P> for ValueJournal<P::Record> {
 
     #[inline]
     fn end_sync(&mut self, count: u64, failing: Option<u64>) -> Result<u64, DiskFailed> {
-        if failing.is_some() {
-            return Err(DiskFailed);
-        }
-        let fresh = count.saturating_sub(self.synced);
-        self.keep((fresh as usize).min(self.queued.len()));
-        self.synced = self.synced.max(count);
-        Ok(self.synced)
+        if failing.is_some() { Err(DiskFailed) } else { Ok(self.confirm(count)) }
     }
 
     fn crash(&mut self, random: &mut Random) {
         self.keep(random.below(self.queued.len() as u64 + 1) as usize);
-        self.queued.clear();
-        self.synced = 0;
+        self.reset();
     }
 
     fn recover(&mut self, _random: &mut Random) -> Result<Vec<P::Record>, Damage> {

@@ -62,7 +62,6 @@ struct LinkState {
     last: u64,
     /// When the link has sent all messages so far that keep their order, and when the last of them arrives.
     busy: (u64, u64),
-    latency: Draw,
     /// The number of active partitions that cut this link.
     cuts: u32,
     /// The faults that no longer affect the link.
@@ -89,9 +88,10 @@ enum LinkFault {
 pub(super) struct LinkTable {
     members: usize,
     links: Vec<LinkState>,
-    /// The active faults on links, by index in the plan.
+    /// The faults on links that have begun, by index in the plan.
     troubles: Vec<Option<LinkTrouble>>,
     quantiles: Quantiles,
+    latency: Draw,
     drop: u64,
     duplicate: u64,
     fifo: bool,
@@ -104,7 +104,6 @@ impl LinkTable {
             random: random.split(),
             last: 0,
             busy: (0, 0),
-            latency: network.latency.into(),
             cuts: 0,
             healed: HealedFaults::default(),
             faults: SmallVec::new(),
@@ -114,6 +113,7 @@ impl LinkTable {
             links: (0..members * members).map(link).collect(),
             troubles: Vec::new(),
             quantiles: Quantiles::new(),
+            latency: network.latency.into(),
             drop: threshold(network.drop),
             duplicate: threshold(network.duplicate),
             fifo: network.fifo,
@@ -128,10 +128,10 @@ impl LinkTable {
         // Each message takes exactly one draw from its link, so that removing a fault leaves all other draws
         // unchanged.
         let word = link.random.word();
-        let after = self.quantiles.draw(link.latency, word);
+        let after = self.quantiles.draw(self.latency, word);
         let mut route = Route { after, again: None, damage: None, disturbed: false };
         if self.duplicate > 0 && mix(word ^ 1) < self.duplicate {
-            route.again = Some(self.quantiles.draw(link.latency, mix(word ^ 2)));
+            route.again = Some(self.quantiles.draw(self.latency, mix(word ^ 2)));
         }
         // The network's own losses end with a heal, as faults do.
         if self.drop > 0 && mix(word ^ 3) < self.drop && link.healed == HealedFaults::default() {
@@ -142,7 +142,7 @@ impl LinkTable {
             let usual = route;
             for &fault in &link.faults {
                 let Some(trouble) = &mut self.troubles[fault as usize] else { continue };
-                overtakes |= trouble.apply(&mut route, &self.quantiles, link.latency)?;
+                overtakes |= trouble.apply(&mut route, &self.quantiles, self.latency)?;
             }
             // After the other faults have drawn, so that removing a partition leaves their draws unchanged.
             if link.cuts > 0 {
@@ -185,8 +185,7 @@ impl LinkTable {
 
     /// Returns a latency of the undisturbed network, drawn by `word`.
     pub(super) fn latency(&self, word: u64) -> u64 {
-        self.quantiles
-            .draw(self.links.first().map_or(Latency::fixed(Duration::ZERO).into(), |link| link.latency), word)
+        self.quantiles.draw(self.latency, word)
     }
 
     pub(super) const fn quantiles(&self) -> &Quantiles {
@@ -195,59 +194,43 @@ impl LinkTable {
 
     /// Begins the fault at index `place` of the plan.
     pub(super) fn begin(&mut self, place: usize, start: Instant, kind: &FaultKind, random: Random) {
-        self.cut(place, start, kind, |cuts| *cuts += 1);
-        let Some((on, what)) = LinkFault::of(kind) else { return };
+        let fault = LinkFault::of(kind);
+        for (from, to, link) in self.each().filter(|(.., link)| !link.healed.has(place, start)) {
+            link.cuts += u32::from(cuts(kind, from, to));
+            if fault.as_ref().is_some_and(|(on, _)| on.contains(from, to)) {
+                link.faults.push(place as u32);
+            }
+        }
         if self.troubles.len() <= place {
             self.troubles.resize_with(place + 1, || None);
         }
-        self.troubles[place] = Some(LinkTrouble { random, what });
-        self.each(on, |link| {
-            if !link.healed.has(place, start) {
-                link.faults.push(place as u32);
-            }
-        });
+        self.troubles[place] = fault.map(|(_, what)| LinkTrouble { random, what });
     }
 
     /// Ends the fault at index `place` of the plan.
     pub(super) fn end(&mut self, place: usize, start: Instant, kind: &FaultKind) {
-        self.cut(place, start, kind, |cuts| *cuts = cuts.saturating_sub(1));
-        if let Some((on, _)) = LinkFault::of(kind) {
-            self.troubles[place] = None;
-            self.each(on, |link| link.faults.retain(|fault| *fault as usize != place));
+        for (from, to, link) in self.each() {
+            if cuts(kind, from, to) && !link.healed.has(place, start) {
+                link.cuts = link.cuts.saturating_sub(1);
+            }
+            link.faults.retain(|fault| *fault as usize != place);
         }
     }
 
     /// Ends these faults on all links among the processes whose entry in `core` is true.
     pub(super) fn heal(&mut self, core: &[bool], healed: HealedFaults) {
-        for from in (0..self.members).filter(|&from| core[from]) {
-            for to in (0..self.members).filter(|&to| core[to]) {
-                let link = &mut self.links[from * self.members + to];
-                (link.healed, link.cuts) = (healed, 0);
-                link.faults.clear();
-            }
+        let is_core = |node: NodeId| core[node.0 as usize - 1];
+        for (.., link) in self.each().filter(|(from, to, _)| is_core(*from) && is_core(*to)) {
+            (link.healed, link.cuts) = (healed, 0);
+            link.faults.clear();
         }
     }
 
-    fn cut(&mut self, place: usize, start: Instant, kind: &FaultKind, change: impl Fn(&mut u32)) {
-        for from in 0..self.members {
-            for to in (0..self.members).filter(|&to| to != from) {
-                let link = &mut self.links[from * self.members + to];
-                if cuts(kind, NodeId(from as u64 + 1), NodeId(to as u64 + 1))
-                    && !link.healed.has(place, start)
-                {
-                    change(&mut link.cuts);
-                }
-            }
-        }
-    }
-
-    fn each(&mut self, on: Links, mut change: impl FnMut(&mut LinkState)) {
-        let chosen = |node: Option<NodeId>, index: usize| node.is_none_or(|node| node.0 == index as u64 + 1);
-        for from in (0..self.members).filter(|&from| chosen(on.from, from)) {
-            for to in (0..self.members).filter(|&to| chosen(on.to, to)) {
-                change(&mut self.links[from * self.members + to]);
-            }
-        }
+    /// Returns all links, each with its sender and its receiver.
+    fn each(&mut self) -> impl Iterator<Item = (NodeId, NodeId, &mut LinkState)> {
+        let ids = (1..=self.members as u64).map(NodeId);
+        let ends = ids.clone().flat_map(move |from| ids.clone().map(move |to| (from, to)));
+        ends.zip(&mut self.links).map(|((from, to), link)| (from, to, link))
     }
 }
 

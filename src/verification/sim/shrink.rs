@@ -14,6 +14,7 @@ use std::time::Duration;
 use super::faults::{Fault, FaultKind, FaultPlan, Links};
 use super::latency::nanos;
 use super::trace::of_debug;
+use crate::base::id::NodeId;
 use crate::base::random::Random;
 use crate::base::time::Instant;
 
@@ -350,7 +351,7 @@ const fn part(of: u64, eighths: u64) -> u64 {
 /// Returns simpler versions of a kind: one process instead of several, all messages instead of some, all links
 /// instead of one.
 fn plainer(kind: &FaultKind) -> Vec<FaultKind> {
-    let one_of = |nodes: &[crate::base::id::NodeId]| -> Vec<Vec<crate::base::id::NodeId>> {
+    let one_of = |nodes: &[NodeId]| -> Vec<Vec<NodeId>> {
         if nodes.len() > 1 { nodes.iter().map(|&node| vec![node]).collect() } else { Vec::new() }
     };
     match kind {

@@ -197,26 +197,23 @@ where
         load: L,
     ) -> Self {
         let seed = settings.seed;
-        let members = settings.members as usize;
+        let members = settings.members;
         // A power of two, so that rounding a time up to the next poll takes a mask and no division.
-        let poll = nanos(settings.poll).checked_next_power_of_two().unwrap_or(1);
-        let poll_mask = if settings.poll.is_zero() { 0 } else { poll - 1 };
+        let poll_mask = nanos(settings.poll).checked_next_power_of_two().unwrap_or(1) - 1;
         let mut world = Self {
             seed,
             now: 0,
             step: 0,
             queue: EventQueue::new(),
-            processes: (0..members as u64).map(|index| process(seed, index)).collect(),
-            clocks: (0..members as u64).map(|index| clock(&settings, index)).collect(),
-            links: LinkTable::new(&settings.network, members, stream(seed, RandomStream::Links, 0)),
+            processes: (0..members).map(|index| process(seed, index)).collect(),
+            clocks: (0..members).map(|index| clock(&settings, index)).collect(),
+            links: LinkTable::new(&settings.network, members as usize, stream(seed, RandomStream::Links, 0)),
             plan: FaultPlan::none(),
             aimed: BTreeMap::new(),
             sync: settings.disk.sync.into(),
             apply: settings.apply.into(),
             poll_mask,
-            phases: (0..members as u64)
-                .map(|index| stream(seed, RandomStream::Phase, index).word())
-                .collect(),
+            phases: (0..members).map(|index| stream(seed, RandomStream::Phase, index).word()).collect(),
             batch_max: settings.batch_max.max(1),
             hints: settings.network.hints,
             factory: Box::new(factory),
@@ -233,7 +230,7 @@ where
             failure: None,
             begun: false,
         };
-        for node in 0..members {
+        for node in 0..members as usize {
             world.push(0, node, WorldEvent::Start);
         }
         for fault in settings.faults.faults {
@@ -315,15 +312,9 @@ where
     /// Adds a fault to the plan. A fault whose start has passed begins now.
     pub fn inject(&mut self, fault: Fault) {
         let place = self.plan.faults.len() as u32;
-        self.queue.push(
-            fault.start.as_nanos().max(self.now),
-            PlannedEvent { node: WORLD, pending: WorldEvent::Begin(place) },
-        );
+        self.schedule(fault.start, WorldEvent::Begin(place));
         if fault.end() < Instant::NEVER {
-            self.queue.push(
-                fault.end().as_nanos().max(self.now),
-                PlannedEvent { node: WORLD, pending: WorldEvent::End(place) },
-            );
+            self.schedule(fault.end(), WorldEvent::End(place));
         }
         self.plan.push(fault);
     }
@@ -352,9 +343,7 @@ where
     pub fn pause(&mut self, node: NodeId) {
         if let Some(index) = self.index(node) {
             let kind = FaultKind::Pause { node };
-            self.record_row(TraceVerb::Begin, None, Some(node), kind.number() as u64, None, || {
-                format!("{kind:?}")
-            });
+            self.record_row(TraceVerb::Begin, None, Some(node), kind.number() as u64, None, &kind);
             self.apply_fault(index, &kind);
         }
     }
@@ -364,9 +353,7 @@ where
         if let Some(index) = self.index(node) {
             let kind = FaultKind::Pause { node };
             if self.processes[index].pauses > 0 {
-                self.record_row(TraceVerb::End, None, Some(node), kind.number() as u64, None, || {
-                    format!("{kind:?}")
-                });
+                self.record_row(TraceVerb::End, None, Some(node), kind.number() as u64, None, &kind);
             }
             self.end_process_fault(index, &kind, self.step);
         }
@@ -472,6 +459,11 @@ where
     /// Returns the number of pending events.
     pub fn pending(&self) -> usize {
         self.queue.len()
+    }
+
+    /// Schedules an event that affects no single process, for `at` or, if that has passed, for now.
+    fn schedule(&mut self, at: Instant, pending: WorldEvent<P, M>) {
+        self.queue.push(at.as_nanos().max(self.now), PlannedEvent { node: WORLD, pending });
     }
 
     fn index(&self, node: NodeId) -> Option<usize> {

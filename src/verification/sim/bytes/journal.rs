@@ -1,10 +1,9 @@
 //! The journal of a process as files on a simulated disk, with lost writes, torn writes and bit rot.
 
-use std::collections::VecDeque;
 use std::marker::PhantomData;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::super::medium::{Damage, DiskFailed, SimulatedJournal};
+use super::super::medium::{Damage, DiskFailed, SimulatedJournal, ValueJournal};
 use crate::base::protocol::Protocol;
 use crate::base::random::{Random, mix, scale};
 use crate::base::wal::{
@@ -26,9 +25,9 @@ pub struct ByteJournal<R> {
     /// `None` while the process is down.
     wal: Option<Wal>,
     under_way: Option<SyncPlan>,
-    /// Compares recovered records with those that were written. `None` if only other judges are to notice a
-    /// difference.
-    witness: Option<Witness>,
+    /// The digests of the records that were written, with which the recovered ones are compared. `None` if only
+    /// other judges are to notice a difference.
+    witness: Option<ValueJournal<u64>>,
     /// The files in which a bit flipped.
     rotten: Vec<String>,
     scratch: Vec<u8>,
@@ -51,7 +50,7 @@ impl<R> ByteJournal<R> {
             settings: WalSettings { segment_bytes, ..WalSettings::default() },
             wal: None,
             under_way: None,
-            witness: Some(Witness::default()),
+            witness: Some(ValueJournal::default()),
             rotten: Vec::new(),
             scratch: Vec::new(),
             records: PhantomData,
@@ -106,7 +105,7 @@ impl<R: Encode> ByteJournal<R> {
         if self.wal.as_mut().is_some_and(|wal| write(wal, &self.scratch).is_ok())
             && let Some(witness) = &mut self.witness
         {
-            witness.pending.push_back((xxh3_64(&self.scratch), replaces));
+            witness.queued.push_back((xxh3_64(&self.scratch), replaces));
         }
     }
 }
@@ -165,7 +164,8 @@ where
         let opened = self.open(random).and_then(|(wal, recovery)| Ok((wal, recovery.decode()?, recovery)));
         let (wal, records, recovery) = opened.map_err(|error| self.unreadable(&error))?;
         if let Some(witness) = &mut self.witness {
-            witness.recovered(recovery.records.iter().map(|stored| xxh3_64(&stored.bytes)).collect())?;
+            let found: Vec<u64> = recovery.records.iter().map(|stored| xxh3_64(&stored.bytes)).collect();
+            check_recovered(witness, &found)?;
         }
         self.wal = Some(wal);
         Ok(records)
@@ -201,50 +201,20 @@ const fn action(operation: &FileOperation) -> FileAction {
     }
 }
 
-/// Keeps the digests of all written records, and which of them are durable.
-#[derive(Debug, Default)]
-struct Witness {
-    /// Records that recovery must return: the durable ones since the newest durable checkpoint.
-    sure: Vec<u64>,
-    /// Records that recovery may return, in order; `true` marks a checkpoint.
-    pending: VecDeque<(u64, bool)>,
-    /// The number of appends of this life that are durable.
-    durable: u64,
-}
-
-impl Witness {
-    fn confirm(&mut self, durable: u64) {
-        let fresh = durable.saturating_sub(self.durable) as usize;
-        for (digest, replaces) in self.pending.drain(..fresh.min(self.pending.len())) {
-            take(&mut self.sure, digest, replaces);
+/// Checks that the recovered records are the durable ones, followed by some of the others in order. They are the
+/// durable records of the next life.
+fn check_recovered(witness: &mut ValueJournal<u64>, found: &[u64]) -> Result<(), Violation> {
+    let durable = witness.durable.len();
+    while witness.durable != found {
+        if witness.queued.is_empty() {
+            let detail = format!(
+                "the {} recovered records are not those that were written, of which {durable} were durable",
+                found.len()
+            );
+            return Err(Violation::new("recovery returns what was written", detail));
         }
-        self.durable = durable;
+        witness.keep(1);
     }
-
-    /// Compares the recovered records with those that were written, and takes them as the state for the next life.
-    fn recovered(&mut self, found: Vec<u64>) -> Result<(), Violation> {
-        let mut expected = std::mem::take(&mut self.sure);
-        let durable = expected.len();
-        let mut rest = std::mem::take(&mut self.pending).into_iter();
-        while expected != found {
-            let Some((digest, replaces)) = rest.next() else {
-                let detail = format!(
-                    "the {} recovered records are not those that were written, of which {durable} were durable",
-                    found.len()
-                );
-                return Err(Violation::new("recovery returns what was written", detail));
-            };
-            take(&mut expected, digest, replaces);
-        }
-        (self.sure, self.durable) = (found, 0);
-        Ok(())
-    }
-}
-
-/// Adds a record to a list of digests; a checkpoint replaces all records before it.
-fn take(journal: &mut Vec<u64>, digest: u64, replaces: bool) {
-    if replaces {
-        journal.clear();
-    }
-    journal.push(digest);
+    witness.reset();
+    Ok(())
 }

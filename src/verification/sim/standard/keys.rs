@@ -50,16 +50,6 @@ pub struct KeyWrites {
 pub type KeySnapshots = BTreeMap<SnapshotId, Vec<u8>>;
 
 impl KeyWrites {
-    /// Returns the value of `key`.
-    pub fn value(&self, key: u64) -> Option<u64> {
-        self.values.get(&key).copied()
-    }
-
-    /// Returns the position of the last entry that was applied.
-    pub const fn applied(&self) -> Position {
-        self.applied
-    }
-
     fn apply(&mut self, entries: &Entries) {
         for run in entries.runs() {
             if let RunPayload::Commands(batch) = &run.payload {

@@ -42,12 +42,7 @@ pub trait SimulatedClient {
     ) -> Option<PendingRequest<Self::Intent>>;
 
     /// Called with the answer to a request.
-    fn answered<P: Serves<Self>>(
-        &mut self,
-        request: PendingRequest<Self::Intent>,
-        answer: Result<Self::Answer, Self::Error>,
-        shared: &mut Self::Shared,
-    );
+    fn answered(&mut self, request: PendingRequest<Self::Intent>, answer: Result<Self::Answer, Self::Error>);
 
     /// Called when the client has waited long enough. It does not know the outcome of the request.
     fn timed_out<P: Serves<Self>>(
@@ -212,7 +207,7 @@ impl<P: RaftInside + Serves<C>, C: SimulatedClient> WorldLoad<P> for LoadGenerat
             let (client, pending) = &mut self.each[number];
             if let Some(request) = pending.take_if(|request| request.id == id) {
                 let failed = answer.is_err();
-                client.answered::<P>(request, answer, &mut self.shared);
+                client.answered(request, answer);
                 return self.schedule(number, failed, asks);
             }
             if client.answered_beside(id, &answer, &mut self.shared, asks) {

@@ -135,16 +135,11 @@ impl RaftJudge {
                 }
                 wrote(&mut self.consensus, node, record)
             }
-            Effect::Send(to, message) => match P::inner_message(message) {
-                Some(message) => {
-                    self.gives(at, node, message)?;
-                    self.message_sent(at, node, raft, *to, message)
-                }
-                None => Ok(()),
-            },
-            Effect::Promise(_, message) => {
-                P::inner_message(message).map_or(Ok(()), |message| self.gives(at, node, message))
+            Effect::Send(to, message) => {
+                self.gives(at, node, P::inner_message(message))?;
+                self.promised(seen, *to, message)
             }
+            Effect::Promise(_, message) => self.gives(at, node, P::inner_message(message)),
             Effect::Notify(event) => {
                 let event = P::told(event);
                 if let LogEvent::Changes(index, _) = event {
@@ -156,7 +151,7 @@ impl RaftJudge {
         }
     }
 
-    /// Called when a promise is sent.
+    /// Called when a promise or another message is sent.
     pub fn promised<P: RaftInside, H>(
         &mut self,
         seen: &ProcessView<'_, P, H>,
@@ -260,9 +255,9 @@ impl RaftJudge {
     }
 
     /// Reports a vote as soon as it is given, even if its message has not been sent yet.
-    fn gives(&self, at: Instant, node: NodeId, message: &RaftMessage) -> Result<(), Violation> {
+    fn gives(&self, at: Instant, node: NodeId, message: Option<&RaftMessage>) -> Result<(), Violation> {
         match message {
-            RaftMessage::Vote { granted: true, .. } | RaftMessage::RequestVote { .. } => {
+            Some(RaftMessage::Vote { granted: true, .. } | RaftMessage::RequestVote { .. }) => {
                 self.leases.voted(node, at)
             }
             _ => Ok(()),

@@ -190,12 +190,7 @@ impl RaftInside for Replica {
     fn told(event: &ReplicaEvent) -> LogEvent<'_> {
         match event {
             ReplicaEvent::Apply { entries, .. } => LogEvent::Applies(entries),
-            ReplicaEvent::Raft(raft::RaftEvent::Restore(snapshot)) => LogEvent::Restores(snapshot),
-            ReplicaEvent::Raft(raft::RaftEvent::Install(snapshot)) => LogEvent::Installs(snapshot),
-            ReplicaEvent::Raft(raft::RaftEvent::Membership(index, membership)) => {
-                LogEvent::Changes(*index, membership)
-            }
-            ReplicaEvent::Raft(raft::RaftEvent::Halted(why)) => LogEvent::Halts(why),
+            ReplicaEvent::Raft(event) => Raft::told(event),
             _ => LogEvent::Nothing,
         }
     }

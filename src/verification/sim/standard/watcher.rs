@@ -41,12 +41,6 @@ pub struct RaftWatcher {
 }
 
 impl RaftWatcher {
-    /// Returns the leader of the latest term that has a leader.
-    pub fn leader(&self) -> Option<NodeId> {
-        let leaders = self.roles.iter().filter(|(_, (role, _))| *role == RaftRole::Leader);
-        leaders.max_by_key(|(_, (_, term))| *term).map(|(node, _)| node)
-    }
-
     fn plays(&mut self, node: NodeId, role: RaftRole, term: Term) -> Result<(), Violation> {
         if self.roles.get(node) == Some(&(role, term)) {
             return Ok(());
@@ -88,7 +82,8 @@ impl<P: SpeaksRaft, H> WorldWatch<P, H> for RaftWatcher {
     }
 
     fn target(&self, whom: NodeId) -> Option<NodeId> {
-        if whom == LEADER { self.leader() } else { None }
+        let leaders = self.roles.iter().filter(|(_, (role, _))| whom == LEADER && *role == RaftRole::Leader);
+        leaders.max_by_key(|(_, (_, term))| *term).map(|(node, _)| node)
     }
 
     fn crashed(&mut self, _at: Instant, node: NodeId) -> Result<(), Violation> {

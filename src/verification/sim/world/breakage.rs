@@ -27,7 +27,7 @@ where
             return;
         }
         self.statistics.faults[kind.number()] += 1;
-        self.note(TraceVerb::Begin, None, kind.node(), kind.number() as u64, None, || format!("{kind:?}"));
+        self.note(TraceVerb::Begin, None, kind.node(), kind.number() as u64, None, &kind);
         let mut random = stream(self.seed, RandomStream::Fault, self.plan.faults[place].key);
         match (&kind, node) {
             (FaultKind::Heal { core }, _) => {
@@ -81,7 +81,7 @@ where
         if kind.node().is_some() && node.is_none_or(|node| self.processes[node].healed.has(place, start)) {
             return;
         }
-        self.note(TraceVerb::End, None, kind.node(), kind.number() as u64, None, || format!("{kind:?}"));
+        self.note(TraceVerb::End, None, kind.node(), kind.number() as u64, None, &kind);
         match (&kind, node) {
             (FaultKind::Heal { .. } | FaultKind::Jump { .. }, _) => {}
             (FaultKind::FalseEvidence { .. }, Some(node)) => self.hint_peers(node, PeerLink::Up),

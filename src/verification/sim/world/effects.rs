@@ -1,6 +1,8 @@
 //! The effects of processes on the world.
 
-use super::{ANSWERED, DIRECT, HOST, PlannedEvent, WORLD, World, WorldEvent, WorldFailure};
+use std::fmt::Debug;
+
+use super::{ANSWERED, DIRECT, HOST, PlannedEvent, World, WorldEvent, WorldFailure};
 use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::{Effect, Outbox};
 use crate::base::random::{mix, scale};
@@ -50,29 +52,25 @@ where
     fn perform_one(&mut self, node: usize, effect: Effect<P>) {
         match effect {
             Effect::Send(to, message) => {
-                self.record_effect(TraceVerb::Send, node, Some(to), 0, || format!("{message:?}"));
+                self.record_effect(TraceVerb::Send, node, Some(to), 0, &message);
                 self.send(node, to, message);
             }
             Effect::Persist(record) => {
-                self.record_effect(TraceVerb::Persist, node, None, P::of_record(&record), || {
-                    format!("{record:?}")
-                });
+                self.record_effect(TraceVerb::Persist, node, None, P::of_record(&record), &record);
                 self.statistics.records += 1;
                 let process = &mut self.processes[node];
                 process.journal.append(record);
                 process.disk.appended += 1;
             }
             Effect::Checkpoint(record) => {
-                self.record_effect(TraceVerb::Checkpoint, node, None, P::of_record(&record), || {
-                    format!("{record:?}")
-                });
+                self.record_effect(TraceVerb::Checkpoint, node, None, P::of_record(&record), &record);
                 self.statistics.records += 1;
                 let process = &mut self.processes[node];
                 process.journal.checkpoint(record);
                 process.disk.appended += 1;
             }
             Effect::Promise(to, message) => {
-                self.record_effect(TraceVerb::Promise, node, Some(to), 0, || format!("{message:?}"));
+                self.record_effect(TraceVerb::Promise, node, Some(to), 0, &message);
                 let process = &mut self.processes[node];
                 // The promise is sent once every record that was appended before it is durable.
                 let after = process.disk.appended;
@@ -84,24 +82,20 @@ where
             }
             Effect::Set(timer, at) => {
                 let word = P::of_timer(timer) ^ at.as_nanos();
-                self.record_effect(TraceVerb::Set, node, None, word, || format!("{timer:?} at {at:?}"));
+                self.record_effect(TraceVerb::Set, node, None, word, &format_args!("{timer:?} at {at:?}"));
                 self.set(node, timer, at);
             }
             Effect::Cancel(timer) => {
-                self.record_effect(TraceVerb::Cancel, node, None, P::of_timer(timer), || {
-                    format!("{timer:?}")
-                });
+                self.record_effect(TraceVerb::Cancel, node, None, P::of_timer(timer), &timer);
                 self.processes[node].alarms.cancel(timer);
             }
             Effect::Answer(id, answer) => {
-                let text = || format!("{id:?} {answer:?}");
-                self.record_effect(TraceVerb::Answer, node, None, P::of_answer(&answer) ^ mix(id.0), text);
+                let word = P::of_answer(&answer) ^ mix(id.0);
+                self.record_effect(TraceVerb::Answer, node, None, word, &format_args!("{id:?} {answer:?}"));
                 self.answered(node, id, answer);
             }
             Effect::Notify(event) => {
-                self.record_effect(TraceVerb::Notify, node, None, P::of_event(&event), || {
-                    format!("{event:?}")
-                });
+                self.record_effect(TraceVerb::Notify, node, None, P::of_event(&event), &event);
                 self.notify(node, event);
             }
         }
@@ -115,9 +109,9 @@ where
         node: usize,
         peer: Option<NodeId>,
         fingerprint: u64,
-        text: impl FnOnce() -> String,
+        subject: &dyn Debug,
     ) {
-        self.note(verb, Some(self.processes[node].id), peer, fingerprint, None, text);
+        self.note(verb, Some(self.processes[node].id), peer, fingerprint, None, subject);
     }
 
     /// Sends a message over the simulated network.
@@ -137,7 +131,8 @@ where
         // Before the message is packed: encoding one that is lost would be wasted.
         let Some(mut route) = self.links.route(self.now, node, to) else {
             self.statistics.disturbed += 1;
-            self.lose(node, to, &message);
+            self.statistics.lost += 1;
+            self.record_effect(TraceVerb::Lost, node, Some(self.processes[to].id), 0, &message);
             return;
         };
         self.statistics.disturbed += u64::from(route.disturbed);
@@ -161,18 +156,12 @@ where
             let Some(damaged) = M::damage(parcel, word) else {
                 self.statistics.corrupted += 1;
                 let (from, to) = (self.processes[node].id, self.processes[to].id);
-                self.record_row(TraceVerb::Lost, Some(from), Some(to), 1, None, || words);
+                self.record_row(TraceVerb::Lost, Some(from), Some(to), 1, None, &format_args!("{words}"));
                 return;
             };
             parcel = damaged;
         }
         self.push(self.now.saturating_add(route.after), to, WorldEvent::Message { from, sent, parcel });
-    }
-
-    fn lose(&mut self, from: usize, to: usize, message: &P::Message) {
-        self.statistics.lost += 1;
-        let to = NodeId(to as u64 + 1);
-        self.record_effect(TraceVerb::Lost, from, Some(to), 0, || format!("{message:?}"));
     }
 
     /// Sends a promise, now that the records before it are durable.
@@ -195,7 +184,7 @@ where
             return;
         }
         self.statistics.syncs += 1;
-        self.record_effect(TraceVerb::Synced, node, None, count, || count.to_string());
+        self.record_effect(TraceVerb::Synced, node, None, count, &count);
         let process = &mut self.processes[node];
         process.disk.syncing = false;
         let failing = std::mem::take(&mut process.disk.failing)
@@ -299,9 +288,7 @@ where
                     self.asked(node, id, request);
                 }
                 LoadAction::Request(..) => {}
-                LoadAction::Wake(at, token) => {
-                    self.queue.push(at, PlannedEvent { node: WORLD, pending: WorldEvent::Wake(token) });
-                }
+                LoadAction::Wake(at, token) => self.schedule(at, WorldEvent::Wake(token)),
             }
         }
         self.load_actions = wishes;
@@ -323,8 +310,7 @@ where
     ) {
         let process = &self.processes[node];
         let Some((machine, host)) = &process.alive else { return };
-        let (at, step) = (Instant::from_nanos(self.now), self.step);
-        let seen = ProcessView { at, step, node: process.id, life: process.life, machine, host };
+        let seen = ProcessView { at: self.now(), node: process.id, machine, host };
         let verdict = look(&mut self.watch, &seen);
         self.judge(node, verdict);
     }

@@ -26,17 +26,12 @@ where
             stream(self.seed, RandomStream::Recovery, (process.id.0 << 32) | u64::from(process.life));
         let records = match process.journal.recover(&mut random) {
             Ok(records) => records,
-            Err(damage) => {
-                self.keep_down(node, damage);
-                return;
-            }
+            Err(damage) => return self.keep_down(node, damage),
         };
         process.life += 1;
-        let (id, life) = (process.id, u64::from(process.life));
+        let (id, life, count) = (process.id, u64::from(process.life), records.len());
         let random = stream(self.seed, RandomStream::Machine, (id.0 << 32) | life);
-        self.take(TraceVerb::Start, node, None, life, None, || {
-            format!("life {life}, {} records", records.len())
-        });
+        self.take(TraceVerb::Start, node, None, life, None, &format_args!("life {life}, {count} records"));
         self.statistics.starts += 1;
         // Before the machine starts, so that the watcher knows the log to which its first effects refer.
         let verdict = self.watch.recovered(Instant::from_nanos(self.now), id, &records);
@@ -60,7 +55,7 @@ where
         process.damaged = true;
         let (id, life) = (process.id, u64::from(process.life));
         self.statistics.damaged += 1;
-        self.note(TraceVerb::Start, Some(id), None, life, None, || damage.to_string());
+        self.note(TraceVerb::Start, Some(id), None, life, None, &format_args!("{damage}"));
         if let Damage::Missed(violation) = damage {
             self.judge(node, Err(violation));
         }
@@ -82,7 +77,7 @@ where
         process.disk.reset();
         process.doomed = None;
         self.statistics.crashes += 1;
-        self.note(TraceVerb::Crash, Some(id), None, life, None, String::new);
+        self.note(TraceVerb::Crash, Some(id), None, life, None, &format_args!(""));
         for cell in inbox {
             if let WorldEvent::Message { from, sent, parcel } = cell.pending {
                 self.record_lost(node, from, sent, parcel);

@@ -1,6 +1,8 @@
 //! The event loop of a world.
 
-use super::{PlannedEvent, WORLD, World, WorldEvent};
+use std::fmt::Debug;
+
+use super::{PlannedEvent, World, WorldEvent};
 use crate::base::id::NodeId;
 use crate::base::protocol::Outbox;
 use crate::base::time::Instant;
@@ -29,22 +31,13 @@ where
         }
         let Some((at, cell)) = self.queue.pop() else { return false };
         self.now = at;
-        if cell.node == WORLD {
-            self.handle_world_event(&cell.pending);
-        } else {
-            self.handle_process_event(cell);
-        }
-        true
-    }
-
-    /// Handles an event that affects no single process.
-    fn handle_world_event(&mut self, pending: &WorldEvent<P, M>) {
-        match *pending {
+        match cell.pending {
             WorldEvent::Begin(place) => self.begin_fault(place as usize),
             WorldEvent::End(place) => self.end_fault(place as usize),
             WorldEvent::Wake(token) => self.ask(|load, asks| load.wake(token, asks)),
-            _ => {}
+            _ => self.handle_process_event(cell),
         }
+        true
     }
 
     /// Handles an event that affects one process.
@@ -124,30 +117,22 @@ where
                 let (from, sent) = (NodeId(u64::from(from) + 1), Instant::from_nanos(sent));
                 let message = match M::open(parcel) {
                     Ok(message) => message,
-                    Err(damage) => {
-                        self.refused(node, from, sent, damage);
-                        return;
-                    }
+                    Err(damage) => return self.refused(node, from, sent, damage),
                 };
                 self.statistics.delivered += 1;
-                self.take(TraceVerb::Receive, node, Some(from), P::of_message(&message), Some(sent), || {
-                    format!("{message:?}")
-                });
+                let word = P::of_message(&message);
+                self.take(TraceVerb::Receive, node, Some(from), word, Some(sent), &message);
                 self.machine_of(node, |machine| machine.receive(now, from, message, out));
             }
             WorldEvent::Own { life, message } if life == current => {
                 let id = self.processes[node].id;
-                self.take(TraceVerb::Receive, node, Some(id), P::of_message(&message), None, || {
-                    format!("{message:?}")
-                });
+                self.take(TraceVerb::Receive, node, Some(id), P::of_message(&message), None, &message);
                 self.machine_of(node, |machine| machine.receive(now, id, message, out));
             }
             WorldEvent::Expire { life, timer, generation } if life == current => {
                 match self.processes[node].alarms.ring(timer, generation, now) {
                     AlarmResult::Now => {
-                        self.take(TraceVerb::Expire, node, None, P::of_timer(timer), None, || {
-                            format!("{timer:?}")
-                        });
+                        self.take(TraceVerb::Expire, node, None, P::of_timer(timer), None, &timer);
                         self.machine_of(node, |machine| machine.expire(now, timer, out));
                     }
                     AlarmResult::Later(at) => self.set(node, timer, at),
@@ -155,21 +140,19 @@ where
                 }
             }
             WorldEvent::Request { id, request } => {
-                let text = || format!("{id:?} {request:?}");
-                self.take(TraceVerb::Request, node, None, P::of_request(&request), None, text);
+                let word = P::of_request(&request);
+                self.take(TraceVerb::Request, node, None, word, None, &format_args!("{id:?} {request:?}"));
                 self.statistics.requests += 1;
                 self.machine_of(node, |machine| machine.request(now, id, request, out));
             }
             WorldEvent::Applied { life, id, request } if life == current => {
                 let host = Some(self.processes[node].id);
-                self.take(TraceVerb::Request, node, host, P::of_request(&request), None, || {
-                    format!("{request:?}")
-                });
+                self.take(TraceVerb::Request, node, host, P::of_request(&request), None, &request);
                 self.machine_of(node, |machine| machine.request(now, id, request, out));
             }
             WorldEvent::Hint { peer, link } => {
                 let peer = NodeId(u64::from(peer) + 1);
-                self.take(TraceVerb::Link, node, Some(peer), link as u64, None, || format!("{link:?}"));
+                self.take(TraceVerb::Link, node, Some(peer), link as u64, None, &link);
                 self.machine_of(node, |machine| machine.link(now, peer, link, out));
             }
             // Inputs that were meant for an earlier life, and events that are no inputs.
@@ -182,7 +165,7 @@ where
     fn refused(&mut self, node: usize, from: NodeId, sent: Instant, damage: Damage) {
         self.statistics.corrupted += 1;
         let id = self.processes[node].id;
-        self.note(TraceVerb::Lost, Some(id), Some(from), 1, Some(sent), || damage.to_string());
+        self.note(TraceVerb::Lost, Some(id), Some(from), 1, Some(sent), &format_args!("{damage}"));
         if let Damage::Missed(violation) = damage {
             self.judge(node, Err(violation));
         }
@@ -194,10 +177,12 @@ where
     pub(super) fn record_lost(&mut self, node: usize, from: u32, sent: u64, parcel: M::Parcel) {
         let (id, from) = (self.processes[node].id, NodeId(u64::from(from) + 1));
         let sent = Some(Instant::from_nanos(sent));
-        self.record_row(TraceVerb::Lost, Some(id), Some(from), 0, sent, || match M::open(parcel) {
-            Ok(message) => format!("receiver down: {message:?}"),
-            Err(damage) => damage.to_string(),
-        });
+        let text = match self.trace.is_recording().then(|| M::open(parcel)) {
+            Some(Ok(message)) => format!("receiver down: {message:?}"),
+            Some(Err(damage)) => damage.to_string(),
+            None => String::new(),
+        };
+        self.record_row(TraceVerb::Lost, Some(id), Some(from), 0, sent, &format_args!("{text}"));
     }
 
     #[inline]
@@ -216,10 +201,10 @@ where
         peer: Option<NodeId>,
         fingerprint: u64,
         sent: Option<Instant>,
-        text: impl FnOnce() -> String,
+        subject: &dyn Debug,
     ) {
         self.step += 1;
-        self.note(verb, Some(self.processes[node].id), peer, fingerprint, sent, text);
+        self.note(verb, Some(self.processes[node].id), peer, fingerprint, sent, subject);
     }
 
     /// Adds an event to the digest and the trace.
@@ -231,17 +216,17 @@ where
         peer: Option<NodeId>,
         fingerprint: u64,
         sent: Option<Instant>,
-        text: impl FnOnce() -> String,
+        subject: &dyn Debug,
     ) {
         let id = |node: Option<NodeId>| node.map_or(0, |node| node.0);
         self.digest.fold(self.now);
         self.digest.fold((verb as u64) << 56 | id(node) << 28 | id(peer));
         self.digest.fold(fingerprint);
-        self.record_row(verb, node, peer, fingerprint, sent, text);
+        self.record_row(verb, node, peer, fingerprint, sent, subject);
     }
 
     /// Adds an event to the trace but not to the digest, so that digests do not depend on rows that only diagrams
-    /// need.
+    /// need. The `subject` is formatted only if the row gets a text.
     #[inline]
     pub(super) fn record_row(
         &mut self,
@@ -250,10 +235,10 @@ where
         peer: Option<NodeId>,
         fingerprint: u64,
         sent: Option<Instant>,
-        text: impl FnOnce() -> String,
+        subject: &dyn Debug,
     ) {
         if self.trace.keeps(verb) {
-            let text = if self.trace.words(verb) { text() } else { String::new() };
+            let text = if self.trace.words(verb) { format!("{subject:?}") } else { String::new() };
             self.trace.push(Row { sent, text, ..self.row(verb, node, peer, fingerprint) });
         }
     }
@@ -274,8 +259,7 @@ where
     /// Schedules an input of `node` for the first time from `at` on at which the process polls for inputs.
     #[inline]
     pub(super) fn push(&mut self, at: u64, node: usize, pending: WorldEvent<P, M>) {
-        let due = self.due(node, at);
-        self.queue.push(due, PlannedEvent { node: node as u32, pending });
+        self.queue.push(self.due(node, at), PlannedEvent { node: node as u32, pending });
     }
 
     /// Returns the first time from `at` on at which `node` polls for inputs.

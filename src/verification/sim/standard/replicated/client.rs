@@ -67,7 +67,15 @@ pub enum StoreIntent {
 /// Creates the clients for the world of `seed`.
 pub(super) fn clients(seed: u64, count: u64) -> impl Iterator<Item = StoreClient> {
     let mut random = Random::new(mix(seed ^ 0x6361_6c6c_6572_7321));
-    (0..count).map(move |_| StoreClient::new(random.split()))
+    (0..count).map(move |_| StoreClient {
+        random: random.split(),
+        favourite: None,
+        session: None,
+        sequence: 0,
+        left: Vec::new(),
+        again: None,
+        seen: BTreeMap::new(),
+    })
 }
 
 impl SimulatedClient for StoreClient {
@@ -94,12 +102,7 @@ impl SimulatedClient for StoreClient {
         Some(PendingRequest { id, node, intent, timeout: self.draw_timeout(script.clients.timeout) })
     }
 
-    fn answered<P: Serves<Self>>(
-        &mut self,
-        request: PendingRequest<StoreIntent>,
-        answer: Result<MemberAnswer, ReplicaError>,
-        _script: &mut StoreClientScript,
-    ) {
+    fn answered(&mut self, request: PendingRequest<StoreIntent>, answer: Result<MemberAnswer, ReplicaError>) {
         self.favourite = answer.is_ok().then_some(request.node);
         self.learn(request.intent, answer);
     }
@@ -121,18 +124,6 @@ impl SimulatedClient for StoreClient {
 }
 
 impl StoreClient {
-    const fn new(random: Random) -> Self {
-        Self {
-            random,
-            favourite: None,
-            session: None,
-            sequence: 0,
-            left: Vec::new(),
-            again: None,
-            seen: BTreeMap::new(),
-        }
-    }
-
     /// Sends up to `insistence` more writes to a member that did not answer, without waiting for answers.
     fn send_unanswered<P: Serves<Self>>(
         &mut self,
