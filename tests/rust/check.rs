@@ -32,7 +32,7 @@ fn violates(invariant: &str, verdict: Result<(), Violation>) {
 /// Returns a judge with this history: A leads term 1 and has committed two entries; B has both entries, C has
 /// one.
 fn two_committed() -> ConsensusJudge {
-    let mut judge = ConsensusJudge::new();
+    let mut judge = ConsensusJudge::default();
     judge.elected(A, 1).expect("the first leader");
     judge.appended(A, 1, entries(&[1, 1])).expect("it writes");
     judge.appended(B, 1, entries(&[1, 1])).expect("it follows");
@@ -103,7 +103,7 @@ fn a_change_over_a_change_is_seen() {
 
 #[test]
 fn a_second_vote_in_a_term_is_seen_over_all_lives() {
-    let mut votes = VoteJudge::new();
+    let mut votes = VoteJudge::default();
     votes.voted(A, 3, B).expect("the first");
     votes.voted(A, 3, B).expect("the same again");
     violates("one vote in each term", votes.clone().voted(A, 3, C));
@@ -121,7 +121,7 @@ const MARGIN: Duration = Duration::from_nanos(10);
 
 #[test]
 fn a_vote_within_a_lease_is_seen() {
-    let mut leases = LeaseJudge::new();
+    let mut leases = LeaseJudge::default();
     leases.granted(A, at(1_000), (1, 5), LEASE, MARGIN);
     violates("no votes while a granted lease lasts", leases.voted(A, at(1_099)));
     leases.voted(A, at(1_100)).expect("it has run out");
@@ -136,7 +136,7 @@ fn a_vote_within_a_lease_is_seen() {
 
 #[test]
 fn a_lease_that_nobody_promised_is_seen() {
-    let mut leases = LeaseJudge::new();
+    let mut leases = LeaseJudge::default();
     leases.granted(A, at(1_000), (1, 5), LEASE, MARGIN);
     // The member's own clock may be slow by a tenth, and the leader's clock fast.
     assert_eq!(leases.promised_until(A), at(1_121));
@@ -148,7 +148,7 @@ fn a_lease_that_nobody_promised_is_seen() {
 
 #[test]
 fn a_leader_elected_while_another_has_a_lease_is_seen() {
-    let mut leases = LeaseJudge::new();
+    let mut leases = LeaseJudge::default();
     leases.counts(A, 1, at(1_000), LEASE, at(2_000)).expect("promised");
     violates("no new leader while a lease lasts", leases.elected(B, 2, at(1_089)));
     leases.elected(B, 2, at(1_090)).expect("it may have run out");
@@ -180,7 +180,7 @@ fn a_leader_that_lacks_what_is_committed_is_seen() {
 
 #[test]
 fn a_candidate_of_an_old_term_may_win_late() {
-    let mut judge = ConsensusJudge::new();
+    let mut judge = ConsensusJudge::default();
     judge.elected(A, 5).expect("the first leader");
     judge.appended(A, 1, entries(&[5])).expect("it writes");
     judge.committed(A, 1, entries(&[5])).expect("it commits");
@@ -209,7 +209,7 @@ fn a_follower_may_give_up_what_is_not_committed_and_nothing_else() {
 fn who_has_not_heard_of_the_term_that_committed_it_may_give_it_up() {
     // A's entry of term 1 is not committed when C replaces it as the leader of term 2, so A may give it up.
     // Then B commits the entry in term 3, and A must keep it once A has heard of that term.
-    let mut judge = ConsensusJudge::new();
+    let mut judge = ConsensusJudge::default();
     judge.elected(A, 1).expect("the first leader");
     judge.appended(A, 1, entries(&[1])).expect("it writes");
     judge.stepped_down(A);
@@ -226,7 +226,7 @@ fn who_has_not_heard_of_the_term_that_committed_it_may_give_it_up() {
 
 #[test]
 fn logs_that_differ_under_an_equal_entry_are_seen() {
-    let mut judge = ConsensusJudge::new();
+    let mut judge = ConsensusJudge::default();
     judge.appended(A, 1, entries(&[1, 2, 3])).expect("one log");
     judge.appended(B, 1, entries(&[1, 1])).expect("another");
     violates("log matching", judge.clone().appended(B, 3, entries(&[3])));
@@ -272,7 +272,7 @@ fn logs_are_judged_as_a_naive_twin_judges_them() {
     let mut agreed = [0; 2];
     for seed in 0..3_000 {
         let mut random = Random::new(seed);
-        let mut judge = ConsensusJudge::new();
+        let mut judge = ConsensusJudge::default();
         let mut logs: [Vec<LogEntryDigest>; 3] = Default::default();
         let mut ever: Vec<Vec<LogEntryDigest>> = Vec::new();
         let mut broken = false;

@@ -532,7 +532,7 @@ proptest! {
             QueueAction::DequeueEmpty => QueueAction::Dequeue(1),
             other => other,
         });
-        agree::<PlainQueue, _>(&Queue::new(), &operations)?;
+        agree::<PlainQueue, _>(&Queue::default(), &operations)?;
     }
 
     #[test]
@@ -555,8 +555,8 @@ proptest! {
             QueueAction::Dequeue(_) | QueueAction::DequeueEmpty => QueueAction::Dequeue(twist),
             other => other,
         });
-        prop_assert!(Queue::new().by_values(&operations).is_some());
-        agree::<PlainQueue, _>(&Queue::new(), &operations)?;
+        prop_assert!(Queue::default().by_values(&operations).is_some());
+        agree::<PlainQueue, _>(&Queue::default(), &operations)?;
     }
 
     #[test]
@@ -580,7 +580,7 @@ proptest! {
             QueueAction::Dequeue(_) | QueueAction::DequeueEmpty => QueueAction::Dequeue(twist),
             other => other,
         });
-        agree::<PlainQueue, _>(&Queue::new(), &operations)?;
+        agree::<PlainQueue, _>(&Queue::default(), &operations)?;
     }
 
     #[test]

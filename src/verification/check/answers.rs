@@ -45,11 +45,9 @@ impl<T: Debug> AnswerJudge<T> {
         self.pending.remove(&id)
     }
 
-    /// Records a crash of `node`, and returns the requests that will never be answered because of it.
-    pub fn crashed(&mut self, node: NodeId) -> Vec<Asked<T>> {
-        let there = |asked: &Asked<T>| asked.node == node;
-        let lost: Vec<_> = self.pending.iter().filter(|(_, asked)| there(asked)).map(|(id, _)| *id).collect();
-        lost.into_iter().filter_map(|id| self.pending.remove(&id)).collect()
+    /// Records a crash of `node`, whose requests will never be answered.
+    pub fn crashed(&mut self, node: NodeId) {
+        self.pending.retain(|_, asked| asked.node != node);
     }
 
     /// Checks that no request to a healthy member has waited for longer than the bound.

@@ -72,14 +72,27 @@ impl MemberLog {
         }
         self.log.get(index.checked_sub(self.base + 1)? as usize).copied()
     }
+
+    /// Returns the last index through which the log is unchanged, if `replaced` were its entries from `first` on.
+    fn agrees_through(&self, first: u64, replaced: &[(u64, u64)]) -> u64 {
+        let differs = (first..).zip(replaced).find(|(index, was)| self.at(*index) != Some(**was));
+        differs.map_or(u64::MAX, |(index, _)| index - 1)
+    }
+
+    /// Makes the log begin after `last`. The entries after `last` are kept if the log has an equal entry there.
+    fn rebase(&mut self, last: u64, term: u64, chain: u64) {
+        if self.at(last).is_some_and(|(_, at)| at == chain) {
+            self.log.drain(..(last - self.base) as usize);
+        } else {
+            self.log.clear();
+            // It is unknown at which index the old log began to differ.
+            self.acknowledged = 0;
+        }
+        (self.base, self.base_term, self.base_chain) = (last, term, chain);
+    }
 }
 
 impl ConsensusJudge {
-    /// Creates a judge of a new cluster.
-    pub fn new() -> Self {
-        Self::default()
-    }
-
     /// Records that `leader` was elected in `term`. A term has one leader, and the newest leader has all committed
     /// entries.
     pub fn elected(&mut self, leader: NodeId, term: u64) -> Result<(), Violation> {
@@ -204,7 +217,6 @@ impl ConsensusJudge {
             recognise(&mut self.known, member, index, entry, chain)?;
             state.log.push((entry.term, chain));
         }
-        let state = self.members.entry(member).or_default();
         state.acknowledged = state.acknowledged.min(state.agrees_through(first, &replaced));
         self.replaced(member, first, &replaced)
     }
@@ -212,11 +224,8 @@ impl ConsensusJudge {
     /// Records that `member` replaced its state by a snapshot that covers all entries through `last`, an entry of
     /// `term`. The log after `last` stays if the member had an equal entry there.
     pub fn installed(&mut self, member: NodeId, last: u64, term: u64) -> Result<(), Violation> {
-        let chain = self.snapshot_chain(member, last, term)?;
-        let state = self.members.entry(member).or_default();
-        state.rebase(last, term, chain);
-        state.applied = state.applied.max(last);
-        Ok(())
+        self.compacted(member, last, term)?;
+        self.restored(member, last, term)
     }
 
     /// Records that `member` starts with the state of a snapshot that covers all entries through `last`, an entry of
@@ -346,41 +355,13 @@ impl ConsensusJudge {
         if last == 0 {
             return Ok(0);
         }
-        match self.committed.get(last as usize - 1) {
-            Some(committed) if committed.entry.term == term => Ok(committed.chain),
-            Some(committed) => {
-                let detail = format!(
-                    "{member:?} has a snapshot up to {term}/{last}, but {}/{last} is committed",
-                    committed.entry.term
-                );
-                Err(Violation::new("state-machine safety", detail))
-            }
-            None => {
-                let detail =
-                    format!("{member:?} has a snapshot up to {term}/{last}, which no member has applied");
-                Err(Violation::new("state-machine safety", detail))
-            }
-        }
-    }
-}
-
-impl MemberLog {
-    /// Returns the last index through which the log is unchanged, if `replaced` were its entries from `first` on.
-    fn agrees_through(&self, first: u64, replaced: &[(u64, u64)]) -> u64 {
-        let differs = (first..).zip(replaced).find(|(index, was)| self.at(*index) != Some(**was));
-        differs.map_or(u64::MAX, |(index, _)| index - 1)
-    }
-
-    /// Makes the log begin after `last`. The entries after `last` are kept if the log has an equal entry there.
-    fn rebase(&mut self, last: u64, term: u64, chain: u64) {
-        if self.at(last).is_some_and(|(_, at)| at == chain) {
-            self.log.drain(..(last - self.base) as usize);
-        } else {
-            self.log.clear();
-            // It is unknown at which index the old log began to differ.
-            self.acknowledged = 0;
-        }
-        (self.base, self.base_term, self.base_chain) = (last, term, chain);
+        let contradiction = match self.committed.get(last as usize - 1) {
+            Some(committed) if committed.entry.term == term => return Ok(committed.chain),
+            Some(committed) => format!("but {}/{last} is committed", committed.entry.term),
+            None => "which no member has applied".to_owned(),
+        };
+        let detail = format!("{member:?} has a snapshot up to {term}/{last}, {contradiction}");
+        Err(Violation::new("state-machine safety", detail))
     }
 }
 

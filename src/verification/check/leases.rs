@@ -35,11 +35,6 @@ struct GrantedLease {
 }
 
 impl LeaseJudge {
-    /// Creates a judge of a cluster without leases.
-    pub fn new() -> Self {
-        Self::default()
-    }
-
     /// Records that `member` promises, in a round and term (`given`), to vote for nobody for `length` plus a clock
     /// `margin`.
     pub fn granted(

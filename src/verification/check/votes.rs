@@ -14,11 +14,6 @@ pub struct VoteJudge {
 }
 
 impl VoteJudge {
-    /// Creates a judge of a cluster without votes.
-    pub fn new() -> Self {
-        Self::default()
-    }
-
     /// Records that `member` told others that it votes for `candidate` in `term`. A candidate votes for itself by its
     /// request.
     pub fn voted(&mut self, member: NodeId, term: u64, candidate: NodeId) -> Result<(), Violation> {

@@ -3,7 +3,7 @@
 
 use pyo3::gc::PyVisit;
 use pyo3::prelude::*;
-use pyo3::types::{PyBytes, PyDict, PyFrozenSet, PyInt, PyList, PySet, PyString, PyTuple};
+use pyo3::types::{PyBool, PyBytes, PyDict, PyFrozenSet, PyInt, PyList, PySet, PyString, PyTuple};
 use pyo3::{PyTraverseError, intern};
 
 use super::malformed;
@@ -35,6 +35,13 @@ pub(super) struct HistoryRecord {
     pub(super) pair: Option<(ValueNumber, ValueNumber)>,
     /// For an append, the list with `value` as its only item.
     pub(super) single: ValueNumber,
+}
+
+impl HistoryRecord {
+    /// Returns the result of an operation that has succeeded, unless it is None.
+    pub(super) fn reported(&self) -> Option<ValueNumber> {
+        (self.outcome == RecordOutcome::Ok && self.result != NOTHING).then_some(self.result)
+    }
 }
 
 /// Numbered values. Values that are equal in Python have the same number.
@@ -219,17 +226,11 @@ impl HistoryTable {
         let times = Times::read(&self.records, start, end)?;
         let mut marks = Vec::with_capacity(2 * self.records.len());
         for (index, record) in self.records.iter().enumerate() {
-            if record.outcome == RecordOutcome::Ok && times.is_before(2 * index + 1, 2 * index) {
-                return Err(malformed(
-                    index,
-                    format_args!(
-                        "it ends at {}, before it starts at {}",
-                        end.get_item(index)?,
-                        start.get_item(index)?
-                    ),
-                ));
-            }
             match record.outcome {
+                RecordOutcome::Ok if times.is_before(2 * index + 1, 2 * index) => {
+                    let (start, end) = (start.get_item(index)?, end.get_item(index)?);
+                    return Err(malformed(index, format!("it ends at {end}, before it starts at {start}")));
+                }
                 RecordOutcome::Ok => marks.extend([2 * index, 2 * index + 1]),
                 RecordOutcome::Unknown => marks.push(2 * index),
                 RecordOutcome::Fail => {}
@@ -253,10 +254,8 @@ impl HistoryTable {
     fn look_inside(&mut self, py: Python<'_>) -> PyResult<()> {
         let appends = self.names.iter().any(|name| name == "append");
         self.empty_list = self.values.number(py, &PyTuple::empty(py))?;
-        let find = |values: &InternedValues, truth: bool| -> PyResult<Option<ValueNumber>> {
-            values.numbers.bind(py).get_item(truth)?.map(|number| number.extract()).transpose()
-        };
-        (self.truth, self.false_number) = (find(&self.values, true)?, find(&self.values, false)?);
+        self.truth = self.number(&PyBool::new(py, true))?;
+        self.false_number = self.number(&PyBool::new(py, false))?;
         let mut next = 0;
         // Items are values, too, so this list may grow during the loop.
         while let Some(value) = self.values.values.get(next) {

@@ -191,8 +191,7 @@ impl Rows<'_> {
 
     /// Returns the length that an append has reported, if any.
     fn length(&self, py: Python<'_>, record: &HistoryRecord) -> Option<u32> {
-        let told = record.outcome == RecordOutcome::Ok && record.result != NOTHING;
-        told.then(|| self.table.integer(py, record.result)).flatten()?.try_into().ok()
+        self.table.integer(py, record.reported()?)?.try_into().ok()
     }
 
     pub(super) fn list(&self, py: Python<'_>) -> PyResult<(Register, Vec<Operation<RegisterAction>>)> {
@@ -244,7 +243,7 @@ impl Rows<'_> {
                 (false, _) => QueueAction::DequeueUnheard,
             })
         })?;
-        Ok((Queue::new(), operations))
+        Ok((Queue::default(), operations))
     }
 
     pub(super) fn lock(&self, py: Python<'_>, expires: bool) -> PyResult<(Lock, Vec<Operation<LockAction>>)> {
@@ -256,14 +255,9 @@ impl Rows<'_> {
                 continue;
             }
             unknown += i64::from(record.outcome == RecordOutcome::Unknown);
-            let told = self.table.value(py, record.result);
-            if record.outcome != RecordOutcome::Ok
-                || record.result == NOTHING
-                || told.is_instance_of::<PyBool>()
-            {
-                continue;
-            }
-            let token = self.integer(py, index, record.result, "a fencing token")?;
+            let is_token = |told: &ValueNumber| !self.table.value(py, *told).is_instance_of::<PyBool>();
+            let Some(told) = record.reported().filter(is_token) else { continue };
+            let token = self.integer(py, index, told, "a fencing token")?;
             if token < 1 && Some(record.result) != self.table.false_number {
                 return Err(malformed(index, "a fencing token is greater than 0"));
             }
@@ -287,12 +281,8 @@ impl Rows<'_> {
             Ok(match (meaning[record.operation as usize], refused) {
                 (true, true) => LockAction::AcquireRefused,
                 (true, false) => {
-                    let told = record.outcome == RecordOutcome::Ok && record.result != NOTHING;
-                    let token = told.then(|| self.table.integer(py, record.result)).flatten();
-                    LockAction::Acquire {
-                        process,
-                        token: token.and_then(|token| tokens.get(&token).copied()),
-                    }
+                    let token = record.reported().and_then(|told| self.table.integer(py, told));
+                    LockAction::Acquire { process, token: token.and_then(|it| tokens.get(&it).copied()) }
                 }
                 (false, true) => LockAction::ReleaseRefused { process },
                 (false, false) => LockAction::Release { process },
@@ -310,24 +300,19 @@ impl Rows<'_> {
         let verbs = [("add", 1), ("increment", 1), ("decrement", -1), ("read", 0), ("get", 0)];
         let meaning = self.verbs("counter", &verbs)?;
         let operations = self.operations(|index, record| {
-            let answered = record.outcome == RecordOutcome::Ok;
             let sign = meaning[record.operation as usize];
             if sign == 0 {
-                let seen = if answered {
-                    self.integer(py, index, record.result, "the result of a read")?
-                } else {
-                    0
-                };
-                return Ok(CounterAction::Read(seen));
+                let answered = record.outcome == RecordOutcome::Ok;
+                let seen = answered.then(|| self.integer(py, index, record.result, "the result of a read"));
+                return Ok(CounterAction::Read(seen.transpose()?.unwrap_or(0)));
             }
             let one = record.value == NOTHING;
             let amount = if one { 1 } else { self.integer(py, index, record.value, "the amount")? };
             let amount = amount
                 .checked_mul(sign)
                 .ok_or_else(|| malformed(index, "the amount is too large: a counter is below 2^63"))?;
-            let told = answered && record.result != NOTHING;
-            let told = told.then(|| self.integer(py, index, record.result, "the new value")).transpose()?;
-            Ok(CounterAction::Add(amount, told))
+            let told = record.reported().map(|told| self.integer(py, index, told, "the new value"));
+            Ok(CounterAction::Add(amount, told.transpose()?))
         })?;
         Ok((Counter::new(initial), operations))
     }

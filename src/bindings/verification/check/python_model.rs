@@ -123,10 +123,6 @@ impl PythonModel {
 impl Model for PythonModel {
     type Action = u32;
 
-    fn initial(&mut self) -> StateNumber {
-        0
-    }
-
     fn step(&mut self, state: StateNumber, action: u32) -> Option<StateNumber> {
         if let Some(&said) = self.said.get(&(state, action)) {
             return said;

@@ -156,21 +156,16 @@ impl<M: Model> Conflict<M> {
             let progress = trial.advance(&mut self.model, &mut slice, self.limits);
             steps -= before - slice;
             self.steps_left -= before - slice;
-            match progress {
-                JudgeProgress::Done(verdict) => {
-                    self.was_inconclusive |= matches!(verdict, Verdict::Unknown(_));
-                    self.trial = None;
-                    self.learn(verdict);
-                }
-                // A check that takes too long counts as an explanation. The conflict is then larger than
-                // necessary, but still a conflict.
-                JudgeProgress::Working if self.steps_left == 0 => {
-                    self.was_inconclusive = true;
-                    self.trial = None;
-                    self.learn(Verdict::Unknown(UnknownReason::Steps));
-                }
+            let verdict = match progress {
+                JudgeProgress::Done(verdict) => verdict,
+                // A check that takes too long rejects the proposal. The conflict is then larger than necessary,
+                // but still a conflict.
+                JudgeProgress::Working if self.steps_left == 0 => Verdict::Unknown(UnknownReason::Steps),
                 JudgeProgress::Working => return false,
-            }
+            };
+            self.was_inconclusive |= matches!(verdict, Verdict::Unknown(_));
+            self.trial = None;
+            self.learn(verdict);
             if steps == 0 {
                 return false;
             }

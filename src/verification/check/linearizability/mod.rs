@@ -69,7 +69,9 @@ pub trait Model {
     type Action: Copy + Ord + std::fmt::Debug;
 
     /// Returns the state before the first operation.
-    fn initial(&mut self) -> StateNumber;
+    fn initial(&mut self) -> StateNumber {
+        0
+    }
 
     /// Returns the state after `action`, or `None` if the action cannot have had its answer in `state`.
     fn step(&mut self, state: StateNumber, action: Self::Action) -> Option<StateNumber>;

@@ -1,5 +1,7 @@
 //! The history of one object, prepared for the search: the operations that are pending at each answer.
 
+use std::collections::BTreeMap;
+
 use super::{Model, NEVER, Operation};
 
 /// Stands for no operation or no state.
@@ -79,10 +81,14 @@ impl<A: Copy + Ord> HistoryPlan<A> {
     ) -> Option<Self> {
         let mut known = Vec::with_capacity(operations.len());
         let mut unknown = Vec::new();
+        let mut latest = BTreeMap::new();
         for operation in operations {
             if operation.end == NEVER {
                 if let Some(action) = model.forget(operation.action) {
-                    unknown.push(UnansweredOperation { action, before: NONE, call: operation.call });
+                    // Equal operations of unknown outcome are interchangeable from the later call on, since
+                    // neither has an end. So the earlier one is always used first.
+                    let before = latest.insert(action, unknown.len() as u32).unwrap_or(NONE);
+                    unknown.push(UnansweredOperation { action, before, call: operation.call });
                 }
             } else {
                 let Operation { action, call, end, .. } = *operation;
@@ -90,7 +96,6 @@ impl<A: Copy + Ord> HistoryPlan<A> {
             }
         }
         known.sort_unstable_by_key(|operation| operation.end);
-        chain(&mut unknown);
         let mut plan = Self {
             pending: Vec::with_capacity(known.len()),
             others: Vec::new(),
@@ -246,25 +251,5 @@ impl<A: Copy + Ord> HistoryPlan<A> {
         self.known.len() * (size_of::<AnsweredOperation<A>>() + size_of::<PendingOperation>())
             + self.unknown.len() * size_of::<UnansweredOperation<A>>()
             + self.others.len() * size_of::<u32>()
-    }
-}
-
-/// Links equal operations of unknown outcome. They are interchangeable from the later call on, since neither has an
-/// end, so the earlier one is always used first.
-fn chain<A: Copy + Ord>(unknown: &mut [UnansweredOperation<A>]) {
-    if unknown.len() < 32 {
-        for later in 1..unknown.len() {
-            let action = unknown[later].action;
-            let before = unknown[..later].iter().rposition(|earlier| earlier.action == action);
-            unknown[later].before = before.map_or(NONE, |before| before as u32);
-        }
-        return;
-    }
-    let mut order: Vec<u32> = (0..unknown.len() as u32).collect();
-    order.sort_by_key(|&index| unknown[index as usize].action);
-    for pair in order.windows(2) {
-        if unknown[pair[0] as usize].action == unknown[pair[1] as usize].action {
-            unknown[pair[1] as usize].before = pair[0];
-        }
     }
 }

@@ -163,7 +163,7 @@ impl<const N: usize> Search<N> {
             if due.action == unknown.action || impure.iter().any(is_alike) {
                 continue;
             }
-            let Some(state) = self.step(model, node, unknown.action) else { continue };
+            let Some(state) = node.step(model, unknown.action) else { continue };
             if state != node.state {
                 let child = SearchNode { used: node.used.with(index), state, before: node.state, ..*node };
                 if self.reach(model, plan, child, steps) {
@@ -183,7 +183,7 @@ impl<const N: usize> Search<N> {
             if impure[..place].iter().any(is_alike) {
                 continue;
             }
-            if let Some(state) = self.step(model, node, known.action) {
+            if let Some(state) = node.step(model, known.action) {
                 let child = SearchNode { placed: node.placed.with(known.slot), state, before: NONE, ..*node };
                 if self.reach(model, plan, child, steps) {
                     return true;
@@ -192,24 +192,12 @@ impl<const N: usize> Search<N> {
         }
         // A pure operation whose answer is due would already be placed if that were possible.
         if !due.is_pure
-            && let Some(state) = self.step(model, node, due.action)
+            && let Some(state) = node.step(model, due.action)
         {
             let child = SearchNode { placed: node.placed.with(due.slot), state, before: NONE, ..*node };
             return self.reach(model, plan, child, steps);
         }
         false
-    }
-
-    /// Returns the state after `action`. `None` if the action is impossible, or has the same result without the
-    /// unknown operation before it.
-    #[inline]
-    #[expect(clippy::unused_self, reason = "a method reads as what it is")]
-    fn step<M: Model>(&self, model: &mut M, node: &SearchNode<N>, action: M::Action) -> Option<StateNumber> {
-        let state = model.step(node.state, action)?;
-        if node.before != NONE && model.step(node.before, action) == Some(state) {
-            return None;
-        }
-        Some(state)
     }
 
     /// Continues from `node` until there is a choice, and remembers that configuration. Returns whether all answers
@@ -304,6 +292,14 @@ impl<const N: usize> Search<N> {
 }
 
 impl<const N: usize> SearchNode<N> {
+    /// Returns the state after `action`. `None` if the action is impossible, or has the same result without the
+    /// unknown operation before it.
+    #[inline]
+    fn step<M: Model>(&self, model: &mut M, action: M::Action) -> Option<StateNumber> {
+        let state = model.step(self.state, action)?;
+        (self.before == NONE || model.step(self.before, action) != Some(state)).then_some(state)
+    }
+
     /// Returns whether this node can do whatever `other` can, which has the same event, state and placed operations.
     #[inline]
     fn dominates(&self, other: &Self) -> bool {

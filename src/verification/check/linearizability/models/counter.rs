@@ -27,7 +27,7 @@ pub struct Counter {
 impl Counter {
     /// Creates a counter with the value `initial`.
     pub fn new(initial: i64) -> Self {
-        Self { initial, values: Interned::new() }
+        Self { initial, values: Interned::default() }
     }
 
     fn value(&self, state: StateNumber) -> i64 {
@@ -48,10 +48,6 @@ impl Counter {
 
 impl Model for Counter {
     type Action = CounterAction;
-
-    fn initial(&mut self) -> StateNumber {
-        0
-    }
 
     fn step(&mut self, state: StateNumber, action: CounterAction) -> Option<StateNumber> {
         let value = self.value(state);
@@ -93,12 +89,11 @@ impl Model for Counter {
 }
 
 fn reads(operations: &[Operation<CounterAction>]) -> Vec<(i64, &Operation<CounterAction>)> {
-    let known = operations.iter().filter(|operation| operation.is_known());
-    let mut reads: Vec<_> = known
-        .filter_map(
-            |operation| if let Read(value) = operation.action { Some((value, operation)) } else { None },
-        )
-        .collect();
+    let read = |operation: &Operation<_>| match operation.action {
+        Read(value) if operation.is_known() => Some(value),
+        _ => None,
+    };
+    let mut reads: Vec<_> = operations.iter().filter_map(|it| Some((read(it)?, it))).collect();
     reads.sort_by_key(|(value, read)| (*value, read.call));
     reads
 }

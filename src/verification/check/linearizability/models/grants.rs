@@ -133,25 +133,11 @@ fn clients(operations: &[Operation<LockAction>], grants: &[Grant]) -> LockClient
 }
 
 impl LockClient {
-    /// Returns whether some grant has no release before the next grant of any process. Of the possible releases, the
-    /// one that ends first is used, since it is the least useful for later grants.
+    /// Returns whether some grant has no release before the next grant of any process.
     fn lacks_releases(&self, grants: &[Grant]) -> bool {
-        let mut releases: Vec<OperationSpan> = self.releases.clone();
-        releases.extend(self.perhaps_released.iter().map(|&call| OperationSpan::from(call)));
-        releases.sort_unstable_by_key(|release| release.call);
-        let mut releases = releases.into_iter().peekable();
-        let mut begun = BinaryHeap::new();
-        let followed = |number: &&usize| grants[**number].next_before != NEVER;
-        !self.grants.iter().filter(followed).all(|&number| {
-            let Grant { earliest, next_before, .. } = grants[number];
-            while let Some(release) = releases.next_if(|release| release.call < next_before) {
-                begun.push(Reverse(release.end));
-            }
-            while begun.peek().is_some_and(|&Reverse(end)| end <= earliest) {
-                begun.pop();
-            }
-            begun.pop().is_some()
-        })
+        let perhaps = self.perhaps_released.iter().map(|&call| OperationSpan::from(call));
+        let followed = self.sections(grants).filter(|section| section.end != NEVER);
+        !are_matched(followed, self.releases.iter().copied().chain(perhaps).collect())
     }
 
     /// Returns whether some known release has no acquire: neither a grant that may last until the release, nor an
@@ -160,21 +146,13 @@ impl LockClient {
         if !self.releases.windows(2).all(|pair| pair[0].end < pair[1].call) {
             return false;
         }
-        let mut acquires: Vec<(u32, u32)> = Vec::new();
-        acquires.extend(self.grants.iter().map(|&it| (grants[it].earliest, grants[it].next_before)));
-        acquires.extend(self.perhaps_acquired.iter().map(|&call| (call, NEVER)));
-        acquires.sort_unstable();
-        let mut acquires = acquires.into_iter().peekable();
-        let mut begun = BinaryHeap::new();
-        !self.releases.iter().all(|release| {
-            while let Some((_, before)) = acquires.next_if(|&(from, _)| from < release.end) {
-                begun.push(Reverse(before));
-            }
-            while begun.peek().is_some_and(|&Reverse(before)| before <= release.call) {
-                begun.pop();
-            }
-            begun.pop().is_some()
-        })
+        let perhaps = self.perhaps_acquired.iter().map(|&call| OperationSpan::from(call));
+        !are_matched(self.releases.iter().copied(), self.sections(grants).chain(perhaps).collect())
+    }
+
+    /// Returns for each of its grants the span within which every order has the section.
+    fn sections(&self, grants: &[Grant]) -> impl Iterator<Item = OperationSpan> {
+        self.grants.iter().map(|&it| OperationSpan { call: grants[it].earliest, end: grants[it].next_before })
     }
 
     /// Returns the earliest moment from `at` on at which a section can begin whose release is called at `released`. A
@@ -208,6 +186,23 @@ impl LockClient {
                 .until(since, OperationSpan::from(release), next)
                 .is_some_and(|until| refused.call <= until)
     }
+}
+
+/// Returns whether each of `spans`, which are in order, overlaps a partner of its own. Of the possible partners, the
+/// one that ends first is used, since it is the least useful for later spans.
+fn are_matched(mut spans: impl Iterator<Item = OperationSpan>, mut partners: Vec<OperationSpan>) -> bool {
+    partners.sort_unstable_by_key(|partner| partner.call);
+    let mut partners = partners.into_iter().peekable();
+    let mut begun = BinaryHeap::new();
+    spans.all(|span| {
+        while let Some(partner) = partners.next_if(|partner| partner.call < span.end) {
+            begun.push(Reverse(partner.end));
+        }
+        while begun.peek().is_some_and(|&Reverse(end)| end <= span.call) {
+            begun.pop();
+        }
+        begun.pop().is_some()
+    })
 }
 
 /// The assignment of releases to grants.

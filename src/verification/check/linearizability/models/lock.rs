@@ -42,7 +42,7 @@ impl Lock {
     /// Creates a free lock. If `fenced`, grants carry tokens greater than 0. If `expires`, a holder may lose the lock
     /// without a release, so only the tokens are checked.
     pub fn new(fenced: bool, expires: bool) -> Self {
-        Self { states: Interned::new(), fenced, expires }
+        Self { states: Interned::default(), fenced, expires }
     }
 
     /// Returns the holder plus one (0 if the lock is free) and the last token.
@@ -60,10 +60,6 @@ impl Lock {
 
 impl Model for Lock {
     type Action = LockAction;
-
-    fn initial(&mut self) -> StateNumber {
-        0
-    }
 
     fn step(&mut self, state: StateNumber, action: LockAction) -> Option<StateNumber> {
         let (holder, last) = self.state(state);

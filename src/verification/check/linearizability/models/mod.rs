@@ -18,16 +18,20 @@ struct Interned {
     contents: Vec<Box<[u32]>>,
     table: HashTable<StateNumber>,
     bytes: usize,
+    scratch: Vec<u32>,
 }
 
-impl Interned {
+impl Default for Interned {
     /// Creates a table with the empty content only, which has the number 0.
-    fn new() -> Self {
-        let mut interned = Self { contents: Vec::new(), table: HashTable::new(), bytes: 0 };
+    fn default() -> Self {
+        let mut interned =
+            Self { contents: Vec::new(), table: HashTable::new(), bytes: 0, scratch: Vec::new() };
         interned.number(&[]);
         interned
     }
+}
 
+impl Interned {
     fn content(&self, state: StateNumber) -> &[u32] {
         &self.contents[state as usize]
     }
@@ -47,6 +51,16 @@ impl Interned {
         contents.push(content.into());
         self.bytes += size_of_val(content) + size_of::<Box<[u32]>>();
         self.table.insert_unique(code, number, |&number| hash(&contents[number as usize]));
+        number
+    }
+
+    /// Returns the state whose content is that of `state` after a change.
+    fn changed(&mut self, state: StateNumber, change: impl FnOnce(&mut Vec<u32>)) -> StateNumber {
+        let mut content = std::mem::take(&mut self.scratch);
+        self.content(state).clone_into(&mut content);
+        change(&mut content);
+        let number = self.number(&content);
+        self.scratch = content;
         number
     }
 

@@ -21,47 +21,24 @@ pub enum QueueAction {
 use QueueAction::{Dequeue, DequeueEmpty, DequeueUnheard, Enqueue};
 
 /// A queue, which is empty at first.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Queue {
     contents: Interned,
-    scratch: Vec<u32>,
 }
 
 impl Queue {
-    /// Creates an empty queue.
-    pub fn new() -> Self {
-        Self { contents: Interned::new(), scratch: Vec::new() }
-    }
-
     fn without_first(&mut self, state: StateNumber) -> StateNumber {
-        self.scratch.clear();
-        self.scratch.extend_from_slice(&self.contents.content(state)[1..]);
-        self.contents.number(&self.scratch)
-    }
-}
-
-impl Default for Queue {
-    fn default() -> Self {
-        Self::new()
+        self.contents.changed(state, |values| _ = values.remove(0))
     }
 }
 
 impl Model for Queue {
     type Action = QueueAction;
 
-    fn initial(&mut self) -> StateNumber {
-        0
-    }
-
     fn step(&mut self, state: StateNumber, action: QueueAction) -> Option<StateNumber> {
         let first = self.contents.content(state).first().copied();
         match action {
-            Enqueue(value) => {
-                self.scratch.clear();
-                self.scratch.extend_from_slice(self.contents.content(state));
-                self.scratch.push(value);
-                Some(self.contents.number(&self.scratch))
-            }
+            Enqueue(value) => Some(self.contents.changed(state, |values| values.push(value))),
             Dequeue(value) => (first == Some(value)).then(|| self.without_first(state)),
             DequeueEmpty => first.is_none().then_some(state),
             DequeueUnheard => first.is_some().then(|| self.without_first(state)),
@@ -169,9 +146,7 @@ impl ValueLifetime {
 /// dequeue took them: a value that was enqueued later came out, or a dequeue found the queue empty. Returns whether
 /// there are enough dequeues in time. The value with the earliest deadline gets the dequeue with the earliest call.
 fn take_away(lives: &mut [ValueLifetime], operations: &[Operation<QueueAction>], perhaps: &[u32]) -> bool {
-    let empty =
-        operations.iter().filter(|operation| operation.action == DequeueEmpty && operation.is_known());
-    let mut after: Vec<(u32, u32)> = empty.map(|operation| (operation.call, operation.end)).collect();
+    let mut after: Vec<(u32, u32)> = found_empty(operations).collect();
     after.extend(lives.iter().filter_map(|life| Some((life.enqueued?.0, life.dequeued?.1))));
     after.sort_unstable();
     // The deadline of a value is the earliest end among all of these that began after it was enqueued.
@@ -230,10 +205,13 @@ fn empty_was_possible(lives: &[ValueLifetime], operations: &[Operation<QueueActi
             _ => full.push((from, to)),
         }
     }
-    let mut empty =
-        operations.iter().filter(|operation| operation.action == DequeueEmpty && operation.is_known());
-    empty.all(|operation| {
-        let next = full.partition_point(|&(from, _)| from <= operation.call);
-        next == 0 || full[next - 1].1 < operation.end
+    found_empty(operations).all(|(call, end)| {
+        let next = full.partition_point(|&(from, _)| from <= call);
+        next == 0 || full[next - 1].1 < end
     })
+}
+
+/// Returns the call and the end of each dequeue that found the queue empty.
+fn found_empty(operations: &[Operation<QueueAction>]) -> impl Iterator<Item = (u32, u32)> {
+    operations.iter().filter(|it| it.action == DequeueEmpty && it.is_known()).map(|it| (it.call, it.end))
 }

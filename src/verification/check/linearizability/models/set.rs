@@ -24,7 +24,6 @@ use SetAction::{Contains, Insert, Members, Remove};
 #[derive(Clone, Debug)]
 pub struct Set {
     states: Interned,
-    scratch: Vec<u32>,
     /// The results of reads of all members, each in ascending order.
     seen: Vec<Box<[ValueNumber]>>,
     /// By index in `seen`: the state with exactly these members.
@@ -33,17 +32,13 @@ pub struct Set {
 
 impl Set {
     /// Creates an empty set. `seen` has the results of reads of all members.
-    pub fn new(seen: Vec<Box<[ValueNumber]>>) -> Self {
-        let mut states = Interned::new();
-        let seen: Vec<Box<[ValueNumber]>> = seen
-            .into_iter()
-            .map(|mut members| {
-                members.sort_unstable();
-                members
-            })
-            .collect();
+    pub fn new(mut seen: Vec<Box<[ValueNumber]>>) -> Self {
+        let mut states = Interned::default();
+        for members in &mut seen {
+            members.sort_unstable();
+        }
         let seen_as = seen.iter().map(|members| states.number(members)).collect();
-        Self { states, scratch: Vec::new(), seen, seen_as }
+        Self { states, seen, seen_as }
     }
 
     fn place(&self, state: StateNumber, element: ValueNumber) -> Result<usize, usize> {
@@ -54,10 +49,6 @@ impl Set {
 impl Model for Set {
     type Action = SetAction;
 
-    fn initial(&mut self) -> StateNumber {
-        0
-    }
-
     fn step(&mut self, state: StateNumber, action: SetAction) -> Option<StateNumber> {
         match action {
             Insert(element, told) => {
@@ -66,10 +57,7 @@ impl Model for Set {
                     return None;
                 }
                 let Err(place) = place else { return Some(state) };
-                self.scratch.clear();
-                self.scratch.extend_from_slice(self.states.content(state));
-                self.scratch.insert(place, element);
-                Some(self.states.number(&self.scratch))
+                Some(self.states.changed(state, |members| members.insert(place, element)))
             }
             Remove(element, told) => {
                 let place = self.place(state, element);
@@ -77,10 +65,7 @@ impl Model for Set {
                     return None;
                 }
                 let Ok(place) = place else { return Some(state) };
-                self.scratch.clear();
-                self.scratch.extend_from_slice(self.states.content(state));
-                self.scratch.remove(place);
-                Some(self.states.number(&self.scratch))
+                Some(self.states.changed(state, |members| _ = members.remove(place)))
             }
             Contains(element, told) => (self.place(state, element).is_ok() == told).then_some(state),
             Members(seen) => (self.seen_as[seen as usize] == state).then_some(state),
@@ -151,10 +136,7 @@ fn grows(mut inserts: Inserts<'_>, mut reads: Vec<(&[ValueNumber], &Operation<Se
         let Some(fresh) = fresh.map(|element| inserts.remove(element)).collect::<Option<Vec<_>>>() else {
             return false;
         };
-        if !earliest.place_beside(fresh.into_iter()) {
-            return false;
-        }
-        if !earliest.place(read) {
+        if !earliest.place_beside(fresh.into_iter()) || !earliest.place(read) {
             return false;
         }
         // All insertions that have ended by then must have been seen.
