@@ -54,9 +54,8 @@ pub struct Judge {
     late: BTreeSet<RequestId>,
     /// Whether leases may end early because a connection seems lost.
     hasty: bool,
-    /// When all faults were healed.
+    /// When the faults were healed, if there must be progress from then on.
     healed: Option<Instant>,
-    live: bool,
     counts: Counts,
 }
 
@@ -115,6 +114,11 @@ fn came_back(session: SessionId, what: &dyn Debug) -> Violation {
     Violation::new("nothing of a closed session comes back", format!("{session} gave {what:?}"))
 }
 
+/// The violation that the reference store differs from the plain store.
+fn differs(detail: impl Into<String>) -> Violation {
+    Violation::new("the store means what the log means", detail)
+}
+
 /// Returns a lower bound, in the world's time, of a span on a leader's clock, which may run 1 % fast.
 fn by_any_clock(span: Duration) -> Duration {
     span / 1_000 * 985
@@ -148,7 +152,6 @@ impl Judge {
             late: BTreeSet::new(),
             hasty: scenario.replica.grace.is_some(),
             healed: from.map(|from| Instant::ZERO + from),
-            live,
             counts: Counts::default(),
         }
     }
@@ -163,9 +166,9 @@ impl Judge {
     pub fn finish(&self, now: Instant) -> Result<(), Violation> {
         self.log.finish(now)?;
         if self.log.store().contents() != self.plain.contents() {
-            return Err(Violation::new("the store means what the log means", "at the end".to_owned()));
+            return Err(differs("at the end"));
         }
-        let Some(healed) = self.healed.filter(|_| self.live) else { return Ok(()) };
+        let Some(healed) = self.healed else { return Ok(()) };
         for (lease, terms) in self.plain.leases() {
             let touched = self.leases.get(&lease).map_or(Instant::ZERO, |belief| belief.touched);
             let granted = self.granted.get(&terms.attachment).copied().unwrap_or_default();
@@ -201,8 +204,7 @@ impl Judge {
             }
         }
         if index.is_multiple_of(64) && self.log.store().contents() != self.plain.contents() {
-            let detail = format!("at {index}");
-            return Err(Violation::new("the store means what the log means", detail));
+            return Err(differs(format!("at {index}")));
         }
         Ok(())
     }
@@ -283,8 +285,7 @@ impl Judge {
     ) -> Result<(), Violation> {
         let meant = meant.map(|answer| answer.to_bytes());
         if meant.as_ref() != given {
-            let detail = format!("{index} gave {given:?} instead of {meant:?}");
-            return Err(Violation::new("the store means what the log means", detail));
+            return Err(differs(format!("{index} gave {given:?} instead of {meant:?}")));
         }
         self.settle_woken()
     }
@@ -293,8 +294,7 @@ impl Judge {
     fn settle_woken(&mut self) -> Result<(), Violation> {
         for (ticket, answer) in self.plain.take_woken() {
             if self.log.result(ticket) != Some(&answer.to_bytes()) {
-                let detail = format!("{ticket} was not given {answer:?}");
-                return Err(Violation::new("the store means what the log means", detail));
+                return Err(differs(format!("{ticket} was not given {answer:?}")));
             }
             self.grant(&answer.reply)?;
         }
@@ -360,7 +360,11 @@ impl Judge {
             }
             ReplicaRequest::Command { command, .. } => {
                 if let Ok(command) = StoreCommand::from_bytes(command.clone(), VERSION) {
-                    self.begins(at, &command);
+                    // From the moment at which a client sends a release, it no longer relies on the lock.
+                    self.lets_go(at, &command);
+                    if let StoreCommand::Attach { lease, .. } = command {
+                        self.touch(at, lease);
+                    }
                 }
             }
             ReplicaRequest::Lease { lease, renew: true, .. } => {
@@ -371,14 +375,6 @@ impl Judge {
                 self.let_go(at, Bytes::new(), *lease);
             }
             _ => {}
-        }
-    }
-
-    /// Records, when a client sends a command, what the client no longer relies on.
-    fn begins(&mut self, at: Instant, command: &StoreCommand) {
-        self.lets_go(at, command);
-        if let StoreCommand::Attach { lease, .. } = command {
-            self.touch(at, *lease);
         }
     }
 

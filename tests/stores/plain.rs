@@ -203,12 +203,9 @@ impl Plain {
                     _ => false,
                 };
                 let step = match value {
-                    Some(value) => StoreOperation::Put(Put {
-                        key: key.clone(),
-                        value: Some(value.clone()),
-                        lease: *lease,
-                        previous: false,
-                    }),
+                    Some(value) => {
+                        StoreOperation::Put(Put { lease: *lease, ..Put::new(key.clone(), value.clone()) })
+                    }
                     None => StoreOperation::Delete { keys: KeyRange::One(key.clone()), previous: false },
                 };
                 self.admit(&step, next)?;
@@ -406,11 +403,8 @@ impl Plain {
                 if self.semantics > 1 && key.starts_with(AREA) {
                     return Err(StoreRefusal::ReservedKey);
                 }
-                match lease {
-                    PutLease::With(lease) if *lease != 0 && self.lease(*lease).is_none() => {
-                        return Err(StoreRefusal::LeaseNotFound);
-                    }
-                    _ => {}
+                if matches!(*lease, PutLease::With(lease) if lease != 0 && self.lease(lease).is_none()) {
+                    return Err(StoreRefusal::LeaseNotFound);
                 }
                 let keeps = value.is_none() || *lease == PutLease::Keep;
                 if keeps && !next.contains_key(key) { Err(StoreRefusal::KeyNotFound) } else { Ok(()) }
@@ -566,12 +560,12 @@ impl Plain {
         known: impl Fn(&KeyEntry) -> bool,
     ) -> Vec<KeyEvent> {
         let mut told = Vec::new();
-        for (_, event) in self.events.range(from..before.max(from)).flat_map(|(revision, events)| {
+        for event in self.events.range(from..before.max(from)).flat_map(|(_, events)| {
             let places = events.iter().filter(|event| event.entry.key.starts_with(AREA));
             let others = events.iter().filter(|event| !event.entry.key.starts_with(AREA));
-            others.chain(places).map(move |event| (revision, event))
+            others.chain(places)
         }) {
-            let event = KeyEvent { previous: event.previous.clone().filter(&known), ..event.clone() };
+            let mut event = KeyEvent { previous: event.previous.clone().filter(&known), ..event.clone() };
             if self.selects(&watch.keys, &event.entry) {
                 told.push(event);
             } else if let Some((purpose, name, lease)) = read_place(&event.entry.key)
@@ -583,7 +577,6 @@ impl Plain {
                 // A client that observes an election as in version 1 sees its places under their keys of
                 // version 1.
                 let key: Bytes = [name, b"/", lease].concat().into();
-                let mut event = event.clone();
                 event.entry.key.clone_from(&key);
                 if let Some(previous) = &mut event.previous {
                     previous.key = key;
@@ -745,13 +738,7 @@ impl Plain {
         let as_it_is = |entry: &KeyEntry| entry.value == *value && entry.lease == lease;
         if !next.get(&key).is_some_and(as_it_is) {
             self.add((key.len() + value.len()) as u64 + LEASE_WEIGHT)?;
-            let put = Put {
-                key: key.clone(),
-                value: Some(value.clone()),
-                lease: PutLease::With(lease),
-                previous: false,
-            };
-            self.set(&put, next);
+            self.set(&Put { lease: PutLease::With(lease), ..Put::new(key.clone(), value.clone()) }, next);
         }
         match ahead {
             None => Ok(Some(CommandAnswer::Locked { key, token: place.create_revision })),
