@@ -542,6 +542,13 @@ def test_a_malformed_history_is_refused_with_its_record(rows: Any, complaint: st
         History(rows)
 
 
+def test_a_value_that_contains_itself_is_refused() -> None:
+    endless: list[Any] = []
+    endless.append(endless)
+    with pytest.raises(coterie.ConfigError, match="record 0: value: the value contains itself"):
+        History(sequential(("write", endless, None)))
+
+
 @pytest.mark.parametrize(
     ("model", "row", "complaint"),
     [

@@ -7,6 +7,7 @@ use pyo3::types::{PyBool, PyBytes, PyDict, PyFrozenSet, PyInt, PyList, PySet, Py
 use pyo3::{PyTraverseError, intern};
 
 use super::malformed;
+use crate::bindings::errors;
 use crate::verification::check::linearizability::{NEVER, NOTHING, SequenceKind, ValueNumber};
 
 /// How a record ended.
@@ -62,7 +63,7 @@ impl InternedValues {
         if value.is_none() && !self.values.is_empty() {
             return Ok(NOTHING);
         }
-        let frozen = freeze(value)?;
+        let frozen = freeze(value, DEPTH_MAX)?;
         let numbers = self.numbers.bind(py);
         if let Some(known) = numbers.get_item(&frozen)? {
             return known.extract();
@@ -74,22 +75,32 @@ impl InternedValues {
     }
 }
 
-/// Converts lists, sets and dicts to hashable objects. A list becomes the tuple with the same items.
-fn freeze<'py>(value: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
+/// The greatest depth of a value, which is Python's default limit of recursion. Without a bound, a list that
+/// contains itself would overflow the stack.
+const DEPTH_MAX: usize = 1_000;
+
+/// Converts lists, sets and dicts of at most `depth` levels to hashable objects. A list becomes the tuple with the
+/// same items.
+fn freeze<'py>(value: &Bound<'py, PyAny>, depth: usize) -> PyResult<Bound<'py, PyAny>> {
     let py = value.py();
     if value.is_exact_instance_of::<PyInt>() || value.is_exact_instance_of::<PyString>() {
         return Ok(value.clone());
     }
+    let below = depth.checked_sub(1).ok_or_else(|| {
+        errors::ConfigError::new_err(format!(
+            "the value contains itself, or has more than {DEPTH_MAX} levels"
+        ))
+    })?;
     if value.is_instance_of::<PyList>() || value.is_exact_instance_of::<PyTuple>() {
-        let items = value.try_iter()?.map(|item| freeze(&item?)).collect::<PyResult<Vec<_>>>()?;
+        let items = value.try_iter()?.map(|item| freeze(&item?, below)).collect::<PyResult<Vec<_>>>()?;
         return Ok(PyTuple::new(py, items)?.into_any());
     }
     if value.is_instance_of::<PySet>() || value.is_instance_of::<PyFrozenSet>() {
-        let items = value.try_iter()?.map(|item| freeze(&item?)).collect::<PyResult<Vec<_>>>()?;
+        let items = value.try_iter()?.map(|item| freeze(&item?, below)).collect::<PyResult<Vec<_>>>()?;
         return Ok(PyFrozenSet::new(py, items)?.into_any());
     }
     if let Ok(pairs) = value.cast::<PyDict>() {
-        let pairs = pairs.iter().map(|(key, value)| PyTuple::new(py, [key, freeze(&value)?]));
+        let pairs = pairs.iter().map(|(key, value)| PyTuple::new(py, [key, freeze(&value, below)?]));
         return Ok(PyFrozenSet::new(py, pairs.collect::<PyResult<Vec<_>>>()?)?.into_any());
     }
     Ok(value.clone())
@@ -297,7 +308,7 @@ impl HistoryTable {
     /// Returns the number of a value, if the value occurs in this history.
     pub(super) fn number(&self, value: &Bound<'_, PyAny>) -> PyResult<Option<ValueNumber>> {
         let numbers = self.values.numbers.bind(value.py());
-        numbers.get_item(freeze(value)?)?.map(|number| number.extract()).transpose()
+        numbers.get_item(freeze(value, DEPTH_MAX)?)?.map(|number| number.extract()).transpose()
     }
 
     pub(super) fn integer(&self, py: Python<'_>, value: ValueNumber) -> Option<i64> {
