@@ -116,6 +116,13 @@ def test_a_model_lets_pass_what_is_right_and_sees_what_is_wrong(
     assert verdict.roles[-1] == "last"
 
 
+def test_an_append_extends_an_initial_list_that_nobody_has_read() -> None:
+    history = sequential(("append", [2], 2), ("get", None, [1, 2]))
+    assert linearizable(history, check.KeyValue([1])).is_linearizable
+    assert linearizable(history, check.KeyValue(["x"])).is_violation
+    assert linearizable(history[:1], check.KeyValue(["x"])).is_linearizable
+
+
 def test_a_lock_is_held_by_one_and_its_tokens_grow() -> None:
     def history(*rows: tuple[str, str, Any]) -> list[Operation]:
         return [

@@ -295,6 +295,18 @@ impl HistoryTable {
         &self.contents
     }
 
+    /// Returns the kind and the items of a value that does not occur in this history.
+    pub(super) fn content_of(
+        &self,
+        value: &Bound<'_, PyAny>,
+    ) -> PyResult<(SequenceKind, Box<[ValueNumber]>)> {
+        let frozen = freeze(value, DEPTH_MAX)?;
+        let Ok(items) = frozen.cast_exact::<PyTuple>() else { return symbols(value) };
+        // No read has seen an item without a number, so such items need not be told apart.
+        let numbers = items.iter().map(|item| Ok(self.number(&item)?.unwrap_or(ValueNumber::MAX)));
+        Ok((SequenceKind::List, numbers.collect::<PyResult<_>>()?))
+    }
+
     /// Returns the elements of a value that is a set or a list.
     pub(super) fn elements(&self, value: ValueNumber) -> Option<&[ValueNumber]> {
         let (kind, content) = &self.contents[value as usize];
@@ -329,7 +341,7 @@ impl HistoryTable {
 }
 
 /// Returns the characters of a str, or the bytes of a bytes object.
-pub(super) fn symbols(value: &Bound<'_, PyAny>) -> PyResult<(SequenceKind, Box<[ValueNumber]>)> {
+fn symbols(value: &Bound<'_, PyAny>) -> PyResult<(SequenceKind, Box<[ValueNumber]>)> {
     if let Ok(text) = value.cast_exact::<PyString>() {
         return Ok((SequenceKind::Text, text.to_cow()?.chars().map(u32::from).collect()));
     }

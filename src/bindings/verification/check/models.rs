@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyTuple};
 
-use super::history::{HistoryRecord, HistoryTable, RecordOutcome, symbols};
+use super::history::{HistoryRecord, HistoryTable, RecordOutcome};
 use super::python_model::PythonModel;
 use super::{Raises, malformed};
 use crate::verification::check::linearizability::{
@@ -182,7 +182,7 @@ impl Rows<'_> {
         let sequences = appends.then(|| -> PyResult<Sequences> {
             let mut contents = self.table.contents().to_vec();
             if known.is_none() {
-                contents.push(symbols(initial)?);
+                contents.push(self.table.content_of(initial)?);
             }
             Ok(Sequences::new(contents))
         });
