@@ -864,6 +864,17 @@ fn a_stale_read_is_told_with_the_write_that_it_missed() {
 }
 
 #[test]
+fn the_work_for_a_key_does_not_grow_with_the_numbers_of_its_values() {
+    let (initial, written) = (4_000_000_000, 4_000_000_001);
+    let register = Register::new(initial, None);
+    let write = Operation { object: 0, action: RegisterAction::Write(written), call: 0, end: 1 };
+    let read = |value| Operation { object: 0, action: RegisterAction::Read(value), call: 2, end: 3 };
+    assert_eq!(register.by_values(&[read(initial)]), Some(true));
+    assert_eq!(register.by_values(&[write, read(written)]), Some(true));
+    assert_eq!(register.by_values(&[write, read(initial)]), Some(false));
+}
+
+#[test]
 fn objects_are_judged_one_by_one() {
     use RegisterAction::{Read, Write};
     let on = |object, operation: Operation<RegisterAction>| Operation { object, ..operation };

@@ -1,5 +1,7 @@
 //! A register. It also models a key of a key-value store, and a list to which items are appended.
 
+use std::collections::BTreeMap;
+
 use super::super::{Model, NOTHING, Operation, StateNumber, ValueNumber};
 use super::Earliest;
 use super::sequences::{SequenceKind, Sequences};
@@ -85,32 +87,28 @@ impl Model for Register {
     /// if a swap failed, which such a write could explain, or if there are appends, by which its value could be part
     /// of a later one.
     fn prune(&self, operations: &mut Vec<Operation<RegisterAction>>) {
+        if operations.iter().all(Operation::is_known) {
+            return;
+        }
         let mut asked = Vec::new();
-        let mut ask = |value: ValueNumber| {
-            if asked.len() <= value as usize {
-                asked.resize(value as usize + 1, false);
-            }
-            asked[value as usize] = true;
-        };
         for operation in &*operations {
             match operation.action {
-                Read(value) if operation.is_known() => ask(value),
+                Read(value) if operation.is_known() => asked.push(value),
                 CompareAndSwap { expected, swapped, .. } => {
                     if operation.is_known() && !swapped {
                         return;
                     }
-                    ask(expected);
+                    asked.push(expected);
                 }
                 Append(..) => return,
                 Read(_) | Write(_) => {}
             }
         }
+        asked.sort_unstable();
         operations.retain(|operation| {
             operation.is_known()
                 || match operation.action {
-                    Write(value) | CompareAndSwap { new: value, .. } => {
-                        asked.get(value as usize).is_some_and(|asked| *asked)
-                    }
+                    Write(value) | CompareAndSwap { new: value, .. } => asked.binary_search(&value).is_ok(),
                     Read(_) | Append(..) => false,
                 }
         });
@@ -182,6 +180,19 @@ fn zones(initial: ValueNumber, operations: &[Operation<RegisterAction>]) -> Opti
         CompareAndSwap { .. } | Append(..) => unreachable!("reads and writes only"),
     };
     let highest = operations.iter().map(|operation| value_of(operation.action)).fold(initial, u32::max);
+    // Values are numbered over the whole history. A table of all numbers for each of many keys would take
+    // quadratic time, so a key that has few of them numbers its values anew.
+    if highest as usize > 16 * operations.len() {
+        let mut numbers = BTreeMap::from([(initial, 0)]);
+        let mut renumbered = operations.to_vec();
+        for operation in &mut renumbered {
+            if let Read(value) | Write(value) = &mut operation.action {
+                let next = numbers.len() as ValueNumber;
+                *value = *numbers.entry(*value).or_insert(next);
+            }
+        }
+        return zones(0, &renumbered);
+    }
     let nobody = Cluster { written: None, end: u32::MAX, call: 0, is_read: false };
     let mut clusters = vec![nobody; highest as usize + 1];
     // The initial value was written before everything. Positions begin at 0, so all of them are moved up by
@@ -229,7 +240,7 @@ fn zones(initial: ValueNumber, operations: &[Operation<RegisterAction>]) -> Opti
 /// is placed as early as possible. Items that no read saw come after all reads.
 fn growing_list(sequences: &Sequences, operations: &[Operation<RegisterAction>]) -> Option<bool> {
     let item = |piece: ValueNumber| sequences.symbols(piece)[0];
-    let mut appends = std::collections::BTreeMap::new();
+    let mut appends = BTreeMap::new();
     let mut reads = Vec::new();
     for operation in operations {
         match operation.action {
