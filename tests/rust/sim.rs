@@ -53,6 +53,15 @@ fn a_quiet_world_answers_every_ping() {
 }
 
 #[test]
+fn a_heal_ends_a_partition_that_is_due_but_has_not_begun() {
+    let mut world = pingers(WorldSettings::new(1, 3));
+    world.strike(Fault::FOR_EVER, FaultKind::Partition { side: vec![NodeId(1)] });
+    world.heal();
+    world.run(ms(1_000)).expect("nothing is watched");
+    assert_eq!(world.statistics().lost, 0);
+}
+
+#[test]
 fn what_is_kept_by_all_is_answered_once() {
     let mut world = keepers(WorldSettings::new(2, 3));
     let ids: Vec<_> = (0..20).map(|value| world.request(NodeId(1), 100 + value)).collect();

@@ -44,9 +44,9 @@ pub struct World<
     clocks: Vec<Clock>,
     links: LinkTable,
     plan: FaultPlan,
-    /// The active faults whose targets (such as the current leader) were chosen when they began, by index in the
-    /// plan.
-    aimed: BTreeMap<usize, FaultKind>,
+    /// The faults that have begun and not ended, by index in the plan, with the targets (such as the current
+    /// leader) that were chosen when they began.
+    active: BTreeMap<usize, FaultKind>,
     sync: Draw,
     apply: Draw,
     /// A process polls for inputs only at times that equal `phases[node]` in the bits of this mask.
@@ -209,7 +209,7 @@ where
             clocks: (0..members).map(|index| clock(&settings, index)).collect(),
             links: LinkTable::new(&settings.network, members as usize, stream(seed, RandomStream::Links, 0)),
             plan: FaultPlan::none(),
-            aimed: BTreeMap::new(),
+            active: BTreeMap::new(),
             sync: settings.disk.sync.into(),
             apply: settings.apply.into(),
             poll_mask,
@@ -376,7 +376,12 @@ where
             );
             if parts && fault.start.as_nanos() <= self.now && fault.end() == Instant::NEVER {
                 fault.length = Instant::from_nanos(self.now) - fault.start;
-                self.end_fault(place);
+                if self.active.contains_key(&place) {
+                    self.end_fault(place);
+                } else {
+                    // Its beginning is due but still in the queue, and the end must come after it.
+                    self.schedule(self.now(), WorldEvent::End(place as u32));
+                }
             }
         }
     }

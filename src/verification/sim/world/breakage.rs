@@ -5,7 +5,7 @@ use crate::base::id::NodeId;
 use crate::base::protocol::{PeerLink, Protocol};
 use crate::base::random::mix;
 use crate::base::time::Instant;
-use crate::verification::sim::faults::{Fault, FaultKind, HealedFaults, LEADER, VOTER};
+use crate::verification::sim::faults::{FaultKind, HealedFaults, LEADER, VOTER};
 use crate::verification::sim::host::{SimulatedHost, WorldLoad, WorldWatch};
 use crate::verification::sim::latency::nanos;
 use crate::verification::sim::medium::{Medium, SimulatedJournal};
@@ -22,6 +22,8 @@ where
     /// Begins the fault at index `place` of the plan.
     pub(super) fn begin_fault(&mut self, place: usize) {
         let (kind, start) = (self.aim(place), self.plan.faults[place].start);
+        // Another process may lead when the fault ends, and it must end where it began.
+        self.active.insert(place, kind.clone());
         let node = kind.node().and_then(|node| self.index(node));
         if kind.node().is_some() && node.is_none_or(|node| self.processes[node].healed.has(place, start)) {
             return;
@@ -53,29 +55,20 @@ where
 
     /// Returns the fault at index `place` of the plan, with `LEADER` and `VOTER` replaced by the processes for which
     /// they stand now.
-    fn aim(&mut self, place: usize) -> FaultKind {
+    fn aim(&self, place: usize) -> FaultKind {
         let fault = &self.plan.faults[place];
-        let mut names_the_moment = false;
         let mut random = stream(self.seed, RandomStream::Aim, fault.key);
         let drawn = NodeId(1 + random.below(self.processes.len().max(1) as u64));
-        let kind = fault.kind.aimed(|node| {
-            if node != LEADER && node != VOTER {
-                return node;
-            }
-            names_the_moment = true;
-            self.watch.target(node).unwrap_or(drawn)
-        });
-        if names_the_moment {
-            // Another process may lead when the fault ends, and it must end where it began.
-            self.aimed.insert(place, kind.clone());
-        }
-        kind
+        fault.kind.aimed(|node| match node {
+            LEADER | VOTER => self.watch.target(node).unwrap_or(drawn),
+            _ => node,
+        })
     }
 
     /// Ends the fault at index `place` of the plan.
     pub(super) fn end_fault(&mut self, place: usize) {
-        let Fault { kind, start, .. } = self.plan.faults[place].clone();
-        let kind = self.aimed.remove(&place).unwrap_or(kind);
+        let Some(kind) = self.active.remove(&place) else { return };
+        let start = self.plan.faults[place].start;
         let node = kind.node().and_then(|node| self.index(node));
         // A heal has reset the counts of faults, so this end would be taken for that of a later fault.
         if kind.node().is_some() && node.is_none_or(|node| self.processes[node].healed.has(place, start)) {
