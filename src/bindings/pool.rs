@@ -16,7 +16,7 @@ mod stopwatch;
 mod work;
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
 use coterie_macros::shielded;
 use pyo3::PyTraverseError;
@@ -32,7 +32,7 @@ use crate::pool::arena::THRESHOLD;
 use crate::pool::channel::{PoolMemory, pin_arenas};
 use crate::pool::driver::{Pool, PoolFailure, PoolHost, PoolNotice, PoolState, WaitEnd};
 use crate::pool::gate;
-use crate::pool::message::{BodyKind, Number, split};
+use crate::pool::message::{BodyKind, Number, handles, split};
 use crate::pool::parcel::PartMode;
 use crate::pool::scheduler::{JobId, PoolSettings};
 use crate::pool::store::{ResultOrder, ResultRun};
@@ -65,6 +65,8 @@ pub(super) struct PoolCore {
 struct PyHost {
     object: Py<PyAny>,
     problem: Mutex<Option<PyErr>>,
+    /// Weak, because the garbage collector sees these objects only while `PoolCore` alone refers to them.
+    objects: Weak<Objects>,
 }
 
 impl PyHost {
@@ -102,11 +104,14 @@ impl PoolHost for Arc<PyHost> {
     fn notify(&self, notices: Vec<PoolNotice>) {
         self.attach(|host| {
             for notice in notices {
-                let (method, job) = match notice {
-                    PoolNotice::Results(job) => ("notify", job),
-                    PoolNotice::Room(job) => ("serve", job),
+                let done = match notice {
+                    PoolNotice::Results(job) => host.call_method1("notify", (job,)).map(drop),
+                    PoolNotice::Room(job) => host.call_method1("serve", (job,)).map(drop),
+                    PoolNotice::Discarded(handles) => {
+                        self.objects.upgrade().map_or(Ok(()), |objects| objects.discard(host.py(), &handles))
+                    }
                 };
-                if let Err(error) = host.call_method1(method, (job,)) {
+                if let Err(error) = done {
                     error.write_unraisable(host.py(), None);
                 }
             }
@@ -144,11 +149,13 @@ impl PoolCore {
                 "the shared memory for {workers} workers could not be created: {error}"
             ))
         })?;
-        let host = Arc::new(PyHost { object: host, problem: Mutex::new(None) });
+        let objects = Arc::default();
+        let host =
+            Arc::new(PyHost { object: host, problem: Mutex::new(None), objects: Arc::downgrade(&objects) });
         let pool = Pool::new(memory, settings, Box::new(Arc::clone(&host)))?;
         Ok(Self {
             pool,
-            objects: Arc::default(),
+            objects,
             threads,
             // With retries, workers copy their arguments: one that has changed an argument and dies must not
             // spoil it for the next attempt.
@@ -481,7 +488,7 @@ impl PoolCore {
                 },
             };
             if !each(outcome, is_failure)? {
-                break;
+                return self.objects.discard(py, &handles(rest));
             }
             bytes = rest;
         }

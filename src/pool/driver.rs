@@ -21,7 +21,7 @@ use std::time::Duration;
 use super::arena::{Arena, ArenaParty, ExtentKeeper, OwnedExtent};
 use super::backlog::{Backlog, EncodedLoad};
 use super::channel::{PoolMemory, ReadRun, WorkerLane};
-use super::message::{BodyKind, append, split};
+use super::message::{BodyKind, append, handles, split};
 use super::outgoing::{OutgoingItems, RingLanes};
 use super::parcel::{self, PartMode};
 use super::ring::ReaderResult;
@@ -46,12 +46,15 @@ pub trait PoolHost: Send + Sync {
 }
 
 /// What a pool tells Python from a thread of its own.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub enum PoolNotice {
     /// Results of an observed job may be fetched, or no more will come.
     Results(JobId),
     /// There is room for offers of the job that wait; see [`Pool::next_waiting`].
     Room(JobId),
+    /// Items or results with these handles were dropped, so the host must release their objects. Some of the
+    /// objects may have been taken already.
+    Discarded(Vec<u64>),
 }
 
 /// Why a pool has failed.
@@ -155,6 +158,8 @@ pub(super) struct LockedPool {
     pub(super) state: PoolState,
     pub(super) failure: Option<PoolFailure>,
     notices: Vec<PoolNotice>,
+    /// Whether items and results are handles of objects, because workers are threads.
+    has_handles: bool,
     /// Totals of workers that have ended, and counts that are kept nowhere else.
     past: PoolStatistics,
     created_at: Instant,
@@ -239,6 +244,7 @@ impl Pool {
             state: PoolState::Running,
             failure: None,
             notices: Vec::new(),
+            has_handles: !memory.is_shared(),
             past: PoolStatistics::default(),
             created_at: system::now(),
             waiting: 0,
@@ -442,12 +448,15 @@ impl Pool {
             found.abandoned = true;
         }
         core.conclude(job);
+        self.tell(&core);
     }
 
     /// Discards the result of a single call, now or when it arrives.
     pub fn forget_single(&self, job: JobId, index: u64) {
-        if let Some(found) = self.lock().jobs.get_mut(&job) {
-            found.results.forget(index);
+        let mut core = self.lock();
+        if let Some(run) = core.jobs.get_mut(&job).and_then(|found| found.results.forget(index)) {
+            core.discard(&run.bytes);
+            self.tell(&core);
         }
     }
 
@@ -594,6 +603,11 @@ impl Pool {
         let core = &mut *self.lock();
         let withdrawn = core.scheduler.withdraw(job, index, &mut core.rings);
         if withdrawn {
+            let item = core.rings.items.get(&job).and_then(|items| items.find(index));
+            if let Some((batch, place)) = item.filter(|_| core.has_handles) {
+                let (bytes, starts) = batch.run(place, 1);
+                core.notices.push(PoolNotice::Discarded(handles(&bytes[starts[0] as usize..])));
+            }
             core.finish_items(job, index, 1);
         }
         self.pump(core);
@@ -954,11 +968,19 @@ impl LockedPool {
         self.scheduler.close(job);
         self.load.remove(job, 0..u64::MAX);
         self.backlogged.remove(&job);
-        for function in self.rings.items.remove(&job).iter().flat_map(PendingItems::functions) {
-            self.rings.functions.release(function);
-        }
+        let items = self.rings.items.remove(&job).unwrap_or_default();
+        items.functions().for_each(|function| self.rings.functions.release(function));
+        items.messages().for_each(|messages| self.discard(messages));
         if let Some(mut found) = self.jobs.remove(&job) {
+            found.results.messages().for_each(|messages| self.discard(messages));
             found.notify(job, &mut self.notices);
+        }
+    }
+
+    /// Has the host release the objects of messages that nobody will read.
+    fn discard(&mut self, messages: &[u8]) {
+        if self.has_handles && !messages.is_empty() {
+            self.notices.push(PoolNotice::Discarded(handles(messages)));
         }
     }
 
@@ -984,12 +1006,17 @@ impl LockedPool {
 
     fn deliver(&mut self, job: JobId, run: ResultRun) {
         if !self.jobs.contains_key(&job) {
+            self.discard(&run.bytes);
             return;
         }
         self.finish_items(job, run.first, run.count);
         self.past.done += run.count;
         let Some(found) = self.jobs.get_mut(&job) else { return };
-        found.results.put(run);
+        found.results.put(run, |message| {
+            if self.has_handles {
+                self.notices.push(PoolNotice::Discarded(handles(message)));
+            }
+        });
         if found.results.has(None) {
             found.notify(job, &mut self.notices);
         }

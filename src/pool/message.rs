@@ -207,6 +207,18 @@ pub fn split(bytes: &[u8]) -> Option<(Header, &[u8], &[u8])> {
     Some((header, body, bytes.get(header.span()..)?))
 }
 
+/// Returns the handles of the objects that the messages in `bytes` refer to.
+pub fn handles(mut bytes: &[u8]) -> Vec<u64> {
+    let mut handles = Vec::new();
+    while let Some((header, body, rest)) = split(bytes) {
+        if matches!(header.kind, BodyKind::Object | BodyKind::ObjectError) {
+            handles.extend(body.first_chunk().copied().map(u64::from_le_bytes));
+        }
+        bytes = rest;
+    }
+    handles
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -94,6 +94,11 @@ impl PendingItems {
         self.batches.iter().filter(|batch| batch.left > 0).map(|batch| batch.function)
     }
 
+    /// Returns the messages of each batch that is not finished, including those of its finished items.
+    pub fn messages(&self) -> impl Iterator<Item = &[u8]> {
+        self.batches.iter().map(|batch| &batch.bytes[..])
+    }
+
     /// Returns the batch of an item, and the item's position in the batch.
     pub fn find(&self, index: u64) -> Option<(&ItemBatch, usize)> {
         let place = self.batches.partition_point(|batch| batch.end() <= index);
@@ -171,8 +176,8 @@ impl PendingResults {
         Self { order, arrived: VecDeque::new(), sorted: BTreeMap::new(), next: 0, forgotten: BTreeSet::new() }
     }
 
-    /// Adds results that arrived together.
-    pub fn put(&mut self, mut run: ResultRun) {
+    /// Adds results that arrived together. Calls `discard` with the message of each one that was forgotten.
+    pub fn put(&mut self, mut run: ResultRun, mut discard: impl FnMut(&[u8])) {
         match self.order {
             ResultOrder::Arrival | ResultOrder::Calls => self.arrived.push_back(run),
             ResultOrder::Sorted => {
@@ -183,7 +188,9 @@ impl PendingResults {
                 for index in run.first..run.first + run.count {
                     let Some((header, body, rest)) = split(bytes) else { return };
                     let slots = run.slots.drain(..slots(header.kind, body).min(run.slots.len())).collect();
-                    if !self.forgotten.remove(&index) {
+                    if self.forgotten.remove(&index) {
+                        discard(&bytes[..header.span()]);
+                    } else {
                         self.sorted.insert(index, ResultRun { slots, ..single(index, header.kind, body) });
                     }
                     bytes = rest;
@@ -225,11 +232,18 @@ impl PendingResults {
             || self.order == ResultOrder::Sorted && self.sorted.contains_key(&self.next)
     }
 
-    /// Discards the result of a single call, now or when it arrives.
-    pub fn forget(&mut self, index: u64) {
-        if self.sorted.remove(&index).is_none() {
+    /// Returns the messages of all runs that were not fetched.
+    pub fn messages(&self) -> impl Iterator<Item = &[u8]> {
+        self.arrived.iter().chain(self.sorted.values()).map(|run| &run.bytes[..])
+    }
+
+    /// Discards the result of a single call, now or when it arrives. Returns it if it has arrived.
+    pub fn forget(&mut self, index: u64) -> Option<ResultRun> {
+        let arrived = self.sorted.remove(&index);
+        if arrived.is_none() {
             self.forgotten.insert(index);
         }
+        arrived
     }
 }
 
@@ -309,9 +323,9 @@ mod tests {
     #[test]
     fn sorted_results_come_without_a_gap() {
         let mut results = PendingResults::new(ResultOrder::Sorted);
-        results.put(single(1, BodyKind::None, &[]));
+        results.put(single(1, BodyKind::None, &[]), |_| ());
         assert!(!results.has(None));
-        results.put(single(0, BodyKind::None, &[]));
+        results.put(single(0, BodyKind::None, &[]), |_| ());
         let firsts: Vec<u64> = results.fetch(None).iter().map(|run| run.first).collect();
         assert_eq!(firsts, [0, 1]);
     }
@@ -320,8 +334,8 @@ mod tests {
     fn a_forgotten_result_is_not_kept() {
         let mut results = PendingResults::new(ResultOrder::Single);
         results.forget(0);
-        results.put(single(0, BodyKind::None, &[]));
-        results.put(single(1, BodyKind::None, &[]));
+        results.put(single(0, BodyKind::None, &[]), |_| ());
+        results.put(single(1, BodyKind::None, &[]), |_| ());
         results.forget(1);
         assert!(results.sorted.is_empty() && results.forgotten.is_empty());
     }

@@ -12,6 +12,7 @@ import sys
 import threading
 import time
 import warnings
+import weakref
 from collections.abc import Iterator
 from multiprocessing.pool import MaybeEncodingError  # type: ignore[attr-defined]
 from typing import Any
@@ -389,3 +390,58 @@ def test_each_face_of_a_pool_takes_all_of_its_settings() -> None:
         "max_tasks_per_child"
     ]  # the standard library's name for one that `Pool` takes by position, too
     assert settings(Pool) == settings(aio.Pool) == executors
+
+
+class _Things:
+    """Makes objects, and knows which of them are still alive."""
+
+    def __init__(self) -> None:
+        self.alive: weakref.WeakSet[threading.Event] = weakref.WeakSet()
+
+    def make(self, number: int = 1) -> threading.Event:
+        if number == 0:
+            raise ValueError(number)
+        thing = threading.Event()
+        self.alive.add(thing)
+        return thing
+
+    def are_gone(self) -> bool:
+        gc.collect()
+        return not self.alive
+
+
+@pytest.mark.parametrize("how", ["calls dropped early", "calls dropped late", "map dropped", "map failed"])
+def test_threads_keep_no_result_that_nobody_wants(how: str) -> None:
+    things = _Things()
+    with Pool(1, backend="thread") as pool:
+        if how == "calls dropped early":
+            begin = threading.Event()
+            pool.apply_async(begin.wait)
+            for _ in range(50):
+                pool.apply_async(things.make)
+            begin.set()
+        elif how == "calls dropped late":
+            results = [pool.apply_async(things.make) for _ in range(50)]
+            until(lambda: pool.stats().waiting == 0)
+            del results
+        elif how == "map dropped":
+            pool.map_async(things.make, range(1, 50))
+        else:
+            with pytest.raises(ValueError, match="0"):
+                pool.map(things.make, [1, 2, 3, 0, 4, 5, 6] * 50)
+        until(lambda: pool.stats().waiting == 0)
+        until(things.are_gone)
+        assert pool.map(abs, range(-50, 0)) == list(range(50, 0, -1))
+
+
+def test_threads_keep_no_item_that_was_cancelled() -> None:
+    things, begin = _Things(), threading.Event()
+    with Executor(1, backend="thread") as executor:
+        until(executor.submit(begin.wait).running)
+        try:
+            assert executor.submit(id, things.make()).cancel()
+            with pytest.raises(TimeoutError):
+                next(executor.map(id, (things.make() for _ in range(50)), timeout=0))
+            until(things.are_gone)
+        finally:
+            begin.set()

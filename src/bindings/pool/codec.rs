@@ -30,49 +30,65 @@ use crate::pool::driver::ItemOffer;
 use crate::pool::message::{BodyKind, Number, append};
 use crate::pool::parcel::{self, MessageOutline, MessagePart, PartMode, ReadMessage};
 
-/// Objects that are passed between threads of this process, by handle.
+/// Objects that are passed between threads of this process, by handle. The lower half of a handle is a place in
+/// the table, and the upper half counts the uses of that place: a stale handle never means a later object.
 #[derive(Default)]
 pub(super) struct Objects(Mutex<ObjectTable>);
 
 #[derive(Default)]
 struct ObjectTable {
-    places: Vec<Option<Py<PyAny>>>,
+    places: Vec<Option<(u64, Py<PyAny>)>>,
+    /// The next handle of each free place.
     free: Vec<u64>,
+}
+
+impl ObjectTable {
+    fn take(&mut self, handle: u64) -> Option<Py<PyAny>> {
+        let (_, object) = self.places.get_mut(handle as u32 as usize)?.take_if(|(own, _)| *own == handle)?;
+        self.free.push(handle.wrapping_add(1 << 32));
+        Some(object)
+    }
 }
 
 impl Objects {
     pub(super) fn put(&self, object: &Bound<'_, PyAny>) -> PyResult<u64> {
         let owned = object.clone().unbind();
         guard::attached(object.py(), &self.0, |table| {
-            if let Some(handle) = table.free.pop() {
-                table.places[handle as usize] = Some(owned);
-                return handle;
-            }
-            table.places.push(Some(owned));
-            table.places.len() as u64 - 1
+            let handle = table.free.pop().unwrap_or_else(|| {
+                table.places.push(None);
+                table.places.len() as u64 - 1
+            });
+            table.places[handle as u32 as usize] = Some((handle, owned));
+            handle
         })
     }
 
     pub(super) fn take<'py>(&self, py: Python<'py>, handle: u64) -> PyResult<Bound<'py, PyAny>> {
-        let taken = guard::attached(py, &self.0, |table| {
-            let taken = table.places.get_mut(handle as usize)?.take()?;
-            table.free.push(handle);
-            Some(taken)
-        })?;
+        let taken = guard::attached(py, &self.0, |table| table.take(handle))?;
         taken.map(|object| object.into_bound(py)).ok_or_else(|| errors::internal("an object was lost"))
+    }
+
+    /// Releases the objects that were not taken yet.
+    pub(super) fn discard(&self, py: Python<'_>, handles: &[u64]) -> PyResult<()> {
+        // They are dropped after the lock is released, because that may run the user's code.
+        let take =
+            |table: &mut ObjectTable| handles.iter().filter_map(|&handle| table.take(handle)).collect();
+        guard::attached(py, &self.0, take).map(drop::<Vec<_>>)
     }
 
     /// Returns an object that stays in the table: a function, which is called more than once.
     pub(super) fn look<'py>(&self, py: Python<'py>, handle: u64) -> PyResult<Bound<'py, PyAny>> {
         let found = guard::attached(py, &self.0, |table| {
-            table.places.get(handle as usize)?.as_ref().map(|object| object.clone_ref(py))
+            table.places.get(handle as u32 as usize)?.as_ref().map(|(_, object)| object.clone_ref(py))
         })?;
         found.map(|object| object.into_bound(py)).ok_or_else(|| errors::internal("a function was lost"))
     }
 
     /// Shows the garbage collector what is in the table.
     pub(super) fn traverse(&self, visit: &PyVisit<'_>) -> Result<(), PyTraverseError> {
-        guard::collecting(&self.0, |table| table.places.iter().try_for_each(|place| visit.call(place)))
+        guard::collecting(&self.0, |table| {
+            table.places.iter().flatten().try_for_each(|(_, object)| visit.call(object))
+        })
     }
 }
 

@@ -15,6 +15,7 @@ use super::offer::{ItemSource, Offering};
 use super::{PoolCore, PoolFunction, PoolJob, check_signals, is_in_time};
 use crate::base::time::Instant;
 use crate::pool::driver::WaitEnd;
+use crate::pool::message::handles;
 use crate::pool::store::ResultRun;
 
 type MapValues<'py> = (Bound<'py, PyList>, Option<Bound<'py, PyAny>>);
@@ -43,7 +44,7 @@ impl MapResults {
     fn take(&mut self, core: &PoolCore, py: Python<'_>, run: ResultRun) -> PyResult<()> {
         self.filled += run.count;
         if self.failure.is_some() {
-            return Ok(());
+            return core.objects.discard(py, &handles(&run.bytes));
         }
         let mut index = run.first;
         while self.length < index + run.count {
