@@ -190,11 +190,8 @@ impl<P: Protocol, J: Journal<P::Record>> Executor<P, J> {
                     return Ok(Some(task));
                 }
             }
-            if self.is_flushed
-                && self.later.is_empty()
-                && self.self_messages.is_empty()
-                && self.out.is_empty()
-            {
+            let is_idle = self.later.is_empty() && self.self_messages.is_empty() && self.out.is_empty();
+            if is_idle && self.is_flushed {
                 self.is_flushed = false;
                 return Ok(None);
             }

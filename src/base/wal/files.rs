@@ -55,11 +55,13 @@ pub enum FileAction {
 }
 
 /// Why an operation has failed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FileErrorReason {
     /// The disk is full.
+    #[error("the disk is full")]
     Full,
     /// The error message of the system.
+    #[error("{0}")]
     Failed(String),
 }
 
@@ -86,14 +88,5 @@ impl fmt::Display for FileAction {
             Self::SyncFolder => "sync the folder",
             Self::Remove => "remove",
         })
-    }
-}
-
-impl fmt::Display for FileErrorReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Full => f.write_str("the disk is full"),
-            Self::Failed(words) => f.write_str(words),
-        }
     }
 }

@@ -174,15 +174,11 @@ impl MemoryFiles {
 
     fn begin(&mut self, action: FileAction, file: &str) -> Result<(), FileError> {
         if self.is_halted() {
-            return Err(refused(action, file, FileErrorReason::Failed("halted".to_owned())));
+            return Err(failed(action, file, "halted"));
         }
         self.operations += 1;
         if self.failing.remove(&action) {
-            return Err(refused(
-                action,
-                file,
-                FileErrorReason::Failed("an input or output error".to_owned()),
-            ));
+            return Err(failed(action, file, "an input or output error"));
         }
         Ok(())
     }
@@ -193,7 +189,7 @@ impl MemoryFiles {
 
     fn find(&mut self, action: FileAction, name: &str) -> Result<&mut MemoryFile, FileError> {
         let found = self.names.get(name).and_then(|id| self.files.get_mut(id));
-        found.ok_or_else(|| refused(action, name, FileErrorReason::Failed("no such file".to_owned())))
+        found.ok_or_else(|| failed(action, name, "no such file"))
     }
 
     fn free(&self) -> u64 {
@@ -229,15 +225,11 @@ impl FolderAccess for MemoryFiles {
     fn create(&mut self, file: &str, room: u64) -> Result<(), FileError> {
         self.begin(FileAction::Create, file)?;
         if self.names.contains_key(file) {
-            return Err(refused(
-                FileAction::Create,
-                file,
-                FileErrorReason::Failed("the file exists".to_owned()),
-            ));
+            return Err(failed(FileAction::Create, file, "the file exists"));
         }
         let reserved = if self.preallocates { room } else { 0 };
         if reserved > self.free() {
-            return Err(refused(FileAction::Create, file, FileErrorReason::Full));
+            return Err(full(FileAction::Create, file));
         }
         self.born += 1;
         self.files.insert(
@@ -258,11 +250,7 @@ impl FolderAccess for MemoryFiles {
         let fits = if end < offset + bytes.len() as u64 { end - end % SECTOR as u64 } else { end };
         let fitting = bytes.len().min(fits.saturating_sub(offset) as usize);
         found.change(FileWrite { offset: offset as usize, bytes: bytes[..fitting].to_vec() });
-        if fitting < bytes.len() {
-            Err(refused(FileAction::Write, file, FileErrorReason::Full))
-        } else {
-            Ok(())
-        }
+        if fitting < bytes.len() { Err(full(FileAction::Write, file)) } else { Ok(()) }
     }
 
     fn sync(&mut self, file: &str) -> Result<(), FileError> {
@@ -388,6 +376,10 @@ fn set(names: &mut BTreeMap<String, FileId>, name: String, file: Option<FileId>)
     }
 }
 
-fn refused(action: FileAction, file: &str, reason: FileErrorReason) -> FileError {
-    FileError { action, file: file.to_owned(), reason }
+fn failed(action: FileAction, file: &str, why: &str) -> FileError {
+    FileError { action, file: file.to_owned(), reason: FileErrorReason::Failed(why.to_owned()) }
+}
+
+fn full(action: FileAction, file: &str) -> FileError {
+    FileError { action, file: file.to_owned(), reason: FileErrorReason::Full }
 }

@@ -184,14 +184,8 @@ pub(super) fn has_later(segment: &[u8], at: usize, segment_number: u64, number: 
     // can have.
     let farthest = number.saturating_add(2 + (segment.len() / (BatchHeader::SIZE + ALIGNMENT)) as u64);
     let later = number.saturating_add(1)..farthest;
-    let mut at = at.next_multiple_of(ALIGNMENT);
-    while let Some(rest) = segment.get(at..).filter(|rest| rest.len() >= BatchHeader::SIZE) {
-        if BatchHeader::read(rest, segment_number, later.clone()).is_some() {
-            return true;
-        }
-        at += ALIGNMENT;
-    }
-    false
+    let mut places = (at.next_multiple_of(ALIGNMENT)..segment.len()).step_by(ALIGNMENT);
+    places.any(|at| BatchHeader::read(&segment[at..], segment_number, later.clone()).is_some())
 }
 
 /// Returns whether the invalid batch of this number was never written completely. Disks write whole sectors,

@@ -183,6 +183,23 @@ impl WireReader {
         Ok(count)
     }
 
+    /// Reads a count and that many values, each of which takes at least `each` bytes.
+    #[inline]
+    fn sequence<T>(
+        &mut self,
+        each: usize,
+        mut read: impl FnMut(&mut Self) -> Result<T, Malformed>,
+    ) -> Result<Vec<T>, Malformed> {
+        let count = self.count(each)?;
+        // A value may be larger in memory than when encoded, so the memory that is allocated in advance is
+        // bounded by the remaining bytes.
+        let mut values = Vec::with_capacity(count.min(self.remaining() / size_of::<T>().max(1)));
+        for _ in 0..count {
+            values.push(read(self)?);
+        }
+        Ok(values)
+    }
+
     /// Checks that no bytes are left.
     pub fn finish(self) -> Result<(), Malformed> {
         if self.remaining() > 0 { Err(self.malformed("the end")) } else { Ok(()) }
@@ -397,14 +414,7 @@ impl<T: Decode> Decode for Vec<T> {
     const SIZE_MIN: usize = u32::SIZE_MIN;
 
     fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
-        let count = input.count(T::SIZE_MIN)?;
-        // A value may be larger in memory than when encoded, so the memory that is allocated in advance is
-        // bounded by the remaining bytes.
-        let mut values = Self::with_capacity(count.min(input.remaining() / size_of::<T>().max(1)));
-        for _ in 0..count {
-            values.push(T::decode(input)?);
-        }
-        Ok(values)
+        input.sequence(T::SIZE_MIN, T::decode)
     }
 }
 

@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use std::fmt::{self, Debug, Display};
 
-use super::{Decode, Encode, Malformed, WireReader, write_count, write_range};
+use super::{Decode, Encode, Malformed, WireReader};
 
 /// The greatest depth of nested values. Decoding is recursive, and without a bound a peer could exhaust the
 /// stack.
@@ -154,7 +154,7 @@ impl Encode for WireValue {
             }
             Self::Bytes(bytes) => {
                 out.push(tag::BYTES);
-                write_range(bytes, out);
+                bytes.encode(out);
             }
             Self::List(items) => {
                 out.push(tag::LIST);
@@ -171,11 +171,7 @@ impl Encode for WireValue {
             Self::Record { name, fields } => {
                 out.push(tag::RECORD);
                 name.encode(out);
-                write_count(fields.len(), out);
-                for (field, value) in fields {
-                    field.encode(out);
-                    value.encode(out);
-                }
+                fields.encode(out);
             }
         }
     }
@@ -203,28 +199,14 @@ fn nested(input: &mut WireReader, depth: usize) -> Result<WireValue, Malformed> 
         tag::FLOAT => input.u64().map(WireValue::Float),
         tag::STR => String::decode(input).map(WireValue::Str),
         tag::BYTES => input.range().map(WireValue::Bytes),
-        tag::LIST => several(input, 1, |input| nested(input, below)).map(WireValue::List),
-        tag::TUPLE => several(input, 1, |input| nested(input, below)).map(WireValue::Tuple),
-        tag::DICT => several(input, 2, pair).map(WireValue::Dict),
+        tag::LIST => input.sequence(1, |input| nested(input, below)).map(WireValue::List),
+        tag::TUPLE => input.sequence(1, |input| nested(input, below)).map(WireValue::Tuple),
+        tag::DICT => input.sequence(2, pair).map(WireValue::Dict),
         tag::RECORD => {
-            Ok(WireValue::Record { name: String::decode(input)?, fields: several(input, 5, field)? })
+            Ok(WireValue::Record { name: String::decode(input)?, fields: input.sequence(5, field)? })
         }
         _ => Err(input.malformed("the tag of a value before this")),
     }
-}
-
-/// Decodes a counted sequence, each of whose elements takes at least `each` bytes.
-fn several<T>(
-    input: &mut WireReader,
-    each: usize,
-    mut one: impl FnMut(&mut WireReader) -> Result<T, Malformed>,
-) -> Result<Vec<T>, Malformed> {
-    let count = input.count(each)?;
-    let mut things = Vec::with_capacity(count.min(input.remaining() / size_of::<T>()));
-    for _ in 0..count {
-        things.push(one(input)?);
-    }
-    Ok(things)
 }
 
 fn integer(input: &mut WireReader, negative: bool) -> Result<Integer, Malformed> {
