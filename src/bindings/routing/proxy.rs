@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -15,7 +16,7 @@ use crate::base::descriptors::forks;
 use crate::bindings::errors;
 use crate::pool::gate;
 use crate::routing::balance::{BackendIndex, LayerView, RequestOutcome};
-use crate::routing::proxy::{CertificateFiles, Chooser, Proxy, ProxySettings};
+use crate::routing::proxy::{CertificateFiles, Chooser, Proxy, ProxyCounters, ProxySettings};
 
 /// The settings of `coterie.balance.Proxy`, which has checked them. Times are in seconds.
 #[derive(FromPyObject)]
@@ -141,15 +142,10 @@ impl PyProxy {
     #[pyo3(name = "_counters")]
     fn counters(&self) -> Option<(u64, u64, u64, u64, u64, u64)> {
         self.with(|proxy| {
-            let stats = proxy.stats();
-            (
-                stats.connections,
-                stats.connections_open,
-                stats.requests,
-                stats.requests_open,
-                stats.repeated,
-                stats.refused,
-            )
+            let ProxyCounters { connections, connections_open, requests, requests_open, repeated, refused } =
+                proxy.counters();
+            let counters = [connections, connections_open, requests, requests_open, repeated, refused];
+            counters.map(|counter| counter.load(Relaxed)).into()
         })
     }
 

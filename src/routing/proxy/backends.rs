@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -13,10 +13,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_rustls::TlsConnector;
 
-use super::access::{AccessLog, AccessRecord};
+use super::access::AccessLog;
 use super::flow::Stream;
 use super::tls::{self, Identity};
-use super::{Chooser, ProxySettings, head};
+use super::{Chooser, ProxyCounters, ProxySettings, head};
 use crate::routing::balance::{BackendIndex, RequestOutcome};
 
 /// How long after its last use a connection still gets requests that must not be sent twice. A backend may close an idle
@@ -44,19 +44,21 @@ struct NoChoice {
     is_busy: bool,
 }
 
-/// What all threads of a proxy share.
-pub(super) struct Shared {
-    pub(super) chooser: Arc<dyn Chooser>,
+/// What the tasks of a proxy share.
+pub(super) struct ProxyState {
+    chooser: Arc<dyn Chooser>,
     pub(super) settings: ProxySettings,
     /// The backends that could not be connected to, until they can.
     silent: Mutex<BTreeMap<BackendIndex, Arc<str>>>,
     /// The number of these, so that most requests need not look.
     silent_count: AtomicUsize,
+    /// The idle connections, by slot.
+    idle: Mutex<Vec<IdleConnections>>,
     /// The number of open requests of each backend. Counted only if there is a limit.
     busy: Mutex<Vec<u32>>,
     /// Told when a request has ended, for those that wait for a backend.
     freed: Notify,
-    is_closing: AtomicBool,
+    pub(super) is_closing: AtomicBool,
     budget: AtomicI64,
     pub(super) identity: Option<Identity>,
     connector: Option<TlsConnector>,
@@ -64,28 +66,18 @@ pub(super) struct Shared {
     pub(super) counters: ProxyCounters,
 }
 
-/// What a proxy has counted.
-#[derive(Debug, Default)]
-pub(super) struct ProxyCounters {
-    pub(super) connections: AtomicU64,
-    pub(super) connections_open: AtomicU64,
-    pub(super) requests: AtomicU64,
-    pub(super) requests_open: AtomicU64,
-    pub(super) repeated: AtomicU64,
-    pub(super) refused: AtomicU64,
-}
-
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     // What is behind these locks is whole between two statements.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Shared {
+impl ProxyState {
     pub(super) fn new(chooser: Arc<dyn Chooser>, settings: ProxySettings) -> io::Result<Self> {
         Ok(Self {
             chooser,
             silent: Mutex::default(),
             silent_count: AtomicUsize::new(0),
+            idle: Mutex::default(),
             busy: Mutex::default(),
             freed: Notify::new(),
             is_closing: AtomicBool::new(false),
@@ -96,10 +88,6 @@ impl Shared {
             counters: ProxyCounters::default(),
             settings,
         })
-    }
-
-    pub(super) fn close(&self) {
-        self.is_closing.store(true, Ordering::Relaxed);
     }
 
     /// Chooses a backend. Those that do not answer are chosen only if there is no other one.
@@ -145,11 +133,9 @@ impl Shared {
             match self.choose(key, failed) {
                 Ok(found) => return Ok(found),
                 Err(NoChoice { is_busy: false, reason }) => return Err(reason),
-                Err(_) => {
-                    if timeout_at(until, freed).await.is_err() {
-                        return Err("all backends have as many requests as they may".to_owned());
-                    }
-                }
+                Err(_) => timeout_at(until, freed)
+                    .await
+                    .map_err(|_| "all backends have as many requests as they may")?,
             }
         }
     }
@@ -164,7 +150,7 @@ impl Shared {
     }
 
     /// Connects to a backend, encrypted if its address says so.
-    async fn connect(&self, address: &str) -> io::Result<Stream> {
+    async fn dial(&self, address: &str) -> io::Result<Stream> {
         let connecting = async {
             let (secure, place) = match address.split_once("://") {
                 Some((scheme, place)) => (scheme == "https", place.trim_end_matches('/')),
@@ -187,7 +173,7 @@ impl Shared {
 
     /// Checks whether a backend is ready: it accepts a connection, and answers the request for health if there is one.
     async fn check(&self, address: &str) -> io::Result<()> {
-        let mut stream = self.connect(address).await?;
+        let mut stream = self.dial(address).await?;
         let Some(path) = &self.settings.check else { return Ok(()) };
         let host = address.split_once("://").map_or(address, |(_, place)| place);
         let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
@@ -214,10 +200,10 @@ impl Shared {
         let mut checks = JoinSet::new(); // at once, so that one that hangs holds up no other
         for (slot, address) in self.chooser.addresses() {
             if !locked(&self.silent).contains_key(&slot) {
-                let shared = Arc::clone(self);
+                let state = Arc::clone(self);
                 checks.spawn(async move {
-                    if let Err(error) = shared.check(&address).await {
-                        shared.avoid(slot, &address, &error, Duration::ZERO);
+                    if let Err(error) = state.check(&address).await {
+                        state.avoid(slot, &address, &error, Duration::ZERO);
                     }
                 });
             }
@@ -234,19 +220,19 @@ impl Shared {
         self.silent_count.store(silent.len(), Ordering::Relaxed);
         drop(silent);
         tracing::warn!(target: "coterie::proxy", "{address} does not answer ({error}); it gets no requests until it does");
-        let (shared, address) = (Arc::clone(self), Arc::clone(address));
+        let (state, address) = (Arc::clone(self), Arc::clone(address));
         tokio::spawn(async move {
             sleep(pause).await;
             loop {
                 sleep(CHECK_INTERVAL).await;
-                let is_ours = shared.chooser.addresses().contains(&(slot, Arc::clone(&address)));
-                let answers = is_ours && shared.check(&address).await.is_ok();
+                let is_ours = state.chooser.addresses().contains(&(slot, Arc::clone(&address)));
+                let answers = is_ours && state.check(&address).await.is_ok();
                 if !is_ours || answers {
-                    let mut silent = locked(&shared.silent);
+                    let mut silent = locked(&state.silent);
                     if silent.get(&slot) == Some(&address) {
                         silent.remove(&slot);
                     }
-                    shared.silent_count.store(silent.len(), Ordering::Relaxed);
+                    state.silent_count.store(silent.len(), Ordering::Relaxed);
                     if answers {
                         tracing::info!(target: "coterie::proxy", "{address} answers again");
                     }
@@ -255,12 +241,6 @@ impl Shared {
             }
         });
     }
-}
-
-/// A thread of a proxy, with the idle connections that belong to its event loop.
-pub(super) struct Worker {
-    pub(super) shared: Arc<Shared>,
-    idle: Mutex<Vec<IdleConnections>>,
 }
 
 /// The idle connections to the backend in a slot. The last one used is the first to be used again.
@@ -272,9 +252,9 @@ struct IdleConnections {
 
 /// A request that a backend has. If it is dropped, the balancer learns that nobody knows how it ended.
 pub(super) struct OpenRequest {
-    shared: Arc<Shared>,
-    slot: BackendIndex,
-    address: Arc<str>,
+    state: Arc<ProxyState>,
+    pub(super) slot: BackendIndex,
+    pub(super) address: Arc<str>,
     began: Instant,
     is_open: bool,
     /// Whether the connection has served other requests before.
@@ -282,24 +262,16 @@ pub(super) struct OpenRequest {
 }
 
 impl OpenRequest {
-    pub(super) fn slot(&self) -> BackendIndex {
-        self.slot
-    }
-
-    pub(super) fn address(&self) -> &str {
-        &self.address
-    }
-
     /// Keeps further requests away from the backend for a while, because it has accepted this one and then said nothing.
     pub(super) fn avoid_hung(&self, error: &io::Error) {
-        self.shared.avoid(self.slot, &self.address, error, HUNG_PAUSE);
+        self.state.avoid(self.slot, &self.address, error, HUNG_PAUSE);
     }
 
     pub(super) fn end(&mut self, outcome: fn(Duration) -> RequestOutcome) {
         if std::mem::replace(&mut self.is_open, false) {
-            self.shared.counters.requests_open.fetch_sub(1, Ordering::Relaxed);
-            self.shared.free(self.slot);
-            self.shared.chooser.done(self.slot, outcome(self.began.elapsed()));
+            self.state.counters.requests_open.fetch_sub(1, Ordering::Relaxed);
+            self.state.free(self.slot);
+            self.state.chooser.done(self.slot, outcome(self.began.elapsed()));
         }
     }
 }
@@ -310,27 +282,16 @@ impl Drop for OpenRequest {
     }
 }
 
-impl Worker {
-    pub(super) fn new(shared: Arc<Shared>) -> Self {
-        Self { shared, idle: Mutex::default() }
-    }
-
-    pub(super) fn settings(&self) -> &ProxySettings {
-        &self.shared.settings
-    }
-
-    pub(super) fn is_closing(&self) -> bool {
-        self.shared.is_closing.load(Ordering::Relaxed)
-    }
-
+/// What the connections of clients ask for.
+impl ProxyState {
     /// Returns whether one more request may be sent twice. Without a limit, an overloaded service would get even more
     /// requests.
     pub(super) fn may_repeat(&self) -> bool {
-        let may = self.shared.budget.fetch_sub(COST, Ordering::Relaxed) >= COST;
+        let may = self.budget.fetch_sub(COST, Ordering::Relaxed) >= COST;
         if may {
-            self.shared.counters.repeated.fetch_add(1, Ordering::Relaxed);
+            self.counters.repeated.fetch_add(1, Ordering::Relaxed);
         } else {
-            self.shared.budget.fetch_add(COST, Ordering::Relaxed);
+            self.budget.fetch_add(COST, Ordering::Relaxed);
         }
         may
     }
@@ -339,25 +300,24 @@ impl Worker {
     /// Backends that cannot be connected to are added to `failed`.
     /// Returns the status and the reason if there is none.
     pub(super) async fn connect(
-        &self,
+        self: &Arc<Self>,
         key: &str,
         age_max: Duration,
         failed: &mut Vec<BackendIndex>,
     ) -> Result<(OpenRequest, Stream), (u16, String)> {
-        let shared = &self.shared;
-        shared.counters.requests.fetch_add(1, Ordering::Relaxed);
-        if shared.budget.load(Ordering::Relaxed) < BUDGET_MAX {
-            shared.budget.fetch_add(INCOME, Ordering::Relaxed);
+        self.counters.requests.fetch_add(1, Ordering::Relaxed);
+        if self.budget.load(Ordering::Relaxed) < BUDGET_MAX {
+            self.budget.fetch_add(INCOME, Ordering::Relaxed);
         }
         let mut errors = Vec::new();
         loop {
-            let (slot, address) = shared
+            let (slot, address) = self
                 .choose_in_time(key, failed)
                 .await
                 .map_err(|reason| if errors.is_empty() { (503, reason) } else { (502, errors.join("; ")) })?;
-            shared.counters.requests_open.fetch_add(1, Ordering::Relaxed);
+            self.counters.requests_open.fetch_add(1, Ordering::Relaxed);
             let mut open = OpenRequest {
-                shared: Arc::clone(shared),
+                state: Arc::clone(self),
                 slot,
                 address,
                 began: Instant::now(),
@@ -368,11 +328,11 @@ impl Worker {
                 open.is_reused = true;
                 return Ok((open, stream));
             }
-            match shared.connect(&open.address).await {
+            match self.dial(&open.address).await {
                 Ok(stream) => return Ok((open, stream)),
                 Err(error) => {
                     open.end(RequestOutcome::Failed);
-                    shared.avoid(slot, &open.address, &error, Duration::ZERO);
+                    self.avoid(slot, &open.address, &error, Duration::ZERO);
                     errors.push(format!("{}: {error}", open.address));
                     failed.push(slot);
                 }
@@ -391,14 +351,7 @@ impl Worker {
         if open.began.duration_since(*used) > age_max {
             connections.streams.clear(); // the others are older
         }
-        while let Some((stream, _)) = connections.streams.pop() {
-            let mut byte = [0];
-            if stream.tcp().try_read(&mut byte).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
-            {
-                return Some(stream);
-            }
-        }
-        None
+        std::iter::from_fn(|| connections.streams.pop()).map(|(stream, _)| stream).find(Stream::is_quiet)
     }
 
     /// Keeps a connection for the next request to the same backend.
@@ -418,37 +371,24 @@ impl Worker {
     /// Does what is due each second: closes the connections that their backends have closed, or that were not used for
     /// long, writes the access log, and reads a new certificate.
     pub(super) fn tidy(&self) {
-        if let Some(log) = &self.shared.log {
+        if let Some(log) = &self.log {
             log.flush();
         }
-        if let Some(identity) = &self.shared.identity {
+        if let Some(identity) = &self.identity {
             identity.refresh();
         }
         for connections in locked(&self.idle).iter_mut() {
-            connections.streams.retain(|(stream, used)| {
-                used.elapsed() < IDLE_MAX
-                    && stream
-                        .tcp()
-                        .try_read(&mut [0])
-                        .is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
-            });
+            connections.streams.retain(|(stream, used)| used.elapsed() < IDLE_MAX && stream.is_quiet());
         }
     }
 
     /// Counts a request that got no response of a backend, and logs why.
     pub(super) fn refused(&self, status: u16, client: &str, reason: &str) {
-        self.shared.counters.refused.fetch_add(1, Ordering::Relaxed);
+        self.counters.refused.fetch_add(1, Ordering::Relaxed);
         if status < 500 {
             tracing::debug!(target: "coterie::proxy", "answered {status} to {client}: {reason}");
         } else {
             tracing::warn!(target: "coterie::proxy", "answered {status} to {client}: {reason}");
-        }
-    }
-
-    /// Writes a line into the access log, if there is one.
-    pub(super) fn log(&self, record: &AccessRecord<'_>) {
-        if let Some(log) = &self.shared.log {
-            log.write(record);
         }
     }
 }

@@ -72,6 +72,12 @@ impl Stream {
             Self::Secure { stream, .. } => stream.get_ref().0,
         }
     }
+
+    /// Returns whether an idle connection is still open, and nothing has arrived on it. Otherwise it must not be
+    /// used again, because this may have taken a byte from it.
+    pub(super) fn is_quiet(&self) -> bool {
+        self.tcp().try_read(&mut [0]).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+    }
 }
 
 /// A time limit that is set again with each sign of life. That costs no timer: the timer looks at the limit only when it

@@ -3,6 +3,8 @@
 //! Two servers that understand the same bytes differently let a client hide one request in another. So whatever is
 //! ambiguous is refused, and not repaired: two lengths, a length beside chunks, bare line feeds, folded lines.
 
+use httparse::Header;
+
 use super::body::Body;
 
 /// Maximum size of a head in bytes.
@@ -59,7 +61,8 @@ pub struct ResponseHead {
     pub body: Body,
     /// Whether the backend takes more requests on this connection.
     pub keeps: bool,
-    plain: bool,
+    /// Whether the head may be passed on as it is to a client whose connection stays open.
+    pub is_plain: bool,
 }
 
 /// The fields that say how long a body is, and what happens to the connection.
@@ -226,7 +229,7 @@ pub fn response(bytes: &[u8], to_head: bool) -> Result<Option<ResponseHead>, &'s
         framing.length.map_or(Body::UntilClose, Body::Known)
     };
     let keeps = if is_old { framing.keep_alive } else { !framing.close } && !matches!(body, Body::UntilClose);
-    Ok(Some(ResponseHead { length, status, body, keeps, plain: framing.plain && !is_old }))
+    Ok(Some(ResponseHead { length, status, body, keeps, is_plain: framing.plain && !is_old }))
 }
 
 /// Returns whether the proxy sets this field itself. Servers of WSGI take `_` for `-`, so a client could forge the field
@@ -252,12 +255,16 @@ fn is_for_one_hop(name: &str, named: &[&[u8]]) -> bool {
 /// What describes the request itself. No client may have it removed by naming it in `Connection`.
 const KEPT: [&str; 4] = ["host", "content-length", "transfer-encoding", "authorization"];
 
-/// Copies the fields of a head that are not meant for one hop alone, and that `keep` accepts.
-fn copy_fields(head: &[u8], out: &mut Vec<u8>, mut keep: impl FnMut(&str, &[u8]) -> bool) {
-    let mut fields = [httparse::EMPTY_HEADER; FIELDS_MAX];
-    let Ok(httparse::Status::Complete((_, fields))) = httparse::parse_headers(head, &mut fields) else {
-        return;
-    };
+/// Returns the fields of a head without its first line.
+fn parse_fields<'a, 'r>(head: &'a [u8], room: &'r mut [Header<'a>]) -> &'r [Header<'a>] {
+    match httparse::parse_headers(head, room) {
+        Ok(httparse::Status::Complete((_, fields))) => fields,
+        _ => &[],
+    }
+}
+
+/// Copies the fields that are not meant for one hop alone, and that `keep` accepts.
+fn copy_fields(fields: &[Header<'_>], out: &mut Vec<u8>, mut keep: impl FnMut(&str, &[u8]) -> bool) {
     let named: Vec<&[u8]> = fields
         .iter()
         .filter(|field| field.name.eq_ignore_ascii_case("connection"))
@@ -323,8 +330,10 @@ impl RequestHead {
         } else if self.is_old {
             out.extend_from_slice(b"Connection: close\r\n");
         }
+        let mut room = [httparse::EMPTY_HEADER; FIELDS_MAX];
+        let fields = parse_fields(&head[line..self.length], &mut room);
         let mut before = Vec::new();
-        copy_fields(&head[line..self.length], out, |name, value| {
+        copy_fields(fields, out, |name, value| {
             if !is_ours(name) {
                 return self.path == 0 || !name.eq_ignore_ascii_case("host");
             }
@@ -334,38 +343,23 @@ impl RequestHead {
             false
         });
         if self.upgrades
-            && let Some(upgrade) = field(&head[line..self.length], "upgrade")
+            && let Some(upgrade) = fields.iter().find(|field| field.name.eq_ignore_ascii_case("upgrade"))
         {
-            append(out, &[b"Upgrade: ", upgrade, b"\r\n"]);
+            append(out, &[b"Upgrade: ", upgrade.value, b"\r\n"]);
         }
         append(out, &[b"X-Forwarded-For: ", &before, peer.address.as_bytes(), b"\r\n"]);
         append(out, &[b"X-Forwarded-Proto: ", peer.protocol.as_bytes(), b"\r\n\r\n"]);
     }
 }
 
-/// Returns the value of a field of a head without its first line.
-pub fn field<'a>(fields: &'a [u8], name: &str) -> Option<&'a [u8]> {
-    let mut parsed = [httparse::EMPTY_HEADER; FIELDS_MAX];
-    match httparse::parse_headers(fields, &mut parsed) {
-        Ok(httparse::Status::Complete((_, parsed))) => {
-            parsed.iter().find(|field| field.name.eq_ignore_ascii_case(name)).map(|field| field.value)
-        }
-        _ => None,
-    }
-}
-
 impl ResponseHead {
-    /// Returns whether the head may be passed on as it is to a client whose connection stays open.
-    pub fn is_plain(&self) -> bool {
-        self.plain
-    }
-
     /// Writes the head as the client gets it. `keeps` says whether the client's connection stays open.
     pub fn pass_on(&self, head: &[u8], keeps: bool, out: &mut Vec<u8>) {
         let line = head.iter().position(|&byte| byte == b'\n').map_or(0, |end| end + 1);
         // The version is that of the proxy, not of the backend.
         append(out, &[b"HTTP/1.1", &head[b"HTTP/1.1".len()..line]]);
-        copy_fields(&head[line..self.length], out, |_, _| true);
+        let mut room = [httparse::EMPTY_HEADER; FIELDS_MAX];
+        copy_fields(parse_fields(&head[line..self.length], &mut room), out, |_, _| true);
         if !keeps {
             out.extend_from_slice(b"Connection: close\r\n");
         }

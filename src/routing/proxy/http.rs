@@ -4,6 +4,7 @@ use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
 
 use super::access::AccessRecord;
-use super::backends::{FRESH, IDLE_MAX, OpenRequest, Worker};
+use super::backends::{FRESH, IDLE_MAX, OpenRequest, ProxyState};
 use super::body::Body;
 use super::flow::{Alarm, Flow, FlowError, Stream, fill, poll_fill};
 use super::head::{self, HEAD_MAX, Peer, RequestHead, ResponseHead};
@@ -28,7 +29,7 @@ const GONE: u16 = 499;
 struct Conversation {
     client: Stream,
     peer: Peer,
-    worker: Arc<Worker>,
+    state: Arc<ProxyState>,
     /// What the client has sent and no backend has got yet.
     input: Vec<u8>,
     /// The buffer for what the backend gets.
@@ -50,19 +51,11 @@ enum Silence {
 }
 
 /// Serves a client until it closes its connection, or must not send more.
-pub(super) async fn serve(client: Stream, peer: Peer, worker: Arc<Worker>) {
-    let alarm = Alarm::new(worker.settings().timeout);
-    let input = Vec::with_capacity(ROOM);
-    let mut conversation = Conversation {
-        client,
-        peer,
-        worker,
-        input,
-        out: Vec::new(),
-        alarm,
-        line: Vec::new(),
-        began: Instant::now(),
-    };
+pub(super) async fn serve(client: Stream, peer: Peer, state: Arc<ProxyState>) {
+    let alarm = Alarm::new(state.settings.timeout);
+    let (input, out, line) = (Vec::with_capacity(ROOM), Vec::new(), Vec::new());
+    let mut conversation =
+        Conversation { client, peer, state, input, out, alarm, line, began: Instant::now() };
     let mut is_first = true;
     while let Some(request) = conversation.next_request().await {
         if is_first && request.keeps {
@@ -109,7 +102,7 @@ impl Conversation {
     /// Has a request answered. Returns whether the client may send another one.
     async fn exchange(&mut self, request: &RequestHead) -> bool {
         self.alarm.restart();
-        if self.worker.shared.log.is_some() {
+        if self.state.log.is_some() {
             self.began = Instant::now();
             self.line.clear();
             self.line.extend(self.input.iter().take_while(|&&byte| byte != b'\r'));
@@ -125,7 +118,7 @@ impl Conversation {
         let mut age_max = if request.is_idempotent { IDLE_MAX } else { FRESH };
         loop {
             let (mut open, mut backend) =
-                match self.worker.connect(self.peer.address(), age_max, &mut failed).await {
+                match self.state.connect(self.peer.address(), age_max, &mut failed).await {
                     Ok(found) => found,
                     Err((status, reason)) => {
                         let (status, reason) = last.unwrap_or((status, reason));
@@ -150,13 +143,13 @@ impl Conversation {
             let (status, reason) = match silence {
                 Silence::Client => {
                     open.end(RequestOutcome::Abandoned);
-                    self.log(GONE, 0, open.address());
+                    self.log(GONE, 0, &open.address);
                     return false;
                 }
                 Silence::Nonsense(reason) => (502, reason.to_owned()),
                 Silence::Backend(error) => {
                     let is_late = error.kind() == io::ErrorKind::TimedOut;
-                    let found = (if is_late { 504 } else { 502 }, format!("{}: {error}", open.address()));
+                    let found = (if is_late { 504 } else { 502 }, format!("{}: {error}", open.address));
                     let repeats = whole && request.is_idempotent;
                     // The backend has closed the connection that it had kept. A new one tells more.
                     let is_stale = open.is_reused && !is_late && repeats;
@@ -164,12 +157,12 @@ impl Conversation {
                         open.avoid_hung(&error);
                     }
                     // Sent once more only if that changes nothing, and only as long as few requests need it.
-                    if is_stale || repeats && self.worker.may_repeat() {
+                    if is_stale || repeats && self.state.may_repeat() {
                         if is_stale {
                             age_max = Duration::ZERO;
                             open.end(RequestOutcome::Abandoned);
                         } else {
-                            failed.push(open.slot());
+                            failed.push(open.slot);
                             open.end(RequestOutcome::Failed);
                         }
                         last = Some(found);
@@ -267,7 +260,7 @@ impl Conversation {
             let down = Flow::new(reply, Body::UntilClose);
             tunnel(&mut self.client, &mut backend, up, down, &mut self.alarm).await;
             open.end(RequestOutcome::Answered);
-            self.log(101, 0, open.address());
+            self.log(101, 0, &open.address);
             return false;
         }
         let mut body = response.body.clone();
@@ -277,9 +270,11 @@ impl Conversation {
         };
         let mut is_clean = response.length + taken == reply.len();
         reply.truncate(response.length + taken);
-        let keeps =
-            request.keeps && up.is_over() && !matches!(body, Body::UntilClose) && !self.worker.is_closing();
-        if !(keeps && response.is_plain()) {
+        let keeps = request.keeps
+            && up.is_over()
+            && !matches!(body, Body::UntilClose)
+            && !self.state.is_closing.load(Ordering::Relaxed);
+        if !(keeps && response.is_plain) {
             let mut passed = Vec::with_capacity(reply.len() + 64);
             response.pass_on(&reply, keeps, &mut passed);
             passed.extend_from_slice(&reply[response.length..]);
@@ -305,26 +300,26 @@ impl Conversation {
             Ok(()) | Err(FlowError::From) => open.end(RequestOutcome::Failed),
             Err(FlowError::To) => open.end(RequestOutcome::Abandoned),
         }
-        self.log(response.status, down.passed().saturating_sub(head_length), open.address());
+        self.log(response.status, down.passed().saturating_sub(head_length), &open.address);
         let done = outcome.is_ok() && up.is_over();
         if done && is_clean && response.keeps && !request.is_old {
-            self.worker.keep(&open, backend);
+            self.state.keep(&open, backend);
         }
         self.out = up.into_buffer();
         done && keeps
     }
 
     fn log(&self, status: u16, bytes: u64, backend: &str) {
-        if self.worker.shared.log.is_some() {
+        if let Some(log) = &self.state.log {
             let (client, line, duration) = (self.peer.address(), &self.line[..], self.began.elapsed());
-            self.worker.log(&AccessRecord { client, line, status, bytes, backend, duration });
+            log.write(&AccessRecord { client, line, status, bytes, backend, duration });
         }
     }
 
     /// Answers in the place of a backend. The connection cannot be used any more: where the next request begins may be
     /// unknown.
     async fn refuse(&mut self, status: u16, reason: &str) -> bool {
-        self.worker.refused(status, self.peer.address(), reason);
+        self.state.refused(status, self.peer.address(), reason);
         self.log(status, 0, "");
         let title = title(status);
         // What is wrong behind the proxy stands in the log, and is nobody else's business.

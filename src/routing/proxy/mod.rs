@@ -13,8 +13,8 @@
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{interval, sleep, timeout};
 
-use self::backends::{Shared, Worker};
+use self::backends::ProxyState;
 use self::flow::{Alarm, Flow, Stream};
 use self::head::Peer;
 pub use self::tls::CertificateFiles;
@@ -81,20 +81,20 @@ pub struct ProxySettings {
 }
 
 /// What a proxy has done so far.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ProxyStats {
+#[derive(Debug, Default)]
+pub struct ProxyCounters {
     /// The number of connections of clients.
-    pub connections: u64,
+    pub connections: AtomicU64,
     /// Those that are open.
-    pub connections_open: u64,
+    pub connections_open: AtomicU64,
     /// The number of requests.
-    pub requests: u64,
+    pub requests: AtomicU64,
     /// Those that have not ended.
-    pub requests_open: u64,
+    pub requests_open: AtomicU64,
     /// How many were sent to a second backend because the first one did not answer.
-    pub repeated: u64,
+    pub repeated: AtomicU64,
     /// How many the proxy has answered itself, because of the request or because no backend did.
-    pub refused: u64,
+    pub refused: AtomicU64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,7 +108,7 @@ enum Stage {
 /// A running proxy. Dropping it closes it at once.
 pub struct Proxy {
     address: SocketAddr,
-    shared: Arc<Shared>,
+    state: Arc<ProxyState>,
     stop: watch::Sender<Stage>,
     thread: Option<JoinHandle<()>>,
 }
@@ -123,16 +123,20 @@ impl Proxy {
         chooser: Arc<dyn Chooser>,
         settings: ProxySettings,
     ) -> io::Result<Self> {
-        let shared = Arc::new(Shared::new(chooser, settings)?);
-        let (stop, stopped) = watch::channel(Stage::Serving);
-        let (tell, told) = mpsc::sync_channel(1);
-        let worker = Arc::new(Worker::new(Arc::clone(&shared)));
-        let thread = thread::Builder::new()
-            .name("coterie-proxy".to_owned())
-            .spawn(move || run(address, &worker, stopped, &tell))?;
-        let address =
-            told.recv().unwrap_or_else(|_| Err(io::Error::other("the proxy's thread has ended")))?;
-        Ok(Self { address, shared, stop, thread: Some(thread) })
+        let state = Arc::new(ProxyState::new(chooser, settings)?);
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let listener = OwnedSocket::new(runtime.block_on(async { listen(address) })?);
+        let address = listener.local_addr()?;
+        // As a task, because between two tasks the runtime need not look for events of the network.
+        let accepting = runtime.spawn(accept(listener, Arc::clone(&state)));
+        let (stop, mut stopped) = watch::channel(Stage::Serving);
+        let thread = thread::Builder::new().name("coterie-proxy".to_owned()).spawn(move || {
+            let _ = runtime.block_on(stopped.wait_for(|stage| *stage != Stage::Serving));
+            accepting.abort();
+            let _ = runtime.block_on(stopped.wait_for(|stage| *stage == Stage::Over));
+            runtime.shutdown_background();
+        })?;
+        Ok(Self { address, state, stop, thread: Some(thread) })
     }
 
     /// Returns the address at which the proxy listens.
@@ -141,63 +145,25 @@ impl Proxy {
     }
 
     /// Returns what the proxy has done so far.
-    pub fn stats(&self) -> ProxyStats {
-        let counters = &self.shared.counters;
-        let read = |counter: &std::sync::atomic::AtomicU64| counter.load(Ordering::Relaxed);
-        ProxyStats {
-            connections: read(&counters.connections),
-            connections_open: read(&counters.connections_open),
-            requests: read(&counters.requests),
-            requests_open: read(&counters.requests_open),
-            repeated: read(&counters.repeated),
-            refused: read(&counters.refused),
-        }
+    pub fn counters(&self) -> &ProxyCounters {
+        &self.state.counters
     }
 
     /// Takes no more connections, and no further requests on the open ones.
     pub fn refuse_more(&self) {
-        self.shared.close();
+        self.state.is_closing.store(true, Ordering::Relaxed);
         let _ = self.stop.send(Stage::Ending);
     }
+}
 
+impl Drop for Proxy {
     /// Ends all connections and the thread.
-    pub fn close(&mut self) {
+    fn drop(&mut self) {
         let _ = self.stop.send(Stage::Over);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
     }
-}
-
-impl Drop for Proxy {
-    fn drop(&mut self) {
-        self.close();
-    }
-}
-
-fn run(
-    address: SocketAddr,
-    worker: &Arc<Worker>,
-    mut stopped: watch::Receiver<Stage>,
-    tell: &mpsc::SyncSender<io::Result<SocketAddr>>,
-) {
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime,
-        Err(error) => return drop(tell.send(Err(error))),
-    };
-    runtime.block_on(async {
-        let listener = match listen(address) {
-            Ok(listener) => listener,
-            Err(error) => return drop(tell.send(Err(error))),
-        };
-        let _ = tell.send(listener.local_addr());
-        // As a task, because between two tasks the runtime need not look for events of the network.
-        let accepting = tokio::spawn(accept(OwnedSocket::new(listener), Arc::clone(worker)));
-        let _ = stopped.wait_for(|stage| *stage != Stage::Serving).await;
-        accepting.abort();
-        let _ = stopped.wait_for(|stage| *stage == Stage::Over).await;
-    });
-    runtime.shutdown_background();
 }
 
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {
@@ -210,30 +176,30 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 /// How often the proxy looks after its connections, its files and its backends.
 const ROUND: Duration = Duration::from_secs(1);
 
-async fn look_after(worker: Arc<Worker>) {
+async fn look_after(state: Arc<ProxyState>) {
     let mut rounds = interval(ROUND);
     loop {
         rounds.tick().await;
-        worker.tidy();
-        if worker.settings().check.is_some() {
-            worker.shared.check_all().await;
+        state.tidy();
+        if state.settings.check.is_some() {
+            state.check_all().await;
         }
     }
 }
 
-async fn accept(listener: OwnedSocket<TcpListener>, worker: Arc<Worker>) {
-    tokio::spawn(look_after(Arc::clone(&worker)));
-    let places = Arc::new(Semaphore::new(worker.settings().connections_max));
+async fn accept(listener: OwnedSocket<TcpListener>, state: Arc<ProxyState>) {
+    tokio::spawn(look_after(Arc::clone(&state)));
+    let places = Arc::new(Semaphore::new(state.settings.connections_max));
     loop {
         let Ok(place) = Arc::clone(&places).acquire_owned().await else { return };
         match listener.accept().await {
             Ok((stream, peer)) => {
-                let worker = Arc::clone(&worker);
+                let state = Arc::clone(&state);
                 tokio::spawn(async move {
-                    let counters = &worker.shared.counters;
+                    let counters = &state.counters;
                     counters.connections.fetch_add(1, Ordering::Relaxed);
                     counters.connections_open.fetch_add(1, Ordering::Relaxed);
-                    if let Err(error) = serve(stream, peer, Arc::clone(&worker)).await {
+                    if let Err(error) = serve(stream, peer, Arc::clone(&state)).await {
                         tracing::debug!(target: "coterie::proxy", "{peer}: {error}");
                     }
                     counters.connections_open.fetch_sub(1, Ordering::Relaxed);
@@ -250,28 +216,27 @@ async fn accept(listener: OwnedSocket<TcpListener>, worker: Arc<Worker>) {
 }
 
 /// Serves a client from its first byte to its last.
-async fn serve(stream: TcpStream, mut peer: SocketAddr, worker: Arc<Worker>) -> io::Result<()> {
-    let settings = worker.settings();
+async fn serve(mut stream: TcpStream, mut peer: SocketAddr, state: Arc<ProxyState>) -> io::Result<()> {
+    let settings = &state.settings;
     let server = stream.local_addr()?;
-    let mut stream = stream;
     if settings.reads_preface
         && let Some(client) = timeout(settings.timeout, read_preface(&mut stream)).await??
     {
         peer = client;
     }
-    let mut stream = match &worker.shared.identity {
+    let mut stream = match &state.identity {
         Some(identity) => timeout(settings.timeout, identity.accept(stream)).await??,
         None => Stream::plain(stream),
     };
     let address = peer.ip().to_canonical().to_string();
     if !settings.is_tcp {
-        let peer = Peer::new(address, worker.shared.identity.is_some());
-        http::serve(stream, peer, Arc::clone(&worker)).await;
+        let peer = Peer::new(address, state.identity.is_some());
+        http::serve(stream, peer, Arc::clone(&state)).await;
         return Ok(());
     }
-    let found = worker.connect(&address, Duration::ZERO, &mut Vec::new()).await;
+    let found = state.connect(&address, Duration::ZERO, &mut Vec::new()).await;
     let (mut open, mut backend) = found.map_err(|(_, reason)| {
-        worker.refused(503, &address, &reason);
+        state.refused(503, &address, &reason);
         io::Error::other(reason)
     })?;
     let mut waiting = Vec::new();
