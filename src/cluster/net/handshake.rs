@@ -6,9 +6,9 @@ use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use super::secret::{PROOF, USER};
+use super::secret::USER;
 use super::tls::explained;
-use super::{HANDSHAKE_TIMEOUT, Secret};
+use super::{HANDSHAKE_TIMEOUT, Secret, random_bytes};
 use crate::base::id::NodeId;
 use crate::base::wire::{Decode, Encode, Malformed, VERSION_MIN, WireReader};
 
@@ -219,8 +219,7 @@ pub async fn dial_in<S: AsyncRead + AsyncWrite + Unpin>(
         let refusal = opening.refusal(&hello.cluster, version, secret);
         // The proof is sent even when this end refuses, so that the other end can tell the reason for its
         // refusal, too.
-        let proof =
-            secret.map_or_else(Bytes::new, |secret| Bytes::copy_from_slice(&secret.prove(DIALS, said)));
+        let proof = secret.map_or_else(Bytes::new, |secret| secret.prove(DIALS, said));
         send(stream, &HandshakeVerdict { proof, refusal: refusal.clone() }.to_bytes()).await?;
         if let Some(refusal) = refusal {
             return Err(HandshakeError::Here(refusal));
@@ -239,19 +238,10 @@ pub async fn dial_in<S: AsyncRead + AsyncWrite + Unpin>(
     in_time(HANDSHAKE_TIMEOUT, handshake).await
 }
 
-/// Performs the handshake of the end that was dialled. `judge` is called once the other end has proved the
-/// secret, with its hello and the newest version that both ends know, and may return a reason to refuse it.
+/// Performs the handshake of the end that was dialled, within `timeout`. `judge` is called once the other end
+/// has proved the secret, with its hello and the newest version that both ends know, and may return a reason
+/// to refuse it.
 pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
-    stream: &mut S,
-    hello: &Hello,
-    version: u16,
-    secret: Option<&Secret>,
-    judge: impl FnOnce(&Hello, u16) -> Option<HandshakeRefusal>,
-) -> Result<Agreement, HandshakeError> {
-    accept_within(HANDSHAKE_TIMEOUT, stream, hello, version, secret, judge).await
-}
-
-async fn accept_within<S: AsyncRead + AsyncWrite + Unpin>(
     timeout: Duration,
     stream: &mut S,
     hello: &Hello,
@@ -277,7 +267,7 @@ async fn accept_within<S: AsyncRead + AsyncWrite + Unpin>(
             .or_else(|| unproved.map(|_| HandshakeRefusal::Secret))
             .or_else(|| judge(&opening.hello, version.min(opening.version_max)));
         let proof = match secret {
-            Some(secret) if refusal.is_none() => Bytes::copy_from_slice(&secret.prove(ACCEPTS, said)),
+            Some(secret) if refusal.is_none() => secret.prove(ACCEPTS, said),
             _ => Bytes::new(),
         };
         send(stream, &HandshakeVerdict { proof, refusal: refusal.clone() }.to_bytes()).await?;
@@ -292,15 +282,11 @@ async fn accept_within<S: AsyncRead + AsyncWrite + Unpin>(
 
 impl WireHello {
     fn new(hello: &Hello, version: u16, secret: Option<&Secret>) -> Result<Self, HandshakeError> {
-        let mut challenge = [0; CHALLENGE];
-        let random = ring::rand::SystemRandom::new();
-        ring::rand::SecureRandom::fill(&random, &mut challenge)
-            .map_err(|_| io::Error::other("the system gives no random bytes"))?;
         Ok(Self {
             version_min: VERSION_MIN,
             version_max: version,
             proves: secret.is_some(),
-            challenge: Bytes::copy_from_slice(&challenge),
+            challenge: Bytes::copy_from_slice(&random_bytes::<CHALLENGE>()?),
             hello: hello.clone(),
             reads_parts: LaterField(true),
         })
@@ -394,8 +380,6 @@ fn decode<T: Decode>(part: Bytes) -> Result<T, HandshakeError> {
     decoded.map_err(|malformed| HandshakeError::Garbage(malformed.what))
 }
 
-const _: () = assert!(PROOF == 32, "a proof is a SHA-256");
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -445,7 +429,7 @@ mod tests {
         runtime.expect("a runtime").block_on(async {
             tokio::join!(
                 dial_in(&mut left, one, versions.0, dials.as_ref()),
-                accept(&mut right, two, versions.1, accepts.as_ref(), judge)
+                accept(HANDSHAKE_TIMEOUT, &mut right, two, versions.1, accepts.as_ref(), judge)
             )
         })
     }
@@ -525,8 +509,7 @@ mod tests {
                 if ends {
                     left.shutdown().await.expect("an end");
                 }
-                accept_within(Duration::from_millis(20), &mut right, &hello("b"), VERSION, None, |_, _| None)
-                    .await
+                accept(Duration::from_millis(20), &mut right, &hello("b"), VERSION, None, |_, _| None).await
             })
         };
         assert!(matches!(outcome(b"GET / HTTP/1.1\r\n\r\n", false), Err(HandshakeError::Garbage(_))));

@@ -33,8 +33,10 @@ pub use handshake::{
     Agreement, ConnectionParty, HandshakeError, HandshakeRefusal, Hello, KnownMember, accept, dial_in,
 };
 pub use outgoing::{OutgoingBytes, Priority};
-pub use secret::Secret;
-pub use stream::{FrameReader, NetworkStream, Receiving, Sending, StreamEnd, connect, prepare};
+pub use secret::{Secret, random_bytes};
+pub use stream::{
+    FrameReader, NetworkStream, Receiving, Sending, StreamEnd, connect, prepare, reset_on_close,
+};
 pub use tls::{Pem, Tls, TlsError};
 
 use std::time::Duration;

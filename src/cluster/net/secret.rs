@@ -1,7 +1,9 @@
 //! Secrets, and the proof that an end knows it without sending it.
 
+use bytes::Bytes;
 use ring::hmac;
-use std::fmt;
+use ring::rand::{SecureRandom, SystemRandom};
+use std::{fmt, io};
 
 /// The secret that the members and clients of a cluster share, or a named secret: that of one user, which members derive
 /// from theirs and the name.
@@ -15,7 +17,7 @@ pub struct Secret {
 pub(super) const USER: &str = "coterie-user:";
 
 /// The length of a proof, in bytes.
-pub(super) const PROOF: usize = 32;
+const PROOF: usize = 32;
 
 impl Secret {
     /// Returns the secret with these bytes, which should be at least 16.
@@ -33,36 +35,40 @@ impl Secret {
 
     /// Returns the text of a user's named secret.
     pub fn named(&self, user: &str) -> String {
-        let digits = self.prove("coterie: user", &[user.as_bytes()]).map(|byte| format!("{byte:02x}"));
+        let proof = self.prove("coterie: user", &[user.as_bytes()]);
+        let digits: Vec<String> = proof.iter().map(|byte| format!("{byte:02x}")).collect();
         format!("{USER}{user}:{}", digits.concat())
     }
 
     /// Returns the proof that this end knows the secret: a message authentication code over the handshake so
     /// far. `part` names the end, so that a proof cannot be sent back.
-    pub(super) fn prove(&self, part: &str, transcript: &[&[u8]]) -> [u8; PROOF] {
-        let mut context = hmac::Context::with_key(&self.key);
-        update(part, transcript, |bytes| context.update(bytes));
-        let mut proof = [0; PROOF];
-        proof.copy_from_slice(context.sign().as_ref());
-        proof
+    pub(super) fn prove(&self, part: &str, transcript: &[&[u8]]) -> Bytes {
+        Bytes::copy_from_slice(hmac::sign(&self.key, &message(part, transcript)).as_ref())
     }
 
     /// Returns whether the other end's proof is valid. Takes the same time for every proof, so that it
     /// reveals nothing.
     pub(super) fn verify(&self, part: &str, transcript: &[&[u8]], proof: &[u8]) -> bool {
-        let mut said = Vec::new();
-        update(part, transcript, |bytes| said.extend_from_slice(bytes));
-        hmac::verify(&self.key, &said, proof).is_ok()
+        hmac::verify(&self.key, &message(part, transcript), proof).is_ok()
     }
 }
 
-/// Passes the parts of the message to `take`, each after its length, so that no bytes can be moved from one
-/// part to the next.
-fn update(part: &str, transcript: &[&[u8]], mut take: impl FnMut(&[u8])) {
+/// Returns the message of a proof: each piece after its length, so that no bytes can be moved from one piece
+/// to the next.
+fn message(part: &str, transcript: &[&[u8]]) -> Vec<u8> {
+    let mut message = Vec::new();
     for piece in std::iter::once(part.as_bytes()).chain(transcript.iter().copied()) {
-        take(&(piece.len() as u64).to_le_bytes());
-        take(piece);
+        message.extend_from_slice(&(piece.len() as u64).to_le_bytes());
+        message.extend_from_slice(piece);
     }
+    message
+}
+
+/// Returns random bytes from the operating system, which are fit for secrets.
+pub fn random_bytes<const N: usize>() -> io::Result<[u8; N]> {
+    let mut bytes = [0; N];
+    SystemRandom::new().fill(&mut bytes).map_err(|_| io::Error::other("the system gives no random bytes"))?;
+    Ok(bytes)
 }
 
 impl fmt::Debug for Secret {

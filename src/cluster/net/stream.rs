@@ -2,6 +2,7 @@
 
 use bytes::BytesMut;
 use std::io;
+use std::os::fd::{AsRawFd, RawFd};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -11,6 +12,7 @@ use tokio::net::TcpStream;
 use super::tls::TlsStream;
 use super::{Counters, PART, PROGRESS_EVERY, Tls};
 use crate::base::time::Instant;
+use crate::base::wire::Malformed;
 use crate::base::wire::frame::{self, BadFrame, Frame};
 
 /// A connection to another process.
@@ -49,26 +51,23 @@ pub fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     #[cfg(target_os = "linux")]
     {
-        set_option(stream, libc::TCP_USER_TIMEOUT, UNACKNOWLEDGED_MAX.as_millis() as libc::c_uint);
-        set_option(stream, libc::TCP_NOTSENT_LOWAT, UNSENT_MAX);
+        let timeout = UNACKNOWLEDGED_MAX.as_millis() as libc::c_uint;
+        set_option(stream, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, &timeout);
+        set_option(stream, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, &UNSENT_MAX);
     }
     Ok(())
 }
 
-/// Sets an option of TCP. Errors are ignored, because the connection also works without these options.
-#[cfg(target_os = "linux")]
-fn set_option(stream: &TcpStream, option: libc::c_int, value: libc::c_uint) {
-    use std::os::fd::AsRawFd;
-    // SAFETY: the descriptor is open, and the option is an unsigned integer of this size.
-    unsafe {
-        libc::setsockopt(
-            stream.as_raw_fd(),
-            libc::IPPROTO_TCP,
-            option,
-            (&raw const value).cast(),
-            size_of::<libc::c_uint>() as libc::socklen_t,
-        );
-    }
+/// Makes a connection end with a TCP reset when it is closed.
+pub fn reset_on_close(socket: RawFd) {
+    set_option(&socket, libc::SOL_SOCKET, libc::SO_LINGER, &libc::linger { l_onoff: 1, l_linger: 0 });
+}
+
+/// Sets an option of a socket. Errors are ignored, because the connection also works without these options.
+fn set_option<T>(socket: &impl AsRawFd, level: libc::c_int, option: libc::c_int, value: &T) {
+    let (value, size) = (std::ptr::from_ref(value).cast(), size_of::<T>() as libc::socklen_t);
+    // SAFETY: the call only reads `size` bytes of the value.
+    unsafe { libc::setsockopt(socket.as_raw_fd(), level, option, value, size) };
 }
 
 impl NetworkStream {
@@ -166,9 +165,23 @@ pub enum StreamEnd {
     /// The received bytes are not a valid frame.
     #[error(transparent)]
     Bad(#[from] BadFrame),
+    /// A frame is valid, but not its kind or its payload.
+    #[error(transparent)]
+    Malformed(#[from] Malformed),
     /// Nothing was received for too long.
     #[error("nothing was received for too long")]
     Silent,
+}
+
+impl StreamEnd {
+    /// Counts the end of a connection, if the other end is at fault.
+    pub fn count(&self, counters: &Counters) {
+        match self {
+            Self::Bad(_) | Self::Malformed(_) => Counters::count(&counters.bad_frames),
+            Self::Silent => Counters::count(&counters.silent),
+            Self::Closed | Self::Network(_) => {}
+        }
+    }
 }
 
 /// The size of the read buffer, in bytes.

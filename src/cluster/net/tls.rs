@@ -5,6 +5,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{AlertDescription, ClientConfig, RootCertStore, ServerConfig};
+use std::fmt::Display;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -42,21 +43,11 @@ struct LoadedTls {
 
 const PARTS: [&str; 3] = ["the certificate", "the key", "the authority"];
 
-/// Why certificates cannot be used.
+/// Why certificates cannot be used: a file cannot be read or does not contain what it should, the certificate
+/// and the key do not match, or the other end's certificate was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum TlsError {
-    /// A file cannot be read, or does not contain what it should.
-    #[error("{what}: {why}")]
-    Unreadable {
-        /// The certificate or key that was to be read.
-        what: String,
-        /// Why it could not be read.
-        why: String,
-    },
-    /// The certificates and the key do not match, or the other end's certificate was refused.
-    #[error("{0}")]
-    Unfit(String),
-}
+#[error("{0}")]
+pub struct TlsError(String);
 
 impl Tls {
     /// Creates the configuration from this end's certificate (with the intermediate certificates up to its
@@ -102,11 +93,11 @@ impl Tls {
     fn load([certificate, key, authority]: &[Pem; 3], contents: [Vec<u8>; 3]) -> Result<LoadedTls, TlsError> {
         let chain = certificate.certificates(PARTS[0], &contents[0])?;
         let name = super::names::name_in(&chain[0]);
-        let key = PrivateKeyDer::from_pem_slice(&contents[1])
-            .map_err(|error| unreadable(&key.named(PARTS[1]), &error))?;
+        let key =
+            PrivateKeyDer::from_pem_slice(&contents[1]).map_err(|error| key.unreadable(PARTS[1], &error))?;
         let mut roots = RootCertStore::empty();
         for root in authority.certificates(PARTS[2], &contents[2])? {
-            roots.add(root).map_err(|error| unreadable(&authority.named(PARTS[2]), &error))?;
+            roots.add(root).map_err(|error| authority.unreadable(PARTS[2], &error))?;
         }
         let roots = Arc::new(roots);
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -117,14 +108,14 @@ impl Tls {
                 let builder = builder.with_root_certificates(Arc::clone(&roots));
                 builder.with_client_auth_cert(chain.clone(), key.clone_key())
             })
-            .map_err(|error| unfit(&error))?;
+            .map_err(unfit)?;
         let verifier = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider))
             .build()
-            .map_err(|error| TlsError::Unfit(error.to_string()))?;
+            .map_err(unfit)?;
         let server = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(versions)
             .and_then(|builder| builder.with_client_cert_verifier(verifier).with_single_cert(chain, key))
-            .map_err(|error| unfit(&error))?;
+            .map_err(unfit)?;
         Ok(LoadedTls {
             contents: Arc::new(contents),
             client: Arc::new(client).into(),
@@ -139,7 +130,7 @@ impl Tls {
     pub(super) async fn connect(&self, address: &str, stream: TcpStream) -> io::Result<TlsStream> {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']');
-        let refused = |why: String| io::Error::new(io::ErrorKind::PermissionDenied, TlsError::Unfit(why));
+        let refused = |why: String| io::Error::new(io::ErrorKind::PermissionDenied, TlsError(why));
         let name = ServerName::try_from(host.to_owned()).map_err(|error| refused(error.to_string()))?;
         let connected = self.current().client.connect(name, stream).await;
         connected.map(Into::into).map_err(|error| match error.kind() {
@@ -157,9 +148,9 @@ impl Tls {
 impl Pem {
     fn certificates(&self, what: &str, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
         let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(bytes).collect();
-        let found = found.map_err(|error| unreadable(&self.named(what), &error))?;
+        let found = found.map_err(|error| self.unreadable(what, &error))?;
         if found.is_empty() {
-            Err(unreadable(&self.named(what), &"the file contains no certificate"))
+            Err(self.unreadable(what, &"the file contains no certificate"))
         } else {
             Ok(found)
         }
@@ -167,21 +158,17 @@ impl Pem {
 
     fn bytes(&self, what: &str) -> Result<Vec<u8>, TlsError> {
         match self {
-            Self::File(path) => std::fs::read(path).map_err(|error| unreadable(&self.named(what), &error)),
+            Self::File(path) => std::fs::read(path).map_err(|error| self.unreadable(what, &error)),
             Self::Bytes(bytes) => Ok(bytes.clone()),
         }
     }
 
-    fn named(&self, what: &str) -> String {
+    fn unreadable(&self, what: &str, why: &dyn Display) -> TlsError {
         match self {
-            Self::File(path) => format!("{what}, {}", path.display()),
-            Self::Bytes(_) => what.to_owned(),
+            Self::File(path) => TlsError(format!("{what}, {}: {why}", path.display())),
+            Self::Bytes(_) => TlsError(format!("{what}: {why}")),
         }
     }
-}
-
-fn unreadable(what: &str, why: &dyn std::fmt::Display) -> TlsError {
-    TlsError::Unreadable { what: what.to_owned(), why: why.to_string() }
 }
 
 /// Says what to do if one end has refused the other's certificate.
@@ -204,8 +191,8 @@ pub(super) fn explained(error: &io::Error) -> String {
     }
 }
 
-fn unfit(error: &rustls::Error) -> TlsError {
-    TlsError::Unfit(error.to_string())
+fn unfit(error: impl Display) -> TlsError {
+    TlsError(error.to_string())
 }
 
 impl std::fmt::Debug for Tls {

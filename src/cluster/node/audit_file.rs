@@ -6,12 +6,11 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead as _, BufReader, Seek as _, SeekFrom, Write as _};
-use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use super::MemberFailure;
-use super::folder::sync_parent;
+use super::folder::{open_private, sync_parent, try_lock};
 use crate::cluster::net::OwnedSocket;
 use crate::cluster::store::{AuditHead, AuditLines};
 
@@ -40,13 +39,11 @@ impl AuditFile {
                 "it must be an ordinary file, because the member reads where it ends",
             ));
         }
-        // SAFETY: the descriptor is open, and flock does not access this process's memory.
-        if unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } != 0 {
+        if !try_lock(&file)? {
             return Err(io::Error::other("another member writes it: each needs a file of its own"));
         }
         sync_parent(&path)?;
-        let mut options = OpenOptions::new();
-        let written = options.read(true).write(true).create(true).mode(0o600).open(folder.join("audited"))?;
+        let written = open_private(&folder.join("audited"))?;
         let mut number = [0; 8];
         let is_new = file.metadata()?.len() == 0 && written.read_exact_at(&mut number, 0).is_ok();
         let begins_after = if is_new { u64::from_le_bytes(number) } else { 0 };

@@ -3,15 +3,14 @@
 
 use bytes::Bytes;
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::config::cluster_id;
-use super::files::FolderFiles;
-use super::folder::{DataFolder, MemberIdentity, sync_parent};
+use super::folder::{DataFolder, MemberIdentity, create_private, sync_parent};
 use super::{ConfigError, MemberFailure, StartError, snapshots};
 use crate::base::id::NodeId;
 use crate::base::protocol::{Application, Effect, Outbox, Protocol};
@@ -59,17 +58,11 @@ impl BackupWriter {
         let mut part = path.as_os_str().to_owned();
         part.push(".part");
         let part = PathBuf::from(part);
-        let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&part)?;
+        let file = create_private(&part)?;
         // The roles have a page of their own, because a range of all keys leaves them out. Only who may read everything
         // may read them, so no backup lacks the keys that its maker could not see.
-        Ok(Self {
-            path: path.to_owned(),
-            part,
-            file,
-            backup: None,
-            length: 0,
-            next: KeyRange::One(Bytes::from_static(ROLES_KEY)),
-        })
+        let next = KeyRange::One(Bytes::from_static(ROLES_KEY));
+        Ok(Self { path: path.to_owned(), part, file, backup: None, length: 0, next })
     }
 
     /// Returns the query for the next page.
@@ -141,16 +134,11 @@ impl StoppedMember {
     /// know to be committed may have been acknowledged, too.
     pub fn read(data_dir: &Path) -> Result<Self, StartError> {
         let folder = DataFolder::find(data_dir)?;
-        let unusable = |complaint: &str| MemberFailure::Storage {
-            path: folder.path().to_owned(),
-            offset: None,
-            complaint: complaint.to_owned(),
-            full: false,
-        };
+        let unusable = |complaint: &str| MemberFailure::damaged(folder.path(), None, complaint);
         let card = folder.read_identity()?.ok_or_else(|| unusable("has no data: its member never ran"))?;
         let journal = |error| MemberFailure::journal(&folder.wal(), &error);
-        let mut files = FolderFiles::new(folder.wal(), Arc::clone(folder.reserve()));
-        let (_, recovery) = Wal::open(&mut files, WalSettings::default()).map_err(journal)?;
+        let (_, recovery) =
+            Wal::open(&mut folder.journal_files(), WalSettings::default()).map_err(journal)?;
         let settings = RaftSettings { cluster: cluster_id(&card.cluster), ..RaftSettings::default() };
         let mut raft = Raft::new(card.id, settings).map_err(|invalid| unusable(invalid.complaint))?;
         let mut out = Outbox::new();
@@ -252,7 +240,7 @@ pub fn restore(file: &Path, member: &RestoreTarget) -> Result<u64, StartError> {
     // The snapshot must be durable before the journal's checkpoint, which refers to it.
     snapshots::save(&folder.snapshots(), &snapshot, &bytes)?;
     let journal = |error| MemberFailure::journal(&folder.wal(), &error);
-    let mut files = FolderFiles::new(folder.wal(), Arc::clone(folder.reserve()));
+    let mut files = folder.journal_files();
     let (mut wal, _) = Wal::open(&mut files, WalSettings::default()).map_err(journal)?;
     let checkpoint = Checkpoint {
         cluster: cluster_id(cluster),
@@ -273,14 +261,7 @@ pub fn restore(file: &Path, member: &RestoreTarget) -> Result<u64, StartError> {
         address: address.clone(),
         life: 0,
     });
-    let card = MemberIdentity {
-        cluster: cluster.clone(),
-        id,
-        name: name.clone(),
-        listen: String::new(),
-        life: 0,
-        members: others.collect(),
-    };
+    let card = MemberIdentity { members: others.collect(), ..MemberIdentity::new(cluster, name, id) };
     folder.write_card(&card, VERSION)?;
     Ok(revision)
 }

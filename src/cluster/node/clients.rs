@@ -1,6 +1,7 @@
 //! The connections of clients and their requests.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -9,7 +10,7 @@ use tokio::sync::Notify;
 use super::inbox::{Inbox, MemberInput, RequestSource};
 use crate::base::id::RequestId;
 use crate::base::wire::frame::{self, Frame};
-use crate::base::wire::{Decode, Encode, WireReader};
+use crate::base::wire::{Decode, Encode, Malformed};
 use crate::cluster::net::{
     Agreement, CLIENT_PAYLOAD_MAX, Counters, FrameReader, OutgoingBytes, PING, Priority, Receiving,
     SILENCE_MAX, Sending, StreamEnd, ping,
@@ -188,17 +189,13 @@ fn fitting(replies: &[AnswerEnvelope]) -> usize {
 /// Serves a client until its connection ends.
 pub(super) async fn serve(
     connection: Arc<ServedConnection>,
-    (receiving, mut sending): (Receiving, Sending),
+    (receiving, sending): (&mut Receiving, &mut Sending),
     inbox: &Inbox,
     counters: &Counters,
 ) {
     tokio::select! {
-        _ = connection.out.run(&mut sending, connection.parts, counters) => {}
-        end = hear(&connection, receiving, inbox, counters) => match end {
-            StreamEnd::Bad(_) => Counters::count(&counters.bad_frames),
-            StreamEnd::Silent => Counters::count(&counters.silent),
-            StreamEnd::Closed | StreamEnd::Network(_) => {}
-        },
+        _ = connection.out.run(sending, connection.parts, counters) => {}
+        Err(end) = hear(&connection, receiving, inbox, counters) => end.count(counters),
     }
     connection.close();
     let holds = std::mem::take(&mut *connection.holds.lock().unwrap_or_else(PoisonError::into_inner));
@@ -207,77 +204,47 @@ pub(super) async fn serve(
 
 async fn hear(
     connection: &Arc<ServedConnection>,
-    receiving: Receiving,
+    receiving: &mut Receiving,
     inbox: &Inbox,
     counters: &Counters,
-) -> StreamEnd {
+) -> Result<Infallible, StreamEnd> {
     let mut frames = FrameReader::new(receiving, CLIENT_PAYLOAD_MAX, connection.version);
     loop {
-        loop {
-            while !connection.has_room() {
-                connection.room.notified().await;
-            }
-            match frames.take() {
-                Ok(Some(frame)) => {
-                    if !take(connection, frame, inbox) {
-                        Counters::count(&counters.bad_frames);
-                        return StreamEnd::Closed;
-                    }
-                }
-                Ok(None) => break,
-                Err(bad) => return StreamEnd::Bad(bad),
-            }
+        while !connection.has_room() {
+            connection.room.notified().await;
         }
-        if let Err(end) = frames.fill(SILENCE_MAX, counters).await {
-            return end;
+        if let Some(frame) = frames.take()? {
+            take(connection, frame, inbox)?;
+            continue;
         }
+        frames.fill(SILENCE_MAX, counters).await?;
         if frames.makes_progress(super::clock::now()) {
-            let version = connection.version;
-            connection.out.push(Priority::Urgent, |out| ping(version, None, out));
+            connection.out.push(Priority::Urgent, |out| ping(connection.version, None, out));
         }
     }
 }
 
-/// Handles a frame from a client. Returns whether the frame is valid.
-fn take(connection: &Arc<ServedConnection>, frame: Frame, inbox: &Inbox) -> bool {
+/// Handles a frame from a client.
+fn take(connection: &Arc<ServedConnection>, frame: Frame, inbox: &Inbox) -> Result<(), Malformed> {
     match frame.kind {
         PING => {
-            if let Ok(grace) = Duration::from_bytes(frame.payload, frame.version) {
+            if let Ok(grace) = frame.decode() {
                 inbox.push(MemberInput::ClientGrace(Arc::clone(connection), grace));
             }
-            true
+            Ok(())
         }
-        ASKS => read_asks(&mut frame.reader(), |RequestEnvelope { id, timeout, ask }| {
-            // A watch may wait for ever, so it does not count towards the limit of waiting requests.
-            if !matches!(ask, MemberRequest::Watch { .. }) {
-                connection.waiting.fetch_add(1, Relaxed);
+        ASKS => {
+            let mut input = frame.reader();
+            for _ in 0..input.count(RequestEnvelope::SIZE_MIN)? {
+                let RequestEnvelope { id, timeout, ask } = RequestEnvelope::decode(&mut input)?;
+                // A watch may wait for ever, so it does not count towards the limit of waiting requests.
+                if !matches!(ask, MemberRequest::Watch { .. }) {
+                    connection.waiting.fetch_add(1, Relaxed);
+                }
+                inbox.push(MemberInput::Ask(RequestSource::Client(Arc::clone(connection), id), timeout, ask));
             }
-            inbox.push(MemberInput::Ask(RequestSource::Client(Arc::clone(connection), id), timeout, ask));
-        }),
-        _ => false,
-    }
-}
-
-/// Passes each request of a frame to `each`. Returns whether the whole frame is valid.
-fn read_asks(input: &mut WireReader, mut each: impl FnMut(RequestEnvelope)) -> bool {
-    let Ok(count) = input.count(RequestEnvelope::SIZE_MIN) else { return false };
-    for _ in 0..count {
-        match RequestEnvelope::decode(input) {
-            Ok(asked) => each(asked),
-            Err(_) => return false,
+            input.finish()
         }
+        _ => Err(frame.reader().malformed("a kind of frame that clients send")),
     }
-    input.remaining() == 0
-}
-
-/// Returns whether the driver answers a request at once, without the replica.
-pub(super) const fn is_immediate(ask: &MemberRequest) -> bool {
-    matches!(
-        ask,
-        MemberRequest::Hold { .. }
-            | MemberRequest::Status
-            | MemberRequest::Members
-            | MemberRequest::Report(_)
-            | MemberRequest::Unwatch(_)
-    )
 }

@@ -10,7 +10,7 @@ use coterie_macros::Settings;
 use crate::base::wal;
 use crate::base::wire::{VERSION, VERSION_MIN};
 use crate::cluster::net::{Pem, Secret, Tls};
-use crate::cluster::raft::{self, LeaderLease};
+use crate::cluster::raft::{self, InvalidSetting, LeaderLease};
 use crate::cluster::replica;
 use crate::cluster::store;
 
@@ -112,6 +112,12 @@ pub struct ConfigError {
     pub complaint: String,
 }
 
+impl From<InvalidSetting> for ConfigError {
+    fn from(InvalidSetting { setting, complaint }: InvalidSetting) -> Self {
+        Self { setting, complaint: complaint.to_owned() }
+    }
+}
+
 /// Settings that were checked, with the values that follow from them.
 #[derive(Clone, Debug)]
 pub(super) struct Checked {
@@ -180,13 +186,9 @@ impl Config {
             return complain("segment_bytes", "must be from 64 KiB to 4 GiB");
         }
         if !(VERSION_MIN..=VERSION).contains(&self.format_version) {
-            return complain(
-                "format_version",
-                format!(
-                    "this release knows the formats {VERSION_MIN} to {VERSION}, not {}",
-                    self.format_version
-                ),
-            );
+            let given = self.format_version;
+            let complaint = format!("this release knows the formats {VERSION_MIN} to {VERSION}, not {given}");
+            return complain("format_version", complaint);
         }
         let loopback = self.is_on_loopback()?;
         // Everyone who can reach the port could read and write all data.
@@ -215,10 +217,7 @@ impl Config {
             );
         }
         let replica = self.replica();
-        replica.check().map_err(|invalid| ConfigError {
-            setting: invalid.setting,
-            complaint: invalid.complaint.to_owned(),
-        })?;
+        replica.check()?;
         let wal = wal::WalSettings { segment_bytes: self.segment_bytes, version: self.format_version };
         Ok(Checked { config: self.clone(), replica, wal, secret, tls })
     }

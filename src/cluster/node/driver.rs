@@ -11,7 +11,8 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, PoisonError, mpsc};
 use std::time::Duration;
-use tokio::task::yield_now;
+use tokio::net::TcpListener;
+use tokio::task::{spawn_local, yield_now};
 
 use self::callers::HeldRequests;
 use self::closing::ClosingStage;
@@ -23,7 +24,7 @@ use super::inbox::{Inbox, MemberInput, RequestSource};
 use super::log::LogLevel;
 use super::network::MemberNetwork;
 use super::requests::RequestTable;
-use super::shared::{MemberPart, PublishedStatusHandle};
+use super::shared::{MemberPart, PublishedStatus};
 use super::snapshots::{self, SnapshotJob};
 use super::subscriptions::Subscription;
 use super::{Config, MemberFailure};
@@ -34,7 +35,7 @@ use crate::base::random::Random;
 use crate::base::time::Instant;
 use crate::base::wal::{self, Wal};
 use crate::cluster::net::{Hello, Priority};
-use crate::cluster::raft::{self, Membership, RaftRecord, Snapshot, SnapshotId};
+use crate::cluster::raft::{Membership, RaftEvent, RaftRecord, RaftRole, Snapshot, SnapshotId};
 use crate::cluster::replica::asks::{MemberResult, ReplicaError};
 use crate::cluster::replica::{
     Machine, Replica, ReplicaEvent, ReplicaMessage, ReplicaRequest, SnapshotWriting,
@@ -45,7 +46,7 @@ use crate::cluster::store::{Caller, Store};
 pub(super) struct Driver {
     pub(super) config: Config,
     pub(super) executor: Executor<Replica, Wal>,
-    pub(super) shared: PublishedStatusHandle,
+    pub(super) shared: Arc<PublishedStatus>,
     pub(super) inbox: Arc<Inbox>,
     pub(super) network: Rc<MemberNetwork>,
     pub(super) folder: DataFolder,
@@ -107,16 +108,18 @@ const PIECE_BYTES: usize = 256 << 10;
 const PIECES_MAX: usize = 16;
 /// The time for which lines of the audit trail are collected, so that another thread is not woken for each write.
 const AUDIT_EVERY: Duration = Duration::from_millis(50);
+/// The time for which queued data may still be sent when a member has closed.
+const LINGER: Duration = Duration::from_millis(100);
 
 impl Driver {
-    /// Runs the member until it is closed, is killed or fails. `meddle` is called before each batch of
-    /// inputs.
+    /// Runs the member until it is closed, is killed or fails.
     pub(super) async fn run(
         mut self,
+        listener: TcpListener,
         random: Random,
         records: Vec<RaftRecord>,
-        meddle: impl Fn(),
-    ) -> Option<MemberFailure> {
+    ) -> Result<(), MemberFailure> {
+        let listening = spawn_local(Rc::clone(&self.network).listen(listener));
         let mut alarm = ThreadAlarm::new();
         let mut batch = Vec::new();
         self.begin(random, records);
@@ -129,7 +132,6 @@ impl Driver {
             let next =
                 [self.work.held.until, self.work.audit_at].into_iter().flatten().fold(next, Instant::min);
             alarm.wait(next, &self.inbox).await;
-            meddle();
             self.inbox.take(&mut batch);
             // Read the clock after taking the inputs, so that `now` is not earlier than any of them.
             let now = clock::now();
@@ -154,14 +156,18 @@ impl Driver {
             self.start_sync();
         }
         self.end();
-        self.work.failure
+        listening.abort();
+        // Leaves time to send the last queued data.
+        let in_order = self.work.failure.is_none() && !self.work.killed;
+        tokio::time::sleep(if in_order { LINGER } else { Duration::ZERO }).await;
+        self.work.failure.map_or(Ok(()), Err)
     }
 
     fn begin(&mut self, random: Random, records: Vec<RaftRecord>) {
         let now = clock::now();
         self.work.observations.started = now;
         self.work.own_caller = Caller { name: self.config.name.clone(), is_trusted: true };
-        let (address, folder) = (self.network.own().address, self.folder.path().display());
+        let (address, folder) = (self.network.address(), self.folder.path().display());
         self.log(LogLevel::Info, format!("starts at {address}, with the data in {folder}"));
         self.executor.start(now, random, records);
         self.run_effects(now);
@@ -189,11 +195,14 @@ impl Driver {
             MemberInput::Refused(refusal) => self.be_refused(refusal),
             MemberInput::Synced(outcome) => self.synced(now, outcome),
             MemberInput::Ask(asker, timeout, ask) => self.take_ask(now, asker, timeout, ask),
-            MemberInput::Change(asker, deadline, changes) => self.take_change(now, asker, deadline, changes),
-            MemberInput::Snapshots(Ok(request)) => self.ask([request]),
+            MemberInput::Change(asker, Ok(change)) => self.request(now, asker, ReplicaRequest::Raft(change)),
+            MemberInput::Change(asker, Err(why)) => self.reply(asker, Err(ReplicaError::Refused(why.into()))),
+            MemberInput::Snapshots(Ok(request)) => self.ask([ReplicaRequest::Raft(request)]),
             MemberInput::Snapshots(Err(failure)) => self.fail(failure),
             MemberInput::TooNew(snapshot, to) => self.rewrite_snapshot(snapshot, to),
             MemberInput::Gone(connection, leases) => self.lose_client(now, &connection, leases),
+            MemberInput::Partition(peer) => self.network.cut(&peer),
+            MemberInput::Heal => self.network.heal(),
             MemberInput::Close => self.begin_closing(now),
             MemberInput::Kill => self.work.killed = true,
         }
@@ -322,7 +331,7 @@ impl Driver {
     const fn has_ended(&self) -> bool {
         self.work.failure.is_some()
             || self.work.killed
-            || matches!(&self.work.closing, Some(closing) if closing.is_over())
+            || matches!(self.work.closing, Some(ClosingStage::Over))
     }
 
     /// Answers all waiting requests when the member ends. The requests in progress are answered with
@@ -358,60 +367,60 @@ impl Driver {
 /// The application: the store and its snapshots.
 impl Driver {
     fn notify(&mut self, event: ReplicaEvent) {
+        let ReplicaEvent::Raft(event) = event else { return self.pass_to_store(event) };
         match event {
-            ReplicaEvent::Raft(raft::RaftEvent::Restore(snapshot)) => {
+            RaftEvent::Restore(snapshot) => {
                 if let Err(failure) = snapshots::tidy(&self.folder.snapshots(), Some(snapshot.id)) {
                     self.fail(failure);
                 }
                 self.install(&snapshot);
             }
-            ReplicaEvent::Raft(raft::RaftEvent::Install(snapshot)) => self.install(&snapshot),
-            ReplicaEvent::Raft(raft::RaftEvent::MakeSnapshot) => self.begin_snapshot(),
-            ReplicaEvent::Raft(raft::RaftEvent::Read { snapshot, offset, length, to }) => {
+            RaftEvent::Install(snapshot) => self.install(&snapshot),
+            RaftEvent::MakeSnapshot => self.begin_snapshot(),
+            RaftEvent::Read { snapshot, offset, length, to } => {
                 // The receiver may run an earlier release and cannot read later versions.
                 let version = self.network.version_of_all([to]);
                 self.send_snapshot_job(SnapshotJob::Read { id: snapshot, offset, length, to, version });
             }
-            ReplicaEvent::Raft(raft::RaftEvent::Write { snapshot, offset, data }) => {
-                self.send_snapshot_job(SnapshotJob::Write { id: snapshot.id, length: snapshot.length, offset, data });
+            RaftEvent::Write { snapshot, offset, data } => {
+                let (id, length) = (snapshot.id, snapshot.length);
+                self.send_snapshot_job(SnapshotJob::Write { id, length, offset, data });
             }
-            ReplicaEvent::Raft(raft::RaftEvent::Discard(snapshot)) => self.send_snapshot_job(SnapshotJob::Discard(snapshot)),
-            ReplicaEvent::Raft(raft::RaftEvent::Role { role, term, leader }) => {
-                self.log_election(role, term, leader);
-            }
-            ReplicaEvent::Raft(raft::RaftEvent::Membership(index, membership)) => {
+            RaftEvent::Discard(snapshot) => self.send_snapshot_job(SnapshotJob::Discard(snapshot)),
+            RaftEvent::Role { role, term, leader } => self.log_election(role, term, leader),
+            RaftEvent::Membership(index, membership) => {
                 self.network.set_members(&membership);
                 self.work.membership = membership;
-                let members: Vec<String> = self.work.membership.each().map(|id| self.name_of(id)).collect();
-                self.log(LogLevel::Info, format!("the members are {}, since entry {index}", members.join(", ")));
+                let names: Vec<String> = self.work.membership.each().map(|id| self.name_of(id)).collect();
+                let text = format!("the members are {}, since entry {index}", names.join(", "));
+                self.log(LogLevel::Info, text);
                 self.shared.update(|status| status.awaited.clear());
                 self.write_identity();
             }
-            ReplicaEvent::Raft(raft::RaftEvent::Halted(why)) => self.fail(MemberFailure::Storage {
-                path: self.folder.path().to_owned(),
-                offset: None,
-                complaint: format!(
-                    "cannot be used: {why}; remove this member from the cluster and add it again with an empty folder"
-                ),
-                full: false,
-            }),
-            event => {
-                let asked = self.with_machine(|machine| machine.hear(event));
-                self.ask(asked);
-                self.follow_store();
+            RaftEvent::Halted(why) => {
+                let remedy = "remove this member from the cluster and add it again with an empty folder";
+                let complaint = format!("cannot be used: {why}; {remedy}");
+                self.fail(MemberFailure::damaged(self.folder.path(), None, complaint));
             }
+            RaftEvent::Committed(_) => self.pass_to_store(ReplicaEvent::Raft(event)),
         }
     }
 
-    fn log_election(&mut self, role: raft::RaftRole, term: u64, leader: Option<NodeId>) {
+    fn pass_to_store(&mut self, event: ReplicaEvent) {
+        let asked = self.with_machine(|machine| machine.hear(event));
+        self.ask(asked);
+        self.follow_store();
+    }
+
+    fn log_election(&mut self, role: RaftRole, term: u64, leader: Option<NodeId>) {
         let before = std::mem::replace(&mut self.work.leader, leader.map(|leader| (term, leader)));
         let text = match (leader, before) {
             (Some(_), _) if before == self.work.leader => return,
-            (Some(_), _) if role == raft::RaftRole::Leader => {
+            (Some(_), _) if role == RaftRole::Leader => {
                 format!("was elected the leader of term {term}")
             }
             (Some(leader), _) => format!("follows the leader {} in term {term}", self.name_of(leader)),
-            (None, _) if role == raft::RaftRole::Candidate => format!("asks for votes in term {term}"),
+            (None, _) if role == RaftRole::Candidate => format!("asks for votes in term {term}"),
             (None, Some((_, leader))) if leader == self.replica().id() => {
                 "is no longer the leader".to_owned()
             }
@@ -451,8 +460,7 @@ impl Driver {
 
     /// Returns a member's name; if it is not known, the id as `coterie status` shows it.
     fn name_of(&self, id: NodeId) -> String {
-        let known = if id == self.replica().id() { Some(self.network.own()) } else { self.network.find(id) };
-        known.map_or_else(|| format!("{:016x}", id.0), |known| known.name)
+        self.network.find(id).map_or_else(|| format!("{:016x}", id.0), |known| known.name)
     }
 
     fn with_machine<R>(&self, work: impl FnOnce(&mut Machine<Store>) -> R) -> R {
@@ -460,21 +468,17 @@ impl Driver {
     }
 
     fn install(&mut self, snapshot: &Snapshot) {
-        match snapshots::load(&self.folder.snapshots(), snapshot) {
-            Ok(bytes) => {
-                self.write_audit();
-                let asked = self.with_machine(|machine| machine.install(snapshot, bytes));
-                self.ask(asked);
-                self.follow_store();
-                // The file says at once which lines the snapshot stands for.
-                self.work.audit_at = self.config.audit.as_ref().map(|_| Instant::ZERO);
-                self.log(
-                    LogLevel::Info,
-                    format!("has loaded a snapshot up to entry {}", snapshot.id.last.index),
-                );
-            }
-            Err(failure) => self.fail(failure),
-        }
+        let bytes = match snapshots::load(&self.folder.snapshots(), snapshot) {
+            Ok(bytes) => bytes,
+            Err(failure) => return self.fail(failure),
+        };
+        self.write_audit();
+        let asked = self.with_machine(|machine| machine.install(snapshot, bytes));
+        self.ask(asked);
+        self.follow_store();
+        // The file says at once which lines the snapshot stands for.
+        self.work.audit_at = self.config.audit.as_ref().map(|_| Instant::ZERO);
+        self.log(LogLevel::Info, format!("has loaded a snapshot up to entry {}", snapshot.id.last.index));
     }
 
     fn send_snapshot_job(&self, job: SnapshotJob) {

@@ -43,6 +43,15 @@ impl MemberFailure {
         Self::Storage { path: path.into(), offset: None, complaint: format!("{what}: {error}{advice}"), full }
     }
 
+    /// Returns the failure for a file or folder whose contents cannot be used.
+    pub(super) fn damaged(
+        path: impl Into<PathBuf>,
+        offset: Option<u64>,
+        complaint: impl Into<String>,
+    ) -> Self {
+        Self::Storage { path: path.into(), offset, complaint: complaint.into(), full: false }
+    }
+
     /// Returns the failure of a member that has used its reserve of disk space to close in order.
     pub(super) fn crowded(folder: &Path) -> Self {
         let complaint = "is on a full disk: the member has completed its writes, transferred its leadership and stopped; free \
@@ -61,33 +70,31 @@ impl MemberFailure {
                      file from a copy, or accept the loss of all later writes: coterie accept-loss {}",
                     folder.parent().unwrap_or(folder).display()
                 );
-                Self::file(folder, segment, Some(*offset), complaint)
+                Self::damaged(folder.join(segment), Some(*offset), complaint)
             }
             WalError::Missing { segment } => {
                 let complaint = "is missing: remove this member from the cluster and add it again with an empty folder, or \
                                  restore the file";
-                Self::file(folder, segment, None, complaint.to_owned())
+                Self::damaged(folder.join(segment), None, complaint)
             }
             WalError::UnknownVersion { segment, version } => {
                 let complaint =
                     format!("is of version {version}, which this build cannot read: start a build that can");
-                Self::file(folder, segment, Some(0), complaint)
+                Self::damaged(folder.join(segment), Some(0), complaint)
             }
             WalError::Malformed { segment, offset, malformed } => {
                 let complaint = format!(
                     "has a record at byte {offset} that cannot be read ({malformed}): remove this member \
                      from the cluster and add it again with an empty folder"
                 );
-                Self::file(folder, segment, Some(*offset), complaint)
+                Self::damaged(folder.join(segment), Some(*offset), complaint)
             }
-            WalError::Exhausted => {
-                Self::Storage { path: folder.into(), offset: None, complaint: error.to_string(), full: false }
-            }
+            WalError::Exhausted => Self::damaged(folder, None, error.to_string()),
             WalError::TooLarge { .. } | WalError::Poisoned => Self::Internal { complaint: error.to_string() },
         }
     }
 
-    pub(super) fn disk(folder: &Path, error: &FileError) -> Self {
+    fn disk(folder: &Path, error: &FileError) -> Self {
         let advice = match error.reason {
             FileErrorReason::Full => "free disk space",
             FileErrorReason::Failed(_) => "check the disk",
@@ -98,9 +105,5 @@ impl MemberFailure {
             complaint: format!("failed ({error}): the member has stopped; {advice} and start it again"),
             full: error.reason == FileErrorReason::Full,
         }
-    }
-
-    fn file(folder: &Path, segment: &str, offset: Option<u64>, complaint: String) -> Self {
-        Self::Storage { path: folder.join(segment), offset, complaint, full: false }
     }
 }

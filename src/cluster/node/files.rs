@@ -120,16 +120,13 @@ impl FolderAccess for FolderFiles {
     fn remove(&mut self, file: &str) -> Result<(), FileError> {
         self.open.remove(file);
         let path = self.path.join(file);
-        let removed = match &self.remover {
-            Some(remover) => {
-                // The thread for snapshots ends early only after it has reported its error, so this result
-                // can be ignored.
-                let _ = remover.send(SnapshotJob::Remove(path));
-                Ok(())
-            }
-            None => fs::remove_file(path),
+        let Some(remover) = &self.remover else {
+            return fs::remove_file(path).map_err(|error| refused(FileAction::Remove, file, &error));
         };
-        removed.map_err(|error| refused(FileAction::Remove, file, &error))
+        // The thread for snapshots ends early only after it has reported its error, so this result can be
+        // ignored.
+        let _ = remover.send(SnapshotJob::Remove(path));
+        Ok(())
     }
 }
 
@@ -194,8 +191,7 @@ fn written(file: &File) -> io::Result<u64> {
 }
 
 #[cfg(not(target_os = "linux"))]
-pub(super) fn allocate(file: &File, room: u64) -> io::Result<bool> {
-    let _ = (file, room);
+pub(super) fn allocate(_file: &File, _room: u64) -> io::Result<bool> {
     Ok(false)
 }
 

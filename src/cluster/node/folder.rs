@@ -12,20 +12,20 @@
 
 use bytes::Bytes;
 use coterie_macros::Wire;
-use std::fmt::Write as _;
 use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::files::FolderFiles;
 use super::reserve::Reserve;
 use super::{ConfigError, MemberFailure, StartError};
 use crate::base::id::NodeId;
 use crate::base::wire::{Decode, Encode, VERSION, VERSION_MIN};
-use crate::cluster::net::KnownMember;
-use crate::cluster::net::OwnedSocket;
+use crate::cluster::net::{KnownMember, OwnedSocket};
+use crate::cluster::store::write_json_text;
 
 /// A locked data folder, which only this process uses.
 #[derive(Debug)]
@@ -71,13 +71,16 @@ impl DataFolder {
         for made in new.into_iter().chain([path]) {
             sync_parent(made).map_err(complain)?;
         }
-        let lock = lock(&path.join("LOCK")).map_err(|held| match held {
-            FolderLockError::Failed(error) => complain(error),
-            FolderLockError::By(process) => ConfigError {
-                setting: "data_dir",
-                complaint: format!("{} is in use by process {process}", path.display()),
-            },
-        })?;
+        let mut lock = OwnedSocket::new(open_private(&path.join("LOCK")).map_err(complain)?);
+        if !try_lock(&lock).map_err(complain)? {
+            let holder = fs::read_to_string(path.join("LOCK")).unwrap_or_default();
+            let process = if holder.trim().is_empty() { "(unknown)" } else { holder.trim() };
+            let complaint = format!("{} is in use by process {process}", path.display());
+            return Err(ConfigError { setting: "data_dir", complaint }.into());
+        }
+        lock.set_len(0)
+            .and_then(|()| lock.write_all(std::process::id().to_string().as_bytes()))
+            .map_err(complain)?;
         let path = fs::canonicalize(path).map_err(complain)?;
         let reserve = Arc::new(Reserve::take(&path, segment_bytes)?);
         Ok(Self { path, reserve, _lock: lock })
@@ -102,6 +105,11 @@ impl DataFolder {
         self.path.join("wal")
     }
 
+    /// Returns access to the files of the journal.
+    pub(super) fn journal_files(&self) -> FolderFiles {
+        FolderFiles::new(self.wal(), Arc::clone(&self.reserve))
+    }
+
     pub(super) fn snapshots(&self) -> PathBuf {
         self.path.join("snap")
     }
@@ -119,12 +127,7 @@ impl DataFolder {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(MemberFailure::storage(path, "could not be read", &error)),
         };
-        read_card(&bytes).map(Some).map_err(|complaint| MemberFailure::Storage {
-            path,
-            offset: Some(0),
-            complaint,
-            full: false,
-        })
+        read_card(&bytes).map(Some).map_err(|complaint| MemberFailure::damaged(path, Some(0), complaint))
     }
 
     /// Writes the identity file durably.
@@ -141,9 +144,7 @@ impl DataFolder {
     fn replace(&self, name: &str, bytes: &[u8]) -> Result<(), MemberFailure> {
         let (path, beside) = (self.path.join(name), self.path.join(format!("{name}.new")));
         let written = self.reserve.cover(|| {
-            let options =
-                OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&beside);
-            let mut file = options?;
+            let mut file = create_private(&beside)?;
             file.write_all(bytes)?;
             file.sync_all()?;
             fs::rename(&beside, &path)?;
@@ -174,53 +175,36 @@ fn read_card(bytes: &[u8]) -> Result<MemberIdentity, String> {
 
 impl MemberIdentity {
     fn to_json(&self, version: u16) -> String {
-        let mut out = String::new();
-        let _ = write!(
-            out,
-            "{{\n  \"format\": {version},\n  \"cluster\": {},\n  \"cluster_id\": \"{:016x}\",\n  \"member_id\": \
-             \"{:016x}\",\n  \"name\": {},\n  \"listen\": {},\n  \"members\": [",
-            quoted(&self.cluster),
-            super::config::cluster_id(&self.cluster),
-            self.id.0,
-            quoted(&self.name),
-            quoted(&self.listen),
-        );
-        for (place, member) in self.members.iter().enumerate() {
-            let _ = write!(
-                out,
-                "{}\n    {{\"id\": \"{:016x}\", \"name\": {}, \"address\": {}}}",
-                if place == 0 { "" } else { "," },
-                member.id.0,
-                quoted(&member.name),
-                quoted(&member.address)
-            );
-        }
-        out.push_str("\n  ]\n}\n");
-        out
+        let entry = |KnownMember { id, name, address, .. }: &KnownMember| {
+            let (name, address) = (quoted(name), quoted(address));
+            format!("\n    {{\"id\": \"{:016x}\", \"name\": {name}, \"address\": {address}}}", id.0)
+        };
+        let members = self.members.iter().map(entry).collect::<Vec<_>>().join(",");
+        let (cluster, name, listen) = (quoted(&self.cluster), quoted(&self.name), quoted(&self.listen));
+        let (cluster_id, id) = (super::config::cluster_id(&self.cluster), self.id.0);
+        format!(
+            "{{\n  \"format\": {version},\n  \"cluster\": {cluster},\n  \"cluster_id\": \"{cluster_id:016x}\",\n  \
+             \"member_id\": \"{id:016x}\",\n  \"name\": {name},\n  \"listen\": {listen},\n  \
+             \"members\": [{members}\n  ]\n}}\n"
+        )
     }
 }
 
 /// Returns the text as a JSON string.
-fn quoted(text: &str) -> String {
-    let mut out = String::from('"');
-    for character in text.chars() {
-        match character {
-            '"' | '\\' => out.extend(['\\', character]),
-            control if control < ' ' => {
-                let _ = write!(out, "\\u{:04x}", u32::from(control));
-            }
-            plain => out.push(plain),
-        }
-    }
-    out.push('"');
-    out
+pub(super) fn quoted(text: impl AsRef<[u8]>) -> String {
+    let mut out = Vec::new();
+    write_json_text(text.as_ref(), &mut out);
+    String::from_utf8_lossy(&out).into_owned()
 }
 
-pub(super) fn hexadecimal(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut out, byte| {
-        let _ = write!(out, "{byte:02x}");
-        out
-    })
+/// Creates or empties a file. Only this user can read a new one.
+pub(super) fn create_private(path: &Path) -> io::Result<File> {
+    OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
+}
+
+/// As [`create_private`], but an existing file keeps its contents, and can be read.
+pub(super) fn open_private(path: &Path) -> io::Result<File> {
+    OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)
 }
 
 /// Syncs a folder, so that the names of its files survive a power failure.
@@ -241,34 +225,14 @@ pub(super) fn sync_parent(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Why a folder could not be locked: another process holds the lock, or the lock file failed.
-enum FolderLockError {
-    By(String),
-    Failed(io::Error),
-}
-
-fn lock(path: &Path) -> Result<OwnedSocket<File>, FolderLockError> {
-    let options =
-        OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path);
-    let mut file = OwnedSocket::new(options.map_err(FolderLockError::Failed)?);
+/// Locks a file until it is closed. Returns false if the lock is held already.
+pub(super) fn try_lock(file: &File) -> io::Result<bool> {
     // SAFETY: the descriptor is open, and flock does not access this process's memory.
-    if unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } != 0 {
-        let error = io::Error::last_os_error();
-        if error.kind() != io::ErrorKind::WouldBlock {
-            return Err(FolderLockError::Failed(error));
-        }
-        let mut process = String::new();
-        let _ = file.read_to_string(&mut process);
-        let process = process.trim();
-        return Err(FolderLockError::By(if process.is_empty() {
-            "(unknown)".to_owned()
-        } else {
-            process.to_owned()
-        }));
+    if unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } == 0 {
+        return Ok(true);
     }
-    let written = file.set_len(0).and_then(|()| file.write_all(std::process::id().to_string().as_bytes()));
-    written.map_err(FolderLockError::Failed)?;
-    Ok(file)
+    let error = io::Error::last_os_error();
+    if error.kind() == io::ErrorKind::WouldBlock { Ok(false) } else { Err(error) }
 }
 
 #[cfg(test)]

@@ -9,12 +9,11 @@ use super::clients::ServedConnection;
 use super::subscriptions::Subscription;
 use crate::base::id::NodeId;
 use crate::base::protocol::PeerLink;
-use crate::base::time::Instant;
 use crate::base::wal::FileError;
 use crate::cluster::net::{Agreement, HandshakeRefusal, KnownMember};
-use crate::cluster::raft::{MembershipChange, SnapshotId};
+use crate::cluster::raft::{RaftRequest, SnapshotId};
+use crate::cluster::replica::ReplicaMessage;
 use crate::cluster::replica::asks::{MemberRequest, MemberResult};
-use crate::cluster::replica::{ReplicaMessage, ReplicaRequest};
 use crate::cluster::store::LeaseId;
 
 /// Receives the reply to a request from this process. Called on the member's thread, so it must not block.
@@ -54,14 +53,18 @@ pub(super) enum MemberInput {
     Synced(Result<(), FileError>),
     /// A request of a client.
     Ask(RequestSource, Duration, MemberRequest),
-    /// Changes of the membership with the ids of new members, or the reason why the ids could not be found.
-    Change(RequestSource, Instant, Result<Vec<MembershipChange>, String>),
+    /// The request to change the membership, with the ids of new members, or why the ids could not be found.
+    Change(RequestSource, Result<RaftRequest, String>),
     /// A job of the thread for snapshots is done or has failed.
-    Snapshots(Result<ReplicaRequest, MemberFailure>),
+    Snapshots(Result<RaftRequest, MemberFailure>),
     /// A member needs this snapshot but cannot read its version.
     TooNew(SnapshotId, NodeId),
     /// A client's connection has ended. The leases are those that it held, with their attachments.
     Gone(Arc<ServedConnection>, Vec<(LeaseId, u64)>),
+    /// For tests: drop all messages to and from the peer with this name.
+    Partition(String),
+    /// For tests: end all partitions.
+    Heal,
     /// Close the member in order.
     Close,
     /// End the member at once, as if its process were killed.
@@ -69,22 +72,19 @@ pub(super) enum MemberInput {
 }
 
 /// A queue that any thread may fill.
+#[derive(Default)]
 pub(super) struct Inbox {
     queue: Mutex<InboxQueue>,
     news: Notify,
 }
 
+#[derive(Default)]
 struct InboxQueue {
     inputs: Vec<MemberInput>,
     closed: bool,
 }
 
 impl Inbox {
-    pub(super) fn new() -> Self {
-        let queue = InboxQueue { inputs: Vec::new(), closed: false };
-        Self { queue: Mutex::new(queue), news: Notify::new() }
-    }
-
     pub(super) fn push(&self, input: MemberInput) {
         // Inputs that come after the member has ended can be dropped.
         let _ = self.offer(input);

@@ -3,7 +3,6 @@
 use std::net::{SocketAddr, TcpListener as StdListener};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread::JoinHandle;
@@ -16,15 +15,15 @@ use super::files::FolderFiles;
 use super::folder::{DataFolder, MemberIdentity};
 use super::inbox::{Inbox, MemberInput, RequestSource};
 use super::network::MemberNetwork;
-use super::shared::{NodeStatus, PublishedStatus, PublishedStatusHandle};
+use super::shared::{NodeStatus, PublishedStatus};
 use super::threads::{panicked, run_journal, run_tasks, spawn};
 use super::{Config, ConfigError, MemberFailure, snapshots};
 use crate::base::executor::Executor;
 use crate::base::id::NodeId;
 use crate::base::random::Random;
 use crate::base::wal::Wal;
-use crate::cluster::net::{ConnectionParty, Hello, KnownMember, forks};
-use crate::cluster::raft::{Checkpoint, RaftRecord};
+use crate::cluster::net::{ConnectionParty, Hello, KnownMember, forks, random_bytes};
+use crate::cluster::raft::RaftRecord;
 use crate::cluster::replica::asks::{MemberRequest, MemberResult, MemberStatus, ReplicaError};
 use crate::cluster::replica::{Machine, Replica, SessionLimits, SnapshotStore};
 use crate::cluster::store::{Store, StoreLimits};
@@ -32,7 +31,7 @@ use crate::cluster::store::{Store, StoreLimits};
 /// A running member. Dropping it closes the member.
 pub struct Member {
     inbox: Arc<Inbox>,
-    shared: PublishedStatusHandle,
+    shared: Arc<PublishedStatus>,
     end: Arc<MemberEnd>,
     id: NodeId,
     name: String,
@@ -41,7 +40,6 @@ pub struct Member {
     /// member does not exist.
     forks: u64,
     threads: Mutex<Vec<JoinHandle<()>>>,
-    cuts: mpsc::Sender<NetworkCut>,
 }
 
 /// Why a member was not started. No thread is left running, and no data was changed.
@@ -58,37 +56,18 @@ pub enum StartError {
 /// The end of a member, on which other threads can wait.
 #[derive(Default)]
 struct MemberEnd {
-    how: Mutex<MemberEnding>,
+    /// `None` while the member is running.
+    how: Mutex<Option<Result<(), MemberFailure>>>,
     known: Condvar,
 }
-
-#[derive(Clone, Debug, Default, PartialEq)]
-enum MemberEnding {
-    /// The member is running.
-    #[default]
-    NotYet,
-    /// The member was closed.
-    Told,
-    /// The member has failed.
-    Failed(MemberFailure),
-}
-
-/// The network failures that tests can cause.
-enum NetworkCut {
-    Off(String, bool),
-    Heal,
-}
-
-/// The time for which queued data may still be sent when a member ends.
-const LINGER: Duration = Duration::from_millis(100);
 
 /// Discards the part of a member's journal that comes after the first damage. The member forgets what it has
 /// promised in that part. Returns the file and the offset at which it was cut off, or `None` if nothing is
 /// damaged.
 pub fn accept_loss(data_dir: &Path) -> Result<Option<(PathBuf, u64)>, StartError> {
     let folder = DataFolder::find(data_dir)?;
-    let mut files = FolderFiles::new(folder.wal(), Arc::clone(folder.reserve()));
-    let lost = Wal::accept_loss(&mut files).map_err(|error| MemberFailure::journal(&folder.wal(), &error))?;
+    let journal = |error| MemberFailure::journal(&folder.wal(), &error);
+    let lost = Wal::accept_loss(&mut folder.journal_files()).map_err(journal)?;
     Ok(lost.map(|torn| (folder.wal().join(torn.segment), torn.offset)))
 }
 
@@ -114,12 +93,9 @@ impl Member {
         address: SocketAddr,
     ) -> Result<Self, StartError> {
         let OpenedFolder { mut files, wal, records, card, mut random, audit } = opened;
-        let config = checked.config;
+        let Checked { config, replica, secret, tls, .. } = checked;
         let (id, name) = (card.id, config.name.clone());
-        let replica = Replica::new(id, checked.replica).map_err(|invalid| ConfigError {
-            setting: invalid.setting,
-            complaint: invalid.complaint.to_owned(),
-        })?;
+        let executor = Executor::new(id, Replica::new(id, replica).map_err(ConfigError::from)?, wal);
         let limits = StoreLimits { quota: config.quota, ..StoreLimits::default() };
         let mut store = Store::new(limits);
         if audit.is_some() {
@@ -127,26 +103,12 @@ impl Member {
         }
         let machine = Machine::open(id, store, SessionLimits::default(), SnapshotStore::new());
         let shared = Arc::new(PublishedStatus::new(machine, first_status(&config, id, &address)));
-        let inbox = Arc::new(Inbox::new());
+        let inbox = Arc::new(Inbox::default());
         let end = Arc::new(MemberEnd::default());
         let (syncs, to_sync) = mpsc::channel();
         let (jobs, to_do) = mpsc::channel();
         files.removes_by(jobs.clone());
-        let (cuts, to_cut) = mpsc::channel();
-        let own = Hello {
-            party: ConnectionParty::Peer,
-            cluster: config.cluster.clone(),
-            id,
-            name: name.clone(),
-            address: advertised(&config, &address),
-            formed: false,
-            observes: config.observer,
-            members: Vec::new(),
-        };
-        let life = card.life;
-        let itself = KnownMember { id, name: name.clone(), address: own.address.clone(), life };
-        let known = card.members.iter().filter(|known| known.id != id).cloned().chain([itself]).collect();
-        let own = Hello { members: known, ..own };
+        let own = first_hello(&config, &card, &address);
 
         let mut threads = Vec::new();
         let (snap, reserve) = (folder.snapshots(), Arc::clone(folder.reserve()));
@@ -159,51 +121,28 @@ impl Member {
             let (inbox, pieces) = (Arc::clone(&inbox), Arc::clone(&pieces));
             move || snapshots::run(snap, (reserve, audit), &to_do, &pieces, &inbox)
         })?);
-        let secrets = (checked.secret, checked.tls);
+        let handles = (Arc::clone(&inbox), Arc::clone(&shared));
+        let life = move |listener| {
+            let network = MemberNetwork::new(own, &config, (secret, tls), handles.clone(), random.split());
+            let ((inbox, shared), work) = (handles, MemberWork::default());
+            let driver =
+                Driver { config, executor, shared, inbox, network, folder, card, syncs, jobs, pieces, work };
+            driver.run(listener, random, records)
+        };
         threads.push(spawn(&name, "member", {
-            let (inbox, shared, end) = (Arc::clone(&inbox), Arc::clone(&shared), Arc::clone(&end));
+            let (inbox, end) = (Arc::clone(&inbox), Arc::clone(&end));
             move || {
-                let lived = catch_unwind(AssertUnwindSafe(|| {
-                    let start = (Arc::clone(&inbox), Arc::clone(&shared));
-                    live(start, listener, to_cut, move |inbox, shared| {
-                        let clients_max = config.clients_max;
-                        let random_network = random.split();
-                        let network = MemberNetwork::new(
-                            own,
-                            (life, config.format_version),
-                            secrets,
-                            Arc::clone(&inbox),
-                            (Arc::clone(&shared.counters), Arc::clone(&shared.stopping)),
-                            clients_max,
-                            random_network,
-                        );
-                        let work = MemberWork::default();
-                        let driver = Driver {
-                            config,
-                            executor: Executor::new(id, replica, wal),
-                            shared,
-                            inbox,
-                            network,
-                            folder,
-                            card,
-                            syncs,
-                            jobs,
-                            pieces,
-                            work,
-                        };
-                        (driver, random, records)
-                    })
-                }));
-                let failure = lived.unwrap_or_else(|panic| Some(panicked(&*panic)));
+                let lived = catch_unwind(AssertUnwindSafe(|| run_tasks(listener, life)));
+                let outcome = lived.unwrap_or_else(|panic| Err(panicked(&*panic)));
                 // After a panic, the driver has not answered the requests that were still queued.
                 for input in inbox.close() {
-                    refuse(input, failure.as_ref());
+                    refuse(input, outcome.as_ref().err());
                 }
-                end.tell(failure);
+                *end.lock() = Some(outcome);
+                end.known.notify_all();
             }
         })?);
-        let forks = forks();
-        Ok(Self { inbox, shared, end, id, name, address, forks, threads: Mutex::new(threads), cuts })
+        Ok(Self { inbox, shared, end, id, name, address, forks: forks(), threads: Mutex::new(threads) })
     }
 
     /// Returns the member's id.
@@ -253,18 +192,12 @@ impl Member {
 
     /// Returns why the member has failed, if it has.
     pub fn failure(&self) -> Option<MemberFailure> {
-        if self.is_of_the_parent() {
-            return None;
-        }
-        match &*self.end.lock() {
-            MemberEnding::Failed(failure) => Some(failure.clone()),
-            MemberEnding::NotYet | MemberEnding::Told => None,
-        }
+        if self.is_of_the_parent() { None } else { self.end.lock().clone()?.err() }
     }
 
     /// Returns whether the member has ended.
     pub fn has_ended(&self) -> bool {
-        self.is_of_the_parent() || *self.end.lock() != MemberEnding::NotYet
+        self.is_of_the_parent() || self.end.lock().is_some()
     }
 
     /// Waits until the member has ended, at most for `timeout`. Returns whether it has ended.
@@ -272,9 +205,8 @@ impl Member {
         if self.is_of_the_parent() {
             return true;
         }
-        let waited =
-            self.end.known.wait_timeout_while(self.end.lock(), timeout, |how| *how == MemberEnding::NotYet);
-        *waited.unwrap_or_else(PoisonError::into_inner).0 != MemberEnding::NotYet
+        let waited = self.end.known.wait_timeout_while(self.end.lock(), timeout, |how| how.is_none());
+        waited.unwrap_or_else(PoisonError::into_inner).0.is_some()
     }
 
     /// Closes the member in order: transfers its leadership to another member, makes its journal durable and
@@ -291,17 +223,17 @@ impl Member {
 
     /// For tests: drops all messages to and from the peer `peer` silently. The peer itself is not affected.
     pub fn partition(&self, peer: &str) {
-        self.cut(NetworkCut::Off(peer.to_owned(), true));
+        self.push(MemberInput::Partition(peer.to_owned()));
     }
 
     /// For tests: undoes [`Member::partition`], for all peers.
     pub fn heal(&self) {
-        self.cut(NetworkCut::Heal);
+        self.push(MemberInput::Heal);
     }
 
-    fn cut(&self, cut: NetworkCut) {
-        if !self.is_of_the_parent() && self.cuts.send(cut).is_ok() {
-            self.inbox.wake();
+    fn push(&self, input: MemberInput) {
+        if !self.is_of_the_parent() {
+            self.inbox.push(input);
         }
     }
 
@@ -309,7 +241,6 @@ impl Member {
         if self.is_of_the_parent() {
             return;
         }
-        self.shared.killed.store(matches!(how, MemberInput::Kill), SeqCst);
         self.shared.stopping.store(true, SeqCst);
         self.inbox.push(how);
         let threads = std::mem::take(&mut *self.threads.lock().unwrap_or_else(PoisonError::into_inner));
@@ -343,13 +274,8 @@ impl std::fmt::Debug for Member {
 }
 
 impl MemberEnd {
-    fn lock(&self) -> MutexGuard<'_, MemberEnding> {
+    fn lock(&self) -> MutexGuard<'_, Option<Result<(), MemberFailure>>> {
         self.how.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn tell(&self, failure: Option<MemberFailure>) {
-        *self.lock() = failure.map_or(MemberEnding::Told, MemberEnding::Failed);
-        self.known.notify_all();
     }
 }
 
@@ -377,7 +303,7 @@ impl OpenedFolder {
         };
         let audit = config.audit.as_ref().map(open_audit).transpose()?;
         let journal = |error| MemberFailure::journal(&folder.wal(), &error);
-        let mut files = FolderFiles::new(folder.wal(), Arc::clone(folder.reserve()));
+        let mut files = folder.journal_files();
         let (mut wal, recovery) = Wal::open(&mut files, checked.wal).map_err(journal)?;
         let mut records: Vec<RaftRecord> = recovery.decode().map_err(journal)?;
         if let Some(torn) = &recovery.repaired {
@@ -388,9 +314,10 @@ impl OpenedFolder {
                 "removed an incomplete write from the end of the journal"
             );
         }
-        let mut random = seeded()?;
-        let identity = identity(&records);
-        let id = match (identity, &card) {
+        let seed =
+            random_bytes().map_err(|error| MemberFailure::Internal { complaint: error.to_string() })?;
+        let mut random = Random::new(u64::from_le_bytes(seed));
+        let id = match (identity(&records), &card) {
             (Some((cluster, _)), _) if cluster != cluster_id(&config.cluster) => {
                 let complaint = format!(
                     "the folder {} belongs to another cluster, not to {:?}",
@@ -403,14 +330,7 @@ impl OpenedFolder {
             (None, Some(_)) => {
                 let complaint = "has no journal any more, though the member had one: restore it, or remove this member \
                                  from the cluster and add it again with an empty folder";
-                let complaint = complaint.to_owned();
-                return Err(MemberFailure::Storage {
-                    path: folder.wal(),
-                    offset: None,
-                    complaint,
-                    full: false,
-                }
-                .into());
+                return Err(MemberFailure::damaged(folder.wal(), None, complaint).into());
             }
             (None, None) => {
                 // The id is made durable before any other member learns it. A member that forgot its id would
@@ -419,14 +339,13 @@ impl OpenedFolder {
                 let record = RaftRecord::Identity { cluster: cluster_id(&config.cluster), id };
                 wal.append_encoded(&record).map_err(journal)?;
                 if let Some(sync) = wal.begin_sync() {
-                    let outcome = sync.run(&mut files);
-                    wal.end_sync(outcome).map_err(journal)?;
+                    wal.end_sync(sync.run(&mut files)).map_err(journal)?;
                 }
                 records.push(record);
                 id
             }
         };
-        let before = card.unwrap_or_else(|| MemberIdentity::new(config, id));
+        let before = card.unwrap_or_else(|| MemberIdentity::new(&config.cluster, &config.name, id));
         let card = MemberIdentity { id, life: before.life + 1, ..before };
         if !records.iter().any(
             |record| matches!(record, RaftRecord::Checkpoint(checkpoint) if checkpoint.snapshot.is_some()),
@@ -438,28 +357,19 @@ impl OpenedFolder {
 
     /// Listens at the address in the settings. If their port is 0, uses the port of the first start.
     fn listen(&self, config: &Config) -> Result<StdListener, ConfigError> {
-        let port = |address: &str| address.rsplit_once(':').map(|(_, port)| port.to_owned());
-        let open = port(&config.listen).as_deref() == Some("0") && !self.card.listen.is_empty();
-        let address = match (config.listen.rsplit_once(':'), port(&self.card.listen)) {
-            (Some((host, _)), Some(before)) if open => format!("{host}:{before}"),
+        let address = match (config.listen.rsplit_once(':'), self.card.listen.rsplit_once(':')) {
+            (Some((host, "0")), Some((_, port))) => format!("{host}:{port}"),
             _ => config.listen.clone(),
         };
-        bind(&address)
+        let listener = StdListener::bind(&address).map_err(|error| unusable(&address, &error))?;
+        listener.set_nonblocking(true).map_err(|error| unusable(&address, &error))?;
+        Ok(listener)
     }
 }
 
-/// Binds a listener to an address.
-pub(super) fn bind(address: &str) -> Result<StdListener, ConfigError> {
-    let listener = StdListener::bind(address).and_then(|listener| {
-        listener.set_nonblocking(true)?;
-        Ok(listener)
-    });
-    listener.map_err(|error| unusable(address, &error))
-}
-
 impl MemberIdentity {
-    pub(super) fn new(config: &Config, id: NodeId) -> Self {
-        let (cluster, name) = (config.cluster.clone(), config.name.clone());
+    pub(super) fn new(cluster: &str, name: &str, id: NodeId) -> Self {
+        let (cluster, name) = (cluster.to_owned(), name.to_owned());
         Self { cluster, id, name, listen: String::new(), life: 0, members: Vec::new() }
     }
 
@@ -485,20 +395,17 @@ impl MemberIdentity {
 fn identity(records: &[RaftRecord]) -> Option<(u64, NodeId)> {
     records.iter().find_map(|record| match record {
         RaftRecord::Identity { cluster, id } => Some((*cluster, *id)),
-        RaftRecord::Checkpoint(checkpoint) => {
-            let Checkpoint { cluster, id, .. } = **checkpoint;
-            Some((cluster, id))
-        }
+        RaftRecord::Checkpoint(checkpoint) => Some((checkpoint.cluster, checkpoint.id)),
         _ => None,
     })
 }
 
-/// Returns a random number generator with a seed from the operating system.
-pub(super) fn seeded() -> Result<Random, MemberFailure> {
-    let mut seed = [0; 8];
-    ring::rand::SecureRandom::fill(&ring::rand::SystemRandom::new(), &mut seed)
-        .map_err(|_| MemberFailure::Internal { complaint: "the system gives no random bytes".to_owned() })?;
-    Ok(Random::new(u64::from_le_bytes(seed)))
+fn first_hello(config: &Config, card: &MemberIdentity, address: &SocketAddr) -> Hello {
+    let (id, name, address) = (card.id, config.name.clone(), advertised(config, address));
+    let itself = KnownMember { id, name: name.clone(), address: address.clone(), life: card.life };
+    let members = card.members.iter().filter(|known| known.id != id).cloned().chain([itself]).collect();
+    let (cluster, observes) = (config.cluster.clone(), config.observer);
+    Hello { party: ConnectionParty::Peer, cluster, id, name, address, formed: false, observes, members }
 }
 
 fn first_status(config: &Config, id: NodeId, address: &SocketAddr) -> NodeStatus {
@@ -514,39 +421,8 @@ fn advertised(config: &Config, address: &SocketAddr) -> String {
     config.advertise.as_ref().or(named).cloned().unwrap_or_else(|| address.to_string())
 }
 
-pub(super) fn unusable(address: &str, error: &std::io::Error) -> ConfigError {
+fn unusable(address: &str, error: &std::io::Error) -> ConfigError {
     ConfigError { setting: "listen", complaint: format!("{address}: {error}") }
-}
-
-/// Runs the member's thread.
-fn live(
-    (inbox, shared): (Arc<Inbox>, PublishedStatusHandle),
-    listener: StdListener,
-    cuts: mpsc::Receiver<NetworkCut>,
-    build: impl FnOnce(Arc<Inbox>, PublishedStatusHandle) -> (Driver, Random, Vec<RaftRecord>) + 'static,
-) -> Option<MemberFailure> {
-    run_tasks(listener, |listener| async move {
-        let (driver, random, records) = build(inbox, Arc::clone(&shared));
-        let network = Rc::clone(&driver.network);
-        let listening = tokio::task::spawn_local(Rc::clone(&network).listen(listener));
-        let failure = driver.run(random, records, || take_cuts(&cuts, &network)).await;
-        listening.abort();
-        // Leaves time to send the last queued data.
-        let in_order = failure.is_none() && !shared.killed.load(SeqCst);
-        tokio::time::sleep(if in_order { LINGER } else { Duration::ZERO }).await;
-        failure
-    })
-}
-
-fn take_cuts(cuts: &mpsc::Receiver<NetworkCut>, network: &MemberNetwork) {
-    for cut in cuts.try_iter() {
-        match cut {
-            NetworkCut::Off(peer, cut) => {
-                network.cut(&peer, cut);
-            }
-            NetworkCut::Heal => network.heal(),
-        }
-    }
 }
 
 /// Answers a request that the ended member will not handle.

@@ -5,32 +5,35 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, RawFd};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
+use super::Config;
 use super::clients::{self, ServedConnection};
 use super::inbox::{Inbox, MemberInput};
 use super::log::{LogLevel, MemberLog};
+use super::shared::PublishedStatus;
 use crate::base::id::NodeId;
 use crate::base::protocol::PeerLink;
 use crate::base::random::Random;
 use crate::base::time::Instant;
 use crate::base::wire::frame::{self, Frame};
-use crate::base::wire::{Decode, Encode, VERSION_MIN};
+use crate::base::wire::{Encode, Malformed, VERSION_MIN};
 use crate::cluster::net::{
     Agreement, ConnectionParty, Counters, DIRECTORY, FrameReader, HANDSHAKE_TIMEOUT, HANDSHAKES_MAX,
     HandshakeError, HandshakeRefusal, Hello, KnownMember, MESSAGE, MarkedDescriptor, NetworkStream,
-    OutgoingBytes, PEER_PAYLOAD_MAX, PING, PING_EVERY, Priority, Receiving, SILENCE_MAX, Secret, StreamEnd,
-    Tls, accept, connect, dial_in, ping, prepare,
+    OutgoingBytes, PEER_PAYLOAD_MAX, PING, PING_EVERY, Priority, Receiving, SILENCE_MAX, Secret, Sending,
+    StreamEnd, Tls, accept, connect, dial_in, ping, prepare, reset_on_close,
 };
 use crate::cluster::raft::Membership;
 use crate::cluster::replica::ReplicaMessage;
@@ -44,7 +47,6 @@ pub(super) struct MemberNetwork {
     /// The names in the certificates of the members that this one has dialled.
     certified: RefCell<BTreeMap<NodeId, String>>,
     own: RefCell<Hello>,
-    life: u64,
     /// The newest protocol version that this member speaks.
     version: u16,
     /// The version that was agreed on with each member in their last handshake, and since when it is that one.
@@ -54,21 +56,19 @@ pub(super) struct MemberNetwork {
     secret: Option<Secret>,
     tls: Option<Tls>,
     inbox: Arc<Inbox>,
-    counters: Arc<Counters>,
-    /// Set when the member is about to end: all new connections are refused.
-    stopping: Arc<AtomicBool>,
-    /// The known members with their names and addresses, by id.
+    shared: Arc<PublishedStatus>,
+    /// The known members with their names and addresses, by id. This member is always among them.
     directory: RefCell<BTreeMap<NodeId, KnownMember>>,
     /// The addresses in the settings, by name. They are tried in turn with those of the directory, because all
     /// members may have moved while none of them ran.
-    given: RefCell<BTreeMap<String, String>>,
+    given: BTreeMap<String, String>,
     /// The members that the log names.
     members: RefCell<Arc<Membership>>,
     /// The peers that this member dials, by name.
     peers: RefCell<BTreeMap<String, Rc<DialledPeer>>>,
     by_id: RefCell<BTreeMap<NodeId, Rc<DialledPeer>>>,
-    /// The latest connection that each peer has dialled.
-    incoming: RefCell<BTreeMap<NodeId, Rc<IncomingPeer>>>,
+    /// For each peer, the signal that ends the latest connection that it has dialled.
+    incoming: RefCell<BTreeMap<NodeId, Rc<Notify>>>,
     handshakes: Cell<usize>,
     clients: RefCell<BTreeMap<u64, Arc<ServedConnection>>>,
     clients_max: usize,
@@ -94,12 +94,27 @@ struct DialledPeer {
     cut: Cell<bool>,
     /// Ends the pause before the next attempt to dial.
     redial: Notify,
-    task: RefCell<Option<AbortHandle>>,
+    task: Cell<Option<AbortHandle>>,
 }
 
-/// A connection that a peer has dialled.
-struct IncomingPeer {
-    replaced: Notify,
+/// A connection whose handshake is complete.
+pub(super) struct AgreedConnection {
+    /// Declared first, so that it is dropped first: the registration must end before the descriptor is closed
+    /// and may be reused for another socket.
+    _socket: KnownSocket,
+    receiving: Receiving,
+    sending: Sending,
+    pub(super) agreement: Agreement,
+    /// The name in the certificate of the other end; `None` without TLS.
+    pub(super) certified: Option<String>,
+}
+
+impl AgreedConnection {
+    fn new(socket: KnownSocket, stream: NetworkStream, agreement: Agreement) -> Self {
+        let certified = stream.certified_name();
+        let (receiving, sending) = stream.split();
+        Self { _socket: socket, receiving, sending, agreement, certified }
+    }
 }
 
 /// The greatest number of bytes that wait to be sent to a peer. Messages beyond it are dropped, and Raft
@@ -110,7 +125,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// The registration of a socket, which ends when this value is dropped.
-pub(super) struct KnownSocket {
+struct KnownSocket {
     sockets: Rc<RefCell<BTreeSet<RawFd>>>,
     descriptor: RawFd,
     _mark: MarkedDescriptor,
@@ -125,11 +140,9 @@ impl Drop for KnownSocket {
 impl MemberNetwork {
     pub(super) fn new(
         own: Hello,
-        (life, version): (u64, u16),
+        config: &Config,
         (secret, tls): (Option<Secret>, Option<Tls>),
-        inbox: Arc<Inbox>,
-        (counters, stopping): (Arc<Counters>, Arc<AtomicBool>),
-        clients_max: usize,
+        (inbox, shared): (Arc<Inbox>, Arc<PublishedStatus>),
         random: Random,
     ) -> Rc<Self> {
         let directory = own.members.iter().map(|known| (known.id, known.clone())).collect();
@@ -138,24 +151,22 @@ impl MemberNetwork {
             has_roles: Cell::new(false),
             certified: RefCell::default(),
             own: RefCell::new(own),
-            life,
-            version,
+            version: config.format_version,
             versions: RefCell::default(),
             version_min: Cell::new(VERSION_MIN),
             secret,
             tls,
             inbox,
-            counters,
-            stopping,
+            shared,
             directory: RefCell::new(directory),
-            given: RefCell::default(),
+            given: config.peers.clone(),
             members: RefCell::default(),
             peers: RefCell::default(),
             by_id: RefCell::default(),
             incoming: RefCell::default(),
             handshakes: Cell::new(0),
             clients: RefCell::default(),
-            clients_max,
+            clients_max: config.clients_max,
             next_client: Cell::new(0),
             sockets: Rc::default(),
             random: RefCell::new(random),
@@ -172,7 +183,7 @@ impl MemberNetwork {
             frame::write_in(peer.version.get(), MESSAGE, 0, out, |payload| message.encode(payload));
         });
         if !sent {
-            Counters::count(&self.counters.dropped);
+            Counters::count(&self.shared.counters.dropped);
         }
     }
 
@@ -232,23 +243,16 @@ impl MemberNetwork {
         self.directory.borrow().values().cloned().collect()
     }
 
-    /// Takes the addresses in the settings.
-    pub(super) fn give(&self, peers: BTreeMap<String, String>) {
-        *self.given.borrow_mut() = peers;
-    }
-
     /// Returns the name and the address of a member, if they are known.
     pub(super) fn find(&self, id: NodeId) -> Option<KnownMember> {
         self.directory.borrow().get(&id).cloned()
     }
 
-    /// For tests: drops all messages to and from a peer silently, or ends that. Returns whether the peer
-    /// exists.
-    pub(super) fn cut(&self, name: &str, cut: bool) -> bool {
-        let peers = self.peers.borrow();
-        let Some(peer) = peers.get(name) else { return false };
-        peer.cut.set(cut);
-        true
+    /// For tests: drops all messages to and from a peer silently.
+    pub(super) fn cut(&self, name: &str) {
+        if let Some(peer) = self.peers.borrow().get(name) {
+            peer.cut.set(true);
+        }
     }
 
     /// For tests: stops dropping messages, for all peers.
@@ -282,20 +286,20 @@ impl MemberNetwork {
             }
         }
         if news {
-            let members: Vec<KnownMember> = self.known();
-            self.own.borrow_mut().members.clone_from(&members);
-            self.tell(&members);
+            let members = self.known();
+            self.tell_peers(|version, out| {
+                frame::write_in(version, DIRECTORY, 0, out, |payload| members.encode(payload));
+            });
+            self.own.borrow_mut().members = members;
             self.dial_members();
         }
         news
     }
 
-    /// Sends the directory of members to every connected peer.
-    fn tell(&self, members: &Vec<KnownMember>) {
+    /// Sends an urgent frame to every connected peer. `write` gets the version that was agreed on with the peer.
+    fn tell_peers(&self, write: impl Fn(u16, &mut Vec<u8>)) {
         for peer in self.peers.borrow().values().filter(|peer| peer.up.get()) {
-            peer.out.push(Priority::Urgent, |out| {
-                frame::write_in(peer.version.get(), DIRECTORY, 0, out, |payload| members.encode(payload));
-            });
+            peer.out.push(Priority::Urgent, |out| write(peer.version.get(), out));
         }
     }
 
@@ -312,8 +316,8 @@ impl MemberNetwork {
             // A member that was removed from the cluster keeps its last known peers, because it receives no
             // more changes of the membership.
             let keep = !is_member || names.contains(name.as_str());
-            if !keep {
-                peer.stop();
+            if !keep && let Some(task) = peer.task.take() {
+                task.abort();
             }
             keep
         });
@@ -351,11 +355,11 @@ impl MemberNetwork {
             version: Cell::new(VERSION_MIN),
             cut: Cell::new(false),
             redial: Notify::new(),
-            task: RefCell::new(None),
+            task: Cell::new(None),
         });
         self.peers.borrow_mut().insert(name.to_owned(), Rc::clone(&peer));
         let task = tokio::task::spawn_local(Rc::clone(self).keep_dialling(Rc::clone(&peer)));
-        *peer.task.borrow_mut() = Some(task.abort_handle());
+        peer.task.set(Some(task.abort_handle()));
     }
 
     async fn keep_dialling(self: Rc<Self>, peer: Rc<DialledPeer>) {
@@ -363,24 +367,19 @@ impl MemberNetwork {
         let mut refused = false;
         let mut is_given = false;
         loop {
-            let given = self.given.borrow().get(&peer.name).filter(|_| is_given).cloned();
+            let given = self.given.get(&peer.name).filter(|_| is_given).cloned();
             let address = given.unwrap_or_else(|| peer.address.borrow().clone());
             is_given = !is_given;
-            match self.introduce(&address, ConnectionParty::Peer).await {
-                Ok((stream, agreement, socket)) if agreement.hello.name == peer.name => {
+            match self.introduce(&address).await {
+                Ok(connection) if connection.agreement.hello.name == peer.name => {
                     (pause, refused) = (PAUSE_MIN, false);
                     peer.trouble.take();
-                    self.certified
-                        .borrow_mut()
-                        .extend(stream.certified_name().map(|name| (agreement.hello.id, name)));
-                    self.send_to_peer(&peer, stream, agreement, socket).await;
+                    self.send_to_peer(&peer, connection).await;
                     if peer.out.is_closed() {
                         return; // this member ends
                     }
                 }
-                Ok((stream, agreement, socket)) => {
-                    drop(socket);
-                    drop(stream);
+                Ok(AgreedConnection { agreement, .. }) => {
                     let why = format!("the member {:?} answers there", agreement.hello.name);
                     self.note_trouble(&peer, LogLevel::Warning, &address, &why);
                 }
@@ -416,56 +415,42 @@ impl MemberNetwork {
         }
     }
 
-    /// Connects to an address and completes the handshake.
-    pub(super) async fn introduce(
-        self: &Rc<Self>,
-        address: &str,
-        party: ConnectionParty,
-    ) -> Result<(NetworkStream, Agreement, KnownSocket), HandshakeError> {
+    /// Connects to a peer's address and completes the handshake.
+    pub(super) async fn introduce(&self, address: &str) -> Result<AgreedConnection, HandshakeError> {
         self.certificate_trouble();
         let connected = timeout(HANDSHAKE_TIMEOUT, connect(address, self.tls.as_ref())).await;
         let mut stream = connected.map_err(|_| HandshakeError::TooSlow)??;
         let socket = self.register(stream.tcp());
-        let own = Hello { party, ..self.own.borrow().clone() };
+        let own = self.own.borrow().clone();
         let agreement = dial_in(&mut stream, &own, self.version, self.secret.as_ref()).await?;
         self.note_version(&agreement);
-        if party == ConnectionParty::Peer && agreement.version < self.version_min.get() {
+        if agreement.version < self.version_min.get() {
             return Err(HandshakeError::Here(self.too_old()));
         }
-        Ok((stream, agreement, socket))
+        Ok(AgreedConnection::new(socket, stream, agreement))
     }
 
     /// Sends to a peer until the connection ends.
-    async fn send_to_peer(
-        self: &Rc<Self>,
-        peer: &Rc<DialledPeer>,
-        stream: NetworkStream,
-        agreement: Agreement,
-        socket: KnownSocket,
-    ) {
+    async fn send_to_peer(&self, peer: &Rc<DialledPeer>, mut connection: AgreedConnection) {
+        let agreement = connection.agreement;
         let (id, version, parts) = (agreement.hello.id, agreement.version, agreement.parts());
+        self.certified.borrow_mut().extend(connection.certified.map(|name| (id, name)));
         peer.id.set(Some(id));
         // The queued messages belong to the last connection, and may be encoded in another version.
         peer.out.clear();
         peer.version.set(version);
         peer.up.set(true);
         self.by_id.borrow_mut().insert(id, Rc::clone(peer));
-        Counters::count(&self.counters.connected);
+        Counters::count(&self.shared.counters.connected);
         self.log.write(LogLevel::Info, format!("connected to {}", peer.name));
         self.inbox.push(MemberInput::Met(agreement));
         self.inbox.push(MemberInput::Link(id, PeerLink::Up));
-        let (receiving, mut sending) = stream.split();
-        // Rebound so that it is dropped before the stream: the registration must end before the descriptor is
-        // closed and may be reused for another socket.
-        let socket = socket;
         tokio::select! {
-            _ = peer.out.run(&mut sending, parts, &self.counters) => {}
-            () = self.await_end(receiving, version) => {}
+            _ = peer.out.run(&mut connection.sending, parts, &self.shared.counters) => {}
+            () = self.await_end(&mut connection.receiving, version) => {}
             () = self.keep_pinging(&peer.out, version) => {}
         }
         peer.up.set(false);
-        drop(socket);
-        drop(sending);
         if !peer.out.is_closed() {
             self.log.write(LogLevel::Info, format!("lost the connection to {}", peer.name));
         }
@@ -485,19 +470,16 @@ impl MemberNetwork {
     /// Tells the peers how long the clients of this member need to connect again, if that has changed.
     pub(super) fn share_grace(&self) {
         let longest = self.clients.borrow().values().map(|client| client.grace()).max().unwrap_or_default();
-        if self.grace.replace(longest) == longest {
-            return;
-        }
-        for peer in self.peers.borrow().values().filter(|peer| peer.up.get()) {
-            peer.out.push(Priority::Urgent, |out| ping(peer.version.get(), Some(longest), out));
+        if self.grace.replace(longest) != longest {
+            self.tell_peers(|version, out| ping(version, Some(longest), out));
         }
     }
 
     /// Waits until a connection ends that this member has dialled. The peer sends nothing on it.
-    async fn await_end(&self, receiving: Receiving, version: u16) {
+    async fn await_end(&self, receiving: &mut Receiving, version: u16) {
         let mut frames = FrameReader::new(receiving, 0, version);
         // There is not a time-out for silence here: TCP notices a lost peer by the data that this member sends.
-        while frames.fill(Duration::from_secs(1 << 30), &self.counters).await.is_ok() {
+        while frames.fill(Duration::from_secs(1 << 30), &self.shared.counters).await.is_ok() {
             if !matches!(frames.take(), Ok(None)) {
                 return;
             }
@@ -509,11 +491,11 @@ impl MemberNetwork {
         loop {
             match listener.accept().await {
                 Ok((stream, _)) if self.handshakes.get() >= HANDSHAKES_MAX => {
-                    Counters::count(&self.counters.too_many);
+                    Counters::count(&self.shared.counters.too_many);
                     drop(stream);
                 }
                 Ok((stream, from)) => {
-                    Counters::count(&self.counters.accepted);
+                    Counters::count(&self.shared.counters.accepted);
                     tokio::task::spawn_local(Rc::clone(&self).serve(stream, from));
                 }
                 // For example, the process has no free descriptors. The open connections are not affected.
@@ -526,14 +508,13 @@ impl MemberNetwork {
     }
 
     async fn serve(self: Rc<Self>, stream: TcpStream, from: SocketAddr) {
-        let socket = self.register(&stream);
-        self.handshakes.set(self.handshakes.get() + 1);
-        let outcome = self.shake_hands(stream, socket).await;
-        self.handshakes.set(self.handshakes.get() - 1);
+        self.handshakes.update(|count| count + 1);
+        let outcome = self.shake_hands(stream).await;
+        self.handshakes.update(|count| count - 1);
         match outcome {
-            Ok((stream, agreement, socket)) => match agreement.hello.party {
-                ConnectionParty::Peer => self.receive_from_peer(stream, agreement, socket).await,
-                ConnectionParty::Client => self.serve_client(stream, &agreement, socket, from).await,
+            Ok(connection) => match connection.agreement.hello.party {
+                ConnectionParty::Peer => self.receive_from_peer(connection).await,
+                ConnectionParty::Client => self.serve_client(connection, from).await,
             },
             Err(refused) => {
                 self.count(&refused);
@@ -557,20 +538,16 @@ impl MemberNetwork {
         }
     }
 
-    async fn shake_hands(
-        &self,
-        stream: TcpStream,
-        socket: KnownSocket,
-    ) -> Result<(NetworkStream, Agreement, KnownSocket), HandshakeError> {
+    async fn shake_hands(&self, stream: TcpStream) -> Result<AgreedConnection, HandshakeError> {
+        let socket = self.register(&stream);
         prepare(&stream)?;
         self.certificate_trouble();
         let mut stream = match &self.tls {
             None => NetworkStream::Plain(stream),
-            Some(tls) => match timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await {
-                Ok(Ok(stream)) => NetworkStream::Tls(Box::new(stream)),
-                Ok(Err(error)) => return Err(error.into()),
-                Err(_) => return Err(HandshakeError::TooSlow),
-            },
+            Some(tls) => {
+                let accepted = timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await;
+                NetworkStream::Tls(Box::new(accepted.map_err(|_| HandshakeError::TooSlow)??))
+            }
         };
         // Rebound so that it is dropped before the stream: the registration must end before the descriptor is
         // closed and may be reused for another socket.
@@ -581,12 +558,12 @@ impl MemberNetwork {
         // The leader may have been added while this member was away, which then knows it only from the other members.
         let is_known = self.directory.borrow().values().any(|known| Some(&known.name) == certified.as_ref());
         let may_be_member = !self.has_roles.get() || is_known || self.is_of_a_member(certified.as_ref());
-        let agreement = accept(&mut stream, &own, self.version, secret, |hello, version| {
+        let judge = |hello: &Hello, version| {
             let is_impostor = hello.party == ConnectionParty::Peer && !may_be_member;
             is_impostor.then_some(HandshakeRefusal::NoMember).or_else(|| self.refusal_for(hello, version))
-        })
-        .await?;
-        Ok((stream, agreement, socket))
+        };
+        let agreement = accept(HANDSHAKE_TIMEOUT, &mut stream, &own, self.version, secret, judge).await?;
+        Ok(AgreedConnection::new(socket, stream, agreement))
     }
 
     /// Returns whether the name in a certificate is one that members have; true without TLS. A member's certificate need not
@@ -602,8 +579,7 @@ impl MemberNetwork {
     }
 
     /// Returns who a client is.
-    fn identify(&self, stream: &NetworkStream, hello: &Hello) -> Caller {
-        let certified = stream.certified_name();
+    fn identify(&self, certified: Option<String>, hello: &Hello) -> Caller {
         let is_of_a_member = self.is_of_a_member(certified.as_ref());
         let certified = certified.unwrap_or_default();
         match hello.user().filter(|_| self.secret.is_some()) {
@@ -627,7 +603,7 @@ impl MemberNetwork {
 
     /// Returns why a connection that has passed authentication is refused, or `None` if it is accepted.
     fn refusal_for(&self, hello: &Hello, version: u16) -> Option<HandshakeRefusal> {
-        if self.stopping.load(SeqCst) {
+        if self.shared.stopping.load(SeqCst) {
             return Some(HandshakeRefusal::Stopping);
         }
         match hello.party {
@@ -647,7 +623,7 @@ impl MemberNetwork {
     }
 
     fn count(&self, refused: &HandshakeError) {
-        let counters = &self.counters;
+        let counters = &self.shared.counters;
         let counter = match refused {
             HandshakeError::TooSlow => &counters.too_slow,
             HandshakeError::Garbage(_) | HandshakeError::Encrypted => &counters.garbage,
@@ -667,61 +643,43 @@ impl MemberNetwork {
     }
 
     /// Receives the messages of a peer until its connection ends.
-    async fn receive_from_peer(
-        self: &Rc<Self>,
-        stream: NetworkStream,
-        agreement: Agreement,
-        socket: KnownSocket,
-    ) {
+    async fn receive_from_peer(&self, mut connection: AgreedConnection) {
+        let agreement = connection.agreement;
         self.note_version(&agreement);
         let (id, version) = (agreement.hello.id, agreement.version);
-        let incoming = Rc::new(IncomingPeer { replaced: Notify::new() });
-        if let Some(before) = self.incoming.borrow_mut().insert(id, Rc::clone(&incoming)) {
-            before.replaced.notify_one();
+        let replaced = Rc::new(Notify::new());
+        if let Some(before) = self.incoming.borrow_mut().insert(id, Rc::clone(&replaced)) {
+            before.notify_one();
         }
         // The peer is running, so this member can dial it without a further pause.
         if let Some(peer) = self.peers.borrow().get(&agreement.hello.name).filter(|peer| !peer.up.get()) {
             peer.redial.notify_one();
         }
         self.inbox.push(MemberInput::Met(agreement));
-        let (receiving, sending) = stream.split();
-        let mut frames = FrameReader::new(receiving, PEER_PAYLOAD_MAX, version);
-        let socket = socket;
+        let frames = FrameReader::new(&mut connection.receiving, PEER_PAYLOAD_MAX, version);
         tokio::select! {
-            () = incoming.replaced.notified() => {}
-            end = self.take_frames(id, &mut frames) => match end {
-                StreamEnd::Bad(_) => Counters::count(&self.counters.bad_frames),
-                StreamEnd::Silent => Counters::count(&self.counters.silent),
-                StreamEnd::Closed | StreamEnd::Network(_) => {}
-            },
+            () = replaced.notified() => {}
+            Err(end) = self.take_frames(id, frames) => end.count(&self.shared.counters),
         }
-        drop(socket);
-        drop((frames, sending));
         let mut latest = self.incoming.borrow_mut();
-        if latest.get(&id).is_some_and(|latest| Rc::ptr_eq(latest, &incoming)) {
+        if latest.get(&id).is_some_and(|latest| Rc::ptr_eq(latest, &replaced)) {
             latest.remove(&id);
             self.inbox.push(MemberInput::Link(id, PeerLink::Down));
         }
     }
 
-    async fn take_frames(&self, from: NodeId, frames: &mut FrameReader<Receiving>) -> StreamEnd {
+    async fn take_frames(
+        &self,
+        from: NodeId,
+        mut frames: FrameReader<&mut Receiving>,
+    ) -> Result<Infallible, StreamEnd> {
         loop {
-            loop {
-                match frames.take() {
-                    Ok(Some(frame)) if self.is_cut(from) => drop(frame),
-                    Ok(Some(frame)) => {
-                        if !self.take_frame(from, frame) {
-                            Counters::count(&self.counters.bad_frames);
-                            return StreamEnd::Closed;
-                        }
-                    }
-                    Ok(None) => break,
-                    Err(bad) => return StreamEnd::Bad(bad),
+            while let Some(frame) = frames.take()? {
+                if !self.is_cut(from) {
+                    self.take_frame(from, frame)?;
                 }
             }
-            if let Err(end) = frames.fill(SILENCE_MAX, &self.counters).await {
-                return end;
-            }
+            frames.fill(SILENCE_MAX, &self.shared.counters).await?;
             if frames.makes_progress(super::clock::now()) {
                 self.acknowledge_progress(from);
             }
@@ -738,43 +696,31 @@ impl MemberNetwork {
         }
     }
 
-    /// Handles a frame from a peer. Returns whether the frame is valid.
-    fn take_frame(&self, from: NodeId, frame: Frame) -> bool {
+    /// Handles a frame from a peer.
+    fn take_frame(&self, from: NodeId, frame: Frame) -> Result<(), Malformed> {
         match frame.kind {
-            MESSAGE => ReplicaMessage::from_bytes(frame.payload, frame.version)
-                .map(|message| self.inbox.push(MemberInput::Message(from, message)))
-                .is_ok(),
-            DIRECTORY => {
-                let told = Vec::<KnownMember>::from_bytes(frame.payload, frame.version);
-                told.map(|told| self.inbox.push(MemberInput::Told(told))).is_ok()
-            }
+            MESSAGE => self.inbox.push(MemberInput::Message(from, frame.decode()?)),
+            DIRECTORY => self.inbox.push(MemberInput::Told(frame.decode()?)),
             PING => {
                 self.inbox.push(MemberInput::Heard(from));
-                if let Ok(grace) = Duration::from_bytes(frame.payload, frame.version) {
+                if let Ok(grace) = frame.decode() {
                     self.inbox.push(MemberInput::PeerGrace(from, grace));
                 }
-                true
             }
-            _ => false,
+            _ => return Err(frame.reader().malformed("a kind of frame that peers send")),
         }
+        Ok(())
     }
 
-    async fn serve_client(
-        self: &Rc<Self>,
-        stream: NetworkStream,
-        agreed: &Agreement,
-        socket: KnownSocket,
-        from: SocketAddr,
-    ) {
-        let caller = self.identify(&stream, &agreed.hello);
+    async fn serve_client(&self, mut connection: AgreedConnection, from: SocketAddr) {
+        let caller = self.identify(connection.certified, &connection.agreement.hello);
         let client = format!("{} at {from}", caller.described());
         self.log.write(LogLevel::Debug, format!("{client} has connected"));
-        let connection = Arc::new(ServedConnection::new(agreed, caller));
-        let number = self.next_client.get();
-        self.next_client.set(number + 1);
-        self.clients.borrow_mut().insert(number, Arc::clone(&connection));
-        clients::serve(connection, stream.split(), &self.inbox, &self.counters).await;
-        drop(socket);
+        let served = Arc::new(ServedConnection::new(&connection.agreement, caller));
+        let number = self.next_client.replace(self.next_client.get() + 1);
+        self.clients.borrow_mut().insert(number, Arc::clone(&served));
+        let halves = (&mut connection.receiving, &mut connection.sending);
+        clients::serve(served, halves, &self.inbox, &self.shared.counters).await;
         self.clients.borrow_mut().remove(&number);
         self.log.write(LogLevel::Debug, format!("{client} has left"));
     }
@@ -793,38 +739,17 @@ impl MemberNetwork {
     /// Makes every connection end with a TCP reset, as the connections of a killed process with unread data
     /// do.
     pub(super) fn reset(&self) {
-        let linger = libc::linger { l_onoff: 1, l_linger: 0 };
-        for descriptor in self.sockets.borrow().iter() {
-            // SAFETY: the descriptor is registered, so it is open, and the option is a `linger`.
-            unsafe {
-                libc::setsockopt(
-                    *descriptor,
-                    libc::SOL_SOCKET,
-                    libc::SO_LINGER,
-                    (&raw const linger).cast(),
-                    size_of::<libc::linger>() as libc::socklen_t,
-                );
-            }
-        }
+        self.sockets.borrow().iter().copied().for_each(reset_on_close);
     }
 
-    /// Returns this member's own entry for the directory.
-    pub(super) fn own(&self) -> KnownMember {
-        let own = self.own.borrow();
-        KnownMember { id: own.id, name: own.name.clone(), address: own.address.clone(), life: self.life }
+    /// Returns the address at which other members reach this one.
+    pub(super) fn address(&self) -> String {
+        self.own.borrow().address.clone()
     }
 
     fn register(&self, stream: &TcpStream) -> KnownSocket {
         let descriptor = stream.as_raw_fd();
         self.sockets.borrow_mut().insert(descriptor);
         KnownSocket { sockets: Rc::clone(&self.sockets), descriptor, _mark: MarkedDescriptor::of(stream) }
-    }
-}
-
-impl DialledPeer {
-    fn stop(&self) {
-        if let Some(task) = self.task.borrow_mut().take() {
-            task.abort();
-        }
     }
 }

@@ -1,14 +1,15 @@
 //! Reserved disk space. When the disk is full, it lets a member finish the writes that it has begun, vote,
 //! and transfer its leadership before it stops.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use super::MemberFailure;
 use super::files::{allocate, is_full};
+use super::folder::open_private;
 use crate::base::random::Random;
 
 /// A file that occupies the reserved space until the space is needed.
@@ -66,7 +67,7 @@ impl Reserve {
 }
 
 fn take(path: &Path, bytes: u64) -> io::Result<()> {
-    let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)?;
+    let file = open_private(path)?;
     if holds(&file, bytes)? {
         return Ok(());
     }

@@ -12,8 +12,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use super::folder::hexadecimal;
-use ring::rand::{SecureRandom, SystemRandom};
+use crate::cluster::net::random_bytes;
 
 const BYTES: usize = 32;
 
@@ -69,14 +68,12 @@ pub fn in_file(path: &Path) -> io::Result<Vec<u8>> {
     if let Some(folder) = path.parent() {
         DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     }
-    let mut bytes = [0; BYTES];
-    SystemRandom::new().fill(&mut bytes).map_err(|_| io::Error::other("the system gives no random bytes"))?;
     // The secret is written to another file, which is then linked to the path. So no process ever reads half
     // of it, and if two processes create it at once, both use the same secret.
     let beside = path.with_extension(format!("{}.new", std::process::id()));
     let _ = fs::remove_file(&beside);
     let mut file: File = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&beside)?;
-    file.write_all(hexadecimal(&bytes).as_bytes())?;
+    file.write_all(hexadecimal(&random_bytes::<BYTES>()?).as_bytes())?;
     file.sync_all()?;
     let linked = fs::hard_link(&beside, path);
     let _ = fs::remove_file(&beside);
@@ -84,6 +81,10 @@ pub fn in_file(path: &Path) -> io::Result<Vec<u8>> {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
         _ => read(path),
     }
+}
+
+fn hexadecimal(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat()
 }
 
 fn read(path: &Path) -> io::Result<Vec<u8>> {

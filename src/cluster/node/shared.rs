@@ -1,7 +1,7 @@
 //! The state of a member that other threads can read: its store, its lease and its status.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
 
 use super::clock;
 use crate::base::id::NodeId;
@@ -54,11 +54,10 @@ pub struct NodeStatus {
 pub(super) struct PublishedStatus {
     pub(super) machine: RwLock<Machine<Store>>,
     pub(super) lease: PublishedLease,
-    pub(super) counters: Arc<Counters>,
+    pub(super) counters: Counters,
     status: Mutex<NodeStatus>,
-    pub(super) stopping: Arc<AtomicBool>,
-    /// Whether the member is to end as if its process were killed.
-    pub(super) killed: AtomicBool,
+    /// Set when the member is about to end: all new connections are refused.
+    pub(super) stopping: AtomicBool,
 }
 
 /// The leader's lease: until it expires, this member's store may be read without asking other members.
@@ -95,10 +94,9 @@ impl PublishedStatus {
         Self {
             machine: RwLock::new(machine),
             lease: PublishedLease::default(),
-            counters: Arc::default(),
+            counters: Counters::default(),
             status: Mutex::new(status),
-            stopping: Arc::default(),
-            killed: AtomicBool::new(false),
+            stopping: AtomicBool::new(false),
         }
     }
 
@@ -155,5 +153,3 @@ impl MemberPart {
         }
     }
 }
-
-pub(super) type PublishedStatusHandle = Arc<PublishedStatus>;

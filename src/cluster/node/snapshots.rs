@@ -7,22 +7,21 @@
 
 use bytes::Bytes;
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, mpsc};
 
 use super::MemberFailure;
 use super::audit_file::AuditFile;
-use super::folder::sync_folder;
+use super::folder::{create_private, sync_folder};
 use super::inbox::{Inbox, MemberInput};
 use super::reserve::Reserve;
 use crate::base::id::NodeId;
 use crate::cluster::net::OwnedSocket;
-use crate::cluster::raft::{self, Snapshot, SnapshotId};
-use crate::cluster::replica::ReplicaRequest;
+use crate::cluster::raft::{RaftRequest, Snapshot, SnapshotId};
 use crate::cluster::store::AuditLines;
 
 /// A job of the thread for snapshots.
@@ -57,7 +56,7 @@ pub(super) fn run(
     let mut snapshots = SnapshotFiles { path, reserve, audit, parts: BTreeMap::new() };
     for job in jobs {
         let piece = matches!(job, SnapshotJob::Append { .. });
-        let result = snapshots.take(job);
+        let result = snapshots.take(job, inbox);
         if piece {
             // Before the result of the last piece is reported, because the replica may then ask for the next snapshot,
             // which the driver begins only if no piece waits.
@@ -65,17 +64,10 @@ pub(super) fn run(
         }
         match result {
             // Wakes the driver, which may wait to add the next part.
-            Ok(SnapshotJobResult::Nothing) if piece => inbox.wake(),
-            Ok(SnapshotJobResult::Nothing) => {}
-            Ok(SnapshotJobResult::Ask(request)) => inbox.push(MemberInput::Snapshots(Ok(request))),
-            Ok(SnapshotJobResult::TooNew { request, id, to }) => {
-                inbox.push(MemberInput::TooNew(id, to));
-                inbox.push(MemberInput::Snapshots(Ok(request)));
-            }
-            Err(failure) => {
-                inbox.push(MemberInput::Snapshots(Err(failure)));
-                return;
-            }
+            Ok(None) if piece => inbox.wake(),
+            Ok(None) => {}
+            Ok(Some(request)) => inbox.push(MemberInput::Snapshots(Ok(request))),
+            Err(failure) => return inbox.push(MemberInput::Snapshots(Err(failure))),
         }
     }
     // The member has ended. After a failure, its next start writes the lines again.
@@ -143,19 +135,6 @@ fn name(id: SnapshotId, ending: &str) -> String {
     format!("{:016x}-{:016x}-{:016x}.{ending}", id.last.index, id.last.term, id.by.0)
 }
 
-/// The result of a job.
-enum SnapshotJobResult {
-    Nothing,
-    /// The result is reported to the replica.
-    Ask(ReplicaRequest),
-    /// The member that needs the snapshot cannot read its version.
-    TooNew {
-        request: ReplicaRequest,
-        id: SnapshotId,
-        to: NodeId,
-    },
-}
-
 struct SnapshotFiles {
     path: PathBuf,
     reserve: Arc<Reserve>,
@@ -165,7 +144,8 @@ struct SnapshotFiles {
 }
 
 impl SnapshotFiles {
-    fn take(&mut self, job: SnapshotJob) -> Result<SnapshotJobResult, MemberFailure> {
+    /// Does a job. Returns the request that reports its result to the replica, if there is one.
+    fn take(&mut self, job: SnapshotJob, inbox: &Inbox) -> Result<Option<RaftRequest>, MemberFailure> {
         match (&job, &mut self.audit) {
             (SnapshotJob::Audit(lines), Some(audit)) => audit.append(lines)?,
             (SnapshotJob::Append { last: true, .. }, Some(audit)) => audit.sync()?,
@@ -179,41 +159,31 @@ impl SnapshotFiles {
             SnapshotJob::Remove(path) => (path.clone(), "could not be removed"),
             SnapshotJob::TrimMemory | SnapshotJob::Audit(_) => (self.path.clone(), "could not be used"),
         };
-        self.perform(job).map_err(|error| MemberFailure::storage(path, complaint, &error))
+        self.perform(job, inbox).map_err(|error| MemberFailure::storage(path, complaint, &error))
     }
 
-    fn perform(&mut self, job: SnapshotJob) -> io::Result<SnapshotJobResult> {
+    fn perform(&mut self, job: SnapshotJob, inbox: &Inbox) -> io::Result<Option<RaftRequest>> {
         match job {
-            SnapshotJob::Audit(_) => Ok(SnapshotJobResult::Nothing),
             SnapshotJob::Write { id, length, offset, data } => {
                 let there = self.write(id, length, offset, &data)?;
-                Ok(SnapshotJobResult::Ask(ReplicaRequest::Raft(raft::RaftRequest::Written {
-                    snapshot: id,
-                    offset: there,
-                })))
+                return Ok(Some(RaftRequest::Written { snapshot: id, offset: there }));
             }
             SnapshotJob::Append { id, data, last } => {
                 let length = self.append(id, &data)?;
-                if !last {
-                    return Ok(SnapshotJobResult::Nothing);
+                if last {
+                    self.finish(id)?;
+                    return Ok(Some(RaftRequest::Snapshotted { last: id.last.index, length }));
                 }
-                self.finish(id)?;
-                Ok(SnapshotJobResult::Ask(ReplicaRequest::Raft(raft::RaftRequest::Snapshotted {
-                    last: id.last.index,
-                    length,
-                })))
             }
             SnapshotJob::Read { id, offset, length, to, version } => {
-                let read = self.read(id, offset, length).ok();
-                let readable = read.as_ref().is_none_or(|(written, _)| *written <= version);
-                let data = read.filter(|_| readable).map(|(_, data)| data);
-                let request =
-                    ReplicaRequest::Raft(raft::RaftRequest::Chunk { snapshot: id, offset, to, data });
-                Ok(if readable {
-                    SnapshotJobResult::Ask(request)
-                } else {
-                    SnapshotJobResult::TooNew { request, id, to }
-                })
+                let data = match self.read(id, offset, length) {
+                    Ok((written, _)) if written > version => {
+                        inbox.push(MemberInput::TooNew(id, to));
+                        None
+                    }
+                    read => read.ok().map(|(_, data)| data),
+                };
+                return Ok(Some(RaftRequest::Chunk { snapshot: id, offset, to, data }));
             }
             SnapshotJob::Discard(id) => {
                 self.parts.remove(&id);
@@ -223,14 +193,12 @@ impl SnapshotFiles {
                         _ => {}
                     }
                 }
-                Ok(SnapshotJobResult::Nothing)
             }
-            SnapshotJob::Remove(path) => fs::remove_file(path).map(|()| SnapshotJobResult::Nothing),
-            SnapshotJob::TrimMemory => {
-                trim_memory();
-                Ok(SnapshotJobResult::Nothing)
-            }
+            SnapshotJob::Remove(path) => fs::remove_file(path)?,
+            SnapshotJob::TrimMemory => trim_memory(),
+            SnapshotJob::Audit(_) => {}
         }
+        Ok(None)
     }
 
     /// Writes a part and returns the number of bytes that are there from the start of the snapshot. A part that
@@ -268,9 +236,7 @@ impl SnapshotFiles {
     fn part(&mut self, id: SnapshotId) -> io::Result<&mut (OwnedSocket<File>, u64)> {
         if !self.parts.contains_key(&id) {
             let path = self.path.join(name(id, PART));
-            let options =
-                || OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&path);
-            let file = self.reserve.cover(options)?;
+            let file = self.reserve.cover(|| create_private(&path))?;
             self.parts.insert(id, (OwnedSocket::new(file), 0));
         }
         self.parts.get_mut(&id).ok_or_else(|| io::ErrorKind::NotFound.into())

@@ -7,7 +7,7 @@ use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 use tokio::net::TcpListener;
 use tokio::runtime;
-use tokio::task::LocalSet;
+use tokio::task::{LocalSet, spawn_local};
 
 use super::MemberFailure;
 use super::files::FolderFiles;
@@ -46,34 +46,23 @@ pub(super) fn run_journal(mut files: FolderFiles, syncs: &mpsc::Receiver<SyncPla
 }
 
 /// Runs a member's tasks on this thread until `life` has finished.
-pub(super) fn run_tasks<F: Future<Output = Option<MemberFailure>> + 'static>(
+pub(super) fn run_tasks<F: Future<Output = Result<(), MemberFailure>> + 'static>(
     listener: StdListener,
     life: impl FnOnce(TcpListener) -> F,
-) -> Option<MemberFailure> {
-    let runtime = match runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime,
-        Err(error) => {
-            return Some(MemberFailure::Internal {
-                complaint: format!("no event loop could be started: {error}"),
-            });
-        }
-    };
+) -> Result<(), MemberFailure> {
+    let internal = |complaint| MemberFailure::Internal { complaint };
+    let runtime = runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|error| internal(format!("no event loop could be started: {error}")))?;
     let tasks = LocalSet::new();
-    let failure = tasks.block_on(&runtime, async {
-        let listener = match TcpListener::from_std(listener) {
-            Ok(listener) => listener,
-            Err(error) => return Some(MemberFailure::Internal { complaint: error.to_string() }),
-        };
+    let outcome = tasks.block_on(&runtime, async {
+        let listener = TcpListener::from_std(listener).map_err(|error| internal(error.to_string()))?;
         let _mark = MarkedDescriptor::of(&listener);
         // As a task, because between two tasks the runtime need not look for events of the network.
-        match tokio::task::spawn_local(life(listener)).await {
-            Ok(failure) => failure,
-            Err(panicked) => resume_unwind(panicked.into_panic()),
-        }
+        spawn_local(life(listener)).await.unwrap_or_else(|panicked| resume_unwind(panicked.into_panic()))
     });
     drop(tasks);
     runtime.shutdown_background();
-    failure
+    outcome
 }
 
 /// Returns the failure for a panic of a member's thread, with the panic's message.

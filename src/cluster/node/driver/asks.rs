@@ -8,17 +8,14 @@ use tokio::time::timeout;
 use super::Driver;
 use crate::base::id::NodeId;
 use crate::base::time::Instant;
-use crate::cluster::net::{Agreement, ConnectionParty};
-use crate::cluster::node::clients::{ServedConnection, is_immediate};
+use crate::cluster::node::clients::ServedConnection;
 use crate::cluster::node::inbox::{MemberInput, RequestSource};
 use crate::cluster::node::log::LogLevel;
-use crate::cluster::node::network::MemberNetwork;
+use crate::cluster::node::network::{AgreedConnection, MemberNetwork};
 use crate::cluster::node::subscriptions::Subscription;
-use crate::cluster::raft::{self, MembershipChange, RaftRole};
+use crate::cluster::raft::{MembershipChange, RaftRequest, RaftRole};
 use crate::cluster::replica::ReplicaRequest;
-use crate::cluster::replica::asks::{
-    MemberAnswer, MemberChange, MemberInfo, MemberRequest, MemberResult, ReplicaError,
-};
+use crate::cluster::replica::asks::{MemberAnswer, MemberChange, MemberInfo, MemberRequest, ReplicaError};
 use crate::cluster::store::LeaseId;
 
 /// The longest time that a client is given to connect again.
@@ -41,14 +38,11 @@ impl Driver {
         if let Some(denial) = self.deny(&asker, &ask) {
             return self.reply(asker, Err(denial));
         }
-        if is_immediate(&ask) {
-            let reply = self.answer_at_once(&asker, &ask);
-            self.reply(asker, Ok(reply));
-            return;
+        if let Some(answer) = self.answer_at_once(&asker, &ask) {
+            return self.reply(asker, Ok(answer));
         }
         if self.work.is_disk_full || self.work.closing.as_ref().is_some_and(|closing| !closing.serves()) {
-            self.reply(asker, Err(ReplicaError::Stopped("the member is closing".into())));
-            return;
+            return self.reply(asker, Err(ReplicaError::Stopped("the member is closing".into())));
         }
         if self.must_hold(&ask) {
             return self.hold(asker, deadline, ask);
@@ -69,13 +63,14 @@ impl Driver {
         }
     }
 
-    fn request(&mut self, now: Instant, asker: RequestSource, request: ReplicaRequest) {
+    pub(super) fn request(&mut self, now: Instant, asker: RequestSource, request: ReplicaRequest) {
         let id = self.work.requests.add(asker);
         self.executor.request(now, id, request);
     }
 
-    fn answer_at_once(&self, asker: &RequestSource, ask: &MemberRequest) -> MemberAnswer {
-        match ask {
+    /// Returns the answer to a request that does not need the replica.
+    fn answer_at_once(&self, asker: &RequestSource, ask: &MemberRequest) -> Option<MemberAnswer> {
+        Some(match ask {
             MemberRequest::Status => MemberAnswer::Status(self.replica().status(&self.config.name)),
             MemberRequest::Members => self.members(),
             MemberRequest::Report(first) => MemberAnswer::Report(self.report(self.caller_of(asker), *first)),
@@ -87,8 +82,9 @@ impl Driver {
                 }
                 MemberAnswer::Done
             }
-            _ => MemberAnswer::Done,
-        }
+            MemberRequest::Unwatch(_) => MemberAnswer::Done,
+            _ => return None,
+        })
     }
 
     /// Returns the members and their leader, as far as this member knows.
@@ -98,14 +94,12 @@ impl Driver {
     }
 
     pub(super) fn member_infos(&self) -> Vec<MemberInfo> {
-        let own = self.network.own();
-        let each = self.work.membership.members().into_iter();
-        each.map(|id| {
-            let known = if id == own.id { Some(own.clone()) } else { self.network.find(id) };
-            let (name, address) = known.map_or_else(Default::default, |known| (known.name, known.address));
+        let info = |id| {
+            let (name, address) =
+                self.network.find(id).map(|known| (known.name, known.address)).unwrap_or_default();
             MemberInfo { id, name, address, vote: self.work.membership.weight(id) }
-        })
-        .collect()
+        };
+        self.work.membership.members().into_iter().map(info).collect()
     }
 
     /// Connects to new members to learn their ids. The result returns as a [`MemberInput::Change`].
@@ -119,8 +113,7 @@ impl Driver {
         let raft = self.replica().raft();
         if raft.role() != RaftRole::Leader {
             let error = ReplicaError::NotLeader { term: raft.term(), leader: raft.leader() };
-            self.reply(asker, Err(error));
-            return;
+            return self.reply(asker, Err(error));
         }
         let caller = self.caller_of(&asker).described();
         for change in &changes {
@@ -136,27 +129,11 @@ impl Driver {
         tokio::task::spawn_local(async move {
             let found = timeout(deadline.since(now), find_all(&network, changes)).await;
             let found = found.unwrap_or_else(|_| Err("the new member does not answer".to_owned()));
-            inbox.push(MemberInput::Change(asker, deadline, found));
+            inbox.push(MemberInput::Change(
+                asker,
+                found.map(|changes| RaftRequest::Change { changes, deadline }),
+            ));
         });
-    }
-
-    pub(super) fn take_change(
-        &mut self,
-        now: Instant,
-        asker: RequestSource,
-        deadline: Instant,
-        changes: Result<Vec<MembershipChange>, String>,
-    ) {
-        match changes {
-            Ok(changes) => {
-                self.request(
-                    now,
-                    asker,
-                    ReplicaRequest::Raft(raft::RaftRequest::Change { changes, deadline }),
-                );
-            }
-            Err(why) => self.reply(asker, Err(ReplicaError::Refused(why.into()))),
-        }
     }
 
     /// Handles the end of a client's connection: abandons its requests, and reports that its leases are
@@ -196,13 +173,6 @@ impl Driver {
             self.network.share_grace();
         }
     }
-
-    /// Gives the same reply to all waiting requests.
-    pub(super) fn reply_all(&mut self, reply: &MemberResult) {
-        for asker in self.work.requests.drain() {
-            self.reply(asker, reply.clone());
-        }
-    }
 }
 
 async fn find_all(
@@ -225,13 +195,9 @@ async fn find_all(
 
 /// Returns the id of the member that listens at `address`, if it has the expected name.
 async fn find(network: &Rc<MemberNetwork>, name: &str, address: &str) -> Result<NodeId, String> {
-    let (stream, Agreement { hello, .. }, socket) = network
-        .introduce(address, ConnectionParty::Peer)
-        .await
-        .map_err(|error| format!("{address}: {error}"))?;
-    let certified = stream.certified_name();
-    drop(socket);
-    drop(stream);
+    let AgreedConnection { agreement, certified, .. } =
+        network.introduce(address).await.map_err(|error| format!("{address}: {error}"))?;
+    let hello = agreement.hello;
     if hello.name != name {
         return Err(format!("{address} is {:?} and not {name:?}", hello.name));
     }

@@ -41,10 +41,6 @@ impl ClosingStage {
         Self::MovingClients { until: now + MOVE_MAX, again: now, left: usize::MAX }
     }
 
-    pub(super) const fn is_over(&self) -> bool {
-        matches!(self, Self::Over)
-    }
-
     /// Whether the member still takes requests.
     pub(super) const fn serves(&self) -> bool {
         matches!(self, Self::HandingOver { .. } | Self::MovingClients { .. })
@@ -117,7 +113,9 @@ impl Driver {
                     self.work.closing = Some(ClosingStage::MovingClients { until, again, left });
                     return;
                 }
-                self.reply_all(&Err(ReplicaError::Unknown));
+                for asker in self.work.requests.drain() {
+                    self.reply(asker, Err(ReplicaError::Unknown));
+                }
                 self.work.closing = Some(ClosingStage::Flushing { until: now + FLUSH_MAX });
                 self.go_on_closing(now);
             }

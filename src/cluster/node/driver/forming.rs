@@ -7,11 +7,11 @@ use tokio::time::timeout;
 use super::{Driver, INTERNAL_REQUEST};
 use crate::base::id::RequestId;
 use crate::base::time::Instant;
-use crate::cluster::net::{Agreement, ConnectionParty, HandshakeRefusal, Hello, KnownMember};
+use crate::cluster::net::{Agreement, HandshakeRefusal, Hello, KnownMember};
 use crate::cluster::node::MemberFailure;
 use crate::cluster::node::inbox::RequestSource;
 use crate::cluster::node::log::LogLevel;
-use crate::cluster::raft::{self, Membership, WEIGHT};
+use crate::cluster::raft::{Membership, RaftRequest, WEIGHT};
 use crate::cluster::replica::ReplicaRequest;
 use crate::cluster::store::{CALLERS_FROM, SEMANTICS};
 
@@ -21,7 +21,6 @@ const GREETING: Duration = Duration::from_millis(500);
 impl Driver {
     /// Connects to the peers in the settings, until the log determines the members.
     pub(super) fn begin_forming(&mut self, now: Instant) {
-        self.network.give(self.config.peers.clone());
         if self.work.membership.is_empty() {
             for (name, address) in self.config.peers.clone() {
                 self.network.dial(&name, &address, None);
@@ -34,7 +33,7 @@ impl Driver {
 
     /// Warns if the other members look for this one at a port where it does not listen.
     fn check_own_address(&self) {
-        let (name, own) = (&self.config.name, self.network.own().address);
+        let (name, own) = (&self.config.name, self.network.address());
         let port = |address: &str| address.rsplit_once(':').map(|(_, port)| port.to_owned());
         if let Some(given) = self.config.peers.get(name).filter(|given| port(given) != port(&own)) {
             let text = format!("is reached at {own}, but `peers` says {given}: the other members look there");
@@ -69,8 +68,8 @@ impl Driver {
         for (name, address) in strangers {
             let (network, name, address) = (Rc::clone(&self.network), name.clone(), address.clone());
             asking.spawn_local(async move {
-                let shown = timeout(GREETING, network.introduce(&address, ConnectionParty::Peer)).await;
-                shown.ok()?.ok().map(|(_, agreement, _)| (name, address, agreement.hello))
+                let shown = timeout(GREETING, network.introduce(&address)).await;
+                shown.ok()?.ok().map(|connection| (name, address, connection.agreement.hello))
             });
         }
         while let Some(shown) = asking.join_next().await {
@@ -160,20 +159,13 @@ impl Driver {
         let learners = all.iter().filter(|(_, observes)| *observes).map(|(id, _)| *id);
         let membership = Membership::new(voters, learners);
         if membership.voters().is_empty() {
-            self.fail(MemberFailure::Refused {
-                complaint: "all members are observers; at least one must be a voter".to_owned(),
-            });
-            return;
+            let complaint = "all members are observers; at least one must be a voter".to_owned();
+            return self.fail(MemberFailure::Refused { complaint });
         }
         self.log(LogLevel::Info, "forms the cluster".to_owned());
-        for request in [
-            ReplicaRequest::Raft(raft::RaftRequest::Bootstrap(membership)),
-            // No other member can lead yet, so there is no reason to wait for an election time-out.
-            ReplicaRequest::Raft(raft::RaftRequest::Campaign),
-        ] {
-            let id = self.work.requests.add(RequestSource::Nobody);
-            self.executor.request(now, id, request);
-        }
+        self.request(now, RequestSource::Nobody, ReplicaRequest::Raft(RaftRequest::Bootstrap(membership)));
+        // No other member can lead yet, so there is no reason to wait for an election time-out.
+        self.request(now, RequestSource::Nobody, ReplicaRequest::Raft(RaftRequest::Campaign));
         self.run_effects(now);
     }
 

@@ -12,7 +12,8 @@ use super::Driver;
 use crate::base::id::NodeId;
 use crate::base::time::Instant;
 use crate::cluster::node::clock;
-use crate::cluster::store::{Caller, write_json_text};
+use crate::cluster::node::folder::quoted;
+use crate::cluster::store::Caller;
 
 /// What a member has observed of its disk and its peers.
 #[derive(Default)]
@@ -62,12 +63,12 @@ impl Driver {
                 ("silent_for", age(seen.heard.get(&id).copied().unwrap_or(seen.started)).to_string()),
                 ("format", optional(version.map(|(version, _)| version))),
                 ("format_for", optional(version.map(|(_, since)| age(since)))),
-                ("trouble", optional(trouble.map(text))),
+                ("trouble", optional(trouble.map(quoted))),
             ])
         };
         let records = self.network.log.since(first).into_iter().map(|record| {
             let (time, level) = (time - age(record.time), format!("{:?}", record.level).to_lowercase());
-            list([record.number.to_string(), time.to_string(), text(level), text(record.text)])
+            list([record.number.to_string(), time.to_string(), quoted(level), quoted(record.text)])
         });
         let administers = self.may_administer(caller);
         let (bytes, quota, semantics) = self.with_machine(|machine| {
@@ -77,13 +78,13 @@ impl Driver {
         let (files, files_max) = open_files();
         object([
             ("id", own.0.to_string()),
-            ("name", text(&config.name)),
+            ("name", quoted(&config.name)),
             ("start", self.card.life.to_string()),
             ("process", std::process::id().to_string()),
             ("time", time.to_string()),
             ("format", config.format_version.to_string()),
             ("semantics", semantics.to_string()),
-            ("folder", text(self.folder.path().as_os_str().as_bytes())),
+            ("folder", quoted(self.folder.path().as_os_str().as_bytes())),
             ("disk_free", optional(free_bytes(self.folder.path()))),
             // The next file of the journal, and the next snapshot.
             ("disk_needed", (config.segment_bytes + bytes).to_string()),
@@ -94,9 +95,9 @@ impl Driver {
             ("quota", quota.to_string()),
             ("read_lease", optional(config.read_lease.map(|lease| lease.as_secs_f64()))),
             ("election_timeout", config.election_timeout.as_secs_f64().to_string()),
-            ("certificate_trouble", optional(self.network.certificate_trouble().map(text))),
+            ("certificate_trouble", optional(self.network.certificate_trouble().map(quoted))),
             ("peers", list(self.work.membership.each().filter(|id| *id != own).map(peer))),
-            ("caller", text(&caller.name)),
+            ("caller", quoted(&caller.name)),
             ("caller_is_trusted", caller.is_trusted.to_string()),
             ("records", optional(administers.then(|| list(records)))),
         ])
@@ -113,12 +114,6 @@ fn list(items: impl IntoIterator<Item = String>) -> String {
 
 fn optional(value: Option<impl Display>) -> String {
     value.map_or_else(|| "null".to_owned(), |value| value.to_string())
-}
-
-fn text(text: impl AsRef<[u8]>) -> String {
-    let mut out = Vec::new();
-    write_json_text(text.as_ref(), &mut out);
-    String::from_utf8_lossy(&out).into_owned()
 }
 
 /// Returns the space that this user may still fill on the disk of a folder.
