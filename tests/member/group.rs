@@ -164,12 +164,13 @@ pub(crate) fn put(member: &Member, key: &str, value: &str) -> Result<store::Stor
 }
 
 pub(crate) fn execute(member: &Member, command: Bytes) -> Result<store::StoreAnswer, ReplicaError> {
-    match ask(member, MemberRequest::Command { stamp: None, command })? {
-        MemberAnswer::Result { result, .. } => {
-            Ok(store::StoreAnswer::from_bytes(result, VERSION).expect("an answer"))
-        }
-        other => panic!("{other:?}"),
-    }
+    ask(member, MemberRequest::Command { stamp: None, command }).map(result)
+}
+
+/// Returns the store's answer to a command.
+pub(crate) fn result(answer: MemberAnswer) -> store::StoreAnswer {
+    let MemberAnswer::Result { result, .. } = answer else { panic!("{answer:?}") };
+    store::StoreAnswer::from_bytes(result, VERSION).expect("an answer")
 }
 
 pub(crate) fn get(
@@ -177,16 +178,20 @@ pub(crate) fn get(
     key: &str,
     consistency: Consistency,
 ) -> Result<Option<String>, ReplicaError> {
+    ask(member, get_request(key, consistency)).map(value)
+}
+
+pub(crate) fn get_request(key: &str, consistency: Consistency) -> MemberRequest {
     let query = StoreQuery::Range(RangeQuery::one(key.to_owned().into())).to_bytes();
-    match ask(member, MemberRequest::Query { query, consistency })? {
-        MemberAnswer::Queried(result) => {
-            match store::StoreAnswer::from_bytes(result, VERSION).expect("an answer").reply {
-                store::CommandAnswer::Done(OperationResult::Range { entries, .. }) => {
-                    let value = entries.first().map(|entry| entry.value.to_vec());
-                    Ok(value.map(|value| String::from_utf8(value).expect("text")))
-                }
-                other => panic!("{other:?}"),
-            }
+    MemberRequest::Query { query, consistency }
+}
+
+/// Returns the value in the answer to a [`get_request`].
+pub(crate) fn value(answer: MemberAnswer) -> Option<String> {
+    let MemberAnswer::Queried(result) = answer else { panic!("{answer:?}") };
+    match store::StoreAnswer::from_bytes(result, VERSION).expect("an answer").reply {
+        store::CommandAnswer::Done(OperationResult::Range { entries, .. }) => {
+            Some(String::from_utf8(entries.first()?.value.to_vec()).expect("text"))
         }
         other => panic!("{other:?}"),
     }

@@ -1,20 +1,19 @@
 //! Members in processes of their own, which are killed or stopped, or whose disk is full.
 
 use crate::client::{Client, Persistent, SECRET};
-use crate::group::{Scratch, eventually, free_peers, put_command};
-use coterie::base::wire::{Decode, Encode, VERSION};
+use crate::group::{Scratch, eventually, free_peers, get_request, put_command, value};
+use crate::upgrade::writes_are_kept;
 use coterie::cluster::node::{Config, Member, SecretSource};
 use coterie::cluster::raft::RaftRole;
 use coterie::cluster::replica::Consistency;
 use coterie::cluster::replica::asks::{MemberAnswer, MemberRequest, MemberStatus};
-use coterie::cluster::store::{self, CommandAnswer, OperationResult, RangeQuery, StoreQuery};
 use std::collections::BTreeMap;
 use std::env;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
-use std::time::{Duration, Instant};
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
 
 const MEMBER: &str = "COTERIE_TEST_MEMBER";
 
@@ -158,45 +157,16 @@ fn status(address: &str) -> Option<MemberStatus> {
 
 /// Returns the number under a key, by a linearizable read.
 pub(crate) fn read(client: &mut Persistent, key: &str) -> Option<u64> {
-    let query = StoreQuery::Range(RangeQuery::one(key.to_owned().into())).to_bytes();
-    let MemberAnswer::Queried(result) =
-        client.ask(&MemberRequest::Query { query, consistency: Consistency::Linearizable })
-    else {
-        panic!("an answer to a query")
-    };
-    match store::StoreAnswer::from_bytes(result, VERSION).expect("an answer").reply {
-        CommandAnswer::Done(OperationResult::Range { entries, .. }) => {
-            let value = &entries.first()?.value;
-            Some(std::str::from_utf8(value).expect("text").parse().expect("a number"))
-        }
-        other => panic!("{other:?}"),
-    }
+    let found = value(client.ask(&get_request(key, Consistency::Linearizable)))?;
+    Some(found.parse().expect("a number"))
 }
 
 #[test]
 fn no_acknowledged_write_is_lost_while_members_are_killed_again_and_again() {
     let mut group = Processes::start(3);
-    let (over, acknowledged) = (AtomicBool::new(false), AtomicU64::new(0));
-    let longest = std::thread::scope(|scope| {
-        let writers: Vec<_> = (0..3)
-            .map(|writer| {
-                let (mut client, over, acknowledged) = (group.client(), &over, &acknowledged);
-                scope.spawn(move || {
-                    let (mut number, mut longest) = (0u64, Duration::ZERO);
-                    while !over.load(SeqCst) {
-                        let begun = Instant::now();
-                        number += 1;
-                        client.command(&put_command(
-                            &format!("{writer}/{}", number % 100),
-                            &number.to_string(),
-                        ));
-                        longest = longest.max(begun.elapsed());
-                        acknowledged.fetch_add(1, SeqCst);
-                    }
-                    (number, longest)
-                })
-            })
-            .collect();
+    let addresses: Vec<String> = group.peers.values().cloned().collect();
+    let client = || Persistent::new(addresses.clone());
+    writes_are_kept(client, |acknowledged| {
         for round in 0..8 {
             // Every other round kills the leader, and the rounds between kill the members in turn.
             let name = if round % 2 == 0 { group.leader("") } else { ["a", "b", "c"][round % 3].to_owned() };
@@ -207,20 +177,7 @@ fn no_acknowledged_write_is_lost_while_members_are_killed_again_and_again() {
             let before = acknowledged.load(SeqCst);
             eventually("writes by all three", || (acknowledged.load(SeqCst) > before + 20).then_some(()));
         }
-        over.store(true, SeqCst);
-        let mut client = group.client();
-        let mut longest = Duration::ZERO;
-        for (writer, thread) in writers.into_iter().enumerate() {
-            let (last, slowest) = thread.join().expect("a writer");
-            longest = longest.max(slowest);
-            for number in last.saturating_sub(99).max(1)..=last {
-                let found = read(&mut client, &format!("{writer}/{}", number % 100));
-                assert_eq!(found, Some(number), "writer {writer} was told that {number} is written");
-            }
-        }
-        longest
     });
-    println!("{} writes, the slowest in {longest:?}", acknowledged.load(SeqCst));
 }
 
 #[test]
@@ -236,19 +193,9 @@ fn a_leader_that_stood_still_reads_nothing_old_when_it_goes_on() {
     others.command(&put_command("x", "2"));
     assert_ne!(group.leader(&leader), leader);
     group.signal(&leader, libc::SIGCONT);
-    let query = StoreQuery::Range(RangeQuery::one("x".into())).to_bytes();
     for consistency in [Consistency::Lease, Consistency::Linearizable] {
-        let found = stopped
-            .ask(MemberRequest::Query { query: query.clone(), consistency })
-            .expect("up")
-            .expect("read");
-        let MemberAnswer::Queried(result) = found else { panic!("{found:?}") };
-        let CommandAnswer::Done(OperationResult::Range { entries, .. }) =
-            store::StoreAnswer::from_bytes(result, VERSION).expect("an answer").reply
-        else {
-            panic!("a range")
-        };
-        assert_eq!(entries[0].value, "2", "{consistency:?}");
+        let found = stopped.ask(get_request("x", consistency)).expect("up").expect("read");
+        assert_eq!(value(found).as_deref(), Some("2"), "{consistency:?}");
     }
 }
 

@@ -1,7 +1,7 @@
 //! Clients send requests over sockets. Strangers are refused and counted, and do no harm.
 
 use crate::client::{Client, SECRET, hello, refused};
-use crate::group::{Group, eventually, get, put, put_command};
+use crate::group::{Group, eventually, get, put, put_command, result};
 use bytes::Bytes;
 use coterie::base::id::NodeId;
 use coterie::base::wire::{Decode, Encode, VERSION, frame};
@@ -14,15 +14,6 @@ use coterie::cluster::store::{
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
-
-fn result(answer: MemberAnswer) -> store::StoreAnswer {
-    match answer {
-        MemberAnswer::Result { result, .. } => {
-            store::StoreAnswer::from_bytes(result, VERSION).expect("an answer")
-        }
-        other => panic!("{other:?}"),
-    }
-}
 
 #[test]
 fn a_client_of_any_member_asks_much_at_once_and_hears_of_everything_once() {

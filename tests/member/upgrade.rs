@@ -12,14 +12,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 pub(crate) fn writes_are_kept(client: impl Fn() -> Persistent + Sync, meddle: impl FnOnce(&AtomicU64)) {
     let (over, acknowledged) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
-        let writers: Vec<_> = (0..2)
+        let writers: Vec<_> = (0..3)
             .map(|writer| {
                 let (mut client, over, acknowledged) = (client(), &over, &acknowledged);
                 scope.spawn(move || {
                     let mut number = 0u64;
                     while !over.load(SeqCst) {
                         number += 1;
-                        let key = format!("{writer}/{}", number % 50);
+                        let key = format!("{writer}/{}", number % 100);
                         client.command(&put_command(&key, &number.to_string()));
                         acknowledged.fetch_add(1, SeqCst);
                     }
@@ -33,12 +33,12 @@ pub(crate) fn writes_are_kept(client: impl Fn() -> Persistent + Sync, meddle: im
         let mut reader = client();
         for (writer, thread) in writers.into_iter().enumerate() {
             let last = thread.join().expect("a writer");
-            for number in last.saturating_sub(49).max(1)..=last {
-                let found = read(&mut reader, &format!("{writer}/{}", number % 50));
+            for number in last.saturating_sub(99).max(1)..=last {
+                let found = read(&mut reader, &format!("{writer}/{}", number % 100));
                 assert_eq!(found, Some(number), "writer {writer} was told that {number} is written");
             }
         }
-        outcome.expect("an upgrade");
+        outcome.expect("the disturbance has ended");
     });
 }
 
