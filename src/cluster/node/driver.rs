@@ -98,8 +98,9 @@ pub(super) struct MemberWork {
     leader: Option<(u64, NodeId)>,
 }
 
-/// The id of all requests that the driver makes itself. Their answers are dropped.
-const INTERNAL_REQUEST: u64 = 1 << 63;
+/// The id of all requests that the driver makes itself. Their answers are dropped. [`RequestTable`] never gives
+/// out this id, whose lower half would be the last of 2^32 slots.
+pub(super) const INTERNAL_REQUEST: u64 = u64::MAX;
 /// The size by which the store must have shrunk before memory is returned to the system, in bytes.
 const SHRUNK_MIN: u64 = 16 << 20;
 /// The size of a piece of a snapshot, in bytes. One piece is made between two batches of inputs.

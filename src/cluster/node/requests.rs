@@ -72,4 +72,12 @@ mod tests {
         assert!(requests.take(one).is_none());
         assert_eq!(requests.of(|_| true), [three, two]);
     }
+
+    #[test]
+    fn no_request_gets_the_id_whose_answers_are_dropped() {
+        use crate::cluster::node::driver::INTERNAL_REQUEST;
+        let slot = RequestSlot { generation: (INTERNAL_REQUEST >> 32) as u32, asker: None };
+        let mut requests = RequestTable { slots: vec![slot], free: vec![0] };
+        assert_ne!(requests.add(RequestSource::Nobody), RequestId(INTERNAL_REQUEST));
+    }
 }
