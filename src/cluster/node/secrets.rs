@@ -70,8 +70,8 @@ pub fn in_file(path: &Path) -> io::Result<Vec<u8>> {
     }
     // The secret is written to another file, which is then linked to the path. So no process ever reads half
     // of it, and if two processes create it at once, both use the same secret.
-    let beside = path.with_extension(format!("{}.new", std::process::id()));
-    let _ = fs::remove_file(&beside);
+    // Its name is random, because several threads of one process may be here at once.
+    let beside = path.with_extension(format!("{}.new", hexadecimal(&random_bytes::<8>()?)));
     let mut file: File = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&beside)?;
     file.write_all(hexadecimal(&random_bytes::<BYTES>()?).as_bytes())?;
     file.sync_all()?;
@@ -110,6 +110,25 @@ mod tests {
         assert_eq!(fs::metadata(&path).expect("there").mode() & 0o777, 0o600);
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).expect("allowed");
         assert_eq!(in_file(&path).expect_err("exposed").kind(), io::ErrorKind::PermissionDenied);
+        fs::remove_dir_all(&folder).expect("removed");
+    }
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "the threads must race")]
+    fn threads_that_create_it_at_once_find_the_same() {
+        let folder = env::temp_dir().join(format!("coterie-secrets-{}", std::process::id()));
+        for round in 0..20 {
+            let (path, together) = (folder.join(format!("{round}.secret")), std::sync::Barrier::new(4));
+            let create = || {
+                together.wait();
+                in_file(&path).expect("a secret")
+            };
+            std::thread::scope(|scope| {
+                let found =
+                    [(); 4].map(|()| scope.spawn(create)).map(|thread| thread.join().expect("no error"));
+                assert!(found.iter().all(|secret| secret.len() == 2 * BYTES && *secret == found[0]));
+            });
+        }
         fs::remove_dir_all(&folder).expect("removed");
     }
 }
