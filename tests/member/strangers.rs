@@ -1,7 +1,7 @@
 //! Clients send requests over sockets. Strangers are refused and counted, and do no harm.
 
 use crate::client::{Client, SECRET, hello, refused};
-use crate::group::{Group, eventually, get, put, put_command, result};
+use crate::group::{Group, eventually, get, get_request, put, put_command, result};
 use bytes::Bytes;
 use coterie::base::id::NodeId;
 use coterie::base::wire::{Decode, Encode, VERSION, frame};
@@ -45,6 +45,22 @@ fn a_client_of_any_member_asks_much_at_once_and_hears_of_everything_once() {
         assert!(
             matches!(client.ask(MemberRequest::Status), Some(Ok(MemberAnswer::Status(status))) if status.applied > 2_000)
         );
+    }
+}
+
+#[test]
+fn a_client_that_was_slow_to_read_its_replies_is_heard_again() {
+    let group = Group::start(1);
+    put(&group.members["a"], "x", &"x".repeat(1 << 20)).expect("written");
+    let mut client = Client::connect(&group.peers["a"]).expect("a connection");
+    // The replies to the first requests exceed the bound at which the member stops reading the later ones.
+    for _ in 0..40 {
+        client.send(get_request("x", Consistency::Stale));
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    let mut replies = 0;
+    while replies < 40 {
+        replies += client.hear().expect("a reply to each request").len();
     }
 }
 

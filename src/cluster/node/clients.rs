@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
+use tokio::time::timeout;
 
 use super::inbox::{Inbox, MemberInput, RequestSource};
 use crate::base::id::RequestId;
@@ -49,6 +50,9 @@ pub(super) struct ServedConnection {
 const ASKS_MAX: usize = 16_384;
 /// The greatest number of bytes of queued replies. Beyond it, the member stops reading from the client.
 const REPLY_BYTES_MAX: usize = 16 << 20;
+/// How often a connection without room looks again. Nothing signals that queued bytes have left, because that would
+/// cost every write something.
+const ROOM_EVERY: Duration = Duration::from_millis(10);
 /// The greatest number of bytes of replies in a frame. A single larger reply has a frame of its own.
 const FRAME_BYTES_MAX: usize = 8 << 20;
 /// The size from which on a reply is sent after the others, in bytes.
@@ -211,7 +215,7 @@ async fn hear(
     let mut frames = FrameReader::new(receiving, CLIENT_PAYLOAD_MAX, connection.version);
     loop {
         while !connection.has_room() {
-            connection.room.notified().await;
+            let _ = timeout(ROOM_EVERY, connection.room.notified()).await;
         }
         if let Some(frame) = frames.take()? {
             take(connection, frame, inbox)?;
