@@ -7,7 +7,7 @@ use coterie::base::id::NodeId;
 use coterie::base::wire::{Decode, Encode, VERSION, frame};
 use coterie::cluster::net::{ConnectionParty, HandshakeError, HandshakeRefusal, Hello, MESSAGE, Secret};
 use coterie::cluster::replica::Consistency;
-use coterie::cluster::replica::asks::{AnswerEnvelope, MemberAnswer, MemberRequest};
+use coterie::cluster::replica::asks::{AnswerEnvelope, MemberAnswer, MemberRequest, ReplicaError};
 use coterie::cluster::store::{
     self, CommandAnswer as Said, KeyRange, Put, PutLease, StoreCommand, WatchQuery,
 };
@@ -62,6 +62,15 @@ fn a_client_that_was_slow_to_read_its_replies_is_heard_again() {
     while replies < 40 {
         replies += client.hear().expect("a reply to each request").len();
     }
+}
+
+#[test]
+fn a_client_whose_watch_is_refused_is_still_heard() {
+    let group = Group::start(1);
+    let mut client = Client::connect(&group.peers["a"]).expect("a connection");
+    let refused = client.ask(MemberRequest::Watch { watch: Bytes::from_static(b"?") });
+    assert_eq!(refused, Some(Err(ReplicaError::Malformed)));
+    assert!(matches!(client.ask(MemberRequest::Status), Some(Ok(_))));
 }
 
 #[test]

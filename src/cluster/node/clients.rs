@@ -17,7 +17,7 @@ use crate::cluster::net::{
     SILENCE_MAX, Sending, StreamEnd, ping,
 };
 use crate::cluster::replica::asks::{
-    ASKS, AnswerEnvelope, MemberAnswer, MemberRequest, MemberResult, REPLIES, RequestEnvelope,
+    ASKS, AnswerEnvelope, MemberAnswer, MemberResult, REPLIES, RequestEnvelope,
 };
 use crate::cluster::store::{Caller, LeaseId};
 
@@ -91,6 +91,12 @@ impl ServedConnection {
     pub(super) fn tell(&self, id: u64, reply: MemberResult) -> bool {
         self.waiting.fetch_add(1, Relaxed);
         self.reply(id, reply)
+    }
+
+    /// Notes that a request has become a watch. A watch may wait for ever, so it does not count towards the limit
+    /// of waiting requests.
+    pub(super) fn begin_watch(&self) {
+        self.waiting.fetch_sub(1, Relaxed);
     }
 
     /// Sets the request that a watch is waiting for, or removes the watch if `request` is `None`. Returns the
@@ -241,10 +247,7 @@ fn take(connection: &Arc<ServedConnection>, frame: Frame, inbox: &Inbox) -> Resu
             let mut input = frame.reader();
             for _ in 0..input.count(RequestEnvelope::SIZE_MIN)? {
                 let RequestEnvelope { id, timeout, ask } = RequestEnvelope::decode(&mut input)?;
-                // A watch may wait for ever, so it does not count towards the limit of waiting requests.
-                if !matches!(ask, MemberRequest::Watch { .. }) {
-                    connection.waiting.fetch_add(1, Relaxed);
-                }
+                connection.waiting.fetch_add(1, Relaxed);
                 inbox.push(MemberInput::Ask(RequestSource::Client(Arc::clone(connection), id), timeout, ask));
             }
             input.finish()

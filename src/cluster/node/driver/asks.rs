@@ -55,6 +55,7 @@ impl Driver {
             Err(MemberRequest::Change(changes)) => self.find_members(now, asker, deadline, changes),
             Err(MemberRequest::Watch { watch }) => match (asker, Subscription::read(watch)) {
                 (RequestSource::Client(connection, number), Some(watch)) => {
+                    connection.begin_watch();
                     self.watch(&connection, number, Box::new(watch));
                 }
                 (asker, _) => self.reply(asker, Err(ReplicaError::Malformed)),
