@@ -224,6 +224,23 @@ def test_a_kept_connection_that_its_backend_closes_costs_no_request() -> None:
             assert proxy.stats().repeated == 0
 
 
+def test_a_response_that_arrives_together_with_interim_ones_is_passed_on() -> None:
+    interim = b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n"
+
+    def serve(listener: socket.socket) -> None:
+        with listener.accept()[0] as connection:
+            connection.recv(65536)
+            connection.sendall(interim + b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
+            connection.recv(65536)  # keeps the connection open
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        threading.Thread(target=serve, args=(listener,), daemon=True).start()
+        with Proxy("127.0.0.1:0", [f"127.0.0.1:{listener.getsockname()[1]}"], timeout=3) as proxy:
+            answer = raw(proxy.address, b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
+    assert answer.startswith(interim + b"HTTP/1.1 200 OK\r\n")
+    assert answer.endswith(b"\r\n\r\nok")
+
+
 def test_a_backend_that_hangs_costs_time_but_no_request(backends: Callable[[str], Backend]) -> None:
     with socket.create_server(("127.0.0.1", 0), backlog=50) as hangs:  # it accepts, and never answers
         addresses = [f"127.0.0.1:{hangs.getsockname()[1]}", backends("one").address]

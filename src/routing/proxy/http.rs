@@ -208,6 +208,13 @@ impl Conversation {
                     Poll::Ready(Ok(()) | Err(FlowError::To)) | Poll::Pending => {}
                 }
                 loop {
+                    // Before the read, because the head may have arrived together with an interim response.
+                    if !reply.is_empty()
+                        && let Some(response) =
+                            head::response(reply, request.is_head).map_err(Silence::Nonsense)?
+                    {
+                        return Poll::Ready(Ok(response));
+                    }
                     match poll_fill(backend, reply, ROOM, context) {
                         Poll::Ready(Ok(0)) => {
                             let error =
@@ -215,11 +222,7 @@ impl Conversation {
                             return Poll::Ready(Err(Silence::Backend(error)));
                         }
                         Poll::Ready(Err(error)) => return Poll::Ready(Err(Silence::Backend(error))),
-                        Poll::Ready(Ok(_)) => match head::response(reply, request.is_head) {
-                            Ok(Some(response)) => return Poll::Ready(Ok(response)),
-                            Ok(None) => {}
-                            Err(reason) => return Poll::Ready(Err(Silence::Nonsense(reason))),
-                        },
+                        Poll::Ready(Ok(_)) => {}
                         Poll::Pending => {
                             return self.alarm.poll(context).map(|error| Err(Silence::Backend(error)));
                         }
