@@ -414,6 +414,37 @@ def test_connections_are_encrypted_on_both_sides(tmp_path: Path, backends: Calla
             time.sleep(0.05)
 
 
+def test_a_slow_encrypted_client_gets_the_last_bytes_of_a_backend_that_stays_connected(
+    tmp_path: Path,
+) -> None:
+    main(["certs", str(tmp_path), "web"])
+    trusting = ssl.create_default_context(cafile=tmp_path / "authority.pem")
+    chain, key = tmp_path / "web.pem", tmp_path / "web-key.pem"
+    # One of these just exceeds the system's buffers, so that its end stays in the buffer of TLS.
+    sizes = range(20_000, 400_000, 20_000)
+
+    def serve(listener: socket.socket) -> None:
+        for size in sizes:
+            with listener.accept()[0] as connection:
+                connection.sendall(bytes(size))
+                connection.recv(1)
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        threading.Thread(target=serve, args=(listener,), daemon=True).start()
+        backend = f"127.0.0.1:{listener.getsockname()[1]}"
+        with Proxy("127.0.0.1:0", [backend], tcp=True, certificate=chain, key=key) as proxy:
+            for size in sizes:
+                plain = socket.socket()
+                plain.settimeout(10)
+                plain.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+                plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 536)  # keeps the proxy's buffer small
+                plain.connect(("127.0.0.1", int(proxy.address.rpartition(":")[2])))
+                with trusting.wrap_socket(plain, server_hostname="localhost") as client:
+                    time.sleep(0.05)
+                    with client.makefile("rb") as reader:
+                        assert len(reader.read(size)) == size
+
+
 def test_an_access_log_has_a_line_for_each_request(
     tmp_path: Path, backends: Callable[[str], Backend]
 ) -> None:

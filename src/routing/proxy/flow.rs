@@ -154,7 +154,8 @@ pub(super) struct Flow {
     waiting: Vec<u8>,
     written: usize,
     body: Body,
-    is_closed: bool,
+    /// Whether the whole body was written and flushed.
+    is_over: bool,
     /// The number of bytes that were written before those that wait now.
     passed: u64,
 }
@@ -162,12 +163,12 @@ pub(super) struct Flow {
 impl Flow {
     /// Returns a flow that first writes `waiting`. `body` is what is still to be read.
     pub(super) fn new(waiting: Vec<u8>, body: Body) -> Self {
-        Self { waiting, written: 0, body, is_closed: false, passed: 0 }
+        Self { waiting, written: 0, body, is_over: false, passed: 0 }
     }
 
     /// Returns whether all has been written.
     pub(super) fn is_over(&self) -> bool {
-        self.written == self.waiting.len() && (self.body.is_over() || self.is_closed)
+        self.is_over
     }
 
     /// Returns how many bytes have been written.
@@ -197,8 +198,12 @@ impl Flow {
                     _ => return Poll::Ready(Err(FlowError::To)),
                 }
             }
-            if self.body.is_over() || self.is_closed {
-                return Pin::new(to).poll_flush(context).map_err(|_| FlowError::To);
+            // TLS keeps what the socket has not taken, and only a further write or a flush sends it. The sender may
+            // have nothing more to say until the receiver has answered these bytes.
+            ready!(Pin::new(&mut *to).poll_flush(context)).map_err(|_| FlowError::To)?;
+            if self.body.is_over() {
+                self.is_over = true;
+                return Poll::Ready(Ok(()));
             }
             self.passed += self.written as u64;
             self.waiting.clear();
@@ -209,7 +214,7 @@ impl Flow {
                 _ => BLOCK,
             };
             match ready!(poll_fill(from, &mut self.waiting, room, context)) {
-                Ok(0) if matches!(self.body, Body::UntilClose) => self.is_closed = true,
+                Ok(0) if matches!(self.body, Body::UntilClose) => self.body = Body::Known(0),
                 Ok(0) | Err(_) => return Poll::Ready(Err(FlowError::From)),
                 Ok(_) => {
                     alarm.restart();
