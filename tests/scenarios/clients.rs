@@ -82,6 +82,7 @@ impl SimulatedClient for RaftClient {
     ) -> Option<PendingRequest<()>> {
         let (is_calm, workload) = (script.is_calm(asks.now()), &script.workload);
         let drawn = NodeId(1 + self.random.below(script.members));
+        // One request in ten goes to any member, so that followers are asked, too.
         let node = self.leader.filter(|_| self.random.below(10) > 0).unwrap_or(drawn);
         let timeout = if is_calm { workload.timeout.max(PATIENCE) } else { workload.timeout };
         let deadline = asks.clock(node) + timeout;
@@ -93,9 +94,11 @@ impl SimulatedClient for RaftClient {
             script.operations += 1;
             let put = PutKey { operation: script.operations, key };
             let ballast = if is_calm { 0 } else { self.random.below(workload.ballast + 1) };
+            // Ballast is one byte too short for a `PutKey`, so the application and the judge skip it.
             let ballast = std::iter::repeat_n(&BALLAST[..], ballast as usize);
             let mut put = put.to_bytes().to_vec();
             put.resize(put.len().max(workload.put_bytes), 0);
+            // The put comes last, because the answer names the position of the last command.
             let commands = CommandBatch::new(ballast.chain([&put[..]]));
             RaftRequest::Propose { commands, deadline }
         };
@@ -117,6 +120,8 @@ impl SimulatedClient for RaftClient {
         script: &mut RaftClientScript,
         asks: &mut LoadRequests<'_, P>,
     ) {
+        // A stubborn client keeps a leader that is cut off busy, whose log then grows with entries that are
+        // never committed.
         let stays = !script.is_calm(asks.now()) && self.is_stubborn && self.random.below(8) > 0;
         self.leader = self.leader.filter(|_| stays);
     }

@@ -81,6 +81,7 @@ impl StandardJudge {
                 self.requests.saw(position.index);
                 self.requests.acknowledged(put, position.index)
             }
+            // Every error but `Unknown` promises that the put is never applied.
             (Some(Operation::Put(put)), Err(error)) if *error != RaftError::Unknown => {
                 self.requests.refused(put)
             }
@@ -116,6 +117,7 @@ impl WorldWatch<Raft, KeyWrites> for StandardJudge {
                 }
             }
             RaftRequest::Read { .. } => {
+                // A read must see what any client had seen when it began, not when it is answered.
                 self.asked.insert(id, Operation::Read(self.requests.seen()));
             }
             _ => {}

@@ -76,6 +76,8 @@ impl Workload {
 impl StandardScenario {
     /// The scenario of `seed`.
     pub fn new(seed: u64) -> Self {
+        // Each draw shifts all later ones, so a new setting is drawn last, or every seed becomes another
+        // world.
         let mut random = Random::new(mix(seed ^ 0x7374_616e_6461_7264));
         let members = 5;
         let mut world = WorldSettings::new(seed, members);
@@ -179,6 +181,8 @@ fn members_of(random: &mut Random) -> RaftSettings {
     let ms = Duration::from_millis;
     let length = pick(random, [30, 100, 250, 250]);
     let lease = (random.below(2) == 0).then(|| LeaderLease { length: ms(length), drift: ms(length / 10) });
+    // Tiny limits make flow control and split appends common, which the defaults would reach only under heavy
+    // load.
     let message_bytes_max = pick(random, [1, 64, 4 << 10, 1 << 20]) as usize;
     let in_flight_messages_max = pick(random, [1, 4, 256, 256]) as usize;
     // A leader that sends one entry at a time must not have a long queue.
@@ -232,6 +236,7 @@ pub fn finish_within<M: Medium<Raft>>(world: &mut Standard<M>, length: Duration)
 pub fn replicated_scenario(seed: u64) -> ReplicatedScenario {
     let bare = StandardScenario::new(seed);
     let mut random = Random::new(mix(seed ^ 0x7265_706c_6963_6173));
+    // Puts are always on, because only commands count as progress.
     let mut operations = vec![ClientOperation::Put];
     for kind in ClientOperation::ALL.into_iter().skip(1) {
         // Most guarantees can only be checked with sessions.

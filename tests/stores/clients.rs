@@ -192,6 +192,7 @@ impl Script {
             wait: false,
             places: false,
         };
+        // Members that are down never answer, so the questions of the last round are forgotten.
         self.greetings.asked.clear();
         // This includes machines that are not members yet: after the switch to later semantics, the members
         // would refuse an older release.
@@ -379,6 +380,7 @@ impl StoreClient {
             self.renewing =
                 Some(asks.request(node, ReplicaRequest::Lease { lease: holding.lease, renew, deadline }));
         }
+        // A third of the time to live, so that the lease survives a renewal that is lost.
         self.wake_for(RENEW, ttl / 3, asks);
     }
 
@@ -397,6 +399,8 @@ impl StoreClient {
         let id =
             asks.request(node, ReplicaRequest::Query { query, consistency: Consistency::Stale, deadline });
         watching.id = Some(id);
+        // A member that crashes never answers, so the client has an alarm of its own, well after the
+        // deadline.
         asks.wake_at(asks.now() + timeout * 4, own_alarm(self.number, WATCH, id));
     }
 
@@ -439,6 +443,8 @@ impl StoreClient {
                     self.session = None;
                     return Some((ReplicaRequest::CloseSession { session, deadline }, Intent::Closing));
                 }
+                // The last command of an earlier session is sent again. If that session is closed, it must
+                // not take effect.
                 None => match self.last.clone() {
                     Some((stamp, command)) => {
                         return Some(request(Some(stamp), command, node, deadline, clients));
@@ -447,6 +453,7 @@ impl StoreClient {
                 },
             },
             Deed::Linger if self.chance(6) => {
+                // Longer than the time to live, so that the lease can expire.
                 self.lingers = now + clients.ttl * 2;
                 self.put(clients, node)
             }
@@ -471,6 +478,7 @@ impl StoreClient {
                 let value = self.chance(5).then(Bytes::new).map_or_else(|| Some(self.value()), |_| None);
                 StoreCommand::CompareAndSwap { key, expected, value, lease: PutLease::None }
             }
+            // A put also replaces each deed whose condition above does not hold.
             _ => self.put(clients, node),
         };
         let stamp = self.session.filter(|_| !self.chance(8)).map(|session| self.stamp(session));
@@ -531,6 +539,8 @@ impl StoreClient {
             (false, _) => return StoreCommand::Acquire { name, lease, value, wait },
             (true, 0) => (QueuePurpose::Writer, value),
             (true, 1) => (QueuePurpose::Reader, value),
+            // Now and then another number of permits, which the store must refuse while the semaphore is in
+            // use.
             (true, _) => (QueuePurpose::Permit, if self.chance(12) { "1" } else { "2" }.into()),
         };
         StoreCommand::AcquireFor { purpose, name, lease, value, wait }
@@ -624,6 +634,7 @@ impl StoreClient {
                 }
             }
             (Intent::Command(Some(stamp), ..), Err(ReplicaError::SessionExpired)) => {
+                // The answer may be about an earlier session, and then the present one stays.
                 self.session.take_if(|session| *session == stamp.session);
             }
             // Mostly the client asks another member for the outcome; sometimes it gives up.

@@ -203,6 +203,8 @@ impl Judge {
                 self.states.pop_first();
             }
         }
+        // A full comparison copies both stores with their history, so it is made only now and then. Each
+        // answer is compared anyway.
         if index.is_multiple_of(64) && self.log.store().contents() != self.plain.contents() {
             return Err(differs(format!("at {index}")));
         }
@@ -227,6 +229,8 @@ impl Judge {
         }
         match decoded {
             Some(Entry::Plain(command) | Entry::Stamped(_, command)) => {
+                // The plain store knows no sessions, so it gets only the commands that the reference store
+                // has not recognized as retries.
                 let fresh = matches!(outcome, EntryAnswer::Result { index: first, .. } | EntryAnswer::Waiting { ticket: first } if first == index);
                 if !fresh {
                     return Ok(());
@@ -339,6 +343,7 @@ impl Judge {
     /// Checks that a lease did not expire while its holder could rely on it.
     fn ended(&self, at: Instant, lease: LeaseId) -> Result<(), Violation> {
         let Some(belief) = self.leases.get(&lease) else { return Ok(()) };
+        // With a grace period, a lease may end as soon as its holder seems gone, whatever it was told.
         if self.hasty || belief.gone || belief.until <= at {
             return Ok(());
         }
@@ -436,6 +441,7 @@ impl Judge {
                 Ok(replica::MemberAnswer::Lease { left, .. }),
             ) => {
                 self.counts.renewals += 1;
+                // From the request and not from the answer: the leader's count began at some time in between.
                 let until = asked + by_any_clock(*left);
                 let belief = self.touch(asked, *lease);
                 belief.until = belief.until.max(until);
@@ -502,6 +508,8 @@ impl Judge {
                 CommandAnswer::Locked { key, token },
             ) => {
                 let let_go = |name: Bytes| self.let_go.get(&(name, *lease)).is_some_and(|at| *at >= asked);
+                // The client has asked for the release since it asked for the lock, so it does not rely on
+                // this answer.
                 if let_go(name.clone()) || let_go(Bytes::new()) {
                     return Ok(());
                 }
@@ -540,6 +548,7 @@ impl Judge {
             other.name == section.name && (first || excludes(other.purpose, section.purpose))
         };
         for other in self.sections.iter().filter(|other| excludes(other)) {
+            // The same grant, answered once more.
             if other.token == section.token {
                 return Ok(());
             }
@@ -548,6 +557,8 @@ impl Judge {
             }
             let belief = self.leases.get(&other.lease);
             let believes = belief.is_some_and(|belief| !belief.gone && belief.until > at) && !self.hasty;
+            // A holder whose lease may have ended takes no room: it cannot rely on the lock, and only its
+            // token protects the data.
             room -= u64::from(believes);
             if room == 0 || other.token > section.token && !shares {
                 let detail = format!("{section:?} and {other:?}");
@@ -639,6 +650,8 @@ impl Judge {
                         return Err(Violation::new("watches miss nothing", detail));
                     };
                     let same = (next.kind, &next.entry) == (event.kind, &event.entry);
+                    // A previous value may be missing, because it was not asked for or is compacted. It must
+                    // not be wrong.
                     let known = next.previous.is_none() || next.previous == event.previous;
                     if !same || !known {
                         let detail = format!("{watch:?} was told {next:?} instead of {event:?}");
@@ -699,6 +712,8 @@ impl<P: Replicates, H: SimulatedHost<P> + AsRef<Machine<Store>>> WorldWatch<P, H
     ) -> Result<(), Violation> {
         match effect {
             protocol::Effect::Notify(ReplicaEvent::Apply { entries, .. }) => {
+                // Not `self.log.effect`, which would apply the entries by itself: `advance` needs the outcome
+                // of each.
                 self.log.raft.effect(seen, effect)?;
                 self.advance(seen.at, entries)
             }

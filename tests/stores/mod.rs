@@ -261,6 +261,7 @@ impl<P: Protocol<Event = ReplicaEvent, Request = ReplicaRequest>> SimulatedHost<
         {
             limits.mutant = MUTANT.get();
         }
+        // So any crash upgrades a member, and a world has members of both releases for a while.
         let known = if disk.is_upgraded { SEMANTICS } else { 1 };
         Self(Machine::open(id, Store::knowing(limits, known), LIMITS, disk.snapshots))
     }

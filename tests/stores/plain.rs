@@ -105,6 +105,8 @@ impl Plain {
 
     /// Executes the command at `index` of the log. Returns `None` if the command waits.
     pub fn operate(&mut self, index: CommandTicket, command: &StoreCommand) -> Option<StoreAnswer> {
+        // A command changes a copy, and `become_state` derives the events from the difference. So no command
+        // has to report its own events, as those of the store do.
         let mut next = self.state().clone();
         let reply = self.reply(index, command, &mut next);
         self.become_state(next);
@@ -208,6 +210,7 @@ impl Plain {
                     }
                     None => StoreOperation::Delete { keys: KeyRange::One(key.clone()), previous: false },
                 };
+                // Even if the comparison fails: a step that is not allowed is refused whatever the key holds.
                 self.admit(&step, next)?;
                 if swaps {
                     self.one(&step, next)?;
@@ -298,6 +301,7 @@ impl Plain {
                 Some(_) => {}
             }
         }
+        // A command that changes no key makes no revision.
         if events.is_empty() {
             return;
         }
@@ -323,6 +327,7 @@ impl Plain {
                     still.push(wait.clone());
                     continue;
                 }
+                // The place is gone. If its lease is still there, the place was released or deleted.
                 None if self.lease(wait.lease).is_some() => CommandAnswer::Released { was_queued: true },
                 None => CommandAnswer::Refused(StoreRefusal::LeaseNotFound),
             };
@@ -370,6 +375,7 @@ impl Plain {
                 return Err(StoreRefusal::TooMany { count, limit });
             }
         }
+        // Both branches, so that a duplicate key is refused whichever way the comparisons go.
         for branch in [success, failure] {
             for (at, step) in branch.iter().enumerate() {
                 let StoreOperation::Put(put) = step else { continue };
@@ -385,6 +391,7 @@ impl Plain {
         }
         let succeeded = compares.iter().all(|compare| self.holds(compare, next));
         let steps = if succeeded { success } else { failure };
+        // All steps are admitted before the first one runs, so a refusal leaves nothing half done.
         for step in steps {
             self.admit(step, next)?;
         }
@@ -439,6 +446,7 @@ impl Plain {
         if !self.alarm && !full {
             return Ok(());
         }
+        // The alarm stays until `Disarm`, even if there is room again.
         self.alarm = true;
         Err(StoreRefusal::Quota { limit })
     }
@@ -527,6 +535,7 @@ impl Plain {
                 entry.value = Bytes::new();
             }
             bytes += (entry.key.len() + entry.value.len()) as u64;
+            // The first entry is returned whatever its size, so that a reader of pages always advances.
             let full = bytes > self.limits.answer_bytes_max && !entries.is_empty();
             if full || (range.limit > 0 && entries.len() as u64 == range.limit) {
                 break;
@@ -682,6 +691,7 @@ impl Plain {
             excluding.map(|(_, entry)| age(entry)).filter(|of| *of < age(place)).collect();
         older.sort();
         let room = if purpose == QueuePurpose::Permit { permits(&place.value).unwrap_or(0) } else { 1 };
+        // A place holds the name if fewer than `room` older places exclude it.
         older.get(room as usize - 1).map(|(token, _)| *token)
     }
 
@@ -801,6 +811,8 @@ impl Plain {
         };
         let there: Vec<&KeyEntry> =
             state.values().filter(|entry| self.selects(&compared.keys, entry)).collect();
+        // A missing key has 0 as its version, revisions and lease, but no value: each comparison of values
+        // fails.
         if there.is_empty() {
             return !matches!(compared.expected, ComparedValue::Value(_))
                 && holds(&deletion(&Bytes::new(), 0));

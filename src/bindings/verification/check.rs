@@ -81,6 +81,7 @@ impl CheckHistory {
         timeout: f64,
         memory: u64,
     ) -> PyResult<PyJudgment> {
+        // A model in Python may split the history by a function of its own, in place of the keys.
         let objects = keys.map(|keys| HistoryTable::objects(py, keys)).transpose()?;
         let rows = Rows { table: &self.table, objects: objects.as_deref(), part: None };
         with_model!(rows, model, settings, |model, operations| {
@@ -98,6 +99,8 @@ impl CheckHistory {
         timeout: f64,
         memory: u64,
     ) -> PyResult<PyConflict> {
+        // The model and the actions are made again, because the verdict keeps only the numbers of the
+        // records. So nobody pays for a conflict without asking for it.
         let rows = Rows { table: &self.table, objects: None, part: Some(&part.records) };
         with_model!(rows, model, settings, |model, operations| {
             self.conflict(py, model, operations, part.place, JudgeBudget::new(timeout, memory))
@@ -132,6 +135,7 @@ struct JudgeBudget {
 impl JudgeBudget {
     #[expect(clippy::disallowed_methods, reason = "this is where a time-out is kept: cores read no clock")]
     fn new(timeout: f64, memory: u64) -> Self {
+        // A timeout that no `Duration` or `Instant` can hold, such as infinity, means no limit.
         let span = Duration::try_from_secs_f64(timeout).ok();
         let deadline = span.and_then(|span| Instant::now().checked_add(span));
         Self { deadline, limits: JudgeLimits { memory: usize::try_from(memory).unwrap_or(usize::MAX) } }
@@ -167,6 +171,8 @@ impl CheckHistory {
                 return Err(raised);
             }
             match progress {
+                // The deadline counts only while there is no verdict, so a short history is judged even with
+                // a timeout of 0.
                 JudgeProgress::Working if budget.is_over() => {
                     return Ok(("unknown", Some("the timeout has passed".to_owned()), None));
                 }
@@ -179,6 +185,7 @@ impl CheckHistory {
                     return Ok(("unknown", Some(told(reason)), None));
                 }
                 JudgeProgress::Done(Verdict::Violation { place }) => {
+                    // The judge has sorted the operations, but the position of a call still names its record.
                     let records = judge.part().iter().map(|it| self.table.record_at(it.call)).collect();
                     return Ok(("violation", None, Some(CheckPart { records, place })));
                 }
@@ -203,6 +210,8 @@ impl CheckHistory {
             if let Some(raised) = conflict.model().raised(py) {
                 return Err(raised);
             }
+            // A timeout is no error here: what is left at any stage is a conflict, though perhaps not the
+            // smallest.
             if done || budget.is_over() {
                 break;
             }

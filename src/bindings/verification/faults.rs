@@ -11,6 +11,7 @@ use crate::verification::sim::{Fault, FaultKind};
 
 impl PythonValue for Duration {
     fn show<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
+        // By way of an instant, so that `Fault::FOR_EVER` becomes infinity.
         (Instant::ZERO + *self).show(py)
     }
 

@@ -109,6 +109,7 @@ fn read_alarm(timer: &Bound<'_, PyAny>) -> PyResult<AlarmName> {
         timer.cast::<PyString>().map_err(|_| PyTypeError::new_err("the name of a timer must be a str"))?;
     let text = text.to_cow()?;
     let mut bytes = [0; ShortName::LENGTH_MAX];
+    // A long name is refused and not cut, because two timers could otherwise become one.
     let Some(room) = bytes.get_mut(..text.len()) else {
         let most = ShortName::LENGTH_MAX;
         return Err(PyValueError::new_err(format!(
@@ -153,6 +154,7 @@ impl WorldShared {
 
     /// Keeps the exception of a process, unless there was an earlier one.
     pub(in crate::bindings) fn fail(&self, node: NodeId, verb: &'static str, error: PyErr) {
+        // The first exception is the cause, and later ones may only follow from it.
         let _ = self.failure.set(RaisedError { node, verb, error });
     }
 
@@ -225,6 +227,8 @@ impl PyProcess {
         out: &mut Outbox<WorldMember>,
         arguments: impl for<'py> FnOnce(Python<'py>, &Classes) -> PyResult<Vec<Bound<'py, PyAny>>>,
     ) {
+        // The world stops only after its current event, which may be a batch with more inputs. No Python code
+        // runs for them.
         if self.shared.has_failed() {
             return;
         }
@@ -232,6 +236,7 @@ impl PyProcess {
         Python::attach(|py| {
             let arguments = arguments(py, &self.shared.classes);
             match arguments.and_then(|arguments| self.effects_of(py, verb, now, arguments)) {
+                // The effects count only if the method returns: one that raises has none.
                 Ok(effects) => effects.into_iter().for_each(|effect| out.push(effect)),
                 Err(error) => self.shared.fail(self.id, verb, error),
             }
@@ -254,6 +259,7 @@ impl PyProcess {
             )));
         }
         let WorldShared { classes, first_starts, .. } = &*self.shared;
+        // The first input of a process is always `start`.
         let first_start = *first_starts[self.id.0 as usize - 1].get_or_init(|| now);
         let members = first_starts.len() as u64;
         let outbox =
@@ -261,6 +267,7 @@ impl PyProcess {
         arguments.insert(0, now.show(py)?);
         arguments.push(outbox.clone().into_any());
         let returned = self.object.bind(py).call_method1(verb, PyTuple::new(py, arguments)?)?;
+        // This also catches a method that is `async` or a generator, whose body has not run at all.
         if !returned.is_none() {
             let kind = returned.get_type().name()?;
             return Err(PyTypeError::new_err(format!(
@@ -430,6 +437,7 @@ impl Fingerprint for WorldMember {
     fn of_answer(answer: &Result<Self::Answer, Self::Error>) -> u64 {
         match answer {
             Ok(WorldMessage::Value(value)) => of_value(value),
+            // Inverted, so that an error differs from an answer with the same value.
             Err(WorldMessage::Value(value)) => !of_value(value),
             native => of_debug(native),
         }
@@ -498,6 +506,7 @@ impl SimOutbox {
     }
 
     fn receiver(&self, to: i64) -> PyResult<NodeId> {
+        // The id is signed, so that a negative one gets the message below and no `OverflowError`.
         if let Some(to) = u64::try_from(to).ok().filter(|to| (1..=self.members).contains(to)) {
             return Ok(NodeId(to));
         }
@@ -633,6 +642,7 @@ impl SimOutbox {
         error: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<()> {
         let answer = match (value, error) {
+            // An error is always encoded as a value: not all of Raft's errors can be read from Python.
             (_, Some(error)) => Err(WorldMessage::Value(self.classes.encode(error)?)),
             (Some(value), None) => {
                 Ok(read(&self.classes, class!(py, "coterie.raft.answers", "Answer")?, value)?)
@@ -658,6 +668,7 @@ impl SimOutbox {
     /// The effects so far, as dataclasses of `coterie.protocol`, for a test that drives a process by hand.
     #[getter]
     fn effects<'py>(&self, py: Python<'py>) -> PyResult<Vec<Bound<'py, PyAny>>> {
+        // A copy, because the conversion runs Python code, which must not happen under the lock.
         let effects = guard::attached(py, &self.effects, |effects| effects.clone())?.unwrap_or_default();
         effects.iter().map(|effect| show_effect(py, &self.classes, effect)).collect()
     }

@@ -156,6 +156,7 @@ pub(in crate::bindings) struct RaftNode {
 impl RaftNode {
     /// Returns a new machine with the id and the settings of this one.
     pub(in crate::bindings) fn fresh(&self) -> Raft {
+        // A world never runs the machine of the user's node, which stays as it is.
         Raft::new(self.id, self.settings.clone()).expect("settings that were checked when the node was made")
     }
 
@@ -165,6 +166,8 @@ impl RaftNode {
         py: Python<'py>,
         input: impl FnOnce(&mut Raft, &mut Outbox<Raft>),
     ) -> PyResult<Vec<Bound<'py, PyAny>>> {
+        // The effects take the form of those of a world's member, so that one function converts both. That
+        // happens after the lock is released, because it runs Python code.
         let mut out = Outbox::new();
         guard::attached(py, &self.machine, |machine| native(&mut out, |out| input(machine, out)))?;
         out.as_slice().iter().map(|effect| show_effect(py, &Classes::default(), effect)).collect()
@@ -362,6 +365,7 @@ impl RaftNode {
     /// The log, a tuple of `coterie.raft.Run`.
     #[getter]
     fn log<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
+        // The runs are shared, so the copy under the lock costs one pointer for each.
         guard::attached(py, &self.machine, |machine| machine.runs().cloned().collect::<Vec<_>>())?.show(py)
     }
 

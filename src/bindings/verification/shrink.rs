@@ -26,6 +26,7 @@ pub(in crate::bindings) fn sim_shrink<'py>(
     trial: &Bound<'py, PyAny>,
 ) -> PyResult<Option<ShrinkResult<'py>>> {
     let plan = FaultPlan::new(Vec::<Fault>::read(faults)?);
+    // The shrinker knows no exceptions. One that a trial raises stops the search, and is raised afterwards.
     let mut raised = None;
     let attempt = |plan: &FaultPlan, length: Duration| {
         try_plan(trial, plan, length).unwrap_or_else(|error| {

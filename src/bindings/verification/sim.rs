@@ -109,6 +109,8 @@ impl SimWorld {
     fn _run(&self, py: Python<'_>, end: f64) -> PyResult<()> {
         let end = instant(end)?;
         self.alone(py, |simulation| {
+            // Detached, so that other threads run meanwhile. A process in Python attaches again for each of
+            // its inputs.
             while py.detach(|| simulation.slice(end, &self.shared)) {
                 py.check_signals()?;
             }
@@ -123,6 +125,7 @@ impl SimWorld {
             simulation.check_progress();
             simulation.failure().is_some()
         })?;
+        // `alone` builds the exception. It takes the world out of this object, which a sound world is spared.
         if is_violated || self.shared.has_failed() { self.alone(py, |_| Ok(())) } else { Ok(()) }
     }
 
@@ -268,6 +271,7 @@ impl SimWorld {
     /// The trace, a `coterie.sim.Trace`.
     #[getter]
     fn _trace<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
+        // The rows are copied under the lock and converted after it, because the conversion runs Python code.
         let (told, failure) =
             self.with(py, |simulation| (TraceRows::of(simulation.trace()), simulation.failure()))?;
         told.show(py, failure.as_ref())
@@ -288,6 +292,8 @@ impl SimWorld {
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
         visit.call(&*self.factory)?;
         guard::collecting(&self.world, |world| {
+            // While the world runs, its processes are not visited. The collector then takes them for
+            // reachable from outside, and keeps them.
             let Some(world) = world else { return Ok(()) };
             for node in (1..=self.members).map(NodeId) {
                 if let Some(object) = world.object(node) {
@@ -306,6 +312,7 @@ impl SimWorld {
         let mut simulation = guard::attached(py, &self.world, Option::take)?.ok_or_else(running)?;
         // A panic drops the world, and later calls raise an error that says so.
         let verdict = body(&mut simulation).and_then(|()| self.verdict(py, &simulation));
+        // The world is put back after an error, too, so that it can be inspected, or go on after Ctrl-C.
         guard::attached(py, &self.world, |world| *world = Some(simulation))?;
         verdict
     }
@@ -383,6 +390,7 @@ fn make(py: Python<'_>, factory: &Py<PyAny>, id: NodeId, shared: &Arc<WorldShare
 fn bare(world: WorldSettings, native: NativeSettings, through_bytes: bool) -> BoxedSimulation {
     let factory = move |id| Raft::new(id, native[&id].clone()).expect("the settings of a machine");
     let watch = RaftWatcher::default();
+    // The medium is a parameter of the type, so that a world by values pays nothing for the other one.
     if through_bytes {
         return Box::new(World::<Raft, KeyWrites, _, _, ByteMedium>::with(world, factory, watch, ()));
     }
@@ -395,6 +403,7 @@ fn standard(
     arguments: ClientArguments,
     through_bytes: bool,
 ) -> PyResult<BoxedSimulation> {
+    // The scenario has one set of settings, from which it makes each replica.
     let all_have = |one: &&RaftSettings| (1..=world.members).all(|id| native.get(&NodeId(id)) == Some(one));
     let Some(raft) = native.values().next().filter(all_have).cloned() else {
         return Err(errors::ConfigError::new_err(
@@ -432,6 +441,7 @@ fn mixed(
         Python::attach(|py| {
             make(py, &again, id, &shared).unwrap_or_else(|error| {
                 shared.fail(id, "factory", error);
+                // A world's factory cannot fail, so this stands in until the run ends with the exception.
                 WorldMember::Absent
             })
         })

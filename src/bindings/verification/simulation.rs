@@ -77,6 +77,8 @@ impl PythonMembers for Replica {
     }
 
     fn answered(answer: &Result<replica::MemberAnswer, replica::ReplicaError>) -> RequestResult {
+        // Python has classes for Raft's answers only. They suffice, because `asked` lets only Raft's own
+        // requests pass.
         let answer = match answer.clone() {
             Ok(replica::MemberAnswer::Changed(index)) => Ok(raft::RaftAnswer::Changed(index)),
             Ok(replica::MemberAnswer::Transferred { leader, term }) => {
@@ -187,6 +189,7 @@ where
 {
     fn slice(&mut self, end: Instant, shared: &WorldShared) -> bool {
         let length = end - Instant::ZERO;
+        // The world does not know of exceptions in Python, so each step looks for one.
         let more = (0..P::SLICE).all(|_| !shared.has_failed() && self.step_within(length));
         if !more && !shared.has_failed() {
             // Nothing is left to do before `end`, but the clock still has to get there. `failure` returns the

@@ -97,6 +97,8 @@ impl ConsensusJudge {
     /// entries.
     pub fn elected(&mut self, leader: NodeId, term: u64) -> Result<(), Violation> {
         let member = self.members.entry(leader).or_default();
+        // The life counts, too: a member that wins the same term again after a crash may have forgotten
+        // entries that it had sent in that term.
         if let Some(&(other, life)) = self.elected.get(&term).filter(|&&other| other != (leader, member.life))
         {
             let lives =
@@ -120,6 +122,7 @@ impl ConsensusJudge {
     /// Records that `member` crashed. Its log and its state are unknown until it has recovered.
     pub fn crashed(&mut self, member: NodeId) {
         let member = self.members.entry(member).or_default();
+        // Noted before the log is cleared. The chain stands for all entries up to there.
         member.owed = member.at(member.acknowledged).map(|(_, chain)| (member.acknowledged, chain));
         member.leads = None;
         member.life += 1;
@@ -130,6 +133,8 @@ impl ConsensusJudge {
     /// Records that `member` has told others that its log is durable up to `index`.
     pub fn acknowledged(&mut self, member: NodeId, index: u64) {
         let member = self.members.entry(member).or_default();
+        // The maximum, because a member may also acknowledge less than before, as in the answer to a repeated
+        // message.
         member.acknowledged = member.acknowledged.max(index.min(member.last()));
     }
 
@@ -155,6 +160,7 @@ impl ConsensusJudge {
     pub fn changes(&self, leader: NodeId, before: u64, commit: u64) -> Result<(), Violation> {
         let Some(state) = self.members.get(&leader) else { return Ok(()) };
         let Some(leads) = state.leads else { return Ok(()) };
+        // An entry that a snapshot covers has no known term here, and gets the benefit of the doubt.
         let settled = state.at(commit).is_none_or(|(term, _)| term == leads);
         if before <= commit && settled {
             return Ok(());
@@ -178,9 +184,11 @@ impl ConsensusJudge {
         let (life, acknowledged, owed) = (state.life, state.acknowledged, state.owed.take());
         let base_of = MemberLog { base, base_term, base_chain: chain, applied: base, ..MemberLog::default() };
         *state = MemberLog { life, acknowledged, ..base_of };
+        // As an append, so that the recovered entries are checked for log matching, too.
         self.appended(member, base + 1, entries)?;
         let state = self.members.entry(member).or_default();
         match owed {
+            // Below the base, a snapshot of committed entries has replaced what was acknowledged.
             Some((index, chain)) if index >= base && state.at(index).is_none_or(|(_, now)| now != chain) => {
                 let detail = format!(
                     "{member:?} had acknowledged its log up to index {index}, but restarts with another log, up to {}",
@@ -217,6 +225,8 @@ impl ConsensusJudge {
             recognise(&mut self.known, member, index, entry, chain)?;
             state.log.push((entry.term, chain));
         }
+        // A later leader may replace entries that were acknowledged but not committed. The member no longer
+        // owes those.
         state.acknowledged = state.acknowledged.min(state.agrees_through(first, &replaced));
         self.replaced(member, first, &replaced)
     }
@@ -231,6 +241,7 @@ impl ConsensusJudge {
     /// Records that `member` starts with the state of a snapshot that covers all entries through `last`, an entry of
     /// `term`. The member's log may begin earlier.
     pub fn restored(&mut self, member: NodeId, last: u64, term: u64) -> Result<(), Violation> {
+        // Only for its check: the log stays as it was recovered.
         self.snapshot_chain(member, last, term)?;
         let state = self.members.entry(member).or_default();
         state.applied = state.applied.max(last);
@@ -287,6 +298,8 @@ impl ConsensusJudge {
             index += 1;
         }
         self.members.entry(member).or_default().applied = index - 1;
+        // A leader was checked when it was elected, but an entry that is committed by an earlier leader may
+        // be applied only later.
         if fresh { self.newest_leader_is_complete() } else { Ok(()) }
     }
 
@@ -312,6 +325,7 @@ impl ConsensusJudge {
             return Ok(());
         };
         let index = self.committed.len() as u64;
+        // Equal chains at the last committed index mean that all committed entries are there.
         if index < state.base || state.at(index).is_some_and(|(_, chain)| chain == last.chain) {
             return Ok(());
         }
@@ -327,6 +341,7 @@ impl ConsensusJudge {
     fn replaced(&self, member: NodeId, first: u64, replaced: &[(u64, u64)]) -> Result<(), Violation> {
         let Some(state) = self.members.get(&member) else { return Ok(()) };
         for (index, &(term, chain)) in (first..).zip(replaced) {
+            // The same entry was written again.
             if state.at(index).is_some_and(|(_, now)| now == chain) {
                 continue;
             }

@@ -46,8 +46,11 @@ impl LeaseJudge {
         margin: Duration,
     ) {
         let whole = length + margin;
+        // Both bounds err in favor of the members: a vote is wrong only before the earliest end of the
+        // promise, and a leader only after the latest.
         let fresh = GrantedLease { given, binds_until: at + length, ends: at + whole + whole / DRIFT };
         let granted = self.granted.entry(member).or_insert(fresh);
+        // A later grant never shortens an earlier one.
         granted.given = granted.given.max(given);
         granted.binds_until = granted.binds_until.max(fresh.binds_until);
         granted.ends = granted.ends.max(fresh.ends);
@@ -61,6 +64,7 @@ impl LeaseJudge {
     /// Checks that no lease forbids `member` to vote now.
     pub fn voted(&self, member: NodeId, at: Instant) -> Result<(), Violation> {
         match self.granted.get(&member) {
+            // A lease that its leader has given back binds nobody.
             Some(granted) if at < granted.binds_until && granted.given > self.ended => {
                 let detail = format!(
                     "{member:?} votes, {:?} before the end of the lease that it granted in round {:?}",
@@ -88,6 +92,7 @@ impl LeaseJudge {
         left: Duration,
         promised: Instant,
     ) -> Result<(), Violation> {
+        // The leader's clock may run fast, and then its lease ends sooner in simulated time.
         let until = at + left.saturating_sub(left / DRIFT);
         self.counted.insert(leader, (term, until));
         if until > promised {

@@ -35,10 +35,12 @@ impl ProgressJudge {
 
     /// Records progress.
     pub fn made(&mut self, at: Instant) -> Result<(), Violation> {
+        // Progress that comes too late is a violation, too. Afterwards the long wait could no longer be seen.
         self.check(at)?;
         if self.from.is_some() {
             self.longest = self.longest.max(at - self.last);
         }
+        // `last` lies in the future until the time from which progress is expected.
         self.last = self.last.max(at);
         Ok(())
     }

@@ -47,6 +47,7 @@ impl RequestJudge {
     /// Records that a request for `command` was refused: it has not taken effect and never will.
     pub fn refused(&mut self, command: u64) -> Result<(), Violation> {
         let state = self.commands.entry(command).or_default();
+        // The command may have been applied before the refusal, so this side checks, too.
         state.open = state.open.saturating_sub(1);
         state.check()
     }

@@ -58,9 +58,12 @@ where
         let SentFrame { mut bytes, damaged } = parcel;
         let read = match frame::take_shared(&mut bytes, PAYLOAD_MAX) {
             Ok(Some(frame)) => frame.decode().map_err(|malformed| malformed.to_string()),
+            // A flipped bit in the length. A real receiver would wait for more bytes, but here each frame
+            // arrives whole.
             Ok(None) => Err("the frame claims to be longer than its bytes".to_owned()),
             Err(bad) => Err(bad.to_string()),
         };
+        // The simulator knows whether it damaged the frame, so it can judge the checksum in both directions.
         match (damaged, read) {
             (false, Ok(message)) => Ok(message),
             (true, Err(words)) => Err(Damage::Noticed(words)),

@@ -361,6 +361,8 @@ impl FaultPlan {
 
     /// Adds a fault.
     pub fn push(&mut self, mut fault: Fault) {
+        // The key stays with the fault from here on, so that the removal of an earlier fault does not change
+        // its draws.
         if fault.key == 0 {
             fault.key = self.faults.len() as u64 + 1;
         }
@@ -440,6 +442,8 @@ impl Swarm {
                 self.strike(kind, &mut random, &mut plan);
             }
         }
+        // Last in the plan, because a heal ends the faults before it for good, even those that have not
+        // begun.
         if self.heals {
             self.heal(&mut root, &mut plan);
         }
@@ -456,11 +460,13 @@ impl Swarm {
             if at >= self.horizon {
                 return;
             }
+            // Independent crashes would rarely take a quorum down at once, which is when lost records show.
             if kind == CRASH && random.below(3) == 0 {
                 self.die_together(at, length, random, plan);
                 continue;
             }
             let lasting = share(length, 20, 1_980, random);
+            // Jumps and drifts are left out if the settings allow none.
             let Some(drawn) = self.kind(kind, random) else { continue };
             let key = random.word() | 1;
             let drawn = self.aim(drawn, random);
@@ -491,6 +497,7 @@ impl Swarm {
     }
 
     fn kind(&self, number: u64, random: &mut Random) -> Option<FaultKind> {
+        // The product of two uniform numbers favors low rates, and still reaches one half at times.
         let rate = 0.02 + 0.5 * random.unit() * random.unit();
         let by = Duration::from_nanos(1_000_000 + random.below(300_000_000));
         let node = self.node(random);
@@ -500,6 +507,8 @@ impl Swarm {
             1 => FaultKind::OneWay { from: self.some(random), to: self.some(random) },
             2 => {
                 let mut ids = self.shuffled(random);
+                // The process that is popped belongs to neither side, and is the bridge. It forms a majority
+                // with the left side.
                 let right = ids.split_off(ids.len() / 2 + 1);
                 ids.pop();
                 FaultKind::Bridge { left: ids, right }
@@ -541,10 +550,12 @@ impl Swarm {
                 3 => FaultKind::OneWay { from: vec![node], to: Vec::new() },
                 4 => FaultKind::OneWay { from: Vec::new(), to: vec![node] },
                 5 => FaultKind::Drop { on: Links { from: None, to: Some(node) }, rate: 0.5 },
+                // Some of the others get no new fault, but nothing heals them either.
                 _ => continue,
             };
             plan.push(Fault::new(self.horizon, Fault::FOR_EVER, kind).keyed(random.word()));
         }
+        // A heal covers only the core and the links within it, so the faults above stay.
         plan.push(Fault::new(self.horizon, Fault::FOR_EVER, FaultKind::Heal { core }).keyed(random.word()));
     }
 
@@ -568,6 +579,7 @@ impl Swarm {
 
     fn shuffled(&self, random: &mut Random) -> Vec<NodeId> {
         let mut ids: Vec<NodeId> = (1..=self.members).map(NodeId).collect();
+        // The shuffle of Fisher and Yates.
         for place in (1..ids.len()).rev() {
             ids.swap(place, random.below(place as u64 + 1) as usize);
         }
@@ -581,6 +593,7 @@ impl Swarm {
             (true, 0) => VOTER,
             (true, _) => LEADER,
         };
+        // The target and at most one other process, which is a minority of five.
         let first = |mut nodes: Vec<NodeId>| {
             nodes.truncate(2);
             nodes[0] = whom;

@@ -169,8 +169,11 @@ impl<P: Protocol> LoadRequests<'_, P> {
 
     /// Sends a request to `node` and returns its id.
     pub fn request(&mut self, node: NodeId, request: P::Request) -> RequestId {
+        // The id is the index of the request's flags. Without `DIRECT`, the answer goes to the load
+        // generator.
         self.requests.push(0);
         let id = RequestId(self.requests.len() as u64 - 1);
+        // The world is borrowed while the load generator runs, so it sends the request afterwards.
         self.wishes.push(LoadAction::Request(node.0.wrapping_sub(1) as usize, id, request));
         id
     }

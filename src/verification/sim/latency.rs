@@ -67,6 +67,8 @@ impl Quantiles {
         if from.tail == 0 {
             return from.min;
         }
+        // Inverse transform sampling: the highest 8 bits choose a step of the table, and the next bits
+        // interpolate within it.
         let (step, part) = ((word >> 56) as usize, (word >> 24) & 0xffff_ffff);
         let (low, high) = (self.0[step], self.0[step + 1]);
         let quantile = low + (((high - low) * (part >> 8)) >> 24);

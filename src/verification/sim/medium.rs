@@ -166,6 +166,7 @@ impl<P: Protocol> SimulatedJournal<P> for ValueJournal<P::Record> {
     }
 
     fn crash(&mut self, random: &mut Random) {
+        // A prefix survives, as in a log: never a record without those before it.
         self.keep(random.below(self.queued.len() as u64 + 1) as usize);
         self.reset();
     }

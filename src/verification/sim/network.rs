@@ -130,6 +130,7 @@ impl LinkTable {
         let word = link.random.word();
         let after = self.quantiles.draw(self.latency, word);
         let mut route = Route { after, again: None, damage: None, disturbed: false };
+        // Further decisions are derived from that one word, each with a constant of its own.
         if self.duplicate > 0 && mix(word ^ 1) < self.duplicate {
             route.again = Some(self.quantiles.draw(self.latency, mix(word ^ 2)));
         }
@@ -150,6 +151,8 @@ impl LinkTable {
             }
             route.disturbed = route != usual;
         }
+        // A message waits for the one before it. One that a fault holds back is exempt, or all later messages
+        // would wait for it and none could overtake it.
         if self.fifo && !overtakes {
             route.after = route.after.max(link.last.saturating_sub(now));
             link.last = now + route.after;
@@ -174,6 +177,7 @@ impl LinkTable {
         }
         let (sent, arrived) = &mut self.links[from * self.members + to].busy;
         *sent = now.max(*sent) + takes;
+        // Latencies differ, so without the maximum a message could arrive before the previous one.
         *arrived = (*sent + after).max(*arrived);
         *arrived - now
     }
@@ -196,6 +200,7 @@ impl LinkTable {
     pub(super) fn begin(&mut self, place: usize, start: Instant, kind: &FaultKind, random: Random) {
         let fault = LinkFault::of(kind);
         for (from, to, link) in self.each().filter(|(.., link)| !link.healed.has(place, start)) {
+            // A count and no flag: partitions overlap, and a link opens only when the last of them ends.
             link.cuts += u32::from(cuts(kind, from, to));
             if fault.as_ref().is_some_and(|(on, _)| on.contains(from, to)) {
                 link.faults.push(place as u32);
@@ -210,6 +215,7 @@ impl LinkTable {
     /// Ends the fault at index `place` of the plan.
     pub(super) fn end(&mut self, place: usize, start: Instant, kind: &FaultKind) {
         for (from, to, link) in self.each() {
+            // A heal has reset the count, so what is left of it belongs to later partitions.
             if cuts(kind, from, to) && !link.healed.has(place, start) {
                 link.cuts = link.cuts.saturating_sub(1);
             }
@@ -267,6 +273,8 @@ impl LinkTrouble {
     /// Applies the fault to a message. Returns `None` if the message is lost, otherwise whether later messages may
     /// overtake it.
     fn apply(&mut self, route: &mut Route, quantiles: &Quantiles, latency: Draw) -> Option<bool> {
+        // Each fault draws from its own generator, so that its removal leaves the draws of the link and of
+        // the other faults unchanged.
         let word = self.random.word();
         match self.what {
             LinkFault::Drop(rate) if word < rate => return None,

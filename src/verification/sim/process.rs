@@ -134,6 +134,8 @@ impl<T: Copy + Ord> ProcessAlarms<T> {
         if alarm.event.is_some_and(|(_, comes)| comes <= due) {
             return None;
         }
+        // An event cannot be taken out of the queue. One that was pushed for a later time is ignored by its
+        // old number.
         self.generation = self.generation.wrapping_add(1);
         alarm.event = Some((self.generation, due));
         Some(self.generation)
@@ -142,6 +144,7 @@ impl<T: Copy + Ord> ProcessAlarms<T> {
     #[inline]
     pub(super) fn cancel(&mut self, timer: T) {
         if let Ok(place) = self.alarms.binary_search_by(|alarm| alarm.timer.cmp(&timer)) {
+            // The entry stays until its event comes, so that a timer which is set again can use that event.
             self.alarms[place].at = None;
         }
     }
@@ -156,6 +159,7 @@ impl<T: Copy + Ord> ProcessAlarms<T> {
         if alarm.event.is_none_or(|(number, _)| number != generation) {
             return AlarmResult::Never;
         }
+        // The event is used up, so the next `set` pushes a new one, also that for `Later`.
         alarm.event = None;
         match alarm.at {
             Some(at) if at <= now => {

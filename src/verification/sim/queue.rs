@@ -35,18 +35,23 @@ impl<T> EventQueue<T> {
         });
         self.slots[slot as usize] = Some(item);
         self.pushed += 1;
+        // One comparison of integers orders by time and then by the count. The count is unique, so the slot
+        // never decides.
         let key = u128::from(at) << 64 | u128::from(self.pushed << SLOT_BITS | u64::from(slot));
+        // All keys in `soon` must stay below all in `later`.
         if self.later.peek().is_some_and(|Reverse(first)| *first < key) {
             return self.later.push(Reverse(key));
         }
         let mut place = self.soon.len();
         self.soon.push(key);
+        // The least key is last, so that `pop` moves nothing.
         while place > 0 && self.soon[place - 1] < key {
             self.soon[place] = self.soon[place - 1];
             place -= 1;
         }
         self.soon[place] = key;
         if self.soon.len() > SOON_MAX {
+            // The greatest key leaves, so the others are still below all in `later`.
             self.later.push(Reverse(self.soon.remove(0)));
         }
     }

@@ -37,11 +37,13 @@ where
     M: Medium<P>,
 {
     let (mut one, mut two) = (build(), build());
+    // The first difference is usually an effect, and a trace keeps no effects unless it is told to.
     one.keep_effects();
     two.keep_effects();
     loop {
         let before = one.steps();
         let (more, also) = (one.step_within(length), two.step_within(length));
+        // Compared after each event, while the traces still have the rows that differ.
         if one.digest() != two.digest() || more != also {
             return Err(part(before, one.trace(), two.trace()));
         }

@@ -59,6 +59,7 @@ pub fn shrink(
         trials: 0,
         stopped: false,
         tried: BTreeSet::new(),
+        // Seeded by the plan, so that the same failure always shrinks to the same result.
         random: Random::new(of_debug(&plan.faults)),
     };
     if !shrinker.try_plan(shrinker.plan.clone(), length) {
@@ -94,6 +95,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
     fn run(&mut self) {
         loop {
             let before = (self.plan.clone(), self.length);
+            // One pass may make room for another, so all are repeated until none changes anything.
             self.cut_off();
             self.delete();
             self.bisect();
@@ -110,6 +112,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
                 break;
             }
         }
+        // These two make the plan readable, not smaller, so they run once at the end.
         self.rename();
         self.round();
     }
@@ -118,6 +121,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
     /// result is true.
     fn try_plan(&mut self, plan: FaultPlan, within: Duration) -> bool {
         let digest = of_debug(&(&plan, within));
+        // A run is a function of its plan, and the passes propose the same plans in each round.
         if self.stopped || self.tried.contains(&digest) {
             return false;
         }
@@ -168,6 +172,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
                 let mut plan = self.plan.clone();
                 plan.faults.drain(start..end);
                 self.tries(plan);
+                // From the back, so that a removal does not shift the blocks that are still to be tried.
                 end = start.min(self.plan.faults.len());
             }
             size /= 2;
@@ -193,11 +198,13 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
 
     /// Shortens the gaps between the starts of faults.
     fn close_gaps(&mut self) {
+        // `shuffle` leaves the starts in any order, and the gaps below must not be negative.
         self.plan.faults.sort_by_key(|fault| fault.start);
         let mut place = 0;
         while place < self.plan.faults.len() && !self.stopped {
             let before = place.checked_sub(1).map_or(0, |last| self.plan.faults[last].start.as_nanos());
             let gap = self.plan.faults[place].start.as_nanos() - before;
+            // The greatest step comes first. Gaps below a millisecond are not worth a trial.
             for eighths in [8, 7, 6, 4, 2] {
                 if gap < 1_000_000 || self.moves(place, part(gap, eighths)) {
                     break;
@@ -223,6 +230,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
             if self.stopped || self.plan.faults.len() <= FEW {
                 return;
             }
+            // About a half and three quarters of the faults stay, in turn.
             let kept = if throw % 2 == 0 { 2 } else { 3 };
             let mut plan = self.plan.clone();
             plan.faults.retain(|_| self.random.below(4) < kept);
@@ -274,6 +282,8 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         for place in 0..self.plan.faults.len() {
             loop {
                 let fault = &self.plan.faults[place];
+                // What lies after the failure does not matter, so even a fault without an end is short after
+                // one step.
                 let left = (Instant::ZERO + self.length).since(fault.start);
                 let shorter = fault.length.min(left) / 2;
                 if self.stopped
@@ -299,6 +309,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
     fn round(&mut self) {
         const STEPS: [u64; 4] = [1_000_000_000, 100_000_000, 10_000_000, 1_000_000];
         for place in 0..self.plan.faults.len() {
+            // The roundest number first.
             for step in STEPS {
                 let start = self.plan.faults[place].start.as_nanos();
                 let (below, above) = (start / step * step, start.div_ceil(step) * step);
@@ -326,6 +337,8 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         for (fault, key) in plan.faults.iter_mut().zip(1..) {
             fault.key = key;
         }
+        // A new key changes what a fault draws, so the failure may be lost. Then the keys are tried one by
+        // one.
         if self.tries(plan) {
             return;
         }
@@ -372,6 +385,7 @@ fn plainer(kind: &FaultKind) -> Vec<FaultKind> {
         FaultKind::Drop { on, rate } if *rate < 1.0 || *on != Links::ALL => {
             vec![FaultKind::Drop { on: *on, rate: 1.0 }]
         }
+        // A damaged message is refused, so a loss does the same and is easier to understand.
         FaultKind::Corrupt { on, rate } if *rate < 1.0 => vec![FaultKind::Drop { on: *on, rate: 1.0 }],
         FaultKind::Duplicate { on, rate } if *rate < 1.0 => vec![FaultKind::Duplicate { on: *on, rate: 1.0 }],
         _ => Vec::new(),

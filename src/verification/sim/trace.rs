@@ -89,6 +89,7 @@ impl TraceDigest {
     /// Adds a word to the digest.
     #[inline]
     pub const fn fold(&mut self, word: u64) {
+        // The multiplication carries bits only upwards, and the shift brings the high ones down again.
         let folded = (self.0 ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         self.0 = folded ^ (folded >> 29);
     }
@@ -304,6 +305,7 @@ pub struct Trace {
 impl Trace {
     pub(super) fn new(kept: usize, recording: bool) -> Self {
         Self {
+            // The limit may be millions of rows, which a short world never fills.
             rows: Vec::with_capacity(if recording { 0 } else { kept.min(1024) }),
             oldest: 0,
             kept,
@@ -340,6 +342,7 @@ impl Trace {
         if self.recording || self.rows.len() < self.kept {
             return self.rows.push(row);
         }
+        // There is no such row if the trace keeps none.
         if let Some(old) = self.rows.get(self.oldest) {
             if old.verb.lasts() {
                 self.retain_state(old.clone());
@@ -356,6 +359,7 @@ impl Trace {
             (other.peer, other.fingerprint, &other.text) == (row.peer, row.fingerprint, &row.text)
         };
         match row.verb {
+            // A fault that began and ended before the first row leaves no state.
             TraceVerb::End => {
                 let begun =
                     self.before.iter().position(|other| other.verb == TraceVerb::Begin && same(other));

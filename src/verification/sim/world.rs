@@ -137,6 +137,8 @@ enum RandomStream {
 
 fn stream(seed: u64, stream: RandomStream, key: u64) -> Random {
     let word = mix(seed ^ (stream as u64).wrapping_mul(GOLDEN));
+    // Streams are derived from their keys and not from each other, so no draw depends on how many were made
+    // for another purpose.
     Random::new(mix(word ^ key.wrapping_mul(0xd6e8_feb8_6659_fd93))).split()
 }
 
@@ -213,6 +215,8 @@ where
             sync: settings.disk.sync.into(),
             apply: settings.apply.into(),
             poll_mask,
+            // Each process has its own phase, so that they do not all handle their inputs at the same
+            // instants.
             phases: (0..members).map(|index| stream(seed, RandomStream::Phase, index).word()).collect(),
             batch_max: settings.batch_max.max(1),
             hints: settings.network.hints,
@@ -230,6 +234,7 @@ where
             failure: None,
             begun: false,
         };
+        // A process starts at its first poll, so a fault at time 0 usually begins before that.
         for node in 0..members as usize {
             world.push(0, node, WorldEvent::Start);
         }
@@ -290,6 +295,7 @@ where
         last: impl FnOnce(&W, Instant) -> Result<(), Violation>,
     ) -> Result<(), WorldFailure> {
         let verdict = last(&self.watch, Instant::from_nanos(self.now));
+        // A final check belongs to no process, so the failure names the first.
         self.judge(0, verdict);
         self.check()
     }
@@ -343,6 +349,8 @@ where
     pub fn pause(&mut self, node: NodeId) {
         if let Some(index) = self.index(node) {
             let kind = FaultKind::Pause { node };
+            // Only the trace gets the row, for diagrams. The digest shows the pause by the inputs that it
+            // delays.
             self.record_row(TraceVerb::Begin, None, Some(node), kind.number() as u64, None, &kind);
             self.apply_fault(index, &kind);
         }
@@ -355,6 +363,7 @@ where
             if self.processes[index].pauses > 0 {
                 self.record_row(TraceVerb::End, None, Some(node), kind.number() as u64, None, &kind);
             }
+            // There is no fault whose key could draw the order of the waiting inputs, so the step does.
             self.end_process_fault(index, &kind, self.step);
         }
     }
@@ -363,6 +372,7 @@ where
     pub fn cut(&mut self, kind: FaultKind) {
         let place = self.plan.faults.len();
         self.plan.push(Fault::new(Instant::from_nanos(self.now) - Instant::ZERO, Fault::FOR_EVER, kind));
+        // At once and not through the queue, so that events which are due now already meet the fault.
         self.begin_fault(place);
     }
 
@@ -375,6 +385,7 @@ where
                 FaultKind::Partition { .. } | FaultKind::OneWay { .. } | FaultKind::Bridge { .. }
             );
             if parts && fault.start.as_nanos() <= self.now && fault.end() == Instant::NEVER {
+                // The plan gets the real length, so that a world made from the plan heals at the same time.
                 fault.length = Instant::from_nanos(self.now) - fault.start;
                 if self.active.contains_key(&place) {
                     self.end_fault(place);
@@ -472,6 +483,7 @@ where
     }
 
     fn index(&self, node: NodeId) -> Option<usize> {
+        // Ids count from 1. The id 0 wraps around, and is out of range like any other unknown id.
         let index = usize::try_from(node.0.wrapping_sub(1)).ok()?;
         (index < self.processes.len()).then_some(index)
     }

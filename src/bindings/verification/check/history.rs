@@ -54,6 +54,7 @@ struct InternedValues {
 impl InternedValues {
     fn new(py: Python<'_>) -> PyResult<Self> {
         let mut values = Self { numbers: PyDict::new(py).unbind(), values: Vec::new() };
+        // None comes first, so that its number is `NOTHING`.
         values.number(py, py.None().bind(py))?;
         Ok(values)
     }
@@ -83,6 +84,7 @@ const DEPTH_MAX: usize = 1_000;
 /// same items.
 fn freeze<'py>(value: &Bound<'py, PyAny>, depth: usize) -> PyResult<Bound<'py, PyAny>> {
     let py = value.py();
+    // The most frequent values skip the tests for containers below.
     if value.is_exact_instance_of::<PyInt>() || value.is_exact_instance_of::<PyString>() {
         return Ok(value.clone());
     }
@@ -99,6 +101,8 @@ fn freeze<'py>(value: &Bound<'py, PyAny>, depth: usize) -> PyResult<Bound<'py, P
         let items = value.try_iter()?.map(|item| freeze(&item?, below)).collect::<PyResult<Vec<_>>>()?;
         return Ok(PyFrozenSet::new(py, items)?.into_any());
     }
+    // A set of pairs, because the order of its keys does not matter for the equality of a dict. The keys are
+    // hashable already.
     if let Ok(pairs) = value.cast::<PyDict>() {
         let pairs = pairs.iter().map(|(key, value)| PyTuple::new(py, [key, freeze(&value, below)?]));
         return Ok(PyFrozenSet::new(py, pairs.collect::<PyResult<Vec<_>>>()?)?.into_any());
@@ -174,11 +178,14 @@ impl HistoryTable {
                 result: table.values.number(py, &result.get_item(index)?).map_err(say("result"))?,
                 key: table.keys.number(py, &key.get_item(index)?).map_err(say("key"))?,
                 outcome: outcome_of(index, &outcome.get_item(index)?)?,
+                // `assign_positions` sets both positions, once all times are known.
                 call: 0,
                 end: NEVER,
                 pair: None,
                 single: NOTHING,
             };
+            // The model is not known yet, and the table is frozen afterwards. So the values that any model
+            // may derive from these operations get their numbers now.
             match &*table.names[name_number as usize] {
                 "cas" => record.pair = table.pair(py, &given)?,
                 "append" => {
@@ -190,6 +197,7 @@ impl HistoryTable {
             table.records.push(record);
         }
         table.assign_positions(start, end)?;
+        // After all records, so that every value has its content.
         table.look_inside(py)?;
         Ok(table)
     }
@@ -225,6 +233,7 @@ impl HistoryTable {
         value: &Bound<'_, PyAny>,
     ) -> PyResult<Option<(ValueNumber, ValueNumber)>> {
         let is_sequence = value.is_instance_of::<PyTuple>() || value.is_instance_of::<PyList>();
+        // No error yet: a model in Python may have a `cas` with other values.
         if !is_sequence || value.len()? != 2 {
             return Ok(None);
         }
@@ -243,6 +252,8 @@ impl HistoryTable {
                     return Err(malformed(index, format!("it ends at {end}, before it starts at {start}")));
                 }
                 RecordOutcome::Ok => marks.extend([2 * index, 2 * index + 1]),
+                // An operation of unknown outcome may take effect at any later time, so it has no end. One
+                // that failed has not happened at all.
                 RecordOutcome::Unknown => marks.push(2 * index),
                 RecordOutcome::Fail => {}
             }
@@ -264,7 +275,9 @@ impl HistoryTable {
     /// Finds the items of all values, for the models that need them.
     fn look_inside(&mut self, py: Python<'_>) -> PyResult<()> {
         let appends = self.names.iter().any(|name| name == "append");
+        // The model of a list begins with this value, whether or not the history has it.
         self.empty_list = self.values.number(py, &PyTuple::empty(py))?;
+        // `True == 1` and `False == 0` in Python, so these are also the numbers of 1 and 0.
         self.truth = self.number(&PyBool::new(py, true))?;
         self.false_number = self.number(&PyBool::new(py, false))?;
         let mut next = 0;
@@ -275,6 +288,7 @@ impl HistoryTable {
                 ((SequenceKind::Opaque, self.items(py, set)?), true)
             } else if let Ok(items) = value.cast_exact::<PyTuple>() {
                 ((SequenceKind::List, self.items(py, items)?), false)
+            // Texts are taken apart only if something is appended, because that copies each of them.
             } else if appends {
                 (symbols(&value)?, false)
             } else {
@@ -353,6 +367,7 @@ fn symbols(value: &Bound<'_, PyAny>) -> PyResult<(SequenceKind, Box<[ValueNumber
 
 fn outcome_of(index: usize, outcome: &Bound<'_, PyAny>) -> PyResult<RecordOutcome> {
     let py = outcome.py();
+    // The usual outcome is recognized by identity, without a copy of the string.
     if outcome.is(intern!(py, "ok")) {
         return Ok(RecordOutcome::Ok);
     }
@@ -422,6 +437,7 @@ impl Times {
                 real.push(number + 0.0);
             }
         }
+        // No time was a float. Integers are compared as they are, so nanoseconds since 1970 keep their order.
         if whole.len() == real.len() {
             return Ok(Self::Whole(whole));
         }
@@ -445,6 +461,7 @@ impl Times {
     /// overlapped count as concurrent.
     fn sort(&self, marks: &mut [usize]) {
         match self {
+            // The mark itself breaks the remaining ties, so the unstable sort has only one possible result.
             Self::Whole(times) => marks.sort_unstable_by_key(|&mark| (times[mark], mark % 2, mark)),
             Self::Real(times) => marks.sort_unstable_by(|&one, &two| {
                 times[one].total_cmp(&times[two]).then((one % 2, one).cmp(&(two % 2, two)))

@@ -106,6 +106,8 @@ impl Rows<'_> {
     fn verbs<V: Copy>(&self, model: &str, known: &[(&str, V)]) -> PyResult<Vec<V>> {
         let verb = |(number, name): (usize, &String)| {
             known.iter().find(|(word, _)| word == name).map(|(_, verb)| *verb).ok_or_else(|| {
+                // Names are checked once each and not for each record, so the record for the message has to
+                // be looked up.
                 let record = self.table.records.iter().position(|record| record.operation as usize == number);
                 let words: Vec<&str> = known.iter().map(|(word, _)| *word).collect();
                 malformed(
@@ -157,6 +159,8 @@ impl Rows<'_> {
         let meaning = self.verbs(name, verbs)?;
         let appends = meaning.iter().any(|verb| matches!(verb, RegisterVerb::Append));
         let known = self.table.number(initial)?;
+        // An initial value that the history does not have gets the next free number. Its content is added
+        // under that number below.
         let initial_value = known.unwrap_or(self.table.contents().len() as ValueNumber);
         let operations = self.operations(|index, record| {
             let answered = record.outcome == RecordOutcome::Ok;
@@ -168,6 +172,7 @@ impl Rows<'_> {
                     let (expected, new) = record
                         .pair
                         .ok_or_else(|| malformed(index, "the value of a cas is a pair: (expected, new)"))?;
+                    // Without an answer `swapped` means nothing: `Model::forget` replaces it.
                     let swapped = answered && self.truth(py, index, record, "a cas")?;
                     RegisterAction::CompareAndSwap { expected, new, swapped }
                 }
@@ -179,6 +184,7 @@ impl Rows<'_> {
                 }
             })
         })?;
+        // Only appends need the contents of values. Without them, the number of a value is the state.
         let sequences = appends.then(|| -> PyResult<Sequences> {
             let mut contents = self.table.contents().to_vec();
             if known.is_none() {
@@ -200,6 +206,8 @@ impl Rows<'_> {
         let meaning = self.verbs("list", &verbs)?;
         let operations = self.operations(|index, record| {
             let RegisterVerb::Read = meaning[record.operation as usize] else {
+                // An append to a list adds one item, while a register appends a whole sequence: here that of
+                // this one item.
                 return Ok(RegisterAction::Append(record.single, self.length(py, record)));
             };
             let answered = record.outcome == RecordOutcome::Ok;
@@ -249,20 +257,25 @@ impl Rows<'_> {
     pub(super) fn lock(&self, py: Python<'_>, expires: bool) -> PyResult<(Lock, Vec<Operation<LockAction>>)> {
         let meaning = self.verbs("lock", &[("acquire", true), ("release", false)])?;
         let mut tokens = BTreeMap::new();
+        // One more than the acquires of unknown outcome: a gap of this size between two tokens has room for
+        // all of them.
         let mut unknown = 1;
         for (index, record) in self.table.records.iter().enumerate() {
             if !meaning[record.operation as usize] {
                 continue;
             }
             unknown += i64::from(record.outcome == RecordOutcome::Unknown);
+            // An acquire may report only whether it succeeded.
             let is_token = |told: &ValueNumber| !self.table.value(py, *told).is_instance_of::<PyBool>();
             let Some(told) = record.reported().filter(is_token) else { continue };
             let token = self.integer(py, index, told, "a fencing token")?;
+            // A result of 0 equals False in Python, and so stands for a refusal.
             if token < 1 && Some(record.result) != self.table.false_number {
                 return Err(malformed(index, "a fencing token is greater than 0"));
             }
             tokens.insert(token, 0_u32);
         }
+        // A history without any token is that of a plain mutex.
         let fenced = !tokens.is_empty();
         if fenced {
             // `True == 1` in Python, so a token of 1 may have been skipped above as `True`.
@@ -304,6 +317,7 @@ impl Rows<'_> {
             if sign == 0 {
                 let answered = record.outcome == RecordOutcome::Ok;
                 let seen = answered.then(|| self.integer(py, index, record.result, "the result of a read"));
+                // The judge ignores a read without an answer, so any value will do for it.
                 return Ok(CounterAction::Read(seen.transpose()?.unwrap_or(0)));
             }
             let one = record.value == NOTHING;
@@ -351,6 +365,7 @@ impl Rows<'_> {
                 ActionVerb::Read if !answered => SetAction::Members(0),
                 ActionVerb::Read => {
                     let number = seen.len() as u32;
+                    // Equal results share one list of members, which is sorted only once.
                     let number = *numbers.entry(record.result).or_insert(number);
                     if number as usize == seen.len() {
                         let elements = self.table.elements(record.result).ok_or_else(|| {
@@ -386,6 +401,8 @@ impl Rows<'_> {
             let value = self.table.value(py, record.value);
             let answered = record.outcome == RecordOutcome::Ok;
             let result = if answered { self.table.value(py, record.result) } else { &unheard };
+            // Equal records become one action. So `step` runs once for all of them, and the search sees that
+            // they are interchangeable.
             let told = (record.operation, record.value, answered.then_some(record.result));
             model.action(told, name, value, result, &unheard, is_read)
         })?;

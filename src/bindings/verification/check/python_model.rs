@@ -54,6 +54,7 @@ impl PythonModel {
             bytes: 0,
         };
         let initial = model.call_method0("initial")?;
+        // The first state gets the number 0, with which the search begins.
         made.number(&initial)?;
         Ok(made)
     }
@@ -127,12 +128,15 @@ impl Model for PythonModel {
         if let Some(&said) = self.said.get(&(state, action)) {
             return said;
         }
+        // After an exception the model is not called again. The search stops when it sees `has_failed`.
         if self.raised.is_some() {
             return None;
         }
+        // The search runs detached, so only a step that is new takes the interpreter.
         match Python::attach(|py| self.ask(py, state, action)) {
             Ok(said) => {
                 self.said.insert((state, action), said);
+                // An estimate for the entry in `said`.
                 self.bytes += 48;
                 said
             }

@@ -97,6 +97,8 @@ impl Chunks {
             self.at += self.size;
         }
         while self.at >= self.items.len() {
+            // Single items are tried until a whole round accepts none, because each one that goes may let
+            // another go.
             if self.items.is_empty() || self.size == 1 && !self.changed {
                 return false;
             }
@@ -124,6 +126,8 @@ impl<M: Model> Conflict<M> {
         // The search that found `place` also knew later answers of operations that were pending then. Without
         // them the history up to `place` may be explained, but each shorter history certainly is.
         let low = ends.partition_point(|&end| place.is_some_and(|place| end < place));
+        // With a known place the cut is probably near, so the steps begin small and double. Without one this
+        // is a bisection.
         let stride = if place.is_some() { 1 } else { count.max(1) };
         let stage = ConflictStage::Cut { low, high: ends.len().saturating_sub(1), ends, stride };
         let (forgotten, dropped) = (vec![false; count], vec![false; count]);
@@ -146,6 +150,8 @@ impl<M: Model> Conflict<M> {
         loop {
             if self.trial.is_none() {
                 let Some(history) = self.proposal() else { return true };
+                // Making a proposal is work, too. If it were free, proposals that are decided by sorting
+                // would never end a slice.
                 steps = steps.saturating_sub(history.len() as u64);
                 self.steps_left = TRIAL_STEPS + TRIAL_STEPS_EACH * history.len() as u64;
                 self.trial = Some(ObjectTrial::new(&self.model, history, self.limits));
@@ -194,6 +200,8 @@ impl<M: Model> Conflict<M> {
                 end if end > last || self.forgotten[index] => ConflictRole::Perhaps,
                 _ => ConflictRole::Answered,
             };
+            // An operation that has no answer here and cannot have changed anything says nothing to the
+            // reader.
             let explains = role != ConflictRole::Perhaps || self.forget(index, last).is_some();
             explains.then_some((*operation, role))
         })
@@ -217,6 +225,7 @@ impl<M: Model> Conflict<M> {
         left_out: &[usize],
         pending: Option<usize>,
     ) -> Vec<Operation<M::Action>> {
+        // The items of a chunk are in ascending order.
         let has = |chunk: &[usize], index| chunk.binary_search(&index).is_ok();
         let begun = self.operations.iter().enumerate().take_while(|(_, operation)| operation.call <= last);
         begun
@@ -255,6 +264,8 @@ impl<M: Model> Conflict<M> {
                 ConflictStage::Forget(_) => self.stage = self.perhaps(),
                 ConflictStage::Drop(chunks) if !chunks.items.is_empty() => {
                     let (last, chunk) = (self.operations[self.last].end, chunks.chunk());
+                    // Without the last answer the history must stay linearizable. Otherwise a read of a value
+                    // whose write was left out would look like a part of the conflict.
                     return Some(self.until(last, &[], chunk, Some(self.last)));
                 }
                 ConflictStage::Drop(_) => self.stage = ConflictStage::Done,
@@ -281,6 +292,8 @@ impl<M: Model> Conflict<M> {
         match &mut self.stage {
             ConflictStage::Cut { low, high, stride, .. } => {
                 let probe = probe(*low, *high, *stride);
+                // `high` moves only on a proven violation, so the history up to it is a conflict at all
+                // times.
                 if is_wrong {
                     *high = probe;
                 } else {
@@ -297,6 +310,7 @@ impl<M: Model> Conflict<M> {
                 }
             }
             ConflictStage::Drop(chunks) => {
+                // Not `!is_wrong`: a check without a verdict must reject the proposal in this stage, too.
                 let is_explained = verdict == Verdict::Linearizable;
                 if is_explained {
                     chunks.chunk().iter().for_each(|&index| self.dropped[index] = true);

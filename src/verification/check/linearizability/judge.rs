@@ -101,7 +101,10 @@ impl<A: Copy + Ord + std::fmt::Debug> ObjectTrial<A> {
             Some(false) => return Self::Decided(Verdict::Violation { place: None }),
             None => {}
         }
+        // Each operation of unknown outcome takes a bit of the width for good, so useless ones go before the
+        // plan is made.
         model.prune(&mut operations);
+        // An entry of the lists takes four bytes, so they may fill half of the memory.
         let Some(plan) = HistoryPlan::new(model, &operations, limits.memory / 8) else {
             return Self::Decided(Verdict::Unknown(UnknownReason::Memory));
         };
@@ -158,6 +161,7 @@ impl<A: Copy + Ord + std::fmt::Debug> ObjectTrial<A> {
                 SearchProgress::Nothing if *steps == 0 => return JudgeProgress::Working,
                 SearchProgress::Nothing => continue,
             };
+            // This also frees the plan and the nodes of the search.
             *self = Self::Decided(verdict);
             return JudgeProgress::Done(verdict);
         }
@@ -204,6 +208,8 @@ const FIRST_TURN: u64 = 4_096;
 impl<M: Model> Judge<M> {
     /// Creates a judge of `operations`. Operations that failed, and so have not happened, must be left out.
     pub fn new(model: M, mut operations: Vec<Operation<M::Action>>, limits: JudgeLimits) -> Self {
+        // A single operation on a whole object, such as a read of all members of a set, ties the parts
+        // together.
         if operations.iter().all(|operation| model.part(operation.action).is_some()) {
             operations.sort_unstable_by_key(|it| (it.object, model.part(it.action), it.call));
             // Each part counts as an object of its own.
@@ -215,6 +221,7 @@ impl<M: Model> Judge<M> {
             }
         } else {
             let key = |operation: &Operation<_>| (operation.object, operation.call);
+            // The history of a single object usually comes in this order.
             if !operations.is_sorted_by_key(key) {
                 operations.sort_unstable_by_key(key);
             }
@@ -240,6 +247,7 @@ impl<M: Model> Judge<M> {
             };
             let mut slice = steps.min(turn.left);
             let before = slice;
+            // The searches that wait for their next turn keep their memory.
             let limits = JudgeLimits { memory: self.limits.memory.saturating_sub(self.held) };
             let progress = turn.trial.advance(&mut self.model, &mut slice, limits);
             steps -= before - slice;
@@ -252,6 +260,7 @@ impl<M: Model> Judge<M> {
                     self.gave_up = Some(reason);
                 }
                 JudgeProgress::Done(verdict) => {
+                    // The turn stays the current one, so that another call gives the same verdict.
                     turn.trial = ObjectTrial::Decided(verdict);
                     self.current = Some(turn);
                     return progress;
@@ -280,6 +289,7 @@ impl<M: Model> Judge<M> {
         }
         let mut turn = self.waiting.pop_front()?;
         self.held = self.held.saturating_sub(turn.trial.memory());
+        // Each turn is as long as all earlier ones together, so a hard part needs only logarithmically many.
         turn.left = turn.had;
         turn.had *= 2;
         Some(turn)

@@ -84,6 +84,8 @@ impl<A: Copy + Ord> HistoryPlan<A> {
         let mut latest = BTreeMap::new();
         for operation in operations {
             if operation.end == NEVER {
+                // Without an answer, an operation that changes nothing neither needs nor gives an
+                // explanation.
                 if let Some(action) = model.forget(operation.action) {
                     // Equal operations of unknown outcome are interchangeable from the later call on, since
                     // neither has an end. So the earlier one is always used first.
@@ -95,6 +97,7 @@ impl<A: Copy + Ord> HistoryPlan<A> {
                 known.push(AnsweredOperation { action, slot: 0, is_pure: model.is_pure(action), call, end });
             }
         }
+        // From here on, the index of an operation in `known` is also the number of its event.
         known.sort_unstable_by_key(|operation| operation.end);
         let mut plan = Self {
             pending: Vec::with_capacity(known.len()),
@@ -118,6 +121,7 @@ impl<A: Copy + Ord> HistoryPlan<A> {
                 resets.push((known.call, event + 1));
             }
         }
+        // A reset of unknown outcome is never past, since it may take effect at any later time.
         resets.extend(self.unknown.iter().filter(|it| model.resets(it.action)).map(|it| (it.call, u32::MAX)));
         resets.sort_unstable();
         let (mut reads, mut from) = (Vec::new(), Vec::with_capacity(self.known.len()));
@@ -138,6 +142,8 @@ impl<A: Copy + Ord> HistoryPlan<A> {
             reads.iter().map(|&(read, _)| (self.known[read as usize].call, read)).collect();
         by_call.sort_unstable();
         let mut least = vec![NONE; self.known.len()];
+        // Backwards, because the reads that begin after an event include those that begin after any later
+        // one.
         let mut smallest = (u64::MAX, NONE);
         for event in (0..self.known.len()).rev() {
             while let Some((_, read)) = by_call.pop_if(|(call, _)| *call > self.known[event].end) {
@@ -156,6 +162,7 @@ impl<A: Copy + Ord> HistoryPlan<A> {
         self.foresight.iter().flat_map(move |foresight| {
             let from = foresight.from[event as usize] as usize;
             let next = foresight.reads[from..].iter().take(LOOK_AHEAD);
+            // `clear` only grows along the reads, so none after the first that a reset may precede is of use.
             let next = next.take_while(move |&&(_, clear)| clear <= event).map(|&(read, _)| read);
             let least = foresight.least[event as usize];
             let least = (least != NONE && foresight.clear <= event).then_some(least);
@@ -181,6 +188,8 @@ impl<A: Copy + Ord> HistoryPlan<A> {
             let end = self.known[event].end;
             while let Some(index) = calls.next_if(|&index| self.known[index as usize].call < end) {
                 let kind = usize::from(self.known[index as usize].is_pure);
+                // Slots are used again, so the sets of the search need a bit for each operation that is
+                // pending at once, and not for each of the history.
                 self.known[index as usize].slot = free[kind].pop().unwrap_or_else(|| {
                     slots[kind] += 1;
                     slots[kind] - 1
@@ -198,6 +207,7 @@ impl<A: Copy + Ord> HistoryPlan<A> {
             let impure = self.others.len();
             let pure = impure + waiting[0].len();
             let last = pure + waiting[1].len();
+            // The lists grow with the events times the operations that overlap, which can be quadratic.
             if last > pending_max {
                 return false;
             }
@@ -210,6 +220,7 @@ impl<A: Copy + Ord> HistoryPlan<A> {
                 unknown: begun as u32,
             });
         }
+        // The three sets of a node are apart, so the widest decides and not their sum.
         self.width = self.width.max(slots[0].max(slots[1]) as usize);
         true
     }

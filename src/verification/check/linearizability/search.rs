@@ -121,6 +121,7 @@ impl<const N: usize> Search<N> {
             if node.event & DEAD != 0 {
                 continue;
             }
+            // The node goes back on the stack, so that the next slice begins with it.
             if *steps == 0 || model.has_failed() {
                 self.stack.push(index);
                 return SearchProgress::Nothing;
@@ -153,6 +154,7 @@ impl<const N: usize> Search<N> {
         // the next answers, and unknown operations only when nothing else helps.
         for index in (0..plan.unknown_begun(node.event)).rev() {
             let unknown = &plan.unknown[index as usize];
+            // Reduction 4: of equal unknown operations, the one that began first is used first.
             if node.used.has(index) || unknown.before != NONE && !node.used.has(unknown.before) {
                 continue;
             }
@@ -160,10 +162,13 @@ impl<const N: usize> Search<N> {
                 let other = &plan.known[other as usize];
                 other.action == unknown.action && !node.placed.has(other.slot)
             };
+            // Reduction 4: an equal operation with an answer goes first. It must be placed anyway, and the
+            // unknown one stays available.
             if due.action == unknown.action || impure.iter().any(is_alike) {
                 continue;
             }
             let Some(state) = node.step(model, unknown.action) else { continue };
+            // An unknown operation that leaves the state as it is would be used up for nothing.
             if state != node.state {
                 let child = SearchNode { used: node.used.with(index), state, before: node.state, ..*node };
                 if self.reach(model, plan, child, steps) {
@@ -180,6 +185,7 @@ impl<const N: usize> Search<N> {
                 let earlier = &plan.known[earlier as usize];
                 earlier.action == known.action && !node.placed.has(earlier.slot)
             };
+            // Reduction 4: of equal operations, only the one that is answered first is tried.
             if impure[..place].iter().any(is_alike) {
                 continue;
             }
@@ -216,6 +222,8 @@ impl<const N: usize> Search<N> {
             for &other in plan.pure(node.event) {
                 let known = &plan.known[other as usize];
                 if !node.seen.has(known.slot) && model.step(node.state, known.action).is_some() {
+                    // The read may have seen the unknown operation that was placed last, so reduction 5 no
+                    // longer applies to it.
                     node.seen = node.seen.with(known.slot);
                     node.before = NONE;
                 }
@@ -240,6 +248,7 @@ impl<const N: usize> Search<N> {
                 return true;
             }
         }
+        // If the search fails, this is the first answer that no order has got past.
         self.deepest = self.deepest.max(node.event);
         // If states only grow, a coming read that cannot be reached from this state makes it a dead end.
         let is_ahead = |slot: Option<u32>| slot.is_none_or(|slot| !node.seen.has(slot));
@@ -253,6 +262,8 @@ impl<const N: usize> Search<N> {
     /// Puts `node` on the stack, unless an earlier node dominates it.
     #[inline]
     fn remember(&mut self, mut node: SearchNode<N>, steps: &mut u64) {
+        // `used` and `seen` are no part of the key, so that nodes which differ only in them share a list and
+        // can be compared for domination (reduction 3).
         let hash = hash(&node);
         let nodes = &mut self.nodes;
         let head = self.table.find(hash, |&index| {
@@ -278,12 +289,15 @@ impl<const N: usize> Search<N> {
                     other.event |= DEAD;
                 }
             }
+            // Lists can get long, so walking them counts as work. Otherwise a slice could take far longer
+            // than its steps say.
             *steps = steps.saturating_sub(1);
             if other.next == NONE {
                 break;
             }
             place = other.next;
         }
+        // Behind the head, so that the entry in the table stays valid.
         node.next = nodes[head as usize].next;
         nodes[head as usize].next = index;
         nodes.push(node);
@@ -303,6 +317,8 @@ impl<const N: usize> SearchNode<N> {
     /// Returns whether this node can do whatever `other` can, which has the same event, state and placed operations.
     #[inline]
     fn dominates(&self, other: &Self) -> bool {
+        // `before` forbids some next steps (reduction 5), so a node that has it dominates only one with the
+        // same restriction.
         self.used.is_within(&other.used)
             && other.seen.is_within(&self.seen)
             && (self.before == NONE || self.before == other.before)

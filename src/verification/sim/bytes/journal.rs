@@ -42,6 +42,7 @@ const INTERRUPTIONS: u64 = 8;
 impl<R> ByteJournal<R> {
     /// Creates an empty journal, whose segment size follows from `word`.
     pub fn new(word: u64) -> Self {
+        // The log must recover from files that grow and from files with preallocated space.
         let files = if word & 1 == 0 { MemoryFiles::new() } else { MemoryFiles::preallocating() };
         // From segments that hold a batch or two up to segments that never fill.
         let segment_bytes = 512 << (2 * scale(mix(word), 6));
@@ -70,6 +71,8 @@ impl<R> ByteJournal<R> {
     /// Opens the journal. Sometimes a crash interrupts a first attempt.
     fn open(&mut self, random: &mut Random) -> Result<(Wal, Recovery), WalError> {
         if random.below(INTERRUPTIONS) == 0 {
+            // Recovery changes files, too, so a crash after any of its first operations must leave a journal
+            // that can be recovered.
             self.files.halt_after(random.below(8));
             let begun = Wal::open(&mut self.files, self.settings);
             self.files.resume();
@@ -82,6 +85,7 @@ impl<R> ByteJournal<R> {
 
     /// Classifies the error of an unreadable journal: noticed damage if a bit flipped in its files, otherwise a bug.
     fn unreadable(&mut self, error: &WalError) -> Damage {
+        // A rotten file that a checkpoint has removed since then is no excuse.
         let files = self.files.list().unwrap_or_default();
         if self.rotten.iter().any(|file| files.contains(file)) {
             Damage::Noticed(error.to_string())
@@ -141,6 +145,8 @@ where
 
     fn crash(&mut self, random: &mut Random) {
         if let Some(mut sync) = self.under_way.take() {
+            // Anything from none to all of the operations, since a crash may also come between the last one
+            // and the news of it.
             let done = random.below(sync.operations().len() as u64 + 1);
             for _ in 0..done {
                 if sync.step(&mut self.files).is_err() {
@@ -156,11 +162,13 @@ where
 
     fn rot(&mut self, random: &mut Random) -> bool {
         let flipped = self.files.rot(|bound| random.below(bound));
+        // Remembered, so that `unreadable` can tell this damage from a bug of the log.
         self.rotten.extend(flipped.iter().map(|(file, _)| file.clone()));
         flipped.is_some()
     }
 
     fn recover(&mut self, random: &mut Random) -> Result<Vec<P::Record>, Damage> {
+        // A record that cannot be decoded makes the journal unreadable, like a wrong checksum.
         let opened = self.open(random).and_then(|(wal, recovery)| Ok((wal, recovery.decode()?, recovery)));
         let (wal, records, recovery) = opened.map_err(|error| self.unreadable(&error))?;
         if let Some(witness) = &mut self.witness {
@@ -205,6 +213,8 @@ const fn action(operation: &FileOperation) -> FileAction {
 /// durable records of the next life.
 fn check_recovered(witness: &mut ValueJournal<u64>, found: &[u64]) -> Result<(), Violation> {
     let durable = witness.durable.len();
+    // One record at a time, because a checkpoint among them replaces those before it: `found` need not begin
+    // with the durable records.
     while witness.durable != found {
         if witness.queued.is_empty() {
             let detail = format!(

@@ -80,6 +80,8 @@ impl KeyWrites {
 
     fn write(&mut self, snapshot: SnapshotId, offset: u64, data: &[u8]) -> RaftRequest {
         let there = self.snapshots.entry(snapshot).or_default();
+        // A chunk that is repeated or leaves a gap is ignored. The answer names the offset from which to go
+        // on.
         if offset == there.len() as u64 {
             there.extend_from_slice(data);
         }
@@ -123,6 +125,7 @@ impl SimulatedHost<Raft> for KeyWrites {
     }
 
     fn crash(self, _random: &mut Random) -> KeySnapshots {
+        // Snapshots are durable at once here, so a crash loses none.
         self.snapshots
     }
 }

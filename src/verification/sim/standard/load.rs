@@ -27,6 +27,8 @@ pub trait SimulatedClient {
 
     /// Draws the time for which the client waits for an answer: from a quarter of `timeout` to twice as long.
     fn draw_timeout(&mut self, timeout: Duration) -> Duration {
+        // On both sides of the request's deadline: some clients give up while the member still works on the
+        // request, and others wait for its error.
         let timeout = timeout.as_nanos() as u64;
         Duration::from_nanos(timeout / 4 + self.random().below((timeout / 4 * 7).max(1)))
     }
@@ -141,6 +143,7 @@ impl<C: SimulatedClient> LoadGenerator<C> {
     /// Schedules a client's next request. With `soon`, as after an error, the mean wait is an eighth of the usual
     /// one.
     fn schedule<P: Protocol>(&mut self, number: usize, soon: bool, asks: &mut LoadRequests<'_, P>) {
+        // The wait is uniform from zero to twice its mean.
         let wait = (self.interval.as_nanos() as u64).saturating_mul(2) / if soon { 8 } else { 1 };
         let wait = self.each[number].0.random().below(wait.max(1));
         asks.wake_at(asks.now() + Duration::from_nanos(wait), number as u64);
@@ -151,6 +154,7 @@ impl<P: RaftInside + Serves<C>, C: SimulatedClient> WorldLoad<P> for LoadGenerat
     fn begin(&mut self, asks: &mut LoadRequests<'_, P>) {
         let membership = Membership::of((1..=self.members).map(NodeId));
         for node in (1..=self.members).map(NodeId) {
+            // Nobody waits for these answers: `answered` finds no client for them.
             asks.request(node, P::raft_request(RaftRequest::Bootstrap(membership.clone())));
         }
         for number in 0..self.each.len() {

@@ -58,12 +58,14 @@ const ORDER_TIMEOUT: Duration = Duration::from_secs(2);
 impl Operator {
     /// Creates an operator that gives `orders` to a cluster of `members` members.
     pub fn new(seed: u64, members: u64, orders: Orders) -> Self {
+        // The constant ("oper" in ASCII) keeps this stream apart from others of the same seed.
         let random = Random::new(mix(seed ^ 0x6f70_6572));
         Self { random, members, orders, leader: None, latest: None }
     }
 
     /// Gives an order unless the horizon has passed, and requests the next wake-up with `token`.
     pub(super) fn operate<P: RaftInside>(&mut self, token: u64, asks: &mut LoadRequests<'_, P>) {
+        // Orders disturb the cluster as faults do, and after the horizon it must make progress.
         if asks.now().since(Instant::ZERO) > HORIZON {
             return;
         }
@@ -87,12 +89,14 @@ impl Operator {
         match (answer, P::named_leader(answer)) {
             (Err(_), Some(leader)) => {
                 self.leader = Some(leader);
+                // Only once: members with stale views may name each other as the leader.
                 if !sent.was_redirected {
                     self.send(leader, sent.order, true, asks);
                 }
             }
             (Ok(_), Some(leader)) => self.leader = Some(leader),
             (Ok(_), None) => {}
+            // The next order goes to a random member.
             (Err(_), None) => self.leader = None,
         }
     }

@@ -139,6 +139,8 @@ impl RaftJudge {
                 self.gives(at, node, P::inner_message(message))?;
                 self.promised(seen, *to, message)
             }
+            // A lease forbids a vote from the moment at which it is decided. The promise itself is judged in
+            // `promised`, because a crash may still drop it, and then it binds nobody.
             Effect::Promise(_, message) => self.gives(at, node, P::inner_message(message)),
             Effect::Notify(event) => {
                 let event = P::told(event);
@@ -185,6 +187,7 @@ impl RaftJudge {
         if before != Some(now) {
             self.roles.insert(node, now);
         }
+        // The term is compared, too: within one batch a member may lose its role and gain it again.
         let stays = before.is_some_and(|before| before.role == role && before.term == term);
         if role != RaftRole::Leader {
             if before.is_some_and(|before| before.role == RaftRole::Leader) {
@@ -214,6 +217,7 @@ impl RaftJudge {
             }
             return Ok(());
         };
+        // The leader is part of the quorum, and needs no promise from itself.
         let until = |voter| if voter == node { Instant::NEVER } else { self.leases.promised_until(voter) };
         let promised = machine.membership().reached(until).unwrap_or(Instant::NEVER);
         self.leases.counts(node, machine.term(), at, left, promised)
@@ -246,6 +250,8 @@ impl RaftJudge {
                 }
                 Ok(())
             }
+            // A leader that transfers its leadership gives its leases back, or nobody could vote for its
+            // successor.
             RaftMessage::TimeoutNow { term, round } => {
                 self.leases.given_back(term, round);
                 Ok(())
@@ -266,6 +272,7 @@ impl RaftJudge {
 
     /// Checks that a leader appends a new membership only if the previous one is committed.
     fn changes(&self, node: NodeId, machine: &Raft, entries: &Entries) -> Result<(), Violation> {
+        // Only an entry of the leader's own term is a change that it has decided on.
         let own =
             |run: &Arc<Run>| matches!(run.payload, RunPayload::Membership(_)) && run.term == machine.term();
         if machine.role() == RaftRole::Leader && entries.runs().iter().any(own) {
@@ -290,6 +297,7 @@ pub(super) fn wrote(
         RaftRecord::Checkpoint(checkpoint) => {
             let base = checkpoint.base;
             consensus.compacted(node, base.index, base.term)?;
+            // The checkpoint replaces the whole journal, so the mirrored log must end where its entries end.
             let last = checkpoint.entries.last().map_or(base.index, |last| last.index);
             consensus.appended(node, last + 1, [])
         }
@@ -333,6 +341,7 @@ pub(super) fn recall<'a>(
             RaftRecord::Identity { .. } | RaftRecord::HardState(_) => {}
             RaftRecord::Append(entries) => {
                 let first = entries.first().unwrap_or(base.index + 1);
+                // An append replaces all entries from its first index on.
                 log.truncate(first.saturating_sub(base.index + 1) as usize);
                 log.extend(plain(entries));
             }
@@ -349,6 +358,8 @@ pub(super) fn recall<'a>(
 fn plain(entries: &Entries) -> impl Iterator<Item = LogEntryDigest> + '_ {
     entries.runs().iter().flat_map(|run: &Arc<Run>| {
         let term = run.term;
+        // One iterator type for all kinds of runs, without an allocation. Each command is an entry of its
+        // own.
         let (mut single, mut commands) = match &run.payload {
             RunPayload::Blank => (Some(1), None),
             RunPayload::Membership(membership) => (Some(of_hash(membership)), None),

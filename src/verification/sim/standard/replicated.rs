@@ -103,6 +103,7 @@ impl ReplicatedScenario {
         let bound = PROGRESS_BOUND.max(longest_wait);
         let (from, core) = heals(&self.world.faults);
         let mut progress = ProgressJudge::new(bound);
+        // Progress means an acknowledged command, so there is none to expect without clients.
         if let Some(from) =
             from.filter(|_| self.is_live() && self.clients.rate > 0.0 && self.clients.count > 0)
         {

@@ -25,6 +25,7 @@ where
         // Another process may lead when the fault ends, and it must end where it began.
         self.active.insert(place, kind.clone());
         let node = kind.node().and_then(|node| self.index(node));
+        // The process does not exist, or a heal has ended this fault before it began.
         if kind.node().is_some() && node.is_none_or(|node| self.processes[node].healed.has(place, start)) {
             return;
         }
@@ -78,6 +79,8 @@ where
         match (&kind, node) {
             (FaultKind::Heal { .. } | FaultKind::Jump { .. }, _) => {}
             (FaultKind::FalseEvidence { .. }, Some(node)) => self.hint_peers(node, PeerLink::Up),
+            // Subtracted and not reset, because the clock has a drift of its own and other faults may add
+            // theirs.
             (FaultKind::Drift { ppm, .. }, Some(node)) => self.drift(node, -ppm),
             (_, Some(node)) => self.end_process_fault(node, &kind, self.plan.faults[place].key),
             (_, None) => self.links.end(place, start, &kind),
@@ -93,6 +96,7 @@ where
             }
             FaultKind::FailSync { .. } => {
                 process.disk.failing = true;
+                // If the sync fails, the process stays down until the fault ends.
                 process.outages += 1;
             }
             FaultKind::FullDisk { .. } => process.disk.full += 1,
@@ -113,6 +117,8 @@ where
                 self.begin_life(node);
             }
             FaultKind::Pause { .. } => {
+                // The counts saturate, because `World::go_on` and `World::restart` may have lowered them
+                // before the fault ends.
                 process.pauses = process.pauses.saturating_sub(1);
                 self.resume(node, key);
             }
@@ -143,6 +149,8 @@ where
         let process = &mut self.processes[node];
         process.outages += 1;
         if process.alive.is_some() {
+            // A crash between two inputs would never separate the effects of one batch, such as a record from
+            // the message after it.
             process.doomed = Some(word);
             let pending = WorldEvent::Crash { life: process.life };
             self.queue.push(self.now.saturating_add(IDLE), PlannedEvent { node: node as u32, pending });
@@ -158,6 +166,7 @@ where
         let due = self.due(node, self.now);
         let mut inbox = std::mem::take(&mut self.processes[node].inbox);
         let mut random = stream(self.seed, RandomStream::Inbox, mix(key) ^ node as u64);
+        // The sort is stable and its key depends only on the source, so each source keeps its order.
         let (peers, turn) = (self.processes.len(), random.word());
         inbox.sort_by_cached_key(|cell| mix(turn ^ sender(&cell.pending, peers) as u64));
         for cell in inbox.drain(..) {
@@ -205,6 +214,7 @@ where
         let healed = HealedFaults { before: place, began_before: Instant::from_nanos(self.now) };
         let members: Vec<bool> =
             (0..self.processes.len()).map(|node| core.is_empty() || core.contains(&node)).collect();
+        // The links first: a process that starts below tells only the peers that it can reach.
         self.links.heal(&members, healed);
         for node in (0..members.len()).filter(|&node| members[node]) {
             let process = &mut self.processes[node];
@@ -212,8 +222,10 @@ where
             (process.outages, process.pauses, process.doomed) = (0, 0, None);
             (process.disk.slow, process.disk.full, process.disk.stalled) = (0, 0, 0);
             process.disk.failing = false;
+            // This also removes the drift that the clock had from the beginning.
             let drift = -self.clocks[node].drift();
             self.drift(node, drift);
+            // The ends of the healed faults will be ignored, so all that they would set going is done here.
             self.resume(node, key);
             self.end_stall(node);
             self.begin_sync(node);

@@ -26,6 +26,7 @@ where
     /// dropped.
     #[inline]
     pub(super) fn perform(&mut self, node: usize, out: &mut Outbox<P>) {
+        // Even without effects, because the state of the machine may have changed.
         self.watched(node, |watch, seen| watch.handled(seen, out.as_slice()));
         if out.is_empty() {
             return;
@@ -38,12 +39,14 @@ where
                 break;
             }
             left -= 1;
+            // The watcher sees an effect before it happens, since performing it consumes it.
             self.watched(node, |watch, seen| watch.effect(seen, &effect));
             self.perform_one(node, effect);
         }
         if doom.is_some() {
             self.end_life(node);
         } else {
+            // Once after all effects, so that the records of a batch share one sync.
             self.begin_sync(node);
         }
     }
@@ -52,6 +55,7 @@ where
     fn perform_one(&mut self, node: usize, effect: Effect<P>) {
         match effect {
             Effect::Send(to, message) => {
+                // The content of a message enters the digest when it arrives, so it is hashed only once.
                 self.record_effect(TraceVerb::Send, node, Some(to), 0, &message);
                 self.send(node, to, message);
             }
@@ -187,6 +191,7 @@ where
         self.record_effect(TraceVerb::Synced, node, None, count, &count);
         let process = &mut self.processes[node];
         process.disk.syncing = false;
+        // The word is derived and not drawn, so that the fault leaves the disk's random stream as it is.
         let failing = std::mem::take(&mut process.disk.failing)
             .then(|| mix(self.seed ^ mix(process.id.0 ^ count << 8)));
         let Ok(durable) = process.journal.end_sync(count, failing) else {
@@ -196,10 +201,12 @@ where
             return;
         };
         process.disk.durable = durable;
+        // Promises wait in the order of their counts, so those that are due are at the front.
         while self.processes[node].promises.front().is_some_and(|(after, _, _)| *after <= durable) {
             let Some((_, to, message)) = self.processes[node].promises.pop_front() else { break };
             self.release(node, to, message);
         }
+        // For the records that were appended while this sync was under way.
         self.begin_sync(node);
     }
 
@@ -217,6 +224,7 @@ where
         let (life, count) = (process.life, disk.appended);
         let takes = self.links.quantiles().draw(self.sync, disk.random.word()).saturating_add(disk.slow);
         let at = self.now.saturating_add(takes);
+        // Not through `push`: the end of a sync is no input of the machine, and waits for no poll.
         self.queue.push(at, PlannedEvent { node: node as u32, pending: WorldEvent::Synced { life, count } });
     }
 
@@ -227,6 +235,7 @@ where
             return;
         }
         let node = Some(process.id);
+        // Not in the digest, which has the event that announced the role.
         self.trace.push(Row { part: Some(part), ..self.row(TraceVerb::Become, node, None, part.term) });
     }
 
@@ -251,6 +260,7 @@ where
     }
 
     fn answered(&mut self, node: usize, id: RequestId, answer: Result<P::Answer, P::Error>) {
+        // An application does not wait for the answers to its requests.
         if id.0 >= HOST {
             return;
         }
@@ -274,6 +284,7 @@ where
 
     /// Calls the load generator, then carries out the requests and wake-ups that it asked for.
     pub(super) fn ask(&mut self, speak: impl FnOnce(&mut L, &mut LoadRequests<'_, P>)) {
+        // The list is taken out and put back, so that its memory serves every call.
         let mut wishes = std::mem::take(&mut self.load_actions);
         let mut asks = LoadRequests {
             now: self.now,

@@ -22,6 +22,7 @@ where
         if process.alive.is_some() || process.outages > 0 || process.damaged {
             return;
         }
+        // Keyed by process and life, so that what a life draws does not depend on how much earlier ones drew.
         let mut random =
             stream(self.seed, RandomStream::Recovery, (process.id.0 << 32) | u64::from(process.life));
         let records = match process.journal.recover(&mut random) {
@@ -37,10 +38,12 @@ where
         let verdict = self.watch.recovered(Instant::from_nanos(self.now), id, &records);
         self.judge(node, verdict);
         let process = &mut self.processes[node];
+        // A new machine for each life: only the journal and the application's disk outlive a crash.
         process.alive = Some(((self.factory)(id), H::open(id, process.host_disk.clone())));
         let now = self.clocks[node].read(self.now);
         let mut out = std::mem::take(&mut self.outbox);
         self.machine_of(node, |machine| {
+            // The start is a batch of its own, and each batch ends with `flush`.
             machine.start(now, random, records, &mut out);
             machine.flush(now, &mut out);
         });
@@ -78,6 +81,7 @@ where
         process.doomed = None;
         self.statistics.crashes += 1;
         self.note(TraceVerb::Crash, Some(id), None, life, None, &format_args!(""));
+        // What waited during a pause is lost with the process.
         for cell in inbox {
             if let WorldEvent::Message { from, sent, parcel } = cell.pending {
                 self.record_lost(node, from, sent, parcel);
@@ -85,6 +89,7 @@ where
         }
         let verdict = self.watch.crashed(Instant::from_nanos(self.now), id);
         self.judge(node, verdict);
+        // As after the end of a real process, whose connections the operating system closes.
         self.announce_down(node);
     }
 

@@ -59,6 +59,7 @@ where
                 self.record_lost(node, from, sent, parcel);
             }
             _ if process.alive.is_none() => self.statistics.astray += 1,
+            // The end of a sync waits, too: a paused process sends no promises.
             _ if process.pauses > 0 => {
                 self.statistics.disturbed += u64::from(matches!(cell.pending, WorldEvent::Message { .. }));
                 process.inbox.push(cell);
@@ -72,6 +73,8 @@ where
     /// effects.
     #[inline]
     fn batch(&mut self, node: usize, first: WorldEvent<P, M>) {
+        // The outbox is taken out and put back, so that the world can be changed while it is drained, and no
+        // batch allocates a new one.
         let mut out = std::mem::take(&mut self.outbox);
         let now = self.clocks[node].read(self.now);
         let before = self.step;
@@ -98,6 +101,8 @@ where
     /// Returns whether the next event is an input of `node` that is due now.
     #[inline]
     fn is_next(&self, node: usize) -> bool {
+        // Only the head of the queue counts: a batch never takes an input past an event of another process,
+        // so the order of all events stays that of the queue.
         self.queue.next_at() == Some(self.now)
             && self.queue.peek().is_some_and(|(_, cell)| {
                 cell.node as usize == node
@@ -113,6 +118,8 @@ where
     fn deliver(&mut self, node: usize, now: Instant, input: WorldEvent<P, M>, out: &mut Outbox<P>) {
         let current = self.processes[node].life;
         match input {
+            // No life is compared: the network may deliver a message that was sent before the receiver's last
+            // crash.
             WorldEvent::Message { from, sent, parcel } => {
                 let (from, sent) = (NodeId(u64::from(from) + 1), Instant::from_nanos(sent));
                 let message = match M::open(parcel) {
@@ -135,6 +142,7 @@ where
                         self.take(TraceVerb::Expire, node, None, P::of_timer(timer), None, &timer);
                         self.machine_of(node, |machine| machine.expire(now, timer, out));
                     }
+                    // The timer was put off after this event was pushed, or the clock has slowed down.
                     AlarmResult::Later(at) => self.set(node, timer, at),
                     AlarmResult::Never => {}
                 }
@@ -177,6 +185,7 @@ where
     pub(super) fn record_lost(&mut self, node: usize, from: u32, sent: u64, parcel: M::Parcel) {
         let (id, from) = (self.processes[node].id, NodeId(u64::from(from) + 1));
         let sent = Some(Instant::from_nanos(sent));
+        // The parcel is opened only for the text, which only a recording keeps.
         let text = match self.trace.is_recording().then(|| M::open(parcel)) {
             Some(Ok(message)) => format!("receiver down: {message:?}"),
             Some(Err(damage)) => damage.to_string(),
@@ -220,6 +229,7 @@ where
     ) {
         let id = |node: Option<NodeId>| node.map_or(0, |node| node.0);
         self.digest.fold(self.now);
+        // The number of the verb is part of the digest, so a new `TraceVerb` goes at the end.
         self.digest.fold((verb as u64) << 56 | id(node) << 28 | id(peer));
         self.digest.fold(fingerprint);
         self.record_row(verb, node, peer, fingerprint, sent, subject);
@@ -265,6 +275,7 @@ where
     /// Returns the first time from `at` on at which `node` polls for inputs.
     #[inline]
     pub(super) fn due(&self, node: usize, at: u64) -> u64 {
+        // The distance to the next poll, modulo the interval.
         at.saturating_add(self.phases[node].wrapping_sub(at) & self.poll_mask)
     }
 

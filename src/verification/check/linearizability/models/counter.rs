@@ -38,6 +38,7 @@ impl Counter {
     }
 
     fn number(&mut self, value: i64) -> StateNumber {
+        // Equal values must have the same number, and the initial state is 0.
         if value == self.initial {
             0
         } else {
@@ -77,6 +78,7 @@ impl Model for Counter {
             Add(amount, told) => amount > 0 && told.is_some() && operation.is_known(),
             Read(_) => true,
         };
+        // Two cases need no search: all additions are alike, or each one says where it is in the order.
         if operations.iter().all(untold) {
             return Some(counts(self.initial, operations));
         }
@@ -110,6 +112,8 @@ fn counts(initial: i64, operations: &[Operation<CounterAction>]) -> bool {
     let Some(highest) = reads.last().map_or(Some(0), |(value, _)| value.checked_sub(initial)) else {
         return false;
     };
+    // No read can see less than the initial value, or more than all additions give. This also bounds the size
+    // of the tables below.
     if highest < 0
         || highest as usize > adds.len()
         || reads.first().is_some_and(|(value, _)| *value < initial)
@@ -138,9 +142,11 @@ fn counts(initial: i64, operations: &[Operation<CounterAction>]) -> bool {
     let mut open: BinaryHeap<Reverse<usize>> = BinaryHeap::new();
     for (step, &until) in until.iter().enumerate().take(steps + 1).skip(1) {
         while let Some(add) = adds.next_if(|add| add.call < until) {
+            // The last step that this addition can be: later ones begin after its end.
             let high = from[1..].partition_point(|&from| from < add.end);
             open.push(Reverse(high));
         }
+        // No addition is left for this step, or one has missed its last step.
         if open.pop().is_none_or(|Reverse(high)| high < step) {
             return false;
         }
@@ -170,6 +176,8 @@ fn ascends(initial: i64, operations: &[Operation<CounterAction>]) -> bool {
         return false;
     }
     for (told, amount, add) in steps {
+        // The amounts are positive and all outcomes are known, so the answers in ascending order must follow
+        // from each other without a gap.
         if value.checked_add(amount) != Some(told) || !earliest.place(add) {
             return false;
         }
@@ -178,5 +186,6 @@ fn ascends(initial: i64, operations: &[Operation<CounterAction>]) -> bool {
             return false;
         }
     }
+    // A read that is left saw a value that the counter never had.
     reads.peek().is_none()
 }

@@ -27,6 +27,7 @@ pub(super) fn by_tokens(expires: bool, operations: &[Operation<LockAction>]) -> 
         return Some(false);
     }
     let sections = Sections::of(&clients, &grants)?;
+    // The sweep is greedy, so its failure proves nothing and gives `None`, never `Some(false)`.
     Sweep::new(&mut clients, operations).explain(&grants, sections).map(|()| true)
 }
 
@@ -70,6 +71,8 @@ fn grants(operations: &[Operation<LockAction>]) -> Option<Vec<Grant>> {
         }
     }
     grants.sort_unstable_by_key(|grant| (grant.token, grant.span.call));
+    // Grants happen in the order of their tokens. So each comes after the calls of all with smaller tokens,
+    // and the next one before the ends of all with greater tokens.
     let (mut earliest, mut next_before) = (0, NEVER);
     for grant in &mut grants {
         earliest = earliest.max(grant.span.call);
@@ -136,6 +139,7 @@ impl LockClient {
     /// Returns whether some grant has no release before the next grant of any process.
     fn lacks_releases(&self, grants: &[Grant]) -> bool {
         let perhaps = self.perhaps_released.iter().map(|&call| OperationSpan::from(call));
+        // The last grant needs no release: its holder may keep the lock to the end.
         let followed = self.sections(grants).filter(|section| section.end != NEVER);
         !are_matched(followed, self.releases.iter().copied().chain(perhaps).collect())
     }
@@ -143,6 +147,7 @@ impl LockClient {
     /// Returns whether some known release has no acquire: neither a grant that may last until the release, nor an
     /// acquire of unknown outcome. Returns false if releases overlap.
     fn lacks_acquires(&self, grants: &[Grant]) -> bool {
+        // The greedy matching needs the releases in one order by call and by end.
         if !self.releases.windows(2).all(|pair| pair[0].end < pair[1].call) {
             return false;
         }
@@ -167,6 +172,7 @@ impl LockClient {
     /// Returns the last moment of a section: before `next`, and before the end of a refused release within the
     /// section. `None` if its own release comes too late for that.
     fn until(&self, since: u32, release: OperationSpan, next: u32) -> Option<u32> {
+        // A moment lies right after its position, so the last one within an operation is `end - 1`.
         let latest = next.min(release.end - 1);
         let from = self.refusals.partition_point(|refusal| refusal.call <= since);
         let within = self.refusals[from..].iter().take_while(|refusal| refusal.call < latest);
@@ -240,6 +246,7 @@ impl Sections {
                 }
             }
         }
+        // Reversed, because the sweep pops them from the back.
         sections.unmatched.sort_unstable_by_key(|(release, _)| Reverse(release.end));
         Some(sections)
     }
@@ -299,6 +306,7 @@ impl<'a> Sweep<'a> {
                 self.perhaps(process, Some(first))?;
             }
             self.begin(grant.process, grant.span, release)?;
+            // The sections of unknown acquires have each taken a token, and must have left this one free.
             self.token = (self.token < grant.token).then_some(grant.token)?;
         }
         self.next_token = NEVER;
@@ -328,6 +336,7 @@ impl<'a> Sweep<'a> {
         let client = &self.clients[&process];
         let Some(&acquire) = client.perhaps_acquired.get(client.acquired) else { return false };
         let by = acquire.max(first.call);
+        // The section needs a token of its own between the last one and that of the grant.
         let fits = self.token + 1 < grant.token && by < grant.span.end;
         fits && (by <= granted || self.leaves_refusals(granted))
     }
@@ -426,6 +435,8 @@ impl<'a> Sweep<'a> {
     /// the first end of the refused acquires until their last call.
     fn between(&mut self, free: u32, refused: OperationSpan, next: u32) -> Option<()> {
         self.token = (self.token + 1 < self.next_token).then_some(self.token + 1)?;
+        // The first process that can is taken. That may be the wrong choice for later refusals, and then the
+        // search decides.
         let (_, client) = self.clients.iter_mut().find(|(_, client)| client.can_hold(free, refused, next))?;
         client.acquired += 1;
         client.released += 1;

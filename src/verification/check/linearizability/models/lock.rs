@@ -69,6 +69,8 @@ impl Model for Lock {
                 // tokens.
                 let token = token.unwrap_or(if self.fenced { last + 1 } else { 0 });
                 let free = holder == 0 || self.expires;
+                // The holder of a lock that expires constrains nothing. Leaving it out makes more states
+                // equal.
                 let holder = if self.expires { 0 } else { process + 1 };
                 (free && (!self.fenced || token > last)).then(|| self.number(holder, token))
             }

@@ -56,6 +56,7 @@ impl Interned {
 
     /// Returns the state whose content is that of `state` after a change.
     fn changed(&mut self, state: StateNumber, change: impl FnOnce(&mut Vec<u32>)) -> StateNumber {
+        // Most changes lead to a state that is known already, and then nothing is allocated.
         let mut content = std::mem::take(&mut self.scratch);
         self.content(state).clone_into(&mut content);
         change(&mut content);
@@ -88,6 +89,7 @@ impl Earliest {
     /// Places operations that do not affect each other, such as reads of one state: each as early as possible, and
     /// the next operation after all of them. Returns false if one had ended by then.
     fn place_beside<'a, A: 'a>(&mut self, alike: impl Iterator<Item = &'a Operation<A>>) -> bool {
+        // Each begins from the same moment, since they may come in any order among themselves.
         let since = *self;
         for operation in alike {
             let mut own = since;

@@ -50,6 +50,7 @@ impl Model for Queue {
     }
 
     fn forget(&self, action: QueueAction) -> Option<QueueAction> {
+        // Even a dequeue that found nothing: without its answer, it may have taken a value.
         Some(if matches!(action, Enqueue(_)) { action } else { DequeueUnheard })
     }
 
@@ -82,6 +83,7 @@ impl Model for Queue {
             match operation.action {
                 Enqueue(value) => {
                     let life = lives.entry(value).or_default();
+                    // The value is enqueued twice, so it is not known which enqueue a dequeue belongs to.
                     if life.enqueued.replace((operation.call, operation.end)).is_some() {
                         return None;
                     }
@@ -110,11 +112,13 @@ impl Model for Queue {
         if perhaps.is_empty() {
             return Some(is_explained(&lives));
         }
+        // A contradiction among the values that known dequeues took is there whatever the unknown ones did.
         let taken: Vec<ValueLifetime> =
             lives.iter().filter(|life| life.dequeued.is_some()).copied().collect();
         if !is_explained(&taken) || !take_away(&mut lives, operations, &perhaps) {
             return Some(false);
         }
+        // `take_away` has tried only one assignment, so a failure here proves nothing.
         is_explained(&lives).then_some(true)
     }
 
@@ -179,6 +183,8 @@ fn is_in_order(lives: &[ValueLifetime]) -> bool {
         lives.iter().filter_map(|life| Some((life.enqueued?.0, life.dequeued?.1))).collect();
     by_call.sort_unstable();
     let mut earlier = by_end.into_iter().peekable();
+    // Of the values that were certainly enqueued earlier, the latest call of a dequeue. A value that never
+    // came out counts as infinitely late.
     let mut latest = 0;
     by_call.into_iter().all(|(call, out)| {
         while let Some(life) = earlier.next_if(|life| life.put_in_before() < call) {
@@ -206,6 +212,7 @@ fn empty_was_possible(lives: &[ValueLifetime], operations: &[Operation<QueueActi
         }
     }
     found_empty(operations).all(|(call, end)| {
+        // The times are joined, so a single one must cover the whole dequeue to contradict it.
         let next = full.partition_point(|&(from, _)| from <= call);
         next == 0 || full[next - 1].1 < end
     })

@@ -75,6 +75,8 @@ impl Model for Register {
     fn forget(&self, action: RegisterAction) -> Option<RegisterAction> {
         match action {
             Write(_) => Some(action),
+            // Only a swap that succeeded has an effect. One that failed is as good as one that never
+            // happened.
             CompareAndSwap { expected, new, .. } if expected != new => {
                 Some(CompareAndSwap { expected, new, swapped: true })
             }
@@ -121,6 +123,7 @@ impl Model for Register {
         let sequences = self.sequences.as_ref()?;
         let is_list = |operation: &Operation<_>| match operation.action {
             Append(piece, length) => {
+                // `growing_list` does not check reported lengths, so such histories go to the search.
                 length.is_none()
                     && sequences.kind(piece) == SequenceKind::List
                     && sequences.length(piece) == 1
@@ -202,6 +205,7 @@ fn zones(initial: ValueNumber, operations: &[Operation<RegisterAction>]) -> Opti
         let (call, end) = (operation.call + 1, operation.end.saturating_add(1));
         let cluster = &mut clusters[value_of(operation.action) as usize];
         match operation.action {
+            // The value is written twice, so it is not known which write a read saw.
             Write(_) if cluster.written.is_some() => return None,
             Write(_) => cluster.written = Some((call, end)),
             _ if operation.is_known() => cluster.is_read = true,
@@ -220,6 +224,8 @@ fn zones(initial: ValueNumber, operations: &[Operation<RegisterAction>]) -> Opti
         }
     }
     for cluster in clusters.iter().filter(|cluster| cluster.written.is_some()) {
+        // A write of unknown outcome that nobody read need not have happened. The initial value, whose end is
+        // 0, needs no moment of its own either.
         let unseen = cluster.written.is_some_and(|(_, end)| end == u32::MAX) && !cluster.is_read;
         if cluster.end < cluster.call {
             forward.push((cluster.end, cluster.call));
@@ -230,6 +236,7 @@ fn zones(initial: ValueNumber, operations: &[Operation<RegisterAction>]) -> Opti
     forward.sort_unstable();
     let apart = forward.windows(2).all(|pair| pair[0].1 < pair[1].0);
     let is_free = |&(call, end): &(u32, u32)| {
+        // If the forward zones are apart, only the last one that begins before this zone can contain it.
         let next = forward.partition_point(|&(start, _)| start < call);
         next == 0 || forward[next - 1].1 < end
     };
@@ -256,6 +263,7 @@ fn growing_list(sequences: &Sequences, operations: &[Operation<RegisterAction>])
     }
     reads.sort_by_key(|(length, _, _)| *length);
     let longest = reads.last().map_or(&[][..], |&(_, value, _)| sequences.symbols(value));
+    // A list that only grows shows each reader a prefix of its last state.
     if !reads.iter().all(|&(_, value, _)| longest.starts_with(sequences.symbols(value))) {
         return Some(false);
     }
@@ -274,6 +282,7 @@ fn growing_list(sequences: &Sequences, operations: &[Operation<RegisterAction>])
             return Some(false);
         }
     }
+    // The appends that no read saw must fit after everything that was placed.
     Some(appends.values().all(|unseen| earliest.now < unseen.end))
 }
 

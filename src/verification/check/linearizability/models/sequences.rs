@@ -75,6 +75,7 @@ impl Sequences {
                 shift = shift.wrapping_mul(MULTIPLIER);
                 beginnings.push(hash);
             }
+            // Eight bytes for each hash, and four for each symbol.
             sequences.bytes += beginnings.len() * 12;
             sequences.beginnings.push(beginnings.into());
             let length = symbols.len() as u64;
@@ -109,6 +110,8 @@ impl Sequences {
         if left.kind == SequenceKind::Opaque || left.kind != right.kind {
             return None;
         }
+        // The search tries the same append many times. Finding it by its parts spares the comparison of
+        // contents below.
         let parts = parts_hash(state, piece);
         let entries = &self.entries;
         let is_it = |entry: &SequenceEntry| entry.parent == state && entry.piece == piece;
@@ -125,6 +128,7 @@ impl Sequences {
             hash: left.hash.wrapping_mul(right.shift).wrapping_add(right.hash),
             shift: left.shift.wrapping_mul(right.shift),
         };
+        // Equal contents must have one number, because a read compares numbers only.
         let alike = self.by_content.find(content_hash(&entry), |&index| self.is_equal(index, &entry));
         if alike.is_some() {
             return alike.copied();
@@ -163,6 +167,8 @@ impl Sequences {
 
     fn is_equal(&self, index: StateNumber, entry: &SequenceEntry) -> bool {
         let other = &self.entries[index as usize];
+        // The symbols are compared last, and they must be: a collision of hashes would otherwise change a
+        // verdict.
         other.kind == entry.kind
             && other.length == entry.length
             && other.hash == entry.hash

@@ -37,6 +37,8 @@ impl Set {
         for members in &mut seen {
             members.sort_unstable();
         }
+        // States are sorted lists with one number each, so a read of all members is one comparison of
+        // numbers.
         let seen_as = seen.iter().map(|members| states.number(members)).collect();
         Self { states, seen, seen_as }
     }
@@ -128,6 +130,7 @@ fn grows(mut inserts: Inserts<'_>, mut reads: Vec<(&[ValueNumber], &Operation<Se
     let mut earliest = Earliest::default();
     let mut before: &[ValueNumber] = &[];
     for (seen, read) in reads {
+        // A set that only grows keeps all that a smaller read saw.
         if !before.iter().all(|element| seen.binary_search(element).is_ok()) {
             return false;
         }

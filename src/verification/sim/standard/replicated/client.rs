@@ -95,7 +95,9 @@ impl SimulatedClient for StoreClient {
         asks: &mut LoadRequests<'_, P>,
     ) -> Option<PendingRequest<StoreIntent>> {
         let drawn = NodeId(1 + self.random.below(script.members));
+        // Half of the time any member, so that followers get requests, too.
         let node = self.favourite.filter(|_| self.random.below(2) == 0).unwrap_or(drawn);
+        // Clocks are offset from each other, so a deadline must be on the clock of the member that is asked.
         let deadline = asks.clock(node) + script.clients.timeout;
         let (request, intent) = self.draw(&script.clients, &mut script.tags, deadline);
         let id = asks.request(node, request);
@@ -150,6 +152,7 @@ impl StoreClient {
         tags: &mut u64,
         deadline: Instant,
     ) -> (ReplicaRequest, StoreIntent) {
+        // Under the same stamp, so that the command takes effect at most once.
         if let Some((stamp, command)) = self.again.take() {
             return request(Some(stamp), command, deadline);
         }
@@ -173,6 +176,7 @@ impl StoreClient {
             return (ReplicaRequest::Query { query, consistency, deadline }, StoreIntent::Value(key));
         }
         let command = self.write(kind, key, tags);
+        // Some commands have no stamp even within a session, so that both kinds meet in one log.
         let stamped = self.random.below(8) > 0;
         let stamp = self.session.filter(|_| stamped).map(|session| self.stamp(session));
         request(stamp, command, deadline)
@@ -189,6 +193,7 @@ impl StoreClient {
                 return Some((ReplicaRequest::CloseSession { session, deadline }, StoreIntent::Closing));
             }
             Some(session) if self.random.below(80) == 0 => {
+                // The client leaves without a word, so the session may expire before it comes back.
                 self.left.push((session, self.sequence));
                 self.session = None;
             }
@@ -214,6 +219,7 @@ impl StoreClient {
 
     /// Returns a command that writes a value of its own, unless it deletes the key.
     fn write(&self, kind: ClientOperation, key: Bytes, tags: &mut u64) -> StoreCommand {
+        // Each value is unique, so a read shows which write it saw.
         *tags += 1;
         let seen = self.seen.get(&key).cloned().flatten();
         let value = match (kind, &seen) {

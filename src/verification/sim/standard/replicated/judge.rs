@@ -81,6 +81,7 @@ impl ReplicatedJudge {
             raft: RaftJudge::default(),
             requests: RequestJudge::default(),
             progress,
+            // Index 0 is the empty store, so the length is always the next index to apply.
             digests: vec![reference.state().digest()],
             reference,
             results: BTreeMap::new(),
@@ -137,11 +138,14 @@ impl ReplicatedJudge {
             RunPayload::Commands(batch) => batch.shared().next(),
             RunPayload::Blank | RunPayload::Membership(_) => None,
         };
+        // One entry at a time, because a member's state may be compared with the digest at any index.
         let event = ReplicaEvent::Apply { entries: Entries::one(run), wanted: true };
         let mut outcome = EntryAnswer::Nothing;
         for request in Application::<Replica>::hear(&mut self.reference, event) {
             match request {
                 ReplicaRequest::Applied { mut outcomes, .. } => outcome = outcomes.pop().unwrap_or(outcome),
+                // Commands that have waited, as for a lock, get their results from this later entry, under
+                // their own indexes.
                 ReplicaRequest::Woken(woken) => {
                     let woken = woken.into_iter().filter_map(|(ticket, result)| Some((ticket, result?)));
                     self.results.extend(woken);
@@ -167,6 +171,8 @@ impl ReplicatedJudge {
         };
         if let Some((stamp, command)) = command {
             match &outcome {
+                // A retry gets the result of the first entry, with that entry's index. So only an entry that
+                // names its own index has taken effect.
                 EntryAnswer::Result { index: first, result } if *first == index => {
                     self.results.insert(index, result.clone());
                     self.requests.applied(name_of(stamp, command), index)?;
@@ -183,6 +189,7 @@ impl ReplicatedJudge {
     /// Checks that a member has the state that the log gives at the same index.
     fn state_agrees(&mut self, node: NodeId, host: &Machine<Store>) -> Result<(), Violation> {
         let (index, revision) = (host.applied().index, host.state().revision());
+        // This runs after each batch, and most batches apply nothing.
         let Some(known) = self.members.get(node).filter(|known| known.0 != index) else { return Ok(()) };
         // An installed snapshot may replace everything that a member knows, but never by an older state.
         if known.1 > revision {
@@ -195,6 +202,8 @@ impl ReplicatedJudge {
             let detail = format!("the state of {node:?} at index {index} differs from what the log gives");
             return Err(Violation::new("state-machine safety", detail));
         }
+        // The sessions must be encoded to be compared, so that happens only where some member made a
+        // snapshot.
         if self.sessions.contains_key(&index) { self.sessions_agree(node, host) } else { Ok(()) }
     }
 
@@ -220,6 +229,7 @@ impl ReplicatedJudge {
                 self.requests.asked(name_of(*session, command), session.is_some());
                 0
             }
+            // A stale read may miss what other clients have seen, but not what its own member had applied.
             ReplicaRequest::Query { consistency: Consistency::Stale, .. } => there.map_or(0, |known| known.1),
             ReplicaRequest::Query { .. } => self.requests.seen(),
             ReplicaRequest::OpenSession { .. }
@@ -228,6 +238,7 @@ impl ReplicatedJudge {
             | ReplicaRequest::Raft(RaftRequest::Change { .. } | RaftRequest::Transfer { .. }) => 0,
             _ => return,
         };
+        // A member that is down never gets the request, and owes no answer.
         if there.is_some() {
             let what = AskedRequest { request: request.clone(), since };
             self.answers.asked(id, Asked { node, at, what });
@@ -260,6 +271,7 @@ impl ReplicatedJudge {
             (ReplicaRequest::Command { session, command, .. }, Err(error))
                 if *error != ReplicaError::Unknown =>
             {
+                // Every error but `Unknown` promises that this request has no effect, now or later.
                 self.requests.refused(name_of(*session, command))?;
                 if *error == ReplicaError::SessionExpired {
                     self.counts.expired += 1;
@@ -269,6 +281,7 @@ impl ReplicatedJudge {
             (ReplicaRequest::Query { query, consistency, .. }, Ok(MemberAnswer::Queried(result))) => {
                 let answer = read_answer(id, result)?;
                 self.requests.read(asked.what.since, answer.revision)?;
+                // Only a read that is linearizable binds later reads.
                 match consistency {
                     Consistency::Stale => self.counts.stale_reads += 1,
                     _ => self.requests.saw(answer.revision),
@@ -301,6 +314,7 @@ impl ReplicatedJudge {
         let (Ok(StoreQuery::Range(mut range)), CommandAnswer::Done(_)) = (query, &answer.reply) else {
             return Ok(());
         };
+        // The reference store may be ahead by now, so it is asked for the past.
         if range.past == ReadAt::Now {
             range.past = ReadAt::At(answer.revision);
         }
@@ -357,6 +371,8 @@ impl<P: Replicates, H: SimulatedHost<P> + AsRef<Machine<Store>>> WorldWatch<P, H
     }
 
     fn effect(&mut self, seen: &ProcessView<'_, P, H>, effect: &Effect<P>) -> Result<(), Violation> {
+        // Raft's checks come first: they ensure that entries are applied in order and alike on all members,
+        // on which `fresh` relies.
         self.raft.effect(seen, effect)?;
         match effect {
             Effect::Notify(ReplicaEvent::Apply { entries, .. }) => {
