@@ -216,6 +216,7 @@ class Proxy(_coterie.Proxy):
 
     def stats(self) -> ProxyStats:
         """Return what the proxy has done so far."""
+        # A closed proxy has no counters any more, and shows the last ones that were read.
         self._last = self._counters() or self._last
         return ProxyStats(*self._last, self.balancer.stats().backends)
 
@@ -229,6 +230,7 @@ class Proxy(_coterie.Proxy):
         """
         self._refuse_more()
         until = time.monotonic() + timeout
+        # Without counters the proxy is closed already, or belongs to the parent process.
         while self.stats().requests_open and self._counters() and time.monotonic() < until:
             time.sleep(0.01)
         self._end()

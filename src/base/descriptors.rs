@@ -37,6 +37,8 @@ impl<T: AsRawFd> OwnedSocket<T> {
 
 impl<T: AsRawFd> Drop for OwnedSocket<T> {
     fn drop(&mut self) {
+        // This runs before the field is dropped and closes the descriptor, whose number another thread may
+        // get at once.
         mark(self.0.as_raw_fd(), false);
     }
 }
@@ -76,6 +78,7 @@ impl Drop for MarkedDescriptor {
 
 fn mark(descriptor: RawFd, ours: bool) {
     guard_forks();
+    // A descriptor beyond the table stays open in a child.
     let Some((word, bit)) = place(descriptor) else { return };
     if ours {
         word.fetch_or(bit, SeqCst);
@@ -106,6 +109,8 @@ fn guard_forks() {
 extern "C" fn close_inherited() {
     FORKS.fetch_add(1, SeqCst);
     for (at, word) in OURS.iter().enumerate() {
+        // The table is emptied, because the child may get the same numbers for files of its own and fork
+        // again.
         let mut bits = word.swap(0, SeqCst);
         while bits != 0 {
             let descriptor = at * 64 + bits.trailing_zeros() as usize;

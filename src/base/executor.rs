@@ -175,6 +175,7 @@ impl<P: Protocol, J: Journal<P::Record>> Executor<P, J> {
     /// Releases the messages that have waited for the journal, up to the position that is durable now.
     pub fn synced(&mut self) {
         let durable = self.journal.durable();
+        // The promises are in the order of their positions, so the first that must wait ends the search.
         while self.promises.front().is_some_and(|(after, _, _)| *after <= durable) {
             let Some((_, to, message)) = self.promises.pop_front() else { break };
             self.effects.push_back(Effect::Send(to, message));
@@ -190,6 +191,7 @@ impl<P: Protocol, J: Journal<P::Record>> Executor<P, J> {
                     return Ok(Some(task));
                 }
             }
+            // The batch is over only when a flush has led to no further input or effect.
             let is_idle = self.later.is_empty() && self.self_messages.is_empty() && self.out.is_empty();
             if is_idle && self.is_flushed {
                 self.is_flushed = false;
@@ -210,12 +212,14 @@ impl<P: Protocol, J: Journal<P::Record>> Executor<P, J> {
     /// Carries out an effect, or returns the task that is left to the loop.
     fn perform(&mut self, effect: Effect<P>) -> Result<Option<ExecutorTask<P>>, J::Error> {
         match effect {
+            // The machine gets it in `next`, after the effects that it has asked for so far.
             Effect::Send(to, message) if to == self.id => self.self_messages.push_back(message),
             Effect::Send(to, message) => return Ok(Some(ExecutorTask::Send(to, message))),
             Effect::Persist(record) => self.journal.append(&record)?,
             Effect::Checkpoint(record) => self.journal.checkpoint(&record)?,
             Effect::Promise(to, message) => {
                 let after = self.journal.appended();
+                // A promise must not pass earlier ones, also if the journal has nothing left to sync.
                 if self.journal.durable() == after && self.promises.is_empty() {
                     return self.perform(Effect::Send(to, message));
                 }

@@ -31,6 +31,8 @@ pub fn reached_by_majority<V: Ord + Copy>(
 ) -> Option<V> {
     const STACK: usize = 9;
     let count = voters.len();
+    // In ascending order, the values from this place on are those of a majority. Without voters, the
+    // subtraction fails.
     let place = count.checked_sub(majority(count))?;
     if count <= STACK {
         // For so few values, an insertion sort is faster than any library's sort, and allocates nothing.
@@ -70,6 +72,7 @@ pub fn majority_vote(
     if yes >= majority(count) {
         VoteResult::Won
     } else if count - no < majority(count) {
+        // Even if all who have not answered said yes, they would be too few.
         VoteResult::Lost
     } else {
         VoteResult::Pending

@@ -267,6 +267,7 @@ impl FolderAccess for MemoryFiles {
         if lies {
             return Ok(());
         }
+        // This sync skips them, because their pages count as clean.
         found.abandoned.clear();
         found.write_back();
         Ok(())
@@ -287,6 +288,7 @@ impl FolderAccess for MemoryFiles {
     fn remove(&mut self, file: &str) -> Result<(), FileError> {
         self.begin(FileAction::Remove, file)?;
         self.find(FileAction::Remove, file)?;
+        // The contents stay, because a power failure may bring the name back.
         self.names.remove(file);
         self.name_changes.push((file.to_owned(), None));
         Ok(())
@@ -320,6 +322,7 @@ impl MemoryFile {
 
     /// Simulates a power failure: keeps a random part of the pending writes.
     fn lose(&mut self, below: &mut impl FnMut(u64) -> u64) {
+        // Writes before a failed sync may have reached the disk all the same.
         let mut pending = std::mem::take(&mut self.abandoned);
         pending.append(&mut self.pending);
         let in_order = below(2) == 0;
@@ -337,6 +340,7 @@ impl MemoryFile {
             }
         }
         self.bytes.clone_from(&self.durable);
+        // The length that a file was created with is as uncertain as its contents, until it is synced.
         if !self.has_length && below(2) == 0 {
             (self.room, self.reserved) = (0, 0);
         }

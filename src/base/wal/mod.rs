@@ -176,6 +176,7 @@ impl Wal {
     /// Returns the operations that make all queued records durable. Returns `None` if the queue is empty,
     /// another sync is running, or the journal is poisoned.
     pub fn begin_sync(&mut self) -> Option<SyncPlan> {
+        // One plan at a time: recovery relies on a batch being written only when all before it are durable.
         if self.poisoned || self.under_way.is_some() || self.queue.count == 0 {
             return None;
         }
@@ -184,6 +185,8 @@ impl Wal {
         let queue = std::mem::replace(&mut self.queue, next);
         let mut sync = SyncPlan::new(self.appended);
         let length = queue.length();
+        // A checkpoint needs a new segment, so that all before it can be removed as whole files. The header
+        // of a segment gives the version of all its records.
         let opens = queue.checkpoint
             || self.disk.roll
             || self.disk.newest == 0
@@ -198,6 +201,7 @@ impl Wal {
         sync.push(FileOperation::Write { file: name.clone(), offset: self.disk.end, bytes: batch });
         sync.push(FileOperation::Sync { file: name.clone() });
         if opens {
+            // Without its name in the folder, a power failure may lose the new file although it was synced.
             sync.push(FileOperation::SyncFolder);
         }
         // The order matters: the checkpoint must be durable, and its name in the folder, before the old
@@ -210,6 +214,7 @@ impl Wal {
         }
         self.disk.end += length;
         self.disk.batch += 1;
+        // The mark claims that the batch is durable, so it must be written after the sync.
         let mark = Bytes::copy_from_slice(&segment::mark(self.disk.newest, self.disk.batch));
         sync.push(FileOperation::Mark { file: name, offset: self.disk.end, bytes: mark });
         self.under_way = Some(self.appended);
@@ -222,6 +227,7 @@ impl Wal {
         if self.poisoned {
             return Err(WalError::Poisoned);
         }
+        // Records that were appended while the sync ran are not covered by it.
         let covered = self.under_way.take();
         if let Err(error) = outcome {
             self.poisoned = true;
@@ -255,6 +261,8 @@ impl Wal {
             return Err(WalError::Exhausted);
         }
         let start = self.queue.bytes.len();
+        // A record that is known to be too large is not copied at all. The size of an encoded one is known
+        // only afterwards.
         if start + at_least <= QUEUE_BYTES_MAX {
             self.queue.bytes.extend_from_slice(&[0; LENGTH]);
             write(&mut self.queue.bytes);
@@ -274,6 +282,7 @@ impl Wal {
         let before = std::mem::replace(&mut self.queue, NextBatch { checkpoint: true, ..NextBatch::new() });
         let appended = append(self);
         if appended.is_err() {
+            // A checkpoint that is refused must not cost the records that it would have replaced.
             self.queue = before;
         }
         appended
@@ -282,6 +291,7 @@ impl Wal {
     fn open_segment(&mut self, length: u64, sync: &mut SyncPlan) {
         let segment = self.disk.newest + 1;
         let file = segment::name(segment);
+        // A batch is never split, so a large one gets a larger segment.
         let room = self.settings.segment_bytes.max(SegmentHeader::SIZE + length + segment::MARK_BYTES);
         let header = SegmentHeader { version: self.settings.version, segment, first: self.disk.batch };
         sync.push(FileOperation::Create { file: file.clone(), room });
@@ -289,6 +299,7 @@ impl Wal {
         // was certainly cut.
         sync.push(FileOperation::Sync { file: file.clone() });
         sync.push(FileOperation::Write { file, offset: 0, bytes: header.to_bytes() });
+        // A new journal has no oldest segment until here.
         self.disk.oldest = self.disk.oldest.max(1);
         self.disk.newest = segment;
         self.disk.end = SegmentHeader::SIZE;
@@ -302,6 +313,7 @@ impl NextBatch {
     }
 
     fn with_capacity(bytes: usize) -> Self {
+        // After one large batch, the next need not begin as large.
         const KEPT_MAX: usize = 1 << 20;
         let mut queue = Vec::with_capacity(bytes.min(KEPT_MAX));
         queue.resize(BatchHeader::SIZE, 0);

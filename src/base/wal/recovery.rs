@@ -70,12 +70,15 @@ pub(super) fn recover(
     let walk = ChainWalk::over(&chain)?;
     let oldest = chain.first().map_or(0, |first| first.number);
     let disk = walk.disk(oldest, &chain, version);
+    // Nothing is changed before the whole chain was found valid. The sync in `write_again` also makes these
+    // zeros durable.
     if let Some(torn) = &walk.torn {
         zero_torn_end(files, torn)?;
     }
     if let Some(tail) = &walk.tail {
         write_again(files, &chain[tail.place], tail, walk.batch)?;
     }
+    // A killed process may have created the newest segment without syncing the folder.
     if !present.is_empty() {
         files.sync_folder()?;
     }
@@ -129,6 +132,7 @@ pub(super) fn accept_loss(files: &mut impl FolderAccess) -> Result<Option<TornEn
             files.sync(&torn.segment)?;
         }
         files.sync_folder()?;
+        // The repaired segment is read again, and the next round checks the result.
         let damaged = chain.remove(place);
         if torn.offset > 0 {
             chain.push(FoundSegment::read(files, damaged.number)?);
@@ -150,6 +154,7 @@ fn write_again(
     let file = name(segment.number);
     files.write(&file, tail.start as u64, &segment.bytes[tail.start..tail.end])?;
     files.sync(&file)?;
+    // As after any sync, the mark comes last and is not synced itself.
     files.write(&file, tail.end as u64, &mark(segment.number, next))?;
     Ok(())
 }
@@ -220,6 +225,8 @@ impl FoundSegment {
 /// Returns the segments from the newest checkpoint on, or all segments if there is no checkpoint.
 fn chain(files: &mut impl FolderAccess, present: &BTreeSet<u64>) -> Result<Vec<FoundSegment>, WalError> {
     let mut chain: Vec<FoundSegment> = Vec::new();
+    // The search goes backwards, so that segments before the newest checkpoint are never read. They may be
+    // damaged or partly removed.
     for &segment in present.iter().rev() {
         if let Some(later) = chain.last()
             && segment + 1 != later.number
@@ -266,6 +273,7 @@ struct SoundTail {
 impl ChainWalk {
     fn over(chain: &[FoundSegment]) -> Result<Self, WalError> {
         let first = chain.first().and_then(|segment| segment.header);
+        // The first segment always begins with batch 1. For a later one, only its header can tell.
         let batch = first.filter(|header| header.segment > 1).map_or(1, |header| header.first);
         let mut walk = Self { records: Vec::new(), batch, tail: None, torn: None };
         for (place, segment) in chain.iter().enumerate() {
@@ -286,6 +294,7 @@ impl ChainWalk {
                         walk.tail = Some(SoundTail { place, start, end });
                     }
                 }
+                // A crash came between the creation of the file and its first sync with data.
                 None if is_last && segment.is_begun_only() && !segment.has_later(0, walk.batch) => {
                     walk.torn = Some(TornEnd { segment: name(segment.number), offset: 0 });
                 }
@@ -321,6 +330,7 @@ impl ChainWalk {
     /// Examines the rest of the last segment after its valid batches: unused space, a torn batch, or damage.
     fn end(&mut self, segment: &FoundSegment, end: usize) -> Result<(), WalError> {
         if segment.has_later(end, self.batch) {
+            // A later batch or mark is written only when this batch is durable, so it is not torn.
             return Err(segment.rotten(end, "a batch, because a later one is there"));
         }
         if segment.is_cut_short(end, self.batch) {
@@ -345,6 +355,7 @@ impl ChainWalk {
         next_is_last: bool,
     ) -> Result<(), WalError> {
         let whole = match next.header {
+            // The next header tells how many batches came before it.
             Some(header) => header.first <= self.batch,
             // The next segment was never finished, so the number of batches in this one is not known from its
             // header.

@@ -27,6 +27,7 @@ pub(super) fn name(segment: u64) -> String {
 /// Returns the number of the segment in a file, or `None` if the file does not belong to the journal.
 pub(super) fn number(file: &str) -> Option<u64> {
     let segment = u64::from_str_radix(file.strip_suffix(EXTENSION)?, 16).ok()?;
+    // `from_str_radix` also accepts a sign, capitals and fewer digits, which would give a segment two names.
     (name(segment) == file && (1..=NUMBER_MAX).contains(&segment)).then_some(segment)
 }
 
@@ -66,6 +67,7 @@ impl SegmentHeader {
         let version = rest.get_u16_le();
         rest.advance(2);
         let header = Self { version, segment: rest.get_u64_le(), first: rest.get_u64_le() };
+        // The number in the header exposes a file that was renamed or copied over another.
         (sound && header.segment == segment && (1..=NUMBER_MAX).contains(&header.first)).then_some(header)
     }
 }
@@ -154,6 +156,8 @@ impl RecordBatch {
         if crc32c::crc32c(segment.get(start..end)?) != header.checksum {
             return None;
         }
+        // The count is not trusted for an allocation, and each length is checked: a checksum is no protection
+        // against a file that was made up.
         let mut records = Vec::new();
         let mut place = start;
         for _ in 0..header.count {
@@ -192,10 +196,12 @@ pub(super) fn has_later(segment: &[u8], at: usize, segment_number: u64, number: 
 /// so in that case one of the batch's sectors still has its previous contents: zeros or the mark.
 pub(super) fn is_torn(segment: &[u8], at: usize, segment_number: u64, number: u64) -> bool {
     let mark = mark(segment_number, number);
+    // A read may leave out the zeros at the end of a file.
     let byte = |place: usize| segment.get(place).copied().unwrap_or(0);
     let head = at + BatchHeader::SIZE;
     let own = number..number.saturating_add(1);
     let header = segment.get(at..).and_then(|rest| BatchHeader::read(rest, segment_number, own));
+    // Without a valid header the length is unknown, and only the sectors of the header are examined.
     let end = head + header.map_or(0, |header| header.length as usize);
     let mut start = at;
     while start < end {

@@ -76,6 +76,7 @@ pub fn write(kind: u8, flags: u8, out: &mut Vec<u8>, payload: impl FnOnce(&mut V
 /// this version as well.
 pub fn write_in(version: u16, kind: u8, flags: u8, out: &mut Vec<u8>, payload: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
+    // The length and the checksum are filled in afterwards, so the payload is encoded in place.
     out.extend_from_slice(&[0; SUMMED_AT]);
     version.encode(out);
     out.extend_from_slice(&[kind, flags]);
@@ -112,6 +113,7 @@ fn inspect(bytes: &[u8], payload_max: usize) -> Result<Option<usize>, BadFrame> 
     if expected != found {
         return Err(BadFrame::Checksum { expected, found });
     }
+    // The version is checked after the checksum, so that damage is not reported as another release.
     let version = u16::from_le_bytes([summed[0], summed[1]]);
     if !(VERSION_MIN..=VERSION).contains(&version) {
         return Err(BadFrame::Version(version));

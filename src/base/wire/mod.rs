@@ -150,6 +150,7 @@ impl WireReader {
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),
+            // Other bytes would decode to a value that is encoded differently.
             _ => Err(self.malformed("0 or 1 before this")),
         }
     }
@@ -177,6 +178,7 @@ impl WireReader {
     #[inline]
     pub fn count(&mut self, each: usize) -> Result<usize, Malformed> {
         let count = self.u32()? as usize;
+        // A value of no bytes counts as one, so that a false count cannot cause billions of rounds.
         if count.saturating_mul(each.max(1)) > self.remaining() {
             return Err(self.malformed("a count of what is here"));
         }

@@ -72,6 +72,7 @@ impl Integer {
 
     /// Returns the number as an `i64`, if it fits.
     pub fn to_i64(&self) -> Option<i64> {
+        // The absolute value of `i64::MIN` does not fit an `i64`, so the sign is applied in 128 bits.
         let mut bytes = [0; 16];
         bytes
             .get_mut(..self.magnitude.len())
@@ -189,6 +190,7 @@ impl Decode for WireValue {
 fn nested(input: &mut WireReader, depth: usize) -> Result<WireValue, Malformed> {
     let Some(below) = depth.checked_sub(1) else { return Err(input.malformed("a value less deep")) };
     let pair = |input: &mut WireReader| Ok((nested(input, below)?, nested(input, below)?));
+    // A field takes at least five bytes: the length of its name, and the tag of its value.
     let field = |input: &mut WireReader| Ok((String::decode(input)?, nested(input, below)?));
     match input.u8()? {
         tag::NONE => Ok(WireValue::None),
@@ -211,6 +213,7 @@ fn nested(input: &mut WireReader, depth: usize) -> Result<WireValue, Malformed> 
 
 fn integer(input: &mut WireReader, negative: bool) -> Result<Integer, Malformed> {
     let magnitude = input.range()?;
+    // Each number has one encoding, so that equal values have equal bytes. Zero has no bytes and no sign.
     let canonical = magnitude.last().map_or(!negative, |last| *last != 0);
     if canonical {
         Ok(Integer { negative, magnitude })
@@ -305,6 +308,7 @@ fn write_float(number: f64, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         return f.write_str(if number > 0.0 { "inf" } else { "-inf" });
     }
     let magnitude = number.abs();
+    // In this range Python writes no exponent.
     if number == 0.0 || (1e-4..1e16).contains(&magnitude) {
         return write!(f, "{number:?}");
     }

@@ -112,6 +112,7 @@ impl PyProxy {
             return Err(errors::ConfigError::new_err(format!("listen is {listen:?}; it must be host:port")));
         };
         let (news, told) = sync_channel(1);
+        // The thread ends when the proxy drops the sender, and does not keep the balancer alive.
         let shared = Arc::downgrade(&inner.shared);
         std::thread::Builder::new().name("coterie-proxy-log".to_owned()).spawn(move || {
             while told.recv().is_ok() {
@@ -170,6 +171,7 @@ impl PyProxy {
 impl PyProxy {
     /// Calls `body` with the proxy if it runs, and in this process.
     fn with<R>(&self, body: impl FnOnce(&Proxy) -> R) -> Option<R> {
+        // A forked child lacks the proxy's thread, and another thread may have held the lock at the fork.
         if forks() != self.home {
             return None;
         }
@@ -178,6 +180,7 @@ impl PyProxy {
 
     fn drop_proxy(&self, py: Python<'_>, proxy: Option<Proxy>) {
         if forks() == self.home {
+            // This waits for the proxy's thread, so other threads get the interpreter meanwhile.
             py.detach(|| drop(proxy));
         } else {
             std::mem::forget(proxy); // the thread is the parent's

@@ -70,8 +70,11 @@ impl Authority {
         }
         let key = KeyPair::generate().map_err(complain)?;
         let mut params = CertificateParams::new(names.to_vec()).map_err(complain)?;
+        // By this, `name_in` tells these certificates from those of earlier releases, whose name means
+        // nothing.
         params.distinguished_name.push(DnType::OrganizationName, ORGANIZATION);
         params.distinguished_name.push(DnType::CommonName, name);
+        // A member both accepts and dials with the same certificate.
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         // RFC 5280 §4.2.1.1 requires this extension, and strict verifiers check it.
@@ -103,6 +106,7 @@ impl Authority {
 fn params() -> Result<CertificateParams, AuthorityError> {
     let mut params = CertificateParams::new(Vec::new()).map_err(complain)?;
     params.distinguished_name.push(DnType::CommonName, AUTHORITY);
+    // A path length of 0: this authority signs no other authorities.
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
     Ok(params)

@@ -209,12 +209,16 @@ pub async fn dial_in<S: AsyncRead + AsyncWrite + Unpin>(
     let handshake = async {
         let mut ours = WireHello::new(hello, version, secret)?;
         if let Some(user) = secret.and_then(Secret::user) {
+            // The accepting end derives the named secret from this name. The proof covers the hello, so the
+            // name cannot be changed on the way.
             ours.hello.name = format!("{USER}{user}");
         }
         let ours = ours.to_bytes();
         send(stream, &ours).await?;
         let theirs = receive(stream).await?;
         let opening: WireHello = decode(theirs.clone())?;
+        // Both hellos hold a fresh challenge, so a recorded proof is useless on another connection. The
+        // proofs are over the bytes as they were sent, which may have fields that this build does not know.
         let said: &[&[u8]] = &[&ours, &theirs];
         let refusal = opening.refusal(&hello.cluster, version, secret);
         // The proof is sent even when this end refuses, so that the other end can tell the reason for its
@@ -229,6 +233,7 @@ pub async fn dial_in<S: AsyncRead + AsyncWrite + Unpin>(
             return Err(HandshakeError::ByPeer(refusal));
         }
         match secret {
+            // The accepting end must prove the secret, too: anybody may listen at a free port.
             Some(secret) if !secret.verify(ACCEPTS, said, &verdict.proof) => {
                 Err(HandshakeError::Here(HandshakeRefusal::Secret))
             }
@@ -252,20 +257,25 @@ pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
     in_time(timeout, async {
         let theirs = receive(stream).await?;
         let opening: WireHello = decode(theirs.clone())?;
+        // A client with a named secret proves that one, which this end derives from its own.
         let named =
             secret.zip(opening.hello.user()).map(|(secret, user)| Secret::new(secret.named(user).as_bytes()));
         let secret = named.as_ref().or(secret);
         let stranger = opening.refusal(&hello.cluster, version, secret);
-        // An end that is refused does not learn the members and their addresses.
+        // An end that its hello alone rules out does not learn the members and their addresses. Its proof
+        // comes only later, so an end with a wrong secret does.
         let shown = if stranger.is_some() { hello.anonymous() } else { hello.clone() };
         let ours = WireHello::new(&shown, version, secret)?.to_bytes();
         send(stream, &ours).await?;
         let said: &[&[u8]] = &[&theirs, &ours];
         let word: HandshakeVerdict = decode(receive(stream).await?)?;
         let unproved = secret.filter(|secret| !secret.verify(DIALS, said, &word.proof));
+        // The judge comes last: its reasons, such as a name that is taken, are only for ends that know the
+        // secret.
         let refusal = stranger
             .or_else(|| unproved.map(|_| HandshakeRefusal::Secret))
             .or_else(|| judge(&opening.hello, version.min(opening.version_max)));
+        // An end that is refused gets no proof, against which it could test guesses of the secret.
         let proof = match secret {
             Some(secret) if refusal.is_none() => secret.prove(ACCEPTS, said),
             _ => Bytes::new(),
@@ -300,6 +310,7 @@ impl WireHello {
         if self.hello.cluster != cluster {
             return Some(HandshakeRefusal::OtherCluster);
         }
+        // An end with a secret never does without it because the other end has none.
         (self.proves != secret.is_some() || self.challenge.len() != CHALLENGE)
             .then_some(HandshakeRefusal::Secret)
     }
@@ -336,6 +347,7 @@ async fn send(stream: &mut (impl AsyncWrite + Unpin), part: &[u8]) -> Result<(),
     crc32c::crc32c(part).encode(&mut bytes);
     bytes.extend_from_slice(part);
     stream.write_all(&bytes).await?;
+    // TLS may keep the bytes in its buffer, while the other end waits for them.
     stream.flush().await?;
     Ok(())
 }
@@ -359,6 +371,7 @@ async fn receive(stream: &mut (impl AsyncRead + Unpin)) -> Result<Bytes, Handsha
         });
     }
     let (length, checksum) = (stream.read_u32_le().await? as usize, stream.read_u32_le().await?);
+    // The other end is not authenticated yet, so it may cost only little memory.
     if length > PART_MAX {
         return Err(HandshakeError::Garbage("its handshake is too long"));
     }

@@ -15,6 +15,7 @@ const FAR_FUTURE: &[u8] = b"40960101000000Z";
 /// Returns the common name of a certificate's subject (RFC 5280, section 4.1); an empty text if there is none.
 pub(super) fn name_in(certificate: &[u8]) -> String {
     let name = || {
+        // A certificate is a sequence whose first element is the signed part.
         let (_, signed) = elements(elements(certificate).next()?.1).next()?;
         // The serial number and the algorithm come first.
         let mut fields =
@@ -43,6 +44,8 @@ fn elements(mut bytes: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
     std::iter::from_fn(move || {
         let (&[tag, first], mut rest) = bytes.split_first_chunk()?;
         let mut length = usize::from(first);
+        // In the long form, the low bits give the number of bytes of the length. Three are enough for any
+        // certificate.
         if first > 127 {
             let digits;
             (digits, rest) = rest.split_at_checked(length - 128).filter(|(digits, _)| digits.len() < 4)?;

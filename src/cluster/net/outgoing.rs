@@ -60,6 +60,7 @@ impl OutgoingBytes {
             Priority::Urgent => write(&mut queue.urgent),
             Priority::Bulk => {
                 let OutgoingQueue { bulk, bulk_bytes, spare, .. } = &mut *queue;
+                // Small messages share a block, and with that a system call.
                 if bulk.back().is_none_or(|block| block.len() >= BLOCK_BYTES) {
                     bulk.push_back(std::mem::take(spare));
                 }
@@ -106,17 +107,20 @@ impl OutgoingBytes {
         let mut large = LargeBlock::default();
         loop {
             bytes.clear();
+            // One large message must not keep its memory for the life of the connection.
             if bytes.capacity() > KEPT_MAX {
                 bytes = Vec::new();
             }
             let closed = self.take(&mut bytes, parts, &mut large);
             if !bytes.is_empty() {
                 out.write_all(&bytes).await?;
+                // TLS may keep the last bytes in its buffer otherwise.
                 out.flush().await?;
                 Counters::add(&counters.bytes_sent, bytes.len());
             } else if closed {
                 return out.shutdown().await;
             } else {
+                // `Notify` keeps one permit, so a message that was pushed since `take` is not missed.
                 self.news.notified().await;
             }
         }
@@ -127,11 +131,14 @@ impl OutgoingBytes {
     fn take(&self, into: &mut Vec<u8>, parts: Option<u16>, large: &mut LargeBlock) -> bool {
         let mut queue = self.lock();
         std::mem::swap(&mut queue.urgent, into);
+        // Bulk data waits while much is urgent, and keeps its order: no block passes one that is sent in
+        // parts.
         if into.len() < BLOCK_BYTES
             && large.is_sent()
             && let Some(mut block) = queue.bulk.pop_front()
         {
             queue.bulk_bytes -= block.len();
+            // A block is full at `BLOCK_BYTES`, so only a message of more than a part can make it this long.
             if parts.is_some() && block.len() >= BLOCK_BYTES + PART_BYTES {
                 *large = LargeBlock { bytes: block, sent: 0 };
                 block = Vec::new();
@@ -144,6 +151,7 @@ impl OutgoingBytes {
         }
         let closed = queue.closed;
         drop(queue);
+        // The part is copied and summed outside the lock, so that `push` does not wait for that.
         if let Some(version) = parts.filter(|_| !large.is_sent()) {
             large.write_part(version, into);
         }
@@ -181,6 +189,7 @@ impl LargeBlock {
         });
         self.sent = end;
         if self.is_sent() {
+            // Frees the block at once, because it may be large.
             *self = Self::default();
         }
     }

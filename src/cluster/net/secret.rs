@@ -22,6 +22,7 @@ const PROOF: usize = 32;
 impl Secret {
     /// Returns the secret with these bytes, which should be at least 16.
     pub fn new(bytes: &[u8]) -> Self {
+        // The name may contain colons, so the digits are split off from the end.
         let named =
             std::str::from_utf8(bytes).ok().and_then(|text| text.strip_prefix(USER)?.rsplit_once(':'));
         let user = named.filter(|(_, digits)| digits.len() == 2 * PROOF).map(|(user, _)| user.to_owned());

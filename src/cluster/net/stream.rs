@@ -199,6 +199,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// Returns the next frame, if it was received completely.
     pub fn take(&mut self) -> Result<Option<Frame>, BadFrame> {
         loop {
+            // Frames that the parts have completed come first: they were sent before the rest of the buffer.
+            // This also checks their length against the limit, which bounds `parts`.
             let whole = frame::take(&mut self.parts, self.payload_max)?;
             let taken =
                 if whole.is_some() { whole } else { frame::take(&mut self.buffer, self.payload_max)? };
@@ -216,6 +218,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// most once in [`PROGRESS_EVERY`].
     pub fn makes_progress(&mut self, time: Instant) -> bool {
         let arrived = self.buffer.len() + self.parts.len();
+        // Fewer bytes are no sign of a large frame.
         let reports = arrived >= READ_MIN / 4 && self.reported + PROGRESS_EVERY <= time;
         if reports {
             self.reported = time;
@@ -225,6 +228,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 
     /// Waits for more bytes, at most for `silence_max`.
     pub async fn fill(&mut self, silence_max: Duration, counters: &Counters) -> Result<(), StreamEnd> {
+        // Frames that were taken still share the old buffer. Without new room, reads would become tiny.
         if self.buffer.capacity() - self.buffer.len() < READ_MIN / 4 {
             self.buffer.reserve(READ_MIN);
         }

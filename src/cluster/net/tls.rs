@@ -73,6 +73,7 @@ impl Tls {
     pub fn reload(&self) -> Result<bool, TlsError> {
         let contents = Self::read(&self.sources)?;
         let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        // The contents are compared, not the times of the files, which a copy may preserve.
         let has_changed = *loaded.contents != contents;
         if has_changed {
             *loaded = Self::load(&self.sources, contents)?;
@@ -101,6 +102,7 @@ impl Tls {
         }
         let roots = Arc::new(roots);
         let provider = Arc::new(rustls::crypto::ring::default_provider());
+        // Both ends are of this package, so no earlier version of TLS is needed.
         let versions = &[&rustls::version::TLS13];
         let client = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(versions)
@@ -129,6 +131,7 @@ impl Tls {
     /// attempt would fail as well; errors of the network are returned as they are.
     pub(super) async fn connect(&self, address: &str, stream: TcpStream) -> io::Result<TlsStream> {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+        // An IPv6 address has brackets before a port, but not in a certificate.
         let host = host.trim_start_matches('[').trim_end_matches(']');
         let refused = |why: String| io::Error::new(io::ErrorKind::PermissionDenied, TlsError(why));
         let name = ServerName::try_from(host.to_owned()).map_err(|error| refused(error.to_string()))?;

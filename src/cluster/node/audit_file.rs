@@ -32,6 +32,7 @@ type FoundLine = (Vec<u8>, u64);
 impl AuditFile {
     /// Opens or creates the file, and removes an incomplete line from its end.
     pub(super) fn open(path: &Path, folder: &Path) -> io::Result<Self> {
+        // The path is opened again after a rotation, when the program may have another working directory.
         let path = std::path::absolute(path)?;
         let file = OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(&path)?;
         if !file.metadata()?.is_file() {
@@ -54,6 +55,8 @@ impl AuditFile {
         opened.reader(end)?.read_until(b'\n', &mut rest)?;
         // After a loss of power, the end of a file may be zeros.
         let is_torn = rest.iter().zip(br#"{"line":"#).all(|(byte, wanted)| byte == wanted || *byte == 0);
+        // Only what looks like the beginning of a line of the trail is cut off, so a wrong path destroys
+        // nothing.
         let head = if end == 0 { Some(opened.head) } else { AuditHead::after(&line) };
         let foreign = || io::Error::other("it does not end with a line of an audit trail: move it away");
         opened.head = head.filter(|_| is_torn).ok_or_else(foreign)?;
@@ -85,6 +88,7 @@ impl AuditFile {
             self.head = AuditHead::default();
         }
         let (mut head, mut text, known) = (*after, &text[..], self.head.line.max(self.begins_after));
+        // After a restart, the member applies entries again whose lines were written before.
         let mut skipped =
             text.split_inclusive(|byte| *byte == b'\n').take(known.saturating_sub(head.line) as usize);
         if let Some(first) = skipped.next() {
@@ -93,8 +97,10 @@ impl AuditFile {
             (head, text) = (AuditHead::after(last.trim_ascii_end()).unwrap_or(head), &text[bytes..]);
         }
         if head.line < self.begins_after {
+            // All these lines are in a file that was moved away.
             return Ok(());
         } else if head.line > self.head.line {
+            // The member has never seen the lines in between, because a snapshot has replaced their entries.
             self.file.write_all(&head.gap_after(&self.head))?;
             self.head = head;
         } else if !self.agrees_with(head)? {
@@ -138,6 +144,7 @@ impl AuditFile {
 
     /// Returns the first complete line that begins at `offset` or later.
     fn line_from(&self, offset: u64) -> io::Result<Option<FoundLine>> {
+        // Reading from one byte earlier finds a line that begins exactly at `offset`, too.
         let mut reader = self.reader(offset.saturating_sub(1))?;
         if offset > 0 {
             reader.skip_until(b'\n')?;

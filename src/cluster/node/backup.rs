@@ -67,6 +67,7 @@ impl BackupWriter {
 
     /// Returns the query for the next page.
     pub fn query(&self) -> StoreQuery {
+        // All pages are read at the revision of the first, so the backup is consistent while clients write.
         let past = self.backup.as_ref().map_or(ReadAt::Now, |backup| ReadAt::At(backup.revision()));
         StoreQuery::Range(RangeQuery { past, limit: PAGE, ..RangeQuery::of(self.next.clone()) })
     }
@@ -78,10 +79,12 @@ impl BackupWriter {
         };
         let backup = self.backup.get_or_insert_with(|| BackupPages::new(answer.revision));
         if self.length == 0 {
+            // Leaves room for the head, which `finish` writes when the number of keys is known.
             self.length = backup.head().len() as u64;
         }
         let is_first = matches!(self.next, KeyRange::One(_));
         let last = entries.last().filter(|_| !is_first);
+        // A key with a zero byte appended is the least key after it.
         self.next =
             last.map_or(KeyRange::all(), |last| KeyRange::From([&last.key[..], &[0]].concat().into()));
         let more = more || is_first;
@@ -99,6 +102,7 @@ impl BackupWriter {
     pub fn finish(mut self) -> io::Result<SavedBackup> {
         let backup = self.backup.take().ok_or(io::ErrorKind::UnexpectedEof)?;
         self.file.write_all_at(&backup.head(), 0)?;
+        // Synced before the rename, so that a crash never replaces an earlier backup with an incomplete one.
         self.file.sync_all()?;
         fs::rename(&self.part, &self.path)?;
         sync_parent(&self.path)?;
@@ -140,6 +144,8 @@ impl StoppedMember {
         let (_, recovery) =
             Wal::open(&mut folder.journal_files(), WalSettings::default()).map_err(journal)?;
         let settings = RaftSettings { cluster: cluster_id(&card.cluster), ..RaftSettings::default() };
+        // Raft is started only to rebuild its log from the records. Nothing that it wants to send or to write
+        // is carried out.
         let mut raft = Raft::new(card.id, settings).map_err(|invalid| unusable(invalid.complaint))?;
         let mut out = Outbox::new();
         raft.start(Instant::ZERO, Random::new(0), recovery.decode().map_err(journal)?, &mut out);
@@ -210,6 +216,7 @@ pub fn restore(file: &Path, member: &RestoreTarget) -> Result<u64, StartError> {
     if !peers.is_empty() && !peers.contains_key(name) {
         return Err(wrong("peers", format!("{name:?} is not among them")).into());
     }
+    // A restored member is a new one. An old journal in its folder would bring back the old id and log.
     let is_empty = fs::read_dir(data_dir).map_or(true, |mut entries| entries.next().is_none());
     if !is_empty {
         let complaint =

@@ -50,8 +50,8 @@ pub(super) struct ServedConnection {
 const ASKS_MAX: usize = 16_384;
 /// The greatest number of bytes of queued replies. Beyond it, the member stops reading from the client.
 const REPLY_BYTES_MAX: usize = 16 << 20;
-/// How often a connection without room looks again. Nothing signals that queued bytes have left, because that would
-/// cost every write something.
+/// How often a connection without room looks again. Nothing signals that queued bytes have left, because that
+/// would cost every write something.
 const ROOM_EVERY: Duration = Duration::from_millis(10);
 /// The greatest number of bytes of replies in a frame. A single larger reply has a frame of its own.
 const FRAME_BYTES_MAX: usize = 8 << 20;
@@ -89,12 +89,13 @@ impl ServedConnection {
 
     /// As [`ServedConnection::reply`], for a request that may have more replies.
     pub(super) fn tell(&self, id: u64, reply: MemberResult) -> bool {
+        // Makes up for the subtraction in `reply`: no request was counted for this reply.
         self.waiting.fetch_add(1, Relaxed);
         self.reply(id, reply)
     }
 
-    /// Notes that a request has become a watch. A watch may wait for ever, so it does not count towards the limit
-    /// of waiting requests.
+    /// Notes that a request has become a watch. A watch may wait for ever, so it does not count towards the
+    /// limit of waiting requests.
     pub(super) fn begin_watch(&self) {
         self.waiting.fetch_sub(1, Relaxed);
     }
@@ -114,6 +115,7 @@ impl ServedConnection {
     pub(super) fn send_replies(&self) {
         let mut replies = std::mem::take(&mut *self.replies.lock().unwrap_or_else(PoisonError::into_inner));
         let watches = self.watches.lock().unwrap_or_else(PoisonError::into_inner);
+        // The replies of a watch share one id, so they must all use the same queue.
         let is_bulk = |replied: &mut AnswerEnvelope| {
             size(&replied.reply) >= LARGE && !watches.contains_key(&replied.id)
         };
@@ -131,6 +133,8 @@ impl ServedConnection {
             let sent = self.out.push(priority, |out| {
                 frame::write_in(self.version, REPLIES, 0, out, |payload| now.encode(payload));
             });
+            // A reply must not be skipped silently. The end of the connection tells the client that outcomes
+            // are unknown.
             if !sent {
                 self.close();
             }
@@ -191,6 +195,7 @@ fn fitting(replies: &[AnswerEnvelope]) -> usize {
     let fits = replies.iter().take_while(|replied| {
         let before = bytes;
         bytes += size(&replied.reply);
+        // The first reply is taken whatever its size; otherwise `send` would never get past it.
         before == 0 || bytes <= FRAME_BYTES_MAX
     });
     fits.count()
@@ -208,6 +213,7 @@ pub(super) async fn serve(
         Err(end) = hear(&connection, receiving, inbox, counters) => end.count(counters),
     }
     connection.close();
+    // However the connection has ended, the driver must learn which leases have lost their holder.
     let holds = std::mem::take(&mut *connection.holds.lock().unwrap_or_else(PoisonError::into_inner));
     inbox.push(MemberInput::Gone(connection, holds.into_iter().collect()));
 }
@@ -220,6 +226,7 @@ async fn hear(
 ) -> Result<Infallible, StreamEnd> {
     let mut frames = FrameReader::new(receiving, CLIENT_PAYLOAD_MAX, connection.version);
     loop {
+        // Back-pressure: while nothing is read, TCP makes the client wait.
         while !connection.has_room() {
             let _ = timeout(ROOM_EVERY, connection.room.notified()).await;
         }
@@ -228,6 +235,8 @@ async fn hear(
             continue;
         }
         frames.fill(SILENCE_MAX, counters).await?;
+        // A client that uploads a large request hears nothing else meanwhile, and would take this member for
+        // dead.
         if frames.makes_progress(super::clock::now()) {
             connection.out.push(Priority::Urgent, |out| ping(connection.version, None, out));
         }
@@ -238,6 +247,7 @@ async fn hear(
 fn take(connection: &Arc<ServedConnection>, frame: Frame, inbox: &Inbox) -> Result<(), Malformed> {
     match frame.kind {
         PING => {
+            // An empty ping is only a sign of life.
             if let Ok(grace) = frame.decode() {
                 inbox.push(MemberInput::ClientGrace(Arc::clone(connection), grace));
             }

@@ -17,6 +17,8 @@ impl ThreadAlarm {
 
     /// Waits until there is an input or the time is `next`. May return early.
     pub(super) async fn wait(&mut self, next: Instant, inbox: &Inbox) {
+        // `next` may be `Instant::NEVER`. The wait is cut to about 12 days, because returning early is
+        // allowed.
         let at = Moment::now() + next.since(now()).min(Duration::from_secs(1 << 20));
         let Self(sleep) = self;
         // Waking up too early costs less than setting the timer again each time.

@@ -204,6 +204,7 @@ impl Config {
         }
         let tls = self.tls.as_ref().map(Certificates::load).transpose()?;
         let secret = self.secret.load(&self.cluster, loopback && tls.is_none())?;
+        // Members derive the named secrets of users from their own, which therefore cannot be one of them.
         if let Some(user) = secret.as_ref().and_then(Secret::user) {
             return complain(
                 "secret",
@@ -224,6 +225,7 @@ impl Config {
 
     fn replica(&self) -> replica::ReplicaSettings {
         let lease = self.read_lease.map(|length| LeaderLease { length, drift: length / 10 });
+        // Heartbeats renew the lease. With three in each lease, a single lost one does not let it expire.
         let heartbeat =
             self.read_lease.map_or(raft::RaftSettings::default().heartbeat_interval, |length| length / 3);
         let raft = raft::RaftSettings {
@@ -234,6 +236,8 @@ impl Config {
             snapshot_log_entries: self.snapshot_entries,
             snapshot_log_bytes: self.snapshot_bytes,
             log_bytes_max: self.log_bytes_max,
+            // A member puts the header with the caller before a command, which may have the greatest size
+            // already.
             entry_bytes_max: raft::RaftSettings::ENTRY_BYTES_MAX + store::CALLER_BYTES_MAX,
             ..raft::RaftSettings::default()
         };
@@ -253,6 +257,7 @@ impl Config {
             Ok(addresses) => addresses.map(|address| address.ip()).collect(),
             Err(error) => return complain("listen", format!("{}: {error}", self.listen)),
         };
+        // A name may have several addresses, and the listener may get any of them.
         Ok(!found.is_empty() && found.iter().all(IpAddr::is_loopback))
     }
 }
@@ -272,6 +277,7 @@ impl SecretSource {
                 .map_err(|error| ConfigError { setting: "secret", complaint: error.to_string() })?,
             Self::Bytes(bytes) => bytes.clone(),
             Self::File(path) => match std::fs::read(path) {
+                // Editors and `echo` end a file with a line break.
                 Ok(bytes) => bytes.trim_ascii().to_vec(),
                 Err(error) => return complain("secret", format!("{}: {error}", path.display())),
             },

@@ -98,8 +98,8 @@ pub(super) struct MemberWork {
     leader: Option<(u64, NodeId)>,
 }
 
-/// The id of all requests that the driver makes itself. Their answers are dropped. [`RequestTable`] never gives
-/// out this id, whose lower half would be the last of 2^32 slots.
+/// The id of all requests that the driver makes itself. Their answers are dropped. [`RequestTable`] never
+/// gives out this id, whose lower half would be the last of 2^32 slots.
 pub(super) const INTERNAL_REQUEST: u64 = u64::MAX;
 /// The size by which the store must have shrunk before memory is returned to the system, in bytes.
 const SHRUNK_MIN: u64 = 16 << 20;
@@ -124,6 +124,7 @@ impl Driver {
         let mut alarm = ThreadAlarm::new();
         let mut batch = Vec::new();
         self.begin(random, records);
+        // No input is taken before this check, so a member that must not serve acknowledges no write.
         if let Some(failure) = self.look_for_another_cluster().await {
             self.fail(failure);
         }
@@ -139,8 +140,11 @@ impl Driver {
             for input in batch.drain(..) {
                 self.take(now, input);
             }
+            // Timers come after the inputs: after a pause of this thread, the leader's heartbeat may be among
+            // them, and makes the election unnecessary.
             self.executor.expire(now);
             self.run_effects(now);
+            // The entries that were just applied may have settled the semantics for which requests wait.
             if self.release_held(now) {
                 self.run_effects(now);
             }
@@ -228,6 +232,7 @@ impl Driver {
         for connection in self.work.replied.drain(..) {
             connection.send_replies();
         }
+        // With messages, `run` starts the sync after it has yielded to the tasks that send them.
         if self.work.messages.is_empty() {
             self.start_sync();
         }
@@ -265,6 +270,7 @@ impl Driver {
     fn ask(&mut self, requests: impl IntoIterator<Item = ReplicaRequest>) {
         for request in requests {
             if let ReplicaRequest::WorksBy(semantics) = request {
+                // A peer of an earlier release would execute the following commands differently.
                 self.network.require(semantics);
                 self.work.semantics = semantics;
             }
@@ -277,6 +283,7 @@ impl Driver {
             Ok(_) => {
                 self.work.syncs += 1;
                 self.work.observations.note_sync(now);
+                // The promises that have waited for this sync leave with the effects of this batch.
                 self.executor.synced();
             }
             Err(error) => self.fail(MemberFailure::journal(&self.folder.wal(), &error)),
@@ -293,12 +300,16 @@ impl Driver {
             RequestSource::Local(respond) => respond(reply),
             RequestSource::Client(connection, id) => {
                 if connection.reply(id, reply) {
+                    // Only the first reply enters the connection, and all replies of the batch leave
+                    // together.
                     self.work.replied.push(connection);
                 }
             }
             // More replies follow, unless this one ends the watch.
             RequestSource::Watcher(connection, number, mut subscription) => {
                 let goes_on = subscription.hear(&reply);
+                // That request is answered, so an `Unwatch` has nothing to abandon until `watch` makes the
+                // next.
                 connection.watches(number, None);
                 if connection.tell(number, reply) {
                     self.work.replied.push(Arc::clone(&connection));
@@ -326,6 +337,7 @@ impl Driver {
     /// Records why the member cannot go on. The driver performs no more effects after this.
     fn fail(&mut self, failure: MemberFailure) {
         self.log(LogLevel::Error, format!("stops: {failure}"));
+        // The first failure is kept, because later ones may be its consequences.
         self.work.failure.get_or_insert(failure);
     }
 
@@ -338,11 +350,14 @@ impl Driver {
     /// Answers all waiting requests when the member ends. The requests in progress are answered with
     /// [`ReplicaError::Unknown`], because they may have taken effect or may still do so.
     fn end(&mut self) {
+        // Other threads can still reach the store after the member has ended, and must not read it under the
+        // lease.
         self.shared.lease.publish(None, 0);
         if self.work.killed || self.work.failure.is_some() {
             self.network.reset();
         }
         for asker in self.work.requests.drain() {
+            // A killed process answers no client, but a caller in this process would wait for ever.
             if matches!(asker, RequestSource::Local(_)) || !self.work.killed {
                 self.reply(asker, Err(ReplicaError::Unknown));
             }
@@ -350,6 +365,7 @@ impl Driver {
         if !self.work.killed {
             self.write_audit();
         }
+        // The replica has never seen the held and the queued requests, so they certainly had no effect.
         let held = std::mem::take(&mut self.work.held).requests.into_iter();
         let held = held.map(|(asker, _, ask)| MemberInput::Ask(asker, Duration::ZERO, ask));
         for input in held.chain(self.inbox.close()) {
@@ -371,6 +387,7 @@ impl Driver {
         let ReplicaEvent::Raft(event) = event else { return self.pass_to_store(event) };
         match event {
             RaftEvent::Restore(snapshot) => {
+                // The journal names one snapshot. All other files are left over from earlier runs.
                 if let Err(failure) = snapshots::tidy(&self.folder.snapshots(), Some(snapshot.id)) {
                     self.fail(failure);
                 }
@@ -473,11 +490,12 @@ impl Driver {
             Ok(bytes) => bytes,
             Err(failure) => return self.fail(failure),
         };
+        // The file gets the lines so far before the snapshot replaces the store.
         self.write_audit();
         let asked = self.with_machine(|machine| machine.install(snapshot, bytes));
         self.ask(asked);
         self.follow_store();
-        // The file says at once which lines the snapshot stands for.
+        // The audit file records at once that it lacks the lines that the snapshot has skipped.
         self.work.audit_at = self.config.audit.as_ref().map(|_| Instant::ZERO);
         self.log(LogLevel::Info, format!("has loaded a snapshot up to entry {}", snapshot.id.last.index));
     }
@@ -492,6 +510,8 @@ impl Driver {
     fn begin_snapshot(&mut self) {
         // A second snapshot would wait behind the first and replace it at once.
         if self.work.writing.is_none() && self.pieces.load(Relaxed) == 0 {
+            // The lines go to the thread before the snapshot does, so they are durable when it is complete. A
+            // restart does not apply the entries in a snapshot again.
             self.write_audit();
             let version = self.network.version_of_all(self.work.membership.each());
             let writing = self.with_machine(|machine| machine.begin_snapshot(version));
@@ -503,6 +523,7 @@ impl Driver {
     /// gone back to an earlier build. The member waits for a new snapshot, which the replica asks for if entries
     /// were applied since the last one.
     fn rewrite_snapshot(&mut self, snapshot: SnapshotId, to: NodeId) {
+        // The replica may try again; warn once for each member and snapshot.
         if self.work.too_new.insert(to, snapshot) != Some(snapshot) {
             let peer = self.name_of(to);
             let text = format!(
@@ -520,6 +541,7 @@ impl Driver {
             return;
         }
         let Some(mut writing) = self.work.writing.take() else { return };
+        // The last item of a piece may reach beyond `PIECE_BYTES`.
         let mut data = Vec::with_capacity(PIECE_BYTES + 4096);
         let more = self.with_machine(|machine| machine.write_snapshot(&mut writing, PIECE_BYTES, &mut data));
         let id = writing.id();
@@ -527,6 +549,7 @@ impl Driver {
             self.pieces.fetch_add(1, Relaxed);
             self.send_snapshot_job(SnapshotJob::Append { id, data, last: false });
             self.work.writing = Some(writing);
+            // The next piece follows in the next round, also if no input comes.
             self.inbox.wake();
             return;
         }
@@ -552,6 +575,7 @@ impl Driver {
         // that earlier terms have acknowledged.
         let lease = raft.readable_until().map(|until| (raft.term(), until.as_nanos()));
         debug_assert!(lease.is_none_or(|(_, until)| until > 0) && now > Instant::ZERO);
+        // The lease has atomics of its own, so that reads under it do not take the lock of the status.
         self.shared.lease.publish(lease, raft.commit());
         self.shared.update(|status| {
             let member = &mut status.member;

@@ -48,6 +48,7 @@ impl FolderFiles {
 
     fn keep(&mut self, name: &str, file: File) {
         if self.open.len() >= OPEN_MAX {
+            // The names sort by age, so this is the oldest segment.
             self.open.pop_first();
         }
         self.open.insert(name.to_owned(), OwnedSocket::new(file));
@@ -92,6 +93,7 @@ impl FolderAccess for FolderFiles {
             let allocated = if self.reserve.is_given_up() { Ok(false) } else { allocate(&created, room) };
             let made = allocated.and_then(|done| if done { Ok(()) } else { created.set_len(room) });
             if let Err(error) = made {
+                // `cover` may run this again, and `create_new` would fail on the file of the first attempt.
                 fs::remove_file(&path)?;
                 return Err(error);
             }
@@ -109,6 +111,7 @@ impl FolderAccess for FolderFiles {
     }
 
     fn sync(&mut self, file: &str) -> Result<(), FileError> {
+        // The reserve does not cover this: a sync that has failed must not be repeated.
         let synced = self.file(file).and_then(File::sync_data);
         synced.map_err(|error| refused(FileAction::Sync, file, &error))
     }

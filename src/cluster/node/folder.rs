@@ -71,6 +71,8 @@ impl DataFolder {
         for made in new.into_iter().chain([path]) {
             sync_parent(made).map_err(complain)?;
         }
+        // The file is emptied only once the lock is held, because until then it names the holder. The system
+        // releases the lock when the process ends, so none is ever stale.
         let mut lock = OwnedSocket::new(open_private(&path.join("LOCK")).map_err(complain)?);
         if !try_lock(&lock).map_err(complain)? {
             let holder = fs::read_to_string(path.join("LOCK")).unwrap_or_default();
@@ -81,6 +83,7 @@ impl DataFolder {
         lock.set_len(0)
             .and_then(|()| lock.write_all(std::process::id().to_string().as_bytes()))
             .map_err(complain)?;
+        // The program may change its working directory.
         let path = fs::canonicalize(path).map_err(complain)?;
         let reserve = Arc::new(Reserve::take(&path, segment_bytes)?);
         Ok(Self { path, reserve, _lock: lock })
@@ -144,6 +147,7 @@ impl DataFolder {
     fn replace(&self, name: &str, bytes: &[u8]) -> Result<(), MemberFailure> {
         let (path, beside) = (self.path.join(name), self.path.join(format!("{name}.new")));
         let written = self.reserve.cover(|| {
+            // The rename replaces the file in one step, so a crash leaves the old or the new one.
             let mut file = create_private(&beside)?;
             file.write_all(bytes)?;
             file.sync_all()?;

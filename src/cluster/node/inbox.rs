@@ -108,6 +108,7 @@ impl Inbox {
 
     /// Moves all inputs to `into`, which must be empty.
     pub(super) fn take(&self, into: &mut Vec<MemberInput>) {
+        // The two vectors take turns, so that neither is allocated again.
         std::mem::swap(&mut self.lock().inputs, into);
     }
 
@@ -120,6 +121,7 @@ impl Inbox {
 
     /// Waits until there may be an input, or [`Inbox::wake`] was called.
     pub(super) async fn news(&self) {
+        // `Notify` keeps one permit, so an input that has come before this call is not missed.
         self.news.notified().await;
     }
 

@@ -70,6 +70,8 @@ impl MemberLog {
         if recent.get(&text).is_some_and(|logged| now < *logged + QUIET) {
             return;
         }
+        // Texts contain addresses and names from outside, so their number needs a bound. After it, some are
+        // logged again early.
         if recent.len() == RECORDS_MAX {
             recent.clear();
         }

@@ -76,11 +76,14 @@ impl Member {
     /// cluster that is not formed yet waits for the others.
     pub fn start(config: &Config) -> Result<Self, StartError> {
         let checked = config.check()?;
+        // The folder is locked before anything in it is read, and before the port is taken.
         let folder = DataFolder::open(&config.data_dir, config.segment_bytes)?;
         let mut opened = OpenedFolder::open(&folder, &checked)?;
         let listener = opened.listen(&checked.config)?;
         let address = listener.local_addr().map_err(|error| unusable(&checked.config.listen, &error))?;
         opened.card.listen = address.to_string();
+        // The number of this start is durable before any peer hears it. Peers tell the newer of two addresses
+        // by it, so it must not be used twice.
         folder.write_card(&opened.card, checked.config.format_version)?;
         Self::spawn(checked, folder, opened, listener, address)
     }
@@ -122,6 +125,7 @@ impl Member {
             move || snapshots::run(snap, (reserve, audit), &to_do, &pieces, &inbox)
         })?);
         let handles = (Arc::clone(&inbox), Arc::clone(&shared));
+        // The network uses `Rc`, so it and the driver are built on the member's thread.
         let life = move |listener| {
             let network = MemberNetwork::new(own, &config, (secret, tls), handles.clone(), random.split());
             let ((inbox, shared), work) = (handles, MemberWork::default());
@@ -210,7 +214,8 @@ impl Member {
     }
 
     /// Closes the member in order: transfers its leadership to another member, makes its journal durable and
-    /// sends the remaining replies. Takes 2 s at most. Returns when the member's threads have ended.
+    /// sends the remaining replies. Each stage has a time limit, but the member waits for as long as its
+    /// clients keep moving to the leader. Returns when the member's threads have ended.
     pub fn close(&self) {
         self.stop(MemberInput::Close);
     }
@@ -241,6 +246,7 @@ impl Member {
         if self.is_of_the_parent() {
             return;
         }
+        // Set from here, so that no new connection is accepted while the input waits in the queue.
         self.shared.stopping.store(true, SeqCst);
         self.inbox.push(how);
         let threads = std::mem::take(&mut *self.threads.lock().unwrap_or_else(PoisonError::into_inner));
@@ -326,7 +332,11 @@ impl OpenedFolder {
                 );
                 return Err(ConfigError { setting: "cluster", complaint }.into());
             }
+            // The journal decides, because a crash at the first start may have come before the identity file
+            // was written.
             (Some((_, id)), _) => id,
+            // The identity file is written after the first record of the journal. So the journal was lost,
+            // and with it the votes and entries that this member has promised to keep.
             (None, Some(_)) => {
                 let complaint = "has no journal any more, though the member had one: restore it, or remove this member \
                                  from the cluster and add it again with an empty folder";
@@ -334,7 +344,8 @@ impl OpenedFolder {
             }
             (None, None) => {
                 // The id is made durable before any other member learns it. A member that forgot its id would
-                // come back under a new one.
+                // come back under a new one. It is odd, so that it is never 0, the id in the hello of
+                // clients.
                 let id = NodeId(random.word() | 1);
                 let record = RaftRecord::Identity { cluster: cluster_id(&config.cluster), id };
                 wal.append_encoded(&record).map_err(journal)?;
@@ -347,6 +358,7 @@ impl OpenedFolder {
         };
         let before = card.unwrap_or_else(|| MemberIdentity::new(&config.cluster, &config.name, id));
         let card = MemberIdentity { id, life: before.life + 1, ..before };
+        // If the journal names a snapshot, the driver tidies the folder when it restores that one.
         if !records.iter().any(
             |record| matches!(record, RaftRecord::Checkpoint(checkpoint) if checkpoint.snapshot.is_some()),
         ) {
@@ -362,6 +374,7 @@ impl OpenedFolder {
             _ => config.listen.clone(),
         };
         let listener = StdListener::bind(&address).map_err(|error| unusable(&address, &error))?;
+        // Tokio requires this of a listener that it takes over.
         listener.set_nonblocking(true).map_err(|error| unusable(&address, &error))?;
         Ok(listener)
     }

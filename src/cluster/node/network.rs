@@ -277,15 +277,19 @@ impl MemberNetwork {
         for known in told {
             let own = known.id == self.own.borrow().id;
             let mut directory = self.directory.borrow_mut();
+            // Peers pass on old entries, too. One replaces the known entry only if it is from a later start
+            // of its member, and says something else.
             let newer = directory.get(&known.id).is_none_or(|before| {
                 before.life < known.life && (before.address != known.address || before.name != known.name)
             });
+            // This member knows its own address better than any peer.
             if newer && !own && !known.address.is_empty() {
                 directory.insert(known.id, known);
                 news = true;
             }
         }
         if news {
+            // Only news is passed on, so the exchange ends when all members know the same.
             let members = self.known();
             self.tell_peers(|version, out| {
                 frame::write_in(version, DIRECTORY, 0, out, |payload| members.encode(payload));
@@ -296,7 +300,8 @@ impl MemberNetwork {
         news
     }
 
-    /// Sends an urgent frame to every connected peer. `write` gets the version that was agreed on with the peer.
+    /// Sends an urgent frame to every connected peer. `write` gets the version that was agreed on with the
+    /// peer.
     fn tell_peers(&self, write: impl Fn(u16, &mut Vec<u8>)) {
         for peer in self.peers.borrow().values().filter(|peer| peer.up.get()) {
             peer.out.push(Priority::Urgent, |out| write(peer.version.get(), out));
@@ -306,6 +311,7 @@ impl MemberNetwork {
     /// Keeps connections to exactly the members in the log, as far as their addresses are known.
     fn dial_members(self: &Rc<Self>) {
         let members = Arc::clone(&self.members.borrow());
+        // Until the cluster is formed, the peers in the settings stay.
         if members.is_empty() {
             return;
         }
@@ -325,6 +331,7 @@ impl MemberNetwork {
             self.dial(&known.name, &known.address, Some(known.id));
         }
         let peers = self.peers.borrow();
+        // Rebuilt as a whole, so that the ids of removed or replaced members lead nowhere.
         let known = peers.values().filter_map(|peer| Some((peer.id.get()?, Rc::clone(peer))));
         *self.by_id.borrow_mut() = known.collect();
     }
@@ -367,6 +374,7 @@ impl MemberNetwork {
         let mut refused = false;
         let mut is_given = false;
         loop {
+            // Every other attempt goes to the address in the settings: see `given`.
             let given = self.given.get(&peer.name).filter(|_| is_given).cloned();
             let address = given.unwrap_or_else(|| peer.address.borrow().clone());
             is_given = !is_given;
@@ -400,6 +408,7 @@ impl MemberNetwork {
                 }
                 Err(error) => self.note_trouble(&peer, LogLevel::Info, &address, &error),
             }
+            // The pause is drawn from 50 to 150 % of its length, so that members do not dial in step.
             let drawn = self.random.borrow_mut().below(pause.as_nanos() as u64);
             let wait = pause / 2 + Duration::from_nanos(drawn);
             let _ = timeout(wait, peer.redial.notified()).await;
@@ -417,14 +426,18 @@ impl MemberNetwork {
 
     /// Connects to a peer's address and completes the handshake.
     pub(super) async fn introduce(&self, address: &str) -> Result<AgreedConnection, HandshakeError> {
+        // Loads changed certificates here, where the outcome is logged; `Tls` would do it silently.
         self.certificate_trouble();
         let connected = timeout(HANDSHAKE_TIMEOUT, connect(address, self.tls.as_ref())).await;
         let mut stream = connected.map_err(|_| HandshakeError::TooSlow)??;
         let socket = self.register(stream.tcp());
+        // A copy, because other tasks change the hello while this one waits.
         let own = self.own.borrow().clone();
         let agreement = dial_in(&mut stream, &own, self.version, self.secret.as_ref()).await?;
         self.note_version(&agreement);
         if agreement.version < self.version_min.get() {
+            // The peer would execute commands differently. `refusal_for` does the same for the other
+            // direction.
             return Err(HandshakeError::Here(self.too_old()));
         }
         Ok(AgreedConnection::new(socket, stream, agreement))
@@ -443,6 +456,7 @@ impl MemberNetwork {
         self.by_id.borrow_mut().insert(id, Rc::clone(peer));
         Counters::count(&self.shared.counters.connected);
         self.log.write(LogLevel::Info, format!("connected to {}", peer.name));
+        // `Met` comes before `Up`, so that the driver knows the peer when the replica begins to send to it.
         self.inbox.push(MemberInput::Met(agreement));
         self.inbox.push(MemberInput::Link(id, PeerLink::Up));
         tokio::select! {
@@ -460,6 +474,7 @@ impl MemberNetwork {
     /// Sends a ping at regular intervals, so that the peer does not take the connection for dead.
     async fn keep_pinging(&self, out: &OutgoingBytes, version: u16) {
         let mut ticks = interval(PING_EVERY);
+        // After a pause of this thread, one ping is enough.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
@@ -478,7 +493,8 @@ impl MemberNetwork {
     /// Waits until a connection ends that this member has dialled. The peer sends nothing on it.
     async fn await_end(&self, receiving: &mut Receiving, version: u16) {
         let mut frames = FrameReader::new(receiving, 0, version);
-        // There is not a time-out for silence here: TCP notices a lost peer by the data that this member sends.
+        // Silence is normal here, so the time-out is endless. TCP notices a lost peer by the data that this
+        // member sends.
         while frames.fill(Duration::from_secs(1 << 30), &self.shared.counters).await.is_ok() {
             if !matches!(frames.take(), Ok(None)) {
                 return;
@@ -490,6 +506,7 @@ impl MemberNetwork {
     pub(super) async fn listen(self: Rc<Self>, listener: TcpListener) {
         loop {
             match listener.accept().await {
+                // Anybody can begin a handshake, so their number is bounded, as is the time of each.
                 Ok((stream, _)) if self.handshakes.get() >= HANDSHAKES_MAX => {
                     Counters::count(&self.shared.counters.too_many);
                     drop(stream);
@@ -501,6 +518,8 @@ impl MemberNetwork {
                 // For example, the process has no free descriptors. The open connections are not affected.
                 Err(error) => {
                     self.log.once(LogLevel::Warning, format!("cannot accept connections: {error}"));
+                    // The connection still waits in the backlog, so without a pause this would be a busy
+                    // loop.
                     sleep(Duration::from_millis(50)).await;
                 }
             }
@@ -522,6 +541,7 @@ impl MemberNetwork {
                     // Checks of the port and clients that have found another member end in this way.
                     HandshakeError::Network(error) if error.kind() != io::ErrorKind::InvalidData => return,
                     HandshakeError::Here(HandshakeRefusal::Stopping) => return,
+                    // Any program that finds the port causes these; the others point to a wrong setting.
                     HandshakeError::TooSlow | HandshakeError::Garbage(_) => LogLevel::Info,
                     _ => LogLevel::Warning,
                 };
@@ -533,6 +553,7 @@ impl MemberNetwork {
                     HandshakeError::Network(_) => format!("TLS has failed: {refused}"),
                     _ => refused.to_string(),
                 };
+                // The text leaves out the port, which differs for each attempt, so that `once` recognizes it.
                 self.log.once(level, format!("refused a connection from {}, because {why}", from.ip()));
             }
         }
@@ -541,6 +562,7 @@ impl MemberNetwork {
     async fn shake_hands(&self, stream: TcpStream) -> Result<AgreedConnection, HandshakeError> {
         let socket = self.register(&stream);
         prepare(&stream)?;
+        // As in `introduce`, for the log.
         self.certificate_trouble();
         let mut stream = match &self.tls {
             None => NetworkStream::Plain(stream),
@@ -614,6 +636,8 @@ impl MemberNetwork {
             ConnectionParty::Peer => {
                 let members = self.members.borrow();
                 let directory = self.directory.borrow();
+                // A member that has lost its data comes back with its old name and a new id. It has forgotten
+                // its votes and its log, and must not take the place of the old member.
                 let namesake = directory.values().find(|known| {
                     known.name == hello.name && known.id != hello.id && members.contains(known.id)
                 });
@@ -648,6 +672,7 @@ impl MemberNetwork {
         self.note_version(&agreement);
         let (id, version) = (agreement.hello.id, agreement.version);
         let replaced = Rc::new(Notify::new());
+        // The peer's earlier connection may be dead without this member having seen its end.
         if let Some(before) = self.incoming.borrow_mut().insert(id, Rc::clone(&replaced)) {
             before.notify_one();
         }
@@ -662,6 +687,7 @@ impl MemberNetwork {
             Err(end) = self.take_frames(id, frames) => end.count(&self.shared.counters),
         }
         let mut latest = self.incoming.borrow_mut();
+        // The end of a connection that was replaced says nothing about the peer.
         if latest.get(&id).is_some_and(|latest| Rc::ptr_eq(latest, &replaced)) {
             latest.remove(&id);
             self.inbox.push(MemberInput::Link(id, PeerLink::Down));
@@ -690,6 +716,7 @@ impl MemberNetwork {
     fn acknowledge_progress(&self, from: NodeId) {
         let by_id = self.by_id.borrow();
         let Some(peer) = by_id.get(&from).filter(|peer| !peer.cut.get()) else { return };
+        // The peer's heartbeats may wait behind the large message, or the peer for the answer to it.
         self.inbox.push(MemberInput::Heard(from));
         if peer.up.get() {
             peer.out.push(Priority::Urgent, |out| ping(peer.version.get(), None, out));
@@ -703,6 +730,7 @@ impl MemberNetwork {
             DIRECTORY => self.inbox.push(MemberInput::Told(frame.decode()?)),
             PING => {
                 self.inbox.push(MemberInput::Heard(from));
+                // A ping may be empty: those of earlier releases are, and those that acknowledge progress.
                 if let Ok(grace) = frame.decode() {
                     self.inbox.push(MemberInput::PeerGrace(from, grace));
                 }

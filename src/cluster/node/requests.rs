@@ -31,6 +31,7 @@ impl RequestTable {
     pub(super) fn take(&mut self, id: RequestId) -> Option<RequestSource> {
         let place = id.0 as u32;
         let slot = self.slots.get_mut(place as usize)?;
+        // The request was taken already, and its slot may belong to another one.
         if u64::from(slot.generation) != id.0 >> 32 {
             return None;
         }
@@ -52,6 +53,7 @@ impl RequestTable {
 
     /// Removes all requests and returns their sources.
     pub(super) fn drain(&mut self) -> Vec<RequestSource> {
+        // The slots are not freed, so a late answer of the replica cannot reach a later request.
         self.slots.iter_mut().filter_map(|slot| slot.asker.take()).collect()
     }
 }

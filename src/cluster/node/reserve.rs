@@ -29,6 +29,7 @@ impl Reserve {
         let path = folder.join("reserve");
         let bytes = segment_bytes.min(BYTES_MAX);
         if let Err(error) = take(&path, bytes) {
+            // A partial reserve would only take the last free space.
             let _ = fs::remove_file(&path);
             let complaint = format!("could not be given {bytes} bytes, which a member needs to start");
             return Err(MemberFailure::storage(path, &complaint, &error));
@@ -71,6 +72,7 @@ fn take(path: &Path, bytes: u64) -> io::Result<()> {
     if holds(&file, bytes)? {
         return Ok(());
     }
+    // An earlier run may have left a file of another size, or one with holes.
     file.set_len(0)?;
     if !(allocate(&file, bytes)? && holds(&file, bytes)?) {
         fill(&file, bytes)?;

@@ -75,6 +75,7 @@ pub fn in_file(path: &Path) -> io::Result<Vec<u8>> {
     let mut file: File = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&beside)?;
     file.write_all(hexadecimal(&random_bytes::<BYTES>()?).as_bytes())?;
     file.sync_all()?;
+    // Unlike a rename, a link fails if the path exists, and so never replaces a secret that is in use.
     let linked = fs::hard_link(&beside, path);
     let _ = fs::remove_file(&beside);
     match linked {

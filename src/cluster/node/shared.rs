@@ -74,6 +74,8 @@ impl PublishedLease {
     /// Updates the lease. The member's thread calls this before the network sends any message that depends on
     /// the new state.
     pub(super) fn publish(&self, lease: Option<(Term, u64)>, commit: Index) {
+        // The index comes first: a reader that sees the new lease also sees the index that belongs to it. All
+        // accesses are `SeqCst`, so that the order of these three values holds for readers.
         self.required.store(commit, SeqCst);
         match lease {
             Some((term, until)) => {
@@ -117,6 +119,8 @@ impl PublishedStatus {
         }
         let value = read(machine.state());
         drop(machine);
+        // The thread may have stood still for any time, so the lease is checked again after the read. The
+        // term is loaded last: if it is still the same, the expiry belongs to it.
         let until = self.lease.until.load(SeqCst);
         let now = clock::now().as_nanos();
         (now < until && self.lease.term.load(SeqCst) == term).then_some(value)

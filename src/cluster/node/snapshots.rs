@@ -113,6 +113,7 @@ pub(super) fn tidy(path: &Path, kept: Option<SnapshotId>) -> Result<(), MemberFa
         for entry in fs::read_dir(path)? {
             let entry = entry?;
             let file = entry.file_name();
+            // Files that somebody else has put there stay.
             let ours =
                 Path::new(&file).extension().is_some_and(|ending| ending == FINISHED || ending == PART);
             if ours && kept.as_ref().is_none_or(|kept| file != kept.as_str()) {
@@ -148,6 +149,8 @@ impl SnapshotFiles {
     fn take(&mut self, job: SnapshotJob, inbox: &Inbox) -> Result<Option<RaftRequest>, MemberFailure> {
         match (&job, &mut self.audit) {
             (SnapshotJob::Audit(lines), Some(audit)) => audit.append(lines)?,
+            // Once the snapshot is complete, its entries are not applied again, and lost lines could not be
+            // written again.
             (SnapshotJob::Append { last: true, .. }, Some(audit)) => audit.sync()?,
             _ => {}
         }
@@ -181,6 +184,7 @@ impl SnapshotFiles {
                         inbox.push(MemberInput::TooNew(id, to));
                         None
                     }
+                    // The snapshot may have been discarded meanwhile, so an error does not stop the member.
                     read => read.ok().map(|(_, data)| data),
                 };
                 return Ok(Some(RaftRequest::Chunk { snapshot: id, offset, to, data }));
@@ -204,12 +208,14 @@ impl SnapshotFiles {
     /// Writes a part and returns the number of bytes that are there from the start of the snapshot. A part that
     /// leaves a gap, exceeds the end or repeats earlier bytes adds nothing.
     fn write(&mut self, id: SnapshotId, whole: u64, offset: u64, data: &[u8]) -> io::Result<u64> {
+        // The leader sends a part again if the answer to the last one was lost.
         if fs::metadata(self.path.join(name(id, FINISHED))).is_ok_and(|finished| finished.len() == whole) {
             return Ok(whole);
         }
         let (_, there) = self.part(id)?;
         let (mut there, end) = (*there, offset.saturating_add(data.len() as u64));
         if offset <= there && there < end && end <= whole {
+            // A part may overlap what is there; only its new end is appended.
             there = self.append(id, &data[(there - offset) as usize..])?;
         }
         if there == whole {
@@ -244,6 +250,7 @@ impl SnapshotFiles {
 
     fn finish(&mut self, id: SnapshotId) -> io::Result<()> {
         let Some((file, _)) = self.parts.remove(&id) else { return Ok(()) };
+        // The contents are durable before the name is, so a file with the final name is always complete.
         file.sync_all()?;
         fs::rename(self.path.join(name(id, PART)), self.path.join(name(id, FINISHED)))?;
         sync_folder(&self.path)

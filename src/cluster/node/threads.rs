@@ -37,10 +37,11 @@ pub(super) fn run_journal(mut files: FolderFiles, syncs: &mpsc::Receiver<SyncPla
         }
         let failed = outcome.is_err();
         inbox.push(MemberInput::Synced(outcome));
+        // After a failed sync the contents of the disk are unknown, so nothing more is written.
         if failed {
             return;
         }
-        // Nobody waits for the marks.
+        // The mark is written after the report, because no promise depends on it.
         let _ = sync.run(&mut files);
     }
 }
@@ -60,6 +61,8 @@ pub(super) fn run_tasks<F: Future<Output = Result<(), MemberFailure>> + 'static>
         // As a task, because between two tasks the runtime need not look for events of the network.
         spawn_local(life(listener)).await.unwrap_or_else(|panicked| resume_unwind(panicked.into_panic()))
     });
+    // Dropping the tasks closes their connections. The shutdown does not wait for blocking work, such as the
+    // lookup of a host name.
     drop(tasks);
     runtime.shutdown_background();
     outcome

@@ -98,12 +98,14 @@ impl ProxyState {
             let full = busy.iter().enumerate().filter(|(_, open)| **open >= limit);
             avoided.extend(full.map(|(slot, _)| slot as BackendIndex));
         }
+        // Waiting can help only if some backend was left out for being full.
         let is_busy = avoided.len() > failed.len();
         let found = if self.silent_count.load(Ordering::Relaxed) > 0 {
             let others = avoided.len();
             avoided.extend(locked(&self.silent).keys());
             let found = self.chooser.pick(key, &avoided);
             avoided.truncate(others);
+            // A backend that did not answer may be back already, which is better than a certain failure.
             found.or_else(|_| self.chooser.pick(key, &avoided))
         } else {
             self.chooser.pick(key, &avoided)
@@ -127,6 +129,7 @@ impl ProxyState {
         key: &str,
         failed: &[BackendIndex],
     ) -> Result<(BackendIndex, Arc<str>), String> {
+        // One deadline for all rounds: another request may take the place that this one was woken for.
         let until = Instant::now() + self.settings.queue_timeout;
         loop {
             let freed = self.freed.notified();
@@ -214,6 +217,8 @@ impl ProxyState {
     /// Keeps requests away from a backend for `pause`, and then until it can be connected to.
     fn avoid(self: &Arc<Self>, slot: BackendIndex, address: &Arc<str>, error: &io::Error, pause: Duration) {
         let mut silent = locked(&self.silent);
+        // A task checks this backend already. A slot may have got another backend, so the address counts,
+        // too.
         if silent.insert(slot, Arc::clone(address)).is_some_and(|other| other == *address) {
             return;
         }
@@ -225,10 +230,12 @@ impl ProxyState {
             sleep(pause).await;
             loop {
                 sleep(CHECK_INTERVAL).await;
+                // The task also ends when the backend was removed, which may never answer again.
                 let is_ours = state.chooser.addresses().contains(&(slot, Arc::clone(&address)));
                 let answers = is_ours && state.check(&address).await.is_ok();
                 if !is_ours || answers {
                     let mut silent = locked(&state.silent);
+                    // The entry may be that of a later backend in the same slot, which has its own task.
                     if silent.get(&slot) == Some(&address) {
                         silent.remove(&slot);
                     }
@@ -268,6 +275,7 @@ impl OpenRequest {
     }
 
     pub(super) fn end(&mut self, outcome: fn(Duration) -> RequestOutcome) {
+        // `drop` calls this, too, and the balancer must learn of each request only once.
         if std::mem::replace(&mut self.is_open, false) {
             self.state.counters.requests_open.fetch_sub(1, Ordering::Relaxed);
             self.state.free(self.slot);
@@ -306,6 +314,7 @@ impl ProxyState {
         failed: &mut Vec<BackendIndex>,
     ) -> Result<(OpenRequest, Stream), (u16, String)> {
         self.counters.requests.fetch_add(1, Ordering::Relaxed);
+        // The cap keeps a long quiet time from saving up for a flood of repeated requests.
         if self.budget.load(Ordering::Relaxed) < BUDGET_MAX {
             self.budget.fetch_add(INCOME, Ordering::Relaxed);
         }
@@ -330,6 +339,7 @@ impl ProxyState {
             }
             match self.dial(&open.address).await {
                 Ok(stream) => return Ok((open, stream)),
+                // Nothing was sent, so any request may go to the next backend, without cost to the budget.
                 Err(error) => {
                     open.end(RequestOutcome::Failed);
                     self.avoid(slot, &open.address, &error, Duration::ZERO);
@@ -344,6 +354,7 @@ impl ProxyState {
     fn idle(&self, open: &OpenRequest, age_max: Duration) -> Option<Stream> {
         let mut idle = locked(&self.idle);
         let connections = idle.get_mut(open.slot as usize)?;
+        // The slot of a removed backend may have gone to another one.
         if connections.address.as_ref() != Some(&open.address) {
             *connections = IdleConnections::default();
         }
@@ -385,6 +396,7 @@ impl ProxyState {
     /// Counts a request that got no response of a backend, and logs why.
     pub(super) fn refused(&self, status: u16, client: &str, reason: &str) {
         self.counters.refused.fetch_add(1, Ordering::Relaxed);
+        // Any client can cause these, and could fill the log with them.
         if status < 500 {
             tracing::debug!(target: "coterie::proxy", "answered {status} to {client}: {reason}");
         } else {

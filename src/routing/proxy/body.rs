@@ -79,6 +79,7 @@ impl Chunks {
     fn take(&mut self, bytes: &[u8]) -> Result<usize, MalformedBody> {
         let mut at = 0;
         while at < bytes.len() && self.place != Place::Over {
+            // Data is skipped as a whole; only the bytes between chunks are examined.
             if self.place == Place::Data {
                 let skipped =
                     usize::try_from(self.left).map_or(bytes.len() - at, |left| left.min(bytes.len() - at));
@@ -91,6 +92,7 @@ impl Chunks {
             }
             self.place = self.step(bytes[at])?;
             self.between += 1;
+            // Extensions and trailers have no length of their own, and could go on for ever.
             if self.between > BETWEEN_MAX {
                 return Err(MalformedBody);
             }
@@ -102,6 +104,8 @@ impl Chunks {
     fn step(&mut self, byte: u8) -> Result<Place, MalformedBody> {
         Ok(match (self.place, byte) {
             (Place::Length(_), b'0'..=b'9' | b'a'..=b'f' | b'A'..=b'F') => {
+                // One more digit would reach 2^63, which a backend may read as a negative or a shorter
+                // length.
                 if self.left >> 59 != 0 {
                     return Err(MalformedBody);
                 }
@@ -119,6 +123,8 @@ impl Chunks {
             (Place::TrailerLine, b'\r') => Place::TrailerEnd,
             (Place::TrailerEnd, b'\n') => Place::Trailer,
             (Place::LastEnd, b'\n') => Place::Over,
+            // A bare line feed is refused everywhere: a backend might take it for the end of the line, and
+            // then find another end of the body.
             (Place::Extension, byte) if byte != b'\n' => Place::Extension,
             (Place::Trailer | Place::TrailerLine, byte) if byte != b'\n' => Place::TrailerLine,
             _ => return Err(MalformedBody),

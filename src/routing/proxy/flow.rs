@@ -73,8 +73,8 @@ impl Stream {
         }
     }
 
-    /// Returns whether an idle connection is still open, and nothing has arrived on it. Otherwise it must not be
-    /// used again, because this may have taken a byte from it.
+    /// Returns whether an idle connection is still open, and nothing has arrived on it. Otherwise it must not
+    /// be used again, because this may have taken a byte from it.
     pub(super) fn is_quiet(&self) -> bool {
         self.tcp().try_read(&mut [0]).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
     }
@@ -106,6 +106,8 @@ impl Alarm {
             if Instant::now() >= self.until {
                 return Poll::Ready(io::ErrorKind::TimedOut.into());
             }
+            // The alarm was restarted meanwhile. The next round polls the timer again, which registers the
+            // waker.
             self.sleep.as_mut().reset(self.until);
         }
     }
@@ -198,8 +200,8 @@ impl Flow {
                     _ => return Poll::Ready(Err(FlowError::To)),
                 }
             }
-            // TLS keeps what the socket has not taken, and only a further write or a flush sends it. The sender may
-            // have nothing more to say until the receiver has answered these bytes.
+            // TLS keeps what the socket has not taken, and only a further write or a flush sends it. The
+            // sender may have nothing more to say until the receiver has answered these bytes.
             ready!(Pin::new(&mut *to).poll_flush(context)).map_err(|_| FlowError::To)?;
             if self.body.is_over() {
                 self.is_over = true;
@@ -215,6 +217,7 @@ impl Flow {
             };
             match ready!(poll_fill(from, &mut self.waiting, room, context)) {
                 Ok(0) if matches!(self.body, Body::UntilClose) => self.body = Body::Known(0),
+                // A body with a length or chunks that ends early must not pass for a complete one.
                 Ok(0) | Err(_) => return Poll::Ready(Err(FlowError::From)),
                 Ok(_) => {
                     alarm.restart();

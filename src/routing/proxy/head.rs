@@ -80,9 +80,10 @@ struct Framing {
 }
 
 impl Framing {
-    /// Reads a field. Returns false if the field is ambiguous.
+    /// Reads a field. Returns the reason as an error if the field is ambiguous.
     fn read(&mut self, name: &str, value: &[u8]) -> Result<(), &'static str> {
         let is = |other: &str| name.eq_ignore_ascii_case(other);
+        // The length rules out most fields without a comparison.
         match name.len() {
             2 if is("te") => self.plain = false,
             7 if is("upgrade") => {
@@ -99,10 +100,12 @@ impl Framing {
                         self.upgrade = true;
                     }
                 }
+                // `keep-alive` alone is the default of HTTP/1.1, so passing it on changes nothing.
                 self.plain &= value.eq_ignore_ascii_case(b"keep-alive");
             }
             10 if is("keep-alive") => self.plain = false,
             14 if is("content-length") => {
+                // 19 digits cannot overflow. `parse` is not used, because it accepts a sign.
                 let digits = !value.is_empty() && value.len() < 20 && value.iter().all(u8::is_ascii_digit);
                 if self.length.is_some() || !digits {
                     return Err("Content-Length is given twice, or is no number");
@@ -164,9 +167,11 @@ pub fn request(bytes: &[u8]) -> Result<Option<RequestHead>, Refusal> {
             _ => {}
         }
     }
+    // Only HTTP/1.0 may leave it out (RFC 9112, section 3.2).
     if hosts > 1 || hosts == 0 && !is_old {
         return Err(refuse(400, "the request must name one host"));
     }
+    // HTTP/1.0 has no chunks, so a backend might ignore the field (RFC 9112, section 6.1).
     if framing.chunked && (framing.length.is_some() || is_old) {
         return Err(refuse(400, "the length of the body is ambiguous"));
     }
@@ -176,6 +181,8 @@ pub fn request(bytes: &[u8]) -> Result<Option<RequestHead>, Refusal> {
     }
     let target = head.path.unwrap_or_default();
     let (mut host, mut path) = (0, 0);
+    // A server must accept a whole address as the target (RFC 9112, section 3.2.2). The backend gets it as a
+    // path and a host.
     if !target.starts_with('/') && target != "*" {
         let scheme = target.find("://").map_or(0, |end| end + 3);
         if !matches!(target[..scheme].to_ascii_lowercase().as_str(), "http://" | "https://") {
@@ -190,6 +197,7 @@ pub fn request(bytes: &[u8]) -> Result<Option<RequestHead>, Refusal> {
         body: if framing.chunked { Body::chunked() } else { Body::Known(framing.length.unwrap_or(0)) },
         keeps: !is_old && !framing.close,
         is_head: method == "HEAD",
+        // The methods of RFC 9110, section 9.2.2.
         is_idempotent: matches!(method, "GET" | "HEAD" | "PUT" | "DELETE" | "OPTIONS" | "TRACE"),
         upgrades: framing.upgrade && !framing.http2 && !is_old,
         is_old,
@@ -221,6 +229,7 @@ pub fn response(bytes: &[u8], to_head: bool) -> Result<Option<ResponseHead>, &'s
     }
     let status = head.code.unwrap_or_default();
     let is_old = head.version == Some(0);
+    // These responses have no body, whatever their fields say (RFC 9112, section 6.3).
     let body = if to_head || status < 200 || matches!(status, 204 | 304) {
         Body::Known(0)
     } else if framing.chunked {
@@ -312,6 +321,7 @@ impl RequestHead {
     /// Writes the head as the backend gets it.
     pub fn pass_on(&self, head: &[u8], peer: &Peer, out: &mut Vec<u8>) {
         if self.plain {
+            // The proxy's fields take the place of the empty line, and end with one.
             append(out, &[&head[..self.length - 2], &peer.fields]);
             return;
         }
@@ -328,6 +338,8 @@ impl RequestHead {
         if self.upgrades {
             out.extend_from_slice(b"Connection: Upgrade\r\n");
         } else if self.is_old {
+            // The request stays one of HTTP/1.0, so that the response has no chunks. Its connection is not
+            // kept.
             out.extend_from_slice(b"Connection: close\r\n");
         }
         let mut room = [httparse::EMPTY_HEADER; FIELDS_MAX];
@@ -338,6 +350,8 @@ impl RequestHead {
                 return self.path == 0 || !name.eq_ignore_ascii_case("host");
             }
             if name.eq_ignore_ascii_case("x-forwarded-for") {
+                // The addresses that the client names are kept, and its own comes last. A backend can trust
+                // only that one.
                 append(&mut before, &[value, b", "]);
             }
             false

@@ -88,6 +88,8 @@ impl Conversation {
                     }
                 }
             }
+            // The alarm is not restarted here, so a client cannot keep the connection by sending its head
+            // byte by byte.
             match fill(&mut self.client, &mut self.input, ROOM, &mut self.alarm).await {
                 Ok(1..) => {}
                 Err(error) if error.kind() == io::ErrorKind::TimedOut && !self.input.is_empty() => {
@@ -121,6 +123,8 @@ impl Conversation {
                 match self.state.connect(self.peer.address(), age_max, &mut failed).await {
                     Ok(found) => found,
                     Err((status, reason)) => {
+                        // The failure of the backend that had the request says more than that no other one is
+                        // left.
                         let (status, reason) = last.unwrap_or((status, reason));
                         return self.refuse(status, &reason).await;
                     }
@@ -130,6 +134,7 @@ impl Conversation {
             request.pass_on(&self.input, &self.peer, &mut waiting);
             waiting.extend_from_slice(&self.input[request.length..there]);
             let mut up = Flow::new(waiting, body.clone());
+            // The request stays in `input` until a response has come, because it may have to be sent again.
             let mut later = self.input.split_off(there);
             let mut reply = Vec::with_capacity(REPLY_ROOM);
             let silence = match self.response(request, &mut up, &mut backend, &mut later, &mut reply).await {
@@ -139,6 +144,8 @@ impl Conversation {
                 }
                 Err(silence) => silence,
             };
+            // Only a body that had arrived with the head is still here. The rest of a longer one was passed
+            // on and not kept.
             let whole = body.is_over();
             let (status, reason) = match silence {
                 Silence::Client => {
@@ -159,6 +166,8 @@ impl Conversation {
                     // Sent once more only if that changes nothing, and only as long as few requests need it.
                     if is_stale || repeats && self.state.may_repeat() {
                         if is_stale {
+                            // Closing an idle connection is the backend's right, so it counts neither as its
+                            // failure nor against the budget.
                             age_max = Duration::ZERO;
                             open.end(RequestOutcome::Abandoned);
                         } else {
@@ -197,6 +206,8 @@ impl Conversation {
                 };
                 match sent {
                     Poll::Ready(Err(FlowError::From)) => return Poll::Ready(Err(Silence::Client)),
+                    // Reading on is the only way to notice that the client has left. The bound keeps its
+                    // further requests from filling the memory.
                     Poll::Ready(Ok(())) if later.len() < HEAD_MAX => {
                         match poll_fill(&mut self.client, later, ROOM, context) {
                             Poll::Ready(Ok(1..)) | Poll::Pending => {}
@@ -240,6 +251,7 @@ impl Conversation {
             }
             // An interim response, such as the permission to send the body.
             let rest = reply.split_off(response.length);
+            // Clients of HTTP/1.0 know no interim responses (RFC 9110, section 15.2).
             if !request.is_old && self.client.write_all(reply).await.is_err() {
                 return Err(Silence::Client);
             }
@@ -258,6 +270,7 @@ impl Conversation {
         mut reply: Vec<u8>,
     ) -> bool {
         if response.status == 101 {
+            // What either end has sent behind its head belongs to the new protocol already.
             let early = std::mem::take(&mut self.input);
             let up = Flow::new(early, Body::UntilClose);
             let down = Flow::new(reply, Body::UntilClose);
@@ -271,8 +284,12 @@ impl Conversation {
             open.end(RequestOutcome::Failed);
             return self.refuse(502, "the body of the response is malformed").await;
         };
+        // Bytes behind the response would be taken for the response to the next request, maybe of another
+        // client. Such a connection is not used again.
         let mut is_clean = response.length + taken == reply.len();
         reply.truncate(response.length + taken);
+        // If the response comes before the whole request was passed on, the client's next request cannot be
+        // found. A body without a length ends only with the connection.
         let keeps = request.keeps
             && up.is_over()
             && !matches!(body, Body::UntilClose)
@@ -283,6 +300,7 @@ impl Conversation {
             passed.extend_from_slice(&reply[response.length..]);
             reply = passed;
         }
+        // The access log counts only the bytes of the body.
         let head_length = (reply.len() - taken) as u64;
         let mut down = Flow::new(reply, body);
         let mut surplus = Vec::new();
@@ -299,6 +317,7 @@ impl Conversation {
         .await;
         is_clean &= surplus.is_empty();
         match outcome {
+            // A status of 5xx is a failure for the balancer, whose layers can then avoid the backend.
             Ok(()) if response.status < 500 => open.end(RequestOutcome::Answered),
             Ok(()) | Err(FlowError::From) => open.end(RequestOutcome::Failed),
             Err(FlowError::To) => open.end(RequestOutcome::Abandoned),
@@ -381,6 +400,7 @@ pub(super) async fn tunnel(
             if outcome.is_err() {
                 return Poll::Ready(());
             }
+            // Only this direction is closed: the backend may still answer.
             let _ = Pin::new(&mut *backend).poll_shutdown(context);
         }
         if !received && let Poll::Ready(outcome) = down.poll(backend, client, &mut none, alarm, context) {

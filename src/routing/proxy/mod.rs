@@ -125,6 +125,8 @@ impl Proxy {
     ) -> io::Result<Self> {
         let state = Arc::new(ProxyState::new(chooser, settings)?);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        // A listener must be created inside its runtime. It is done on this thread, so that the caller gets
+        // the error.
         let listener = OwnedSocket::new(runtime.block_on(async { listen(address) })?);
         let address = listener.local_addr()?;
         // As a task, because between two tasks the runtime need not look for events of the network.
@@ -132,8 +134,10 @@ impl Proxy {
         let (stop, mut stopped) = watch::channel(Stage::Serving);
         let thread = thread::Builder::new().name("coterie-proxy".to_owned()).spawn(move || {
             let _ = runtime.block_on(stopped.wait_for(|stage| *stage != Stage::Serving));
+            // This closes the listener. The tasks of the connections go on while the runtime runs.
             accepting.abort();
             let _ = runtime.block_on(stopped.wait_for(|stage| *stage == Stage::Over));
+            // Does not wait for blocking work, such as the lookup of a host name.
             runtime.shutdown_background();
         })?;
         Ok(Self { address, state, stop, thread: Some(thread) })
@@ -168,6 +172,7 @@ impl Drop for Proxy {
 
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    // A proxy that is started again need not wait until its old connections have left TIME_WAIT.
     socket.set_reuseaddr(true)?;
     let bound = socket.bind(address).and_then(|()| socket.listen(BACKLOG));
     bound.map_err(|error| io::Error::new(error.kind(), format!("cannot listen at {address}: {error}")))
@@ -191,6 +196,7 @@ async fn accept(listener: OwnedSocket<TcpListener>, state: Arc<ProxyState>) {
     tokio::spawn(look_after(Arc::clone(&state)));
     let places = Arc::new(Semaphore::new(state.settings.connections_max));
     loop {
+        // The place is taken before the connection is accepted, so further clients wait in the backlog.
         let Ok(place) = Arc::clone(&places).acquire_owned().await else { return };
         match listener.accept().await {
             Ok((stream, peer)) => {
@@ -219,6 +225,7 @@ async fn accept(listener: OwnedSocket<TcpListener>, state: Arc<ProxyState>) {
 async fn serve(mut stream: TcpStream, mut peer: SocketAddr, state: Arc<ProxyState>) -> io::Result<()> {
     let settings = &state.settings;
     let server = stream.local_addr()?;
+    // The preface is not encrypted, so it comes before the handshake of TLS.
     if settings.reads_preface
         && let Some(client) = timeout(settings.timeout, read_preface(&mut stream)).await??
     {
@@ -228,12 +235,14 @@ async fn serve(mut stream: TcpStream, mut peer: SocketAddr, state: Arc<ProxyStat
         Some(identity) => timeout(settings.timeout, identity.accept(stream)).await??,
         None => Stream::plain(stream),
     };
+    // A listener for IPv6 sees clients of IPv4 as ::ffff:a.b.c.d.
     let address = peer.ip().to_canonical().to_string();
     if !settings.is_tcp {
         let peer = Peer::new(address, state.identity.is_some());
         http::serve(stream, peer, Arc::clone(&state)).await;
         return Ok(());
     }
+    // A stream of bytes always needs a new connection.
     let found = state.connect(&address, Duration::ZERO, &mut Vec::new()).await;
     let (mut open, mut backend) = found.map_err(|(_, reason)| {
         state.refused(503, &address, &reason);
@@ -257,6 +266,7 @@ async fn read_preface(stream: &mut TcpStream) -> io::Result<Option<SocketAddr>> 
     let mut bytes = [0; 1024];
     loop {
         stream.readable().await?;
+        // The bytes are only peeked at, because those behind the preface belong to TLS or HTTP.
         let there = stream.peek(&mut bytes).await?;
         let read = preface::read(&bytes[..there])
             .map_err(|_| io::Error::other("the connection does not begin with the PROXY protocol"))?;

@@ -35,6 +35,7 @@ pub fn read(bytes: &[u8]) -> Result<Option<Preface>, MalformedPreface> {
         _ => return Err(MalformedPreface),
     }
     let address: IpAddr = words.next().and_then(|word| word.parse().ok()).ok_or(MalformedPreface)?;
+    // Skips the server's address, which comes between the client's address and its port.
     let port = words.nth(1).and_then(|word| word.parse().ok()).ok_or(MalformedPreface)?;
     Ok(Some((end + 1, Some(SocketAddr::new(address, port)))))
 }
@@ -42,11 +43,13 @@ pub fn read(bytes: &[u8]) -> Result<Option<Preface>, MalformedPreface> {
 fn read_binary(bytes: &[u8]) -> Result<Option<Preface>, MalformedPreface> {
     let Some(&[command, family, high, low]) = bytes.get(12..16) else { return Ok(None) };
     let length = 16 + usize::from(u16::from_be_bytes([high, low]));
+    // The high half of this byte is the version; the low half is the command, 0 for LOCAL and 1 for PROXY.
     if command >> 4 != 2 || command & 15 > 1 {
         return Err(MalformedPreface);
     }
     let Some(data) = bytes.get(16..length) else { return Ok(None) };
     let port = |at: usize| u16::from_be_bytes([data[at], data[at + 1]]);
+    // 0x11 is TCP over IPv4, 0x21 TCP over IPv6. Both addresses come first, then both ports.
     let client = match (command & 15, family) {
         (1, 0x11) if data.len() >= 12 => {
             let address: [u8; 4] = std::array::from_fn(|index| data[index]);
@@ -64,6 +67,7 @@ fn read_binary(bytes: &[u8]) -> Result<Option<Preface>, MalformedPreface> {
 
 /// Writes the preface of a connection from `client` to `server`, in version 1 or 2.
 pub fn write(version: u8, client: SocketAddr, server: SocketAddr, out: &mut Vec<u8>) {
+    // A preface has one family for both addresses.
     let (from, to) = match (client.ip().to_canonical(), server.ip().to_canonical()) {
         (IpAddr::V6(from), IpAddr::V4(to)) => (from.into(), to.to_ipv6_mapped().into()),
         (IpAddr::V4(from), IpAddr::V6(to)) => (from.to_ipv6_mapped().into(), to.into()),

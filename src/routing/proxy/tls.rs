@@ -47,6 +47,7 @@ impl CertificateFiles {
             .with_safe_default_protocol_versions()
             .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
             .map_err(|error| wrong(&self.certificate, error))?;
+        // Tells clients that offer HTTP/2 to do without it.
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         Ok(Arc::new(config).into())
     }
@@ -69,6 +70,7 @@ impl Identity {
         if changed == current.0 {
             return;
         }
+        // Noted also if the files are unusable, so that the warning comes once for each change.
         current.0 = changed;
         match self.files.acceptor() {
             Ok(acceptor) => {

@@ -38,6 +38,7 @@ impl Driver {
         if let Some(denial) = self.deny(&asker, &ask) {
             return self.reply(asker, Err(denial));
         }
+        // A closing member still gives these answers: its clients need them to find the leader.
         if let Some(answer) = self.answer_at_once(&asker, &ask) {
             return self.reply(asker, Ok(answer));
         }
@@ -112,6 +113,7 @@ impl Driver {
         changes: Vec<MemberChange>,
     ) {
         let raft = self.replica().raft();
+        // Only the leader can make the change, so no other member dials the new one.
         if raft.role() != RaftRole::Leader {
             let error = ReplicaError::NotLeader { term: raft.term(), leader: raft.leader() };
             return self.reply(asker, Err(error));
@@ -126,6 +128,7 @@ impl Driver {
             };
             self.network.log.once(LogLevel::Info, format!("{caller} asks to {what}"));
         }
+        // A handshake may take seconds, for which the driver must not wait.
         let (network, inbox) = (Rc::clone(&self.network), Arc::clone(&self.inbox));
         tokio::task::spawn_local(async move {
             let found = timeout(deadline.since(now), find_all(&network, changes)).await;
@@ -151,7 +154,8 @@ impl Driver {
         if !asked.is_empty() {
             self.request(now, RequestSource::Nobody, ReplicaRequest::Abandon(asked));
         }
-        // From the report on, the leader waits for the usual time.
+        // The leader waits for the usual grace after the report, so only the rest of this client's grace is
+        // spent here. `take_grace` forgets it, so the second `Gone` reports the leases at once.
         let wait = connection.take_grace().saturating_sub(self.config.grace.unwrap_or_default());
         if !wait.is_zero() {
             self.network.share_grace();
@@ -213,6 +217,7 @@ async fn find(network: &Rc<MemberNetwork>, name: &str, address: &str) -> Result<
              that of the other members"
         ));
     }
+    // The log will name only the id. The address is needed to send the log to the new member.
     network.learn(hello.members.into_iter().filter(|known| known.id == hello.id));
     Ok(hello.id)
 }

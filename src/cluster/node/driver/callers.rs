@@ -38,6 +38,7 @@ impl Driver {
 
     /// Returns the error for a request that the roles deny, among those that the store does not see.
     pub(super) fn deny(&self, asker: &RequestSource, ask: &MemberRequest) -> Option<ReplicaError> {
+        // Roles do not limit a caller who authenticates as members do: it could append anything as a member.
         let caller = Some(self.caller_of(asker)).filter(|caller| !caller.is_trusted)?;
         let (right, is_allowed) = match *ask {
             MemberRequest::Lease { lease, .. }
@@ -93,6 +94,7 @@ impl Driver {
     ) -> Result<(), ReplicaError> {
         let caller = self.caller_of(asker);
         match request {
+            // Only members write the header. With one of its own, a client could claim any name.
             ReplicaRequest::Command { command, .. } if Caller::is_in(command) => {
                 return Err(ReplicaError::Malformed);
             }
@@ -103,10 +105,13 @@ impl Driver {
                 if bytes > limit {
                     return Err(ReplicaError::TooLarge { bytes: bytes as u64, limit: limit as u64 });
                 }
+                // Under earlier semantics, some member may not understand the header.
                 if self.work.semantics >= CALLERS_FROM {
                     *command = caller.sign(command, clock::since_1970().as_millis() as u64);
                 }
             }
+            // A query is not written to the log, so only the limits of the roles need its caller, and no
+            // time.
             ReplicaRequest::Query { query, .. } if !caller.is_trusted => *query = caller.sign(query, 0),
             _ => {}
         }
@@ -121,6 +126,7 @@ impl Driver {
             ask,
             MemberRequest::Command { .. } | MemberRequest::CloseSession(_) | MemberRequest::Change(_)
         );
+        // A request also waits behind those that are held already, so that none passes an earlier one.
         is_ordered && (!self.work.held.requests.is_empty() || !self.knows_semantics())
     }
 
@@ -128,6 +134,8 @@ impl Driver {
         if self.work.semantics >= CALLERS_FROM || self.config.format_version < CALLERS_FROM {
             return true;
         }
+        // An applied entry of the present term means that all entries of earlier terms are applied. The
+        // semantics then stay as they are for as long as some member speaks an earlier version.
         let term = self.with_machine(|machine| machine.applied().term);
         let is_current = term > 0 && term == self.replica().raft().term();
         is_current && self.network.version_of_all(self.work.membership.each()) < CALLERS_FROM
@@ -138,6 +146,7 @@ impl Driver {
         if held.bytes > HELD_BYTES_MAX {
             return self.reply(asker, Err(ReplicaError::Overloaded { limit: "pending_bytes_max".into() }));
         }
+        // Each request counts a little, so that the number of requests without a command is bounded, too.
         held.bytes += 64 + if let MemberRequest::Command { command, .. } = &ask { command.len() } else { 0 };
         held.until = Some(held.until.map_or(deadline, |until| until.min(deadline)));
         held.requests.push_back((asker, deadline, ask));

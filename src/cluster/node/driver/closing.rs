@@ -65,6 +65,7 @@ impl Driver {
         let own = self.replica().id();
         let connected = self.network.connected();
         let leads = self.replica().raft().role() == RaftRole::Leader;
+        // The voter with the longest log has least to catch up on before it can be elected.
         let heir = self.work.membership.voters().iter().map(|(id, _)| *id);
         let heir = heir
             .filter(|id| *id != own && connected.contains(id))
@@ -95,6 +96,7 @@ impl Driver {
         if let Some(ClosingStage::HandingOver { request, until }) = &mut self.work.closing
             && *request == id
         {
+            // Whether the transfer has succeeded or not, there is nothing more to wait for.
             *until = Instant::ZERO;
         }
     }
@@ -107,12 +109,14 @@ impl Driver {
             }
             Some(ClosingStage::MovingClients { until, again, left: before }) if again <= now => {
                 let left = self.move_clients();
+                // As long as clients keep moving, the time limit begins again.
                 let until = if left < before { now + MOVE_MAX } else { until };
                 if now < until && left > 0 {
                     let again = now + MOVE_EVERY;
                     self.work.closing = Some(ClosingStage::MovingClients { until, again, left });
                     return;
                 }
+                // These requests may still take effect through the other members.
                 for asker in self.work.requests.drain() {
                     self.reply(asker, Err(ReplicaError::Unknown));
                 }
@@ -139,9 +143,11 @@ impl Driver {
         let stays =
             |client: &&Arc<ServedConnection>| client.holds_any(|lease, at| replica.is_attached(lease, at));
         let left = clients.iter().filter(stays).count();
+        // A member that reaches no peer knows no place to which its clients could move.
         if left == 0 || self.network.connected().is_empty() {
             return 0;
         }
+        // During the election there is no other leader to name yet; a later round tells the clients.
         if replica.raft().leader().is_some_and(|leader| leader != replica.id()) {
             for client in clients {
                 client.tell(MEMBERS_REQUEST_ID, Ok(self.members()));

@@ -64,6 +64,7 @@ impl Driver {
         let strangers = self.config.peers.iter().filter(|(name, _)| {
             is_alone && **name != self.config.name && known.iter().all(|known| known.name != **name)
         });
+        // All are asked at once, so that peers that do not answer delay the start by `GREETING` only once.
         let mut asking = tokio::task::JoinSet::new();
         for (name, address) in strangers {
             let (network, name, address) = (Rc::clone(&self.network), name.clone(), address.clone());
@@ -110,6 +111,7 @@ impl Driver {
             self.network.log.once(LogLevel::Error, text);
             return;
         }
+        // The peer may have been added to this cluster since its last handshake.
         self.work.foreign.remove(&hello.id);
         if self.work.membership.is_empty()
             && hello.formed
@@ -146,8 +148,11 @@ impl Driver {
     /// Forms the cluster if this member's name sorts first, all other members are known, and none of them has
     /// a cluster already.
     fn form(&mut self, now: Instant) {
+        // All members sort the same names, so only one of them forms the cluster. Without `peers`, this
+        // member forms it alone.
         let first = self.config.peers.keys().next();
         let others = || self.config.peers.keys().filter(|name| **name != self.config.name);
+        // If one of them has a cluster already, forming another would give two with the same members.
         let all_met = others().all(|name| self.work.met.get(name).is_some_and(|hello| !hello.formed));
         if first.is_some_and(|first| *first != self.config.name) || !all_met {
             return;
@@ -188,6 +193,7 @@ impl Driver {
     pub(super) fn write_identity(&mut self) {
         let mut members = self.network.known();
         members.sort_by(|one, other| one.name.cmp(&other.name));
+        // The file is synced on this thread, which is acceptable only because the members rarely change.
         if self.card.members != members {
             self.card.members = members;
             if let Err(failure) = self.folder.write_card(&self.card, self.config.format_version) {

@@ -67,6 +67,7 @@ impl Driver {
             ])
         };
         let records = self.network.log.since(first).into_iter().map(|record| {
+            // Records have the time of the monotonic clock. Their time of day follows from their age.
             let (time, level) = (time - age(record.time), format!("{:?}", record.level).to_lowercase());
             list([record.number.to_string(), time.to_string(), quoted(level), quoted(record.text)])
         });
