@@ -76,12 +76,16 @@ class _MappedFiles:
         self, max_nbytes: float | None, temp_folder: str | None, mmap_mode: str | None, pool: Pool
     ) -> None:
         self.settings = (max_nbytes, temp_folder, mmap_mode)
+        # joblib always passes these settings, so only a value other than its default shows that the user
+        # wants files.
         is_told = self.settings != (_MAX_NBYTES, None, "r")
         self._largest = max_nbytes if is_told and max_nbytes is not None else float("inf")
         self._copies = pool._copies
         # The large arrays that were sent. As with joblib's own backends, they must not be changed before the
         # call of joblib ends, so they need not be compared with their copies.
         self._sent: set[Key] = set()
+        # joblib submits its calls a few at a time, so the pool may be without work between two that use the
+        # same array.
         self._copies.keep(True)
         self._folders = TemporaryResourcesManager(temp_folder)
         reducers, _ = get_memmapping_reducers(
@@ -172,6 +176,7 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
         if n_jobs is None:
             return 1
+        # As in joblib, -1 means all processors, and -2 all but one.
         return n_jobs if n_jobs > 0 else max(cpus.available() + 1 + n_jobs, 1)
 
     def configure(
@@ -190,6 +195,7 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         """Prepare the workers, and return their number."""
         n_jobs = self.effective_n_jobs(n_jobs)
         if n_jobs == 1:
+            # As joblib's own backends do: a single job runs in this process.
             raise FallbackToBackend(SequentialBackend(nesting_level=self.nesting_level))
         self.parallel = parallel
         initializer = initializer or self.backend_kwargs.get("initializer")

@@ -87,6 +87,8 @@ impl PoolHost for Arc<PyHost> {
         self.attach(|host| {
             host.call_method1("start", (worker,)).and_then(|id| id.extract()).map_err(|error| {
                 let why = error.to_string();
+                // The driver gets only the text. The exception is kept, so that `populate` can raise it with
+                // its own type.
                 let _ = guard::attached(host.py(), &self.problem, |problem| *problem = Some(error));
                 why
             })
@@ -188,6 +190,7 @@ impl PoolCore {
     /// Starts the workers that are missing.
     fn populate(&self, py: Python<'_>) -> PyResult<()> {
         let pool = self.ours()?;
+        // Detached, because the host may wait at the gate for a thread that needs the interpreter to fork.
         if py.detach(|| pool.populate()).is_err() {
             let problem = guard::attached(py, &self.host.problem, Option::take)?;
             return Err(problem.unwrap_or_else(|| StoppedError::new_err("no worker can be started")));
@@ -218,6 +221,8 @@ impl PoolCore {
         let mut definition = vec![style];
         let mut kept = Vec::new();
         if self.threads {
+            // The driver frees definitions under its lock, where no object may be dropped. So that is done
+            // here.
             for freed in self.ours()?.freed() {
                 self.objects.take(py, codec::word(&freed[1..]))?;
             }
@@ -327,6 +332,7 @@ impl PoolCore {
     /// Waits until the pool's threads have ended, after it has stopped.
     fn join_threads(&self, py: Python<'_>) -> PyResult<()> {
         let pool = self.ours()?;
+        // Detached, because these threads may need the interpreter before they can end.
         py.detach(|| pool.join_threads());
         Ok(())
     }
@@ -374,6 +380,7 @@ impl PoolCore {
 #[pyfunction]
 pub(super) fn pool_hold(py: Python<'_>, timeout: f64) -> PyResult<bool> {
     let deadline = deadline(Some(timeout));
+    // Detached, because the threads that are inside need the interpreter to leave.
     Ok(py.detach(|| gate::hold(deadline)))
 }
 
@@ -402,6 +409,7 @@ pub(super) fn pool_await_end(py: Python<'_>, process: i32, timeout: Option<f64>)
         if system::now() >= deadline {
             return Ok(false);
         }
+        // The sleep has ended early, as it does when a signal arrives.
         py.check_signals()?;
     }
 }
@@ -470,6 +478,7 @@ impl PoolCore {
         let mut receiver = Receiver::new(host.getattr("loads")?, Some(&self.objects));
         let mut bytes = &run.bytes[..];
         for index in run.first..run.first + run.count {
+            // Most results of short tasks are numbers, which need no general decoding.
             if let Some((number, rest)) = Number::split(bytes) {
                 each(codec::from_number(py, number)?, false)?;
                 bytes = rest;
@@ -482,6 +491,7 @@ impl PoolCore {
                 BodyKind::ObjectError => (self.objects.take(py, codec::word(body))?, true),
                 BodyKind::Died => (host.call_method1("died", (index, number(0), number(1)))?, true),
                 BodyKind::TimedOut => (host.call_method1("timed_out", (index, number(0)))?, true),
+                // A result that cannot be unpickled fails its own item, and not the others of the run.
                 kind => match receiver.decode(kind, body, &mut Arrival::Worker(&mut run.slots)) {
                     Ok(value) => (value, false),
                     Err(error) => (host.call_method1("cannot_load", (index, error.value(py)))?, true),

@@ -238,14 +238,18 @@ impl Arena {
     pub fn claim(self: &Arc<Self>, length: usize) -> Option<OwnedExtent> {
         let count = length.div_ceil(GRANULE).max(1);
         let lowest = self.lowest().load(Ordering::Relaxed);
+        // The hint may be too high, so a search that fails is repeated from the first granule.
         let from_start = || if lowest > 0 { self.find(0, count) } else { None };
         let head = self.find(lowest as usize, count).or_else(from_start)?;
+        // A larger extent may have skipped gaps that a smaller one can use, so only a single granule moves
+        // the hint.
         if count == 1 {
             // If a lower granule was freed meanwhile, the hint has changed, and this exchange leaves it
             // alone.
             let next = head as u64 + 1;
             let _ = self.lowest().compare_exchange(lowest, next, Ordering::Relaxed, Ordering::Relaxed);
         }
+        // Relaxed: this party has just written the word itself.
         let generation = self.word(head).load(Ordering::Relaxed) / GENERATION;
         self.counter().fetch_add(1, Ordering::Relaxed);
         Some(OwnedExtent { arena: Arc::clone(self), head: head as u32, generation })
@@ -263,6 +267,7 @@ impl Arena {
                     continue 'search;
                 }
             }
+            // Another party may have taken one of these granules since they were looked at.
             match self.take(head, count) {
                 Ok(()) => return Some(head),
                 Err(taken) => head = (taken + 1).next_multiple_of(step),
@@ -276,6 +281,7 @@ impl Arena {
         for granule in head..head + count {
             let word = self.word(granule);
             let seen = word.load(Ordering::Relaxed);
+            // A tail keeps its generation, so that no granule ever becomes a head with the same one twice.
             let new = if granule == head {
                 (seen + GENERATION) & !OWNER | self.party.word()
             } else {
@@ -303,6 +309,7 @@ impl Arena {
     /// Frees an extent that this party owns.
     fn free(&self, head: usize) {
         let count = self.count(head);
+        // Before the granules are free: afterwards another party may have written to them.
         if self.retired.load(Ordering::Acquire) {
             (self.release)(self.at(head), count * GRANULE);
         }
@@ -322,6 +329,7 @@ impl Arena {
 
     /// Changes the owner of the extent, if it still belongs to `from`; returns whether it did.
     fn transfer(&self, head: u32, generation: u64, from: u64, to: u64) -> bool {
+        // The head comes from a message, which a broken worker may have written.
         if head as usize >= self.granules {
             return false;
         }
@@ -378,6 +386,7 @@ impl Arena {
                 self.free(head);
             }
         }
+        // The worker may have been the last user of shared extents that the pool has dropped.
         for first in (0..self.granules as u32).step_by(64) {
             let (view, _) = self.view(worker, first);
             let seen = view.swap(0, Ordering::SeqCst);
@@ -440,7 +449,7 @@ impl Arena {
         unsafe { self.lowest.add(1).as_ref() }
     }
 
-    fn lock_looks(&self) -> MutexGuard<'_, BTreeMap<u32, ExtentViews>> {
+    fn lock_view_counts(&self) -> MutexGuard<'_, BTreeMap<u32, ExtentViews>> {
         self.view_counts.lock().unwrap_or_else(PoisonError::into_inner) // nothing panics under this lock
     }
 
@@ -450,12 +459,12 @@ impl Arena {
 
     /// Counts one more object of this process that refers to the extent, until `release_view` is called.
     fn look(&self, head: u32) {
-        self.lock_looks().entry(head).or_default().count += 1;
+        self.lock_view_counts().entry(head).or_default().count += 1;
     }
 
     /// Counts one object less. Returns whether it was the last, and whether the extent is pinned.
     fn release_view(&self, head: u32) -> (bool, bool) {
-        let mut looks = self.lock_looks();
+        let mut looks = self.lock_view_counts();
         let Some(look) = looks.get_mut(&head) else { return (true, false) };
         look.count -= 1;
         let (is_last, pinned) = (look.count == 0, look.pinned);
@@ -468,12 +477,13 @@ impl Arena {
     /// Prepares a fork: extents that objects of this process refer to are never reused. `keep` is passed the
     /// address and length of each.
     pub fn pin(&self, mut keep: impl FnMut(NonNull<u8>, usize)) {
-        let mut looks = self.lock_looks();
+        let mut looks = self.lock_view_counts();
         for (&head, look) in looks.iter_mut().filter(|(_, look)| !look.pinned) {
             look.pinned = true;
             // The extent belongs to this party, or to the pool, which may be dropping it at this moment.
             let pin = |seen| Some(seen & !OWNER | PINNED);
             let _ = self.word(head as usize).fetch_update(Ordering::SeqCst, Ordering::SeqCst, pin);
+            // From here on the word names no party, so neither a drop nor a sweep frees the extent.
             keep(self.at(head as usize), self.count(head as usize) * GRANULE);
         }
     }
@@ -485,6 +495,7 @@ impl Arena {
             return None;
         }
         let shared = self.lock_shared();
+        // The bytes may be a slice from the middle of an extent, so the nearest head before them is tried.
         let (&head, found) = shared.range(..=(offset / GRANULE) as u32).next_back()?;
         let found = found.upgrade()?;
         drop(shared); // dropping the last handle takes this lock, too
@@ -501,6 +512,8 @@ impl Arena {
         }
         self.look(place.head);
         let (view, bit) = self.view(worker, place.head);
+        // The bit is set before the owner is checked: either the pool sees the bit, or this worker sees an
+        // orphan.
         view.fetch_or(bit, Ordering::SeqCst);
         let view = ExtentView { arena: Arc::clone(self), head: place.head };
         // If the item was dropped, its shared extents may be freed already: then the view is dropped at once.
@@ -570,6 +583,7 @@ impl OwnedExtent {
 
 impl Drop for OwnedExtent {
     fn drop(&mut self) {
+        // A forked child drops its copies of these values too, but the index is not mapped there.
         if !self.arena.is_ours() {
             return;
         }
@@ -676,6 +690,7 @@ impl Drop for ExtentView {
             return;
         }
         let (is_last, pinned) = self.arena.release_view(self.head);
+        // A worker has one bit for an extent, however many of its objects refer to it.
         if is_last && !pinned {
             let (view, bit) = self.arena.view(worker, self.head);
             view.fetch_and(!bit, Ordering::SeqCst);

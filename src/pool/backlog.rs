@@ -74,6 +74,7 @@ impl Backlog {
     /// Registers a single call of a job that has `count` items. Returns `None` if the call may enter at once.
     /// Otherwise returns its index, and the call must wait.
     pub fn enter(&mut self, count: u64, has_room: bool) -> Option<u64> {
+        // A call that waits has its index already, so no later call may enter before it.
         if self.waiting == 0 && has_room {
             self.entering += 1;
             return None;
@@ -84,6 +85,7 @@ impl Backlog {
     /// Registers an offer that must wait; returns its position in the order of entry.
     pub fn wait(&mut self, count: u64) -> u64 {
         self.waiting += 1;
+        // Calls that are being encoded, and those that wait already, enter before this one.
         count + self.entering + self.waiting - 1
     }
 

@@ -78,7 +78,7 @@ pub struct WorkerWords {
     /// Written by the worker: nanoseconds that it spent on reading arguments, in calls, and on writing
     /// results.
     spent: [AtomicU64; 3],
-    ours: [u64; 8],
+    worker_padding: [u64; 8],
     /// Written by the pool: the position up to which tasks are published.
     task_tail: AtomicU64,
     /// Written by the pool: the position up to which results are read.
@@ -91,7 +91,7 @@ pub struct WorkerWords {
     refill: AtomicU32,
     /// Written by the pool: whether the worker is to leave when it has nothing to do.
     quit: AtomicU32,
-    theirs: [u64; 11],
+    pool_padding: [u64; 11],
 }
 
 /// The shared memory of a pool.
@@ -109,6 +109,7 @@ impl PoolMemory {
         let arena = Layout::of(arena, workers);
         let mapping = Mapping::shared(Self::bytes(workers, arena), Self::granules(workers))?;
         let memory = Self { mapping, sleepers: Sleepers::new(workers)?, workers, arena };
+        // Workers learn the arena's size from this word: they need it before they can map the memory.
         memory.pool().arena.store(arena.bytes() as u64, Ordering::Release);
         Ok(memory)
     }
@@ -145,6 +146,7 @@ impl PoolMemory {
         };
         let arena = Arc::new(arena);
         let mut all = arenas();
+        // Arenas do not remove themselves, so those of ended pools are dropped here.
         all.retain(|(_, arena)| arena.strong_count() > 0);
         all.push((Arc::downgrade(self), Arc::downgrade(&arena)));
         Some(arena)
@@ -191,6 +193,7 @@ impl PoolMemory {
     pub fn is_interrupted(&self, worker: usize) -> bool {
         let words = self.words(worker);
         let (claimed, _) = halves(words.claim.load(Ordering::SeqCst));
+        // A signal that arrives after the worker has claimed its next item no longer matches, and is ignored.
         words.interrupt.load(Ordering::SeqCst) == u64::from(claimed) && claimed != 0
     }
 
@@ -335,6 +338,7 @@ impl WorkerLane {
             starts.partition_point(|&start| start as usize - base <= room).saturating_sub(1)
         };
         let mut at = self.task_tail;
+        // Not even the first message fits before the ring's end; it may fit at the beginning, after a pad.
         if count == 0 {
             let Some(place) = self.tasks.reserve(at, head, end(1)) else { return (0, at) };
             (count, at) = (1, place);
@@ -358,6 +362,8 @@ impl WorkerLane {
     pub fn write_stream(&mut self, stream: &mut FragmentWriter, body: &[u8]) -> bool {
         let head = self.head();
         let done = stream.push(&self.tasks, &mut self.task_tail, head, body);
+        // The worker has claimed this item already, or soon will, and may be asleep waiting for the
+        // fragments.
         self.tell(&self.words().task_tail, self.task_tail);
         done
     }
@@ -400,12 +406,14 @@ impl WorkerLane {
     /// Takes back all items that were not claimed, but none if there are fewer than `least`; returns how many.
     /// `back_to` is passed that number and returns the position of the first of them.
     pub fn recall(&mut self, least: u64, back_to: impl FnOnce(u64) -> u64) -> u64 {
+        // If the worker claims an item meanwhile, the exchange fails and the rest is counted again.
         let recalled = self.words().claim.fetch_update(Ordering::SeqCst, Ordering::Acquire, |seen| {
             let (claimed, _) = halves(seen);
             (unclaimed(seen) >= least.max(1)).then_some(joined(claimed, claimed))
         });
         let Ok(count) = recalled.map(unclaimed) else { return 0 };
         self.handed -= count;
+        // The worker reads only what it has claimed, so the tail may move backwards.
         self.task_tail = back_to(count);
         self.publish_bytes();
         count
@@ -414,6 +422,7 @@ impl WorkerLane {
     /// Returns the number of items claimed since the channel was opened.
     pub fn claimed(&mut self) -> u64 {
         let (claimed, _) = halves(self.words().claim.load(Ordering::SeqCst));
+        // The shared count wraps at 2^32. Far fewer items fit into a ring, so the difference is exact.
         self.claimed += u64::from(claimed.wrapping_sub(self.claimed as u32));
         self.claimed
     }
@@ -447,6 +456,7 @@ impl WorkerLane {
                 found.count += 1;
                 continue;
             }
+            // Other messages are for `read_one`, which skips pads and joins fragments.
             match self.results.message(at) {
                 Some((header, _))
                     if !header.more && header.kind != BodyKind::Pad && header.kind != BodyKind::Broken =>
@@ -587,6 +597,7 @@ impl WorkerDesk {
         };
         // Relaxed: the exchange above has read a count that was stored after `refill`.
         if claimed == words.refill.load(Ordering::Relaxed) {
+            // The pool then refills the ring while the worker still has half of its items to run.
             self.ring_for_new_results();
         }
         NextTask::Item
@@ -621,11 +632,14 @@ impl WorkerDesk {
     pub fn write_number(&mut self, number: Number) -> bool {
         let words = self.memory.words(self.worker);
         let span = number.header(0).span();
+        // An old value of the pool's position can only understate the room, so it is read again only when
+        // there seems to be none.
         let at = self.results.reserve(self.result_tail, self.seen_head, span).or_else(|| {
             self.seen_head = words.result_head.load(Ordering::Acquire);
             self.results.reserve(self.result_tail, self.seen_head, span)
         });
         let Some(at) = at else { return false };
+        // Published at once, though without a ring: if the worker dies in its next item, this result counts.
         self.result_tail = self.results.put_number(at, number);
         publish(&words.result_tail, self.result_tail);
         self.ring_if_half_full();
@@ -665,6 +679,7 @@ impl WorkerDesk {
         let head = words.result_head.load(Ordering::Acquire);
         let done = stream.push(&self.results, &mut self.result_tail, head, body);
         publish(&words.result_tail, self.result_tail);
+        // Always: the rest of the result finds room only after the pool has read these fragments.
         self.ring();
         self.announced_tail = self.result_tail;
         done
@@ -673,6 +688,8 @@ impl WorkerDesk {
     /// Rings the bell, and wakes one of the pool's threads unless one is awake and checks the bell anyway.
     pub fn ring(&self) {
         let pool = self.memory.pool();
+        // The bell changes before `awake` is read; a helper lowers `awake` before it sleeps on the bell. So
+        // either this worker wakes a thread, or the helper does not fall asleep.
         pool.bell.fetch_add(1, Ordering::SeqCst);
         if pool.awake.load(Ordering::SeqCst) == 0 && !self.memory.wake(Sleeper::Helper) {
             self.memory.wake(Sleeper::Dispatcher);
@@ -682,6 +699,7 @@ impl WorkerDesk {
     /// Waits until `is_there` may have become true: spins briefly, then sleeps. Returns whether a signal
     /// ended the wait.
     pub fn wait(&mut self, is_there: impl Fn(&Self) -> bool) -> WaitResult {
+        // The next task often arrives sooner than a sleeping process wakes.
         for _ in 0..self.spins {
             if is_there(self) {
                 self.spins = (self.spins * 2).min(SPINS_MAX);

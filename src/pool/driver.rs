@@ -284,6 +284,7 @@ impl Pool {
 
     /// Marks the arena as used, and wakes the supervisor, which then trims the arena until it is empty.
     fn arena_is_used(&self) {
+        // Only the first use rings: from then on the supervisor wakes by its own timer.
         if !self.uses_arena.swap(true, Ordering::SeqCst) {
             self.bell.ring();
         }
@@ -348,8 +349,10 @@ impl Pool {
         let Some(items) = core.rings.items.get_mut(&job) else { return 0 };
         let (first, count) = (items.count(), starts.len() as u64);
         if count > 0 {
+            // Large buffers count too: the messages that refer to them are only a few words long.
             let kept_bytes = kept.iter().flat_map(|(_, kept)| kept).map(ExtentKeeper::size).sum::<usize>();
             core.load.add(job, first, bytes.len() + kept_bytes);
+            // Each batch is a user of its function, so the definition outlives the caller's handle of it.
             if items.push(function, bytes, starts) {
                 core.rings.functions.share(function);
             }
@@ -375,6 +378,7 @@ impl Pool {
     pub fn offer_finished(&self, job: JobId, outcome: Option<(BodyKind, &[u8])>) -> u64 {
         let mut core = self.lock();
         let Some(items) = core.rings.items.get_mut(&job) else { return 0 };
+        // The item takes an index in both the store and the scheduler, so that later items keep theirs.
         let index = items.skip();
         core.scheduler.offer_finished(job);
         core.entered(job);
@@ -394,6 +398,8 @@ impl Pool {
     /// its index, and the call must wait until the host is told of [`PoolNotice::Room`].
     pub fn enter(&self, job: JobId) -> Option<u64> {
         let mut core = self.lock();
+        // Stricter than `has_room`: the caller, which may be an event loop, encodes only when workers may run
+        // out of work. Otherwise the dispatcher does it.
         let (count, has_room) = (core.rings.items.get(&job)?.count(), core.load.is_short());
         let index = core.jobs.get_mut(&job)?.backlog.enter(count, has_room);
         if index.is_some() {
@@ -405,6 +411,7 @@ impl Pool {
     /// Returns whether more items of the job should be encoded now.
     pub fn has_room(&self, job: JobId) -> bool {
         let core = self.lock();
+        // New items must not overtake those of the same job that wait.
         !core.backlogged.contains(&job) && core.load.has_room()
     }
 
@@ -423,6 +430,7 @@ impl Pool {
     pub fn next_waiting(&self, job: JobId) -> Option<u64> {
         let mut core = self.lock();
         let has_room = core.load.has_room();
+        // Recorded even without room: otherwise the host would never be told again.
         let is_next = core.jobs.get_mut(&job)?.backlog.host_responded();
         (is_next && has_room).then(|| core.rings.items.get(&job).map(PendingItems::count))?
     }
@@ -471,6 +479,7 @@ impl Pool {
         let mut core = self.lock();
         self.pump(&mut core);
         let runs = core.jobs.get_mut(&job)?.fetch(None);
+        // Two windows, so that workers have work while the caller decodes these results.
         let wanted = (2 * core.scheduler.window(job)).saturating_sub(core.scheduler.unfinished(job));
         Some((runs, core.is_over(job), wanted))
     }
@@ -481,6 +490,7 @@ impl Pool {
         let core = self.lock();
         let Some(found) = core.jobs.get(&job) else { return 0 };
         let there = core.rings.items.get(&job).map_or(0, PendingItems::count);
+        // Results that were not fetched count as well, so a slow reader slows the input down.
         core.scheduler.window(job).min(most).saturating_sub(there - found.results.fetched())
     }
 
@@ -495,6 +505,8 @@ impl Pool {
     ) -> Result<WaitEnd, E> {
         let is_there = |core: &LockedPool| {
             let Some(found) = core.jobs.get(&job) else { return true };
+            // With nothing in flight no result can come: the caller has to offer more items, or the job is
+            // over.
             found.results.has(call) || call.is_none() && core.scheduler.unfinished(job) == 0
         };
         self.wait(|core| core.outcome(is_there(core)), deadline, check)
@@ -534,6 +546,7 @@ impl Pool {
         }
         core.rings.quit();
         self.tell(&core);
+        // It is the supervisor that sends the signals.
         self.bell.ring();
         self.poke_dispatcher();
     }
@@ -559,6 +572,7 @@ impl Pool {
         let mut count = 0;
         for worker in 0..core.processes.len() {
             let Some(claim) = core.runs(worker, job, item) else { continue };
+            // The claim first: the worker's handler ignores a SIGINT that is not meant for its current item.
             core.rings.lanes[worker].interrupt(claim);
             core.signal(worker, libc::SIGINT);
             count += usize::from(core.is_process(worker));
@@ -593,6 +607,7 @@ impl Pool {
     /// Drops the job. No further item is begun, and the results of running items are discarded.
     pub fn cancel(&self, job: JobId) {
         let core = &mut *self.lock();
+        // Items are taken back from the rings first, or workers would run them for nobody.
         core.scheduler.cancel(job, &mut core.rings);
         core.forget(job);
         self.pump(core);
@@ -602,6 +617,7 @@ impl Pool {
     pub fn withdraw(&self, job: JobId, index: u64) -> bool {
         let core = &mut *self.lock();
         let withdrawn = core.scheduler.withdraw(job, index, &mut core.rings);
+        // The item gets no result, so `deliver` never frees it.
         if withdrawn {
             let item = core.rings.items.get(&job).and_then(|items| items.find(index));
             if let Some((batch, place)) = item.filter(|_| core.has_handles) {
@@ -652,16 +668,20 @@ impl Pool {
     pub fn dispatch(&self) {
         system::block_signals();
         loop {
+            // Read before the rings, as in `wait`: a result that arrives later changes the bell, and ends the
+            // sleep.
             let bell = self.memory.pool().bell.load(Ordering::SeqCst);
             let mut core = self.lock();
             self.pump(&mut core);
             let notices = std::mem::take(&mut core.notices);
+            // The last notices are delivered first: they fail the futures and callbacks that still wait.
             if notices.is_empty() && core.state == PoolState::Stopped {
                 return;
             }
             // A helper watches the deadline itself, and wakes the dispatcher when it gives up its role.
             let until = if self.has_helper.load(Ordering::SeqCst) { Instant::NEVER } else { core.deadline };
             self.dispatcher_until.store(until.as_nanos(), Ordering::SeqCst);
+            // The host runs Python code, which may call the pool.
             drop(core);
             if notices.is_empty() {
                 self.memory.sleep(Sleeper::Dispatcher, bell, until);
@@ -682,6 +702,7 @@ impl Pool {
         let mut watch = HelperRole { pool: self, helps: false, heard: 0 };
         let mut checked = system::now();
         loop {
+            // In each round, because the previous helper may have left meanwhile.
             watch.help();
             // Read the bell before the rings: a result that arrives after the rings were read rings again,
             // and the sleep below ends at once.
@@ -700,16 +721,19 @@ impl Pool {
             }
             let until = deadline.min(checked + SIGNAL_CHECK_INTERVAL);
             let waited = if watch.helps {
+                // The dispatcher leaves the scheduler's deadline to the helper.
                 let until = until.min(core.deadline);
                 drop(core);
                 self.listen(bell, until)
             } else {
+                // Another thread is the helper; it notifies `changed` when results arrive.
                 core.waiting += 1;
                 let (mut core, _) =
                     self.changed.wait_timeout(core, until - now).unwrap_or_else(PoisonError::into_inner);
                 core.waiting -= 1;
                 WaitResult::Woken
             };
+            // Without the lock: `check` runs Python's signal handlers, which may call the pool.
             if waited == WaitResult::Interrupted || system::now() - checked >= SIGNAL_CHECK_INTERVAL {
                 checked = system::now();
                 if let Err(error) = check() {
@@ -723,6 +747,8 @@ impl Pool {
     /// Spins briefly, then sleeps on the bell as the helper.
     fn listen(&self, bell: u32, until: Instant) -> WaitResult {
         let words = self.memory.pool();
+        // A short task is answered sooner than a sleeping thread wakes. The spin doubles when it pays, and
+        // halves when it does not. Relaxed: the caller reads the bell again before it reads the rings.
         for _ in 0..SPIN.load(Ordering::Relaxed) {
             if words.bell.load(Ordering::Relaxed) != bell {
                 SPIN.store((SPIN.load(Ordering::Relaxed) * 2).min(SPIN_MAX), Ordering::Relaxed);
@@ -731,6 +757,8 @@ impl Pool {
             std::hint::spin_loop();
         }
         SPIN.store((SPIN.load(Ordering::Relaxed) / 2).max(SPIN_MIN), Ordering::Relaxed);
+        // A worker that rang while this thread counted as awake has woken nobody. But it has changed the
+        // bell, so the sleep ends at once.
         words.awake.fetch_sub(1, Ordering::SeqCst);
         let waited = self.memory.sleep(Sleeper::Helper, bell, until);
         words.awake.fetch_add(1, Ordering::SeqCst);
@@ -753,6 +781,7 @@ impl Pool {
         if arrived || !core.notices.is_empty() {
             self.tell(core);
         }
+        // Not before: until the last item is finished, any worker may be needed for a retry.
         if core.state == PoolState::Closing && core.is_idle() {
             core.rings.quit();
             self.bell.ring();
@@ -763,6 +792,7 @@ impl Pool {
     /// Wakes the threads that may wait for what has just happened, and the dispatcher if it has something to
     /// deliver.
     pub(super) fn tell(&self, core: &LockedPool) {
+        // Counted, so that a pool without waiters pays nothing for a notification.
         if core.waiting > 0 {
             self.changed.notify_all();
         }
@@ -781,6 +811,7 @@ impl Pool {
     }
 
     pub(super) fn poke_dispatcher(&self) {
+        // The bell changes first: a dispatcher that is about to sleep on the old value then does not.
         self.memory.pool().bell.fetch_add(1, Ordering::SeqCst);
         self.memory.wake(Sleeper::Dispatcher);
     }
@@ -791,6 +822,8 @@ impl Pool {
         if core.failure.is_some() || core.is_ending() {
             return None;
         }
+        // The scheduler counts a worker as absent until `register_started`. The entry in `processes` keeps
+        // another thread from starting it twice.
         let worker = core.scheduler.absent().find(|&worker| core.processes[worker].is_none())?;
         core.past.started += 1;
         core.processes[worker] = Some(WorkerProcess::default());
@@ -808,6 +841,8 @@ impl Pool {
         core.processes[worker] = Some(WorkerProcess { id, handle, ended, ..WorkerProcess::default() });
         core.scheduler.start(worker, system::now());
         self.pump(&mut core);
+        // The new worker may have brought a deadline, and the supervisor must add it to those that it
+        // watches.
         self.wake_dispatcher_if_due(&core, false);
         self.bell.ring();
     }
@@ -845,6 +880,8 @@ impl Pool {
     pub(super) fn clear(&self, core: &mut LockedPool, worker: usize) {
         add(&mut core.past.traffic, core.rings.lanes[worker].traffic());
         add(&mut core.past.spent, core.rings.lanes[worker].spent());
+        // `handle_exit` has adopted the extents of the worker's last results, so whatever it still owns is
+        // garbage.
         if let Some(arena) = &core.arena {
             arena.sweep(worker);
         }
@@ -894,6 +931,7 @@ impl LockedPool {
             return Some(WaitEnd::Over);
         }
         if let Some(failure) = &self.failure {
+            // While the pool terminates, the caller waits until the workers have ended.
             return (self.state != PoolState::Terminating).then(|| WaitEnd::Failed(failure.clone()));
         }
         (self.state == PoolState::Stopped).then_some(WaitEnd::Stopped)
@@ -928,6 +966,7 @@ impl LockedPool {
     }
 
     fn mind_backlog(&mut self, job: JobId) {
+        // `announce_room` walks through this set in every pump, so it holds only jobs that wait.
         if self.jobs.get(&job).is_none_or(|found| !found.backlog.is_waiting()) {
             self.backlogged.remove(&job);
         }
@@ -1017,6 +1056,7 @@ impl LockedPool {
                 self.notices.push(PoolNotice::Discarded(handles(message)));
             }
         });
+        // A sorted job has nothing to fetch while an earlier result is missing.
         if found.results.has(None) {
             found.notify(job, &mut self.notices);
         }
@@ -1034,9 +1074,11 @@ impl LockedPool {
             arrived = true;
         }
         if arrived {
+            // Once for all results, because the release may have to wake the worker.
             self.rings.lanes[worker].release();
             self.scheduler.measure(worker, now);
         }
+        // Read after the results, so that the count includes the claim of each result that was read.
         let claimed = self.rings.lanes[worker].claimed();
         self.scheduler.claimed(worker, claimed, now);
         self.rings.outgoing[worker].go_on(&mut self.rings.lanes[worker]);
@@ -1044,11 +1086,14 @@ impl LockedPool {
     }
 
     fn read(&mut self, worker: usize) -> bool {
+        // Results carry no index: a worker answers in order, so they belong to the oldest items that it was
+        // handed.
         let piece = self.scheduler.front(worker);
         let mut bytes = Vec::new();
         let mut found = piece.map_or_else(ReadRun::default, |piece| {
             self.rings.lanes[worker].read_run(piece.count, &mut bytes)
         });
+        // A pad, a fragment or a report of failure ends a run, and is read by itself.
         if found.count == 0 {
             match self.rings.lanes[worker].read_one() {
                 ReaderResult::Message(header, body) if header.kind == BodyKind::Broken => {
@@ -1072,6 +1117,7 @@ impl LockedPool {
             }
         }
         let Some(piece) = piece else { return false };
+        // Taken over at once, or the sweep would free them if the worker dies before the results are fetched.
         let slots = if found.has_parcels { self.adopt(worker, &bytes) } else { Some(VecDeque::new()) };
         let Some(slots) = slots else {
             self.kill(worker); // it sent extents that it does not own
@@ -1106,6 +1152,7 @@ impl LockedPool {
         if self.failure.is_none() {
             self.scheduler.poll(now, &mut self.rings);
         }
+        // The scheduler sees only the rings, so its kills are carried out here.
         for worker in std::mem::take(&mut self.rings.overdue) {
             self.kill(worker);
         }
@@ -1138,10 +1185,13 @@ impl LockedPool {
         let reads = self.scheduler.mutant() != Some(super::scheduler::PoolMutant::Unread);
         #[cfg(not(feature = "mutants"))]
         let reads = true;
+        // A worker may have published results just before it died. Unread, their items would run again.
         if reads {
             self.read_worker(worker, now);
         }
         let Some(process) = self.processes[worker].take() else { return };
+        // An exit code, unlike a signal, means that the worker's own start has failed, as when a script lacks
+        // its `__main__` guard.
         let failed_start = status.filter(|&status| status > 0 && !self.rings.lanes[worker].is_ready());
         if let Some(code) = failed_start.filter(|_| process.id != 0) {
             // Every replacement would fail in the same way.
@@ -1168,6 +1218,7 @@ impl LockedPool {
 
     /// Marks the pool as failed, and has the host look at all jobs that it observes.
     fn fail(&mut self, failure: PoolFailure) {
+        // The first failure is the cause; later ones are likely to follow from it.
         self.failure.get_or_insert(failure);
         for (&job, found) in &mut self.jobs {
             found.notify(job, &mut self.notices);

@@ -44,6 +44,7 @@ impl FunctionTable {
             None => return None,
         };
         let entry = &mut self.entries[place as usize];
+        // Versions begin at 1: in `KnownFunctions`, 0 means that the worker knows nothing.
         entry.version += 1;
         entry.users = 1;
         entry.definition = Some(definition.into());
@@ -107,6 +108,7 @@ impl KnownFunctions {
             self.versions.resize(place + 1, 0);
         }
         self.versions[place] = version;
+        // Pruned only now and then, so that not every definition costs a pass through the list.
         if self.told.len() > 64 {
             self.told.retain(|(told, _)| *told >= head); // what was read is never taken back
         }

@@ -51,6 +51,7 @@ impl Drop for ThreadInside {
     fn drop(&mut self) {
         let depth = DEPTH.get() - 1;
         DEPTH.set(depth);
+        // Only a thread that wants to fork waits for the count, so without one nobody needs to be woken.
         if depth == 0 && WORD.fetch_sub(1, Ordering::SeqCst) & HELD != 0 {
             system::wake_here(&WORD);
         }
@@ -60,12 +61,14 @@ impl Drop for ThreadInside {
 /// Keeps all other threads outside, once those that are inside have left. Returns false if they have not left
 /// by `deadline`, or if this thread is inside itself. A thread may hold the others several times over.
 pub fn hold(deadline: Instant) -> bool {
+    // A thread that is inside would wait for itself.
     let held = HOLDS.get() > 0 || DEPTH.get() == 0 && hold_first(deadline);
     HOLDS.set(HOLDS.get() + u32::from(held));
     held
 }
 
 fn hold_first(deadline: Instant) -> bool {
+    // The gate is closed first, so that threads that keep entering cannot starve this one.
     loop {
         let seen = WORD.load(Ordering::SeqCst);
         if seen & HELD != 0 {
@@ -76,6 +79,7 @@ fn hold_first(deadline: Instant) -> bool {
             break;
         }
     }
+    // Then the threads that are inside must leave.
     loop {
         let seen = WORD.load(Ordering::SeqCst);
         if seen == HELD {
@@ -101,6 +105,8 @@ pub fn release() {
 pub fn renew() {
     system::wake_nobody_here();
     let held = if HOLDS.get() > 0 { HELD } else { 0 };
+    // Other threads that were inside do not exist here, and would never leave. This one counts once, however
+    // deep it is.
     WORD.store(held + DEPTH.get().min(1), Ordering::SeqCst);
 }
 

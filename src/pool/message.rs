@@ -173,6 +173,7 @@ impl Number {
         if matches!(self.kind, BodyKind::None) {
             bytes.extend_from_slice(&header);
         } else {
+            // Header and bits are appended together, with one check of the capacity.
             let both = (u128::from(self.bits) << 64 | u128::from(u64::from_le_bytes(header))).to_le_bytes();
             bytes.extend_from_slice(&both);
         }

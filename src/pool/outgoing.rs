@@ -50,10 +50,12 @@ impl OutgoingItems {
     ) -> u64 {
         let (bytes, starts) = batch.run(place, most);
         let definition = self.known.missing(functions, batch.function).cloned();
+        // An item that needs fragments is always alone in its batch: see `PendingItems::push`.
         let is_large = starts.len() == 1 && bytes.len() - starts[0] as usize > HEADER + BODY_MAX;
         if is_large || definition.as_ref().is_some_and(|definition| definition.len() > BODY_MAX) {
             return u64::from(self.send_large(lane, functions, batch, place, definition));
         }
+        // A definition is not claimed: the worker reads it on its way to the item behind it.
         if let Some(definition) = definition {
             let header = Header::new(BodyKind::Function, batch.function, definition.len());
             let Some(at) = lane.write_message(header, &definition) else { return 0 };
@@ -77,6 +79,8 @@ impl OutgoingItems {
     ) -> bool {
         let (bytes, starts) = batch.run(place, 1);
         let Some((header, body, _)) = split(&bytes[starts[0] as usize..]) else { return false };
+        // The position before the definition, so that taking the item back also removes the definition's
+        // fragments.
         let position = lane.tail();
         if let Some(definition) = definition {
             self.known.tell(functions, batch.function, position, lane.head());
@@ -92,6 +96,8 @@ impl OutgoingItems {
 
     fn hand(&mut self, lane: &mut WorkerLane, count: u64, position: u64) {
         let number = lane.handed();
+        // Claimed items cannot be taken back. Their marks are pruned only now and then, because that reads
+        // the word on which the worker claims.
         if self.marks.len() > 64 {
             let claimed = lane.claimed();
             self.marks.retain(|mark| mark.number + mark.count > claimed);
@@ -110,6 +116,7 @@ impl OutgoingItems {
                 back_to = mark.position;
                 marks.pop_back();
             }
+            // The worker has claimed a part of this run: the tail goes back to the end of that part.
             if let Some(mark) = marks.back_mut().filter(|mark| mark.number + mark.count > first) {
                 mark.count = first - mark.number;
                 back_to = ring.skip(mark.position, mark.count);
@@ -160,6 +167,7 @@ impl Lanes for RingLanes {
     fn hand(&mut self, worker: usize, job: JobId, items: Range<u64>) -> u64 {
         let (lane, outgoing) = (&mut self.lanes[worker], &mut self.outgoing[worker]);
         let mut next = items.start;
+        // Nothing may be written between the fragments of a large message.
         while next < items.end && outgoing.sending.is_empty() {
             let Some((batch, place)) = self.items.get(&job).and_then(|found| found.find(next)) else { break };
             let count = outgoing.hand_run(lane, &self.functions, batch, place, items.end - next);

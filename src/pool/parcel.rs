@@ -117,6 +117,7 @@ impl<'a> ReadMessage<'a> {
                 MessagePart::Placed(mode, place)
             });
         }
+        // The body is the first part, whether it lies in the arena or came with the message.
         let body = (!buffers.is_empty()).then(|| buffers.remove(0))?;
         Some(Self { kind, body, buffers })
     }
@@ -125,6 +126,7 @@ impl<'a> ReadMessage<'a> {
 /// Returns the mode and the place of each part of a parcel, including the body if it lies in the arena.
 pub fn places(bytes: &[u8]) -> Option<Vec<(PartMode, ArenaPlace)>> {
     let count = word(bytes, 0)? >> 32;
+    // The count comes from another process: the message must be long enough for so many parts.
     if count > (bytes.len() / (HEADER * WORDS)) as u64 {
         return None;
     }

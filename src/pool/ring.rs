@@ -52,6 +52,7 @@ impl ByteRing {
         if span <= until_end {
             return (span <= free).then_some(tail);
         }
+        // The pad takes space too. It is written only if the message fits behind it.
         if until_end + span > free {
             return None;
         }
@@ -113,6 +114,7 @@ impl ByteRing {
     pub fn message(&self, at: u64) -> Option<(Header, &[u8])> {
         // SAFETY: as in `put_header`; the reader is entitled to what was published.
         let header = Header::decode(unsafe { self.word(at).read() })?;
+        // The length comes from another process, which may have overwritten the ring.
         if header.span() > self.until_end(at) {
             return None;
         }
@@ -218,6 +220,8 @@ impl FragmentReader {
     /// Reads the next message if it is a number; returns the number and its function.
     #[inline]
     pub fn next_number(&mut self, ring: &ByteRing, tail: u64) -> Option<(Number, u32)> {
+        // The last fragment of a message must not be taken for a number. `next` also clears the previous
+        // message.
         if !self.parts.is_empty() || self.head >= tail {
             return None;
         }
@@ -239,6 +243,8 @@ impl FragmentReader {
             if header.kind == BodyKind::Pad {
                 continue;
             }
+            // A message in one piece is lent from the ring. Fragments are copied, because the writer needs
+            // their space for the rest.
             if self.parts.is_empty() && !header.more {
                 return ReaderResult::Message(header, body);
             }

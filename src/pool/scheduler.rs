@@ -170,6 +170,8 @@ impl Scheduler {
             if let Some(rest) = self.workers[worker].rest.take_if(|rest| rest.job == job) {
                 self.give_back(rest);
             }
+            // A ring can only be cut off at its end, so items of other jobs come back too, and are handed out
+            // again.
             if self.workers[worker].pieces.iter().any(|piece| piece.job == job) {
                 self.take_back(worker, 0, lanes);
             }
@@ -186,6 +188,7 @@ impl Scheduler {
                 self.take_back(worker, 0, lanes);
             }
         }
+        // An item that the worker had claimed has not come back, so it is not found among those that wait.
         self.jobs.get_mut(&job).is_some_and(|found| found.withdraw(index))
     }
 
@@ -242,6 +245,7 @@ impl Scheduler {
     pub fn finished(&mut self, worker: usize, count: u64) {
         let worker = &mut self.workers[worker];
         let job = worker.finish(count);
+        // Workers can finish items, so the deaths so far do not show that the pool is hopeless.
         self.deaths.clear();
         if let Some(found) = job.and_then(|job| self.jobs.get_mut(&job)) {
             found.finished += count;
@@ -264,6 +268,7 @@ impl Scheduler {
         #[cfg(feature = "mutants")]
         self.spoil(&mut gone);
         let running = gone.take_running();
+        // Items that were not begun cost no retry: they cannot have caused the death.
         for piece in gone.rest.into_iter().chain(gone.pieces.drain(..).rev()) {
             self.give_back(piece);
         }
@@ -344,6 +349,7 @@ impl Scheduler {
         if found.is_together() {
             return self.settings.workers as u64 * found.chunk;
         }
+        // The lower bound keeps a few items in reserve even if each takes longer than a slice.
         let run = found.run(SLICE);
         (2 * self.settings.workers as u64 * run).clamp(2 * self.settings.workers as u64 + 2, RUN_MAX)
     }
@@ -351,6 +357,7 @@ impl Scheduler {
     /// Hands out items, takes back items that wait behind slow ones, and kills workers whose item ran too
     /// long.
     pub fn poll(&mut self, now: Instant, lanes: &mut impl Lanes) {
+        // First, so that items that are taken back reach another worker in the same poll.
         for worker in 0..self.workers.len() {
             self.look_after(worker, now, lanes);
         }
@@ -360,6 +367,8 @@ impl Scheduler {
         // Each round gives a run to each worker that has too little; rounds end when nothing more is handed
         // out.
         while !self.ready.is_empty() && self.hand_round(now, lanes) {}
+        // Last, because a worker without budget may still be handed the remainder of the chunk that it has
+        // begun.
         for worker in 0..self.workers.len() {
             if self.workers[worker].is_spent() {
                 self.workers[worker].stage = WorkerStage::Retiring;
@@ -385,6 +394,8 @@ impl Scheduler {
                 deadline = deadline.min(look);
             }
             if let Some(limit) = self.settings.task_timeout.filter(|_| worker.open() > 0) {
+                // A worker need not ring when it claims an item, so the pool looks again soon to learn when
+                // the item began.
                 let end =
                     if worker.is_running() { worker.since + limit } else { now + limit.min(SLICE * 10) };
                 deadline = deadline.min(end);
@@ -406,6 +417,8 @@ impl Scheduler {
         }
         let is_slow = waited >= SLICE;
         let waits_behind = found.is_running() && found.may_be_relieved();
+        // A worker that claims nothing may be starting, or stopped. Taking its items back helps only if
+        // another worker is idle.
         let is_not_taken =
             !found.is_running() && (found.is_new() || found.may_be_relieved()) && self.has_idle();
         if is_slow && (waits_behind || is_not_taken) {
@@ -417,6 +430,7 @@ impl Scheduler {
 
     fn take_back(&mut self, worker: usize, least: u64, lanes: &mut impl Lanes) {
         let count = lanes.recall(worker, least);
+        // The rest of a chunk goes wherever its first items go.
         if let Some(rest) = self.workers[worker].rest.take_if(|_| count > 0) {
             self.give_back(rest);
         }
@@ -437,6 +451,7 @@ impl Scheduler {
         let mut handed = false;
         let mut order: Vec<usize> =
             (0..self.workers.len()).filter(|&worker| self.workers[worker].may_take(now, SLICE)).collect();
+        // The workers with the fewest items come first, in case there is not enough for all.
         order.sort_by_key(|&worker| self.workers[worker].open());
         for worker in order {
             let Some(&job) = self.ready.front() else { break };
@@ -489,6 +504,8 @@ impl Scheduler {
         let Some(run) = found.within_budget(id, run, job.chunk) else { return false };
         let length = run.end - run.start;
         let count = lanes.hand(worker, id, run.clone()).min(length);
+        // All of a chunk that stays together leaves the queue, even what found no room: no other worker may
+        // get it.
         job.take(if is_together && count > 0 { length } else { count });
         found.hand(HandedItems { job: id, first: run.start, count }, job.chunk, now);
         if is_together && count > 0 {

@@ -64,6 +64,8 @@ impl PendingItems {
         self.count += left;
         if let Some(last) = self.batches.back_mut() {
             let fits = bytes.len() < SMALL && last.bytes.len() + bytes.len() <= BATCH_BYTES;
+            // A finished batch has released its bytes and its function. A gap is left by an item that was
+            // skipped.
             if last.function == function && fits && last.left > 0 && last.end() == first {
                 let base = last.bytes.len() as u32;
                 last.bytes.extend_from_slice(&bytes);
@@ -118,6 +120,7 @@ impl PendingItems {
             let here = count.min(batch.end() - first);
             batch.left -= here;
             if batch.left == 0 {
+                // Freed at once: the batch itself stays in the queue until those before it are finished too.
                 batch.bytes = Vec::new();
                 release(batch.function);
             }
@@ -184,6 +187,8 @@ impl PendingResults {
                 self.sorted.insert(run.first, run);
             }
             ResultOrder::Single => {
+                // Each call is fetched or forgotten by itself, so the run is split, and each result takes its
+                // own extents.
                 let mut bytes = &run.bytes[..];
                 for index in run.first..run.first + run.count {
                     let Some((header, body, rest)) = split(bytes) else { return };

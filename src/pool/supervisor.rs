@@ -30,6 +30,7 @@ impl MemoryTrimmer {
         if self.due.is_some_and(|due| now >= due) {
             self.due = None;
             if arena.changes() != self.trimmed {
+                // Read before the trim, so that an extent that is freed during it causes another one.
                 self.trimmed = arena.changes();
                 arena.trim();
             }
@@ -115,6 +116,8 @@ impl Pool {
 
     fn supervise(&self) {
         system::block_signals();
+        // Here and not in the thread that makes the pool, which so need not wait for the workers to be
+        // forked.
         self.identify_workers();
         let mut trimmer = MemoryTrimmer::default();
         let mut is_dismissed = false;
@@ -123,9 +126,11 @@ impl Pool {
             let deadline = deadline.min(trimmer.look(self, system::now()));
             let watched: Vec<i32> = workers.iter().map(|&(_, watched)| watched).collect();
             let ended = system::ended(Some(self.bell.descriptor()), &watched, deadline);
+            // Before the state is read: a ring after this point ends the next sleep at once.
             self.bell.reset();
             let ended = workers.iter().zip(ended).filter(|(_, ended)| *ended);
             let mut gone: BTreeSet<usize> = ended.map(|(&(worker, _), _)| worker).collect();
+            // Threads, and processes that were gone before they could be opened, have no handle to watch.
             gone.extend(self.workers_where(|process| process.ended));
             for worker in gone {
                 self.report_exit(worker);
@@ -170,8 +175,11 @@ impl Pool {
     fn report_exit(&self, worker: usize) {
         // When all workers are ending, none is reaped here: the host takes care of them all when it stops.
         let is_ending = self.mark_ended(worker);
+        // Without the lock, because the host calls Python.
         let status = if is_ending { None } else { self.host.reap(worker) };
         let mut core = self.lock();
+        // The channel is reset only after its last results were read. The pump then gives the dead worker's
+        // items to the others.
         core.handle_exit(worker, status, system::now());
         self.clear(&mut core, worker);
         self.pump(&mut core);
@@ -183,6 +191,7 @@ impl Pool {
     fn mark_ended(&self, worker: usize) -> bool {
         let mut core = self.lock();
         if let Some(handle) = core.processes[worker].as_mut().and_then(|process| process.handle.as_mut()) {
+            // Once the process is reaped, its id may be given to another process.
             handle.mark_ended();
         }
         core.is_ending()
@@ -195,6 +204,7 @@ impl Pool {
             return false;
         }
         let (now, is_terminating) = (system::now(), core.state == PoolState::Terminating);
+        // SIGTERM first, and SIGKILL for those that are still there after `GRACE`.
         if is_terminating && core.terminated_at.is_none_or(|at| now >= at + GRACE) {
             let signal = if core.terminated_at.is_none() { libc::SIGTERM } else { libc::SIGKILL };
             core.terminated_at = Some(now);
@@ -208,6 +218,8 @@ impl Pool {
         if is_over {
             core.state = PoolState::Stopped;
             drop(core);
+            // Results that users hold keep the mapping alive, perhaps for long, so its free pages are
+            // returned now.
             if let Some(arena) = self.arena() {
                 arena.retire();
             }

@@ -132,6 +132,7 @@ impl Mapping {
 
     fn of(file: OwnedFd, length: usize, buffers: usize) -> io::Result<Self> {
         let base = native::map(length, libc::MAP_SHARED, file.as_raw_fd())?;
+        // Made before the next call, so that the memory is unmapped if that fails.
         let mapping = Self { base, length, file: Some(file), owner: process_id() };
         native::leave_out_of_children(base, length)?;
         if buffers < length {
@@ -203,6 +204,7 @@ fn poll(entries: &mut [libc::pollfd], deadline: Instant) -> WaitResult {
     let milliseconds = if deadline == Instant::NEVER {
         -1
     } else {
+        // Rounded up: a wait that ended before its deadline would make the caller spin.
         i32::try_from(left.saturating_add(Duration::from_micros(999)).as_millis()).unwrap_or(i32::MAX)
     };
     // SAFETY: the entries outlive the call.
@@ -222,6 +224,7 @@ pub fn exit_with_parent(file: RawFd, group: bool) {
         let mut byte = [0_u8; 1];
         // SAFETY: the buffer outlives the call.
         let count = unsafe { libc::read(file, byte.as_mut_ptr().cast(), 1) };
+        // The parent writes nothing. Its end of the pipe is closed by the kernel, however it dies.
         match count {
             0 => break,
             1.. => {}

@@ -53,6 +53,7 @@ class _LoopQueue:
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        # Weak, because the loop is the key under which the pool keeps this queue.
         self._loop = weakref.ref(loop)
         self._lock = threading.Lock()
         self._waiting: deque[tuple[asyncio.Future[Any], bool, Any]] = deque()
@@ -73,6 +74,7 @@ class _LoopQueue:
         with self._lock:
             waiting, self._waiting = self._waiting, deque()
         for future, failed, value in waiting:
+            # The task that waited was cancelled.
             if future.done():
                 continue
             if not failed:
@@ -350,6 +352,7 @@ class Pool:
             sealed = len(piece) < size
             result._hand_out(function, piece, chunks, sealed=sealed)
             now = time.monotonic()
+            # Pieces grow while they are quick to encode, and are always whole chunks.
             size = least if now - began > _TURN else min(2 * size, max(least, _PIECE - _PIECE % least))
             if now - turn > _TURN and not sealed:
                 await asyncio.sleep(0)

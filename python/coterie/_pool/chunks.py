@@ -97,6 +97,8 @@ def _closure(function: FunctionType) -> Iterator[Any]:
 def _is_value(thing: Any) -> bool:
     """Return whether an object never changes and refers to no other, as far as that can be known."""
     kind: Any = type(thing)
+    # A class that hashes by value promises not to change. Tuples and frozen sets may still hold objects that
+    # do.
     is_compared_by_value = kind.__hash__ not in (None, object.__hash__) and kind not in (tuple, frozenset)
     return isinstance(thing, (type, ModuleType, enum.Enum)) or (
         kind.__module__ in _VALUES and is_compared_by_value
@@ -119,6 +121,7 @@ def _reduce(thing: Any) -> Any:
 
 def _share_objects(items: list[Any], dumper: Dumper) -> bool:
     """Return whether several items refer to an object that may change, or is long."""
+    # From the cheapest check to the dearest: the last one pickles every item.
     if len(items) < 2 or all(map(_is_value, items)):
         return False
     if len(set(map(id, items))) == len(items) and all(map(_has_values, items)):

@@ -82,6 +82,7 @@ class SharedCopies:
 
     def release(self) -> None:
         """Drop all copies, if no call is left that may use them."""
+        # This runs for every result, so the statistics are asked for only if there is something to drop.
         if self._is_kept or (not self._arrays and self._function is None):
             return
         core = self._core()
@@ -113,11 +114,13 @@ class SharedCopies:
 
     def _copy(self, view: memoryview, address: int, *, at_once: bool) -> memoryview | None:
         key = (address, view.nbytes, bytes(view[:: view.nbytes // _SAMPLE]))
+        # The first time, the buffer is only remembered.
         if key not in self._arrays and not at_once:
             self._arrays[key] = None
             return None
         copy, scope = self._arrays.get(key), self._scopes.get(threading.get_ident())
         is_known = scope is not None and (key in scope[0] or key in scope[1])
+        # The key has only a sample, so a copy is used again only after all bytes were compared.
         if copy is None or not (is_known or _is_same(key, copy)):
             copy = self._place(view)
             if copy is None:
@@ -140,6 +143,7 @@ class SharedCopies:
                 return body, views
             self._function = body, copy
         parts = [self._function[1], *views]
+        # The callback returns False, so the buffers stay out of this small pickle and are sent by reference.
         outer = _Rebuilt(load, parts)
         return pickle.dumps(outer, pickle.HIGHEST_PROTOCOL, buffer_callback=lambda _: False), parts
 

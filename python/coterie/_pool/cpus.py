@@ -50,6 +50,7 @@ def _allowed() -> int:
     except (AttributeError, OSError):
         allowed = os.cpu_count() or 1
     quota = _quota("/sys/fs/cgroup", "/proc/self/cgroup")
+    # A quota is rounded up: one of 1.5 processors allows two workers.
     return max(1, allowed if quota is None else min(allowed, int(quota + 0.999)))
 
 
@@ -69,6 +70,7 @@ def _quota(root: str, membership: str) -> float | None:
     quotas = []
     for line in lines:
         _, controllers, path = line.split(":", 2)
+        # Version 2 of control groups names no controllers.
         if not controllers:
             folder, read = root, _quota_of_version_2
         elif "cpu" in controllers.split(","):

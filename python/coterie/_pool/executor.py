@@ -79,12 +79,16 @@ class Future(concurrent.futures.Future[R]):
         if not super().cancel():
             return False
         with contextlib.suppress(concurrent.futures.InvalidStateError):
+            # `wait` and `as_completed` see a cancellation only after this call, which CPython's executors
+            # make when the call's turn comes.
             if self._state == _base.CANCELLED:
                 self.set_running_or_notify_cancel()
         return True
 
     def running(self) -> bool:
         """Return whether a worker runs the call now."""
+        # Workers do not report when they begin a call, so the future's own state is never RUNNING: the pool
+        # is asked.
         works = self._works
         return not self.done() and works is not None and bool(works.job.runners(self._index))
 
@@ -260,6 +264,7 @@ class Executor(concurrent.futures.Executor):
             max_workers = min(32, cpus.available() + 4) if max_workers is None else max_workers
         if max_workers is not None and max_workers <= 0:
             raise ValueError("max_workers must be greater than 0")
+        # The pool cannot check this, because it gets the wrapper.
         if initializer is not None and not callable(initializer):
             raise TypeError("initializer must be a callable")
         pool = _ExecutorPool(
@@ -357,6 +362,7 @@ class Executor(concurrent.futures.Executor):
         results: IMapIterator[R] = self._works.pool._imap(
             fn, items, chunksize, style=style, window=buffersize, keeps=True
         )
+        # As in `concurrent.futures`, all calls are submitted before the first result is asked for.
         if buffersize is None:
             results._exhaust()
         self._works._maps.add(results)
@@ -425,6 +431,7 @@ class Executor(concurrent.futures.Executor):
             raise ConfigError(
                 "threads and workers of other engines cannot be ended, only processes on this machine"
             )
+        # Set first, so that running calls fail with `BrokenProcessPool` and not with the pool's own error.
         works.ended = "the executor's workers were ended"
         self.shutdown(wait=False, cancel_futures=True)
         if kill:
@@ -497,6 +504,7 @@ def _each(results: IMapIterator[R], deadline: float | None) -> Iterator[R]:
                 return
             # Popped, so that this generator keeps no reference to the value.
             yield value.pop()
+    # multiprocessing's TimeoutError is not the builtin one, which `concurrent.futures` raises.
     except PoolTimeoutError:
         raise TimeoutError from None
     except CancelledError:
@@ -530,6 +538,7 @@ def _at_exit() -> None:
     global _exits  # noqa: PLW0603 - there is one interpreter
     _exits = True
     ours = [works for works in _all_works if works.pool._owner == os.getpid()]
+    # All are closed before any is joined, so that their workers end at the same time.
     for works in ours:
         works.close("the interpreter ends")
     if _is_interrupted():

@@ -55,6 +55,7 @@ def obstacle() -> str | None:
         names, native = _native_threads()
         if not names:
             break
+        # A thread counts once it was asleep in two looks in a row, or has been busy for a while: see `_BUSY`.
         is_settled = all(
             task in asleep if state == "S" else ticks >= first.setdefault(task, ticks) + _BUSY
             for task, (state, ticks) in native.items()
@@ -139,6 +140,8 @@ def _stat(task: str) -> tuple[str, str, int] | None:
             _, _, rest = file.read().partition("(")
     except OSError:
         return None
+    # The name may contain spaces and parentheses. After it come the state and, as fields 14 and 15 of
+    # proc(5), the user and system time.
     name, _, rest = rest.rpartition(")")
     fields = rest.split()
     return name, fields[0], int(fields[11]) + int(fields[12])
@@ -170,6 +173,7 @@ def _native_threads() -> tuple[list[str], dict[int, tuple[str, int]]]:
     found = {int(task): stat for task in tasks if (stat := _stat(f"/proc/self/task/{task}")) is not None}
     others = {task: stat for task, stat in found.items() if not stat[0].startswith(_SURVIVORS)}
     blas = sum(_openblas_threads(path) for path in limits.loaded() if "openblas" in path.rsplit("/", 1)[1])
+    # The threads of Python and of OpenBLAS may have any name, so they are subtracted by their number.
     missed = len(others) - len(sys._current_frames()) - blas
     if missed > 0 and "faulthandler" in sys.modules and _has_watchdog(tasks):
         missed -= 1
@@ -218,5 +222,6 @@ def _openblas_threads(path: str) -> int:
         except (OSError, ValueError):
             continue
         if 0 < count <= limits.SANE:
+            # OpenBLAS counts the calling thread as one of its threads.
             return count - 1
     return 0

@@ -93,6 +93,7 @@ class ImportedMain(Main):
         import linecache  # noqa: PLC0415 - few need it
 
         line = linecache.getline(code.co_filename, code.co_firstlineno, vars(main))
+        # An indented definition may stand under the guard, which workers do not run.
         return not line[:1].isspace()
 
 
@@ -179,6 +180,7 @@ def _pickler() -> Any:
         def reducer_override(self, obj: Any) -> Any:
             if isinstance(obj, (FunctionType, type)):
                 if obj.__module__ == "__main__":
+                    # NotImplemented leaves the object to pickle, which sends its name.
                     if self._main.knows(obj):
                         return NotImplemented
                 elif self._of_main and not _is_stray(obj):
@@ -317,6 +319,7 @@ class Dumper:
         try:
             made: Any = self._by_name(thing, left_out)
         except Exception:
+            # The failed attempt may have collected buffers that the next pickle does not refer to.
             left_out.views.clear()
             try:
                 made = self._by_value(thing, left_out)
@@ -351,6 +354,7 @@ class Dumper:
         try:
             made = bytes(self._by_name(function, left_out, reducers))
         except Exception:  # noqa: BLE001 - cloudpickle's error says what the function holds
+            # This leads to the attempt by value below.
             made = b"__main__"
         if b"__main__" in made[:_LOOK]:
             left_out.views.clear()
@@ -394,6 +398,7 @@ class Dumper:
             with contextlib.suppress(Exception):
                 pickler = make()
                 pickler.dump(thing)
+                # The memo holds each object that the pickler has seen and might have to refer to again.
                 return {address: found for address, (_, found) in pickler.memo.copy().items()}
         return {}
 
@@ -468,6 +473,7 @@ class InContext:
         self._function, self._context = function, contextvars.copy_context()
 
     def __call__(self, /, *args: Any, **kwds: Any) -> Any:
+        # A copy for each call: only one thread at a time can enter a context.
         return self._context.copy().run(self._function, *args, **kwds)
 
 

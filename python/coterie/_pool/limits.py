@@ -33,6 +33,7 @@ _is_worker = False
 
 def is_decided() -> bool:
     """Return whether the user has set the number of threads by an environment variable."""
+    # In a worker the variables were set by `announce`, not by the user.
     return not _is_worker and any(name in os.environ for name in _VARIABLES)
 
 
@@ -76,6 +77,7 @@ def loaded() -> tuple[str, ...]:
     global _seen  # noqa: PLW0603 - a process that makes many pools looks once
     if not any(name in sys.modules for name in _LOADERS):
         return ()
+    # Libraries are loaded by imports, so the search is repeated only when the number of modules has changed.
     if _seen[0] != len(sys.modules):
         paths = _images() if sys.platform == "darwin" else _mapped()
         found = (path for path in paths if any(name in path.rsplit("/", 1)[1] for name in _LIBRARIES))
@@ -124,9 +126,11 @@ def _limit_openblas(path: str, threads: int) -> None:
         # Write the variable instead of calling OpenBLAS's function, which would first start all threads: a
         # forked process has none yet.
         count = ctypes.c_int.in_dll(library, "blas_cpu_number")
+        # The variable is only lowered; a higher number is left to OpenBLAS's function.
         if threads <= count.value <= SANE:
             count.value = threads
             return
+    # The wheels of NumPy and SciPy rename OpenBLAS's symbols.
     for prefix, suffix in itertools.product(("scipy_", ""), ("64_", "", "_64")):
         function = getattr(library, f"{prefix}openblas_set_num_threads{suffix}", None)
         if function is not None:

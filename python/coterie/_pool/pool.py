@@ -191,6 +191,7 @@ class Pool:
         blas_threads: int | None = None,
         logs: bool = True,
     ) -> None:
+        # At this point the local variables are just the parameters.
         _check(dict(locals()))
         self._cluster: Elsewhere | None = None
         if engine is not None:
@@ -212,8 +213,11 @@ class Pool:
         # By the number of the job.
         self._listeners: dict[int, Listener] = {}
         self._lazy: weakref.WeakSet[IMapIterator[Any]] = weakref.WeakSet()
+        # For a cluster, each thread of this process submits a task and waits for it.
         threads = backend == "thread" or engine is not None
         self._relay: Relay | None = None
+        # A weak reference: the core's threads keep the host alive, and a pool that is dropped must still be
+        # collected.
         host = _Host(weakref.ref(self))
         self._core = PoolCore(
             host,
@@ -242,16 +246,20 @@ class Pool:
                 return _starter(context, files, place, begin, initargs, name, is_reserve=is_reserve)
 
             if self._is_late:
+                # Native threads may forbid a fork by the time of the first call, so a template is forked now.
                 needs_reserve = wished(context) is None and forks.is_alone()
                 starter = Late(choose, choose(is_reserve=True) if needs_reserve else None)
             else:
                 starter = choose()
         self._host, self._starter, self._threads, self._copies = host, starter, threads, host.copies
+        # As in multiprocessing, with the same priority: it runs once, on `terminate`, when the pool is
+        # collected, or at exit. Its arguments must not refer to the pool.
         self._terminate = util.Finalize(
             self, _end, args=(self._core, starter, self._owner, self._relay), exitpriority=15
         )
         if not isinstance(starter, Late):
             self._start_workers(starter)
+        # Only now, or the template that was just forked would have closed these descriptors.
         _open.add((starter, self._relay))
         self._state = RUN
 
@@ -261,6 +269,7 @@ class Pool:
         if not isinstance(starter, Late) or starter.has_begun:
             return
         with self._lock:
+            # Checked again, because another thread may have made the first call meanwhile.
             if not starter.has_begun:
                 # The workers need what other children of this process close.
                 _open.discard((starter, self._relay))
@@ -274,6 +283,7 @@ class Pool:
             # Some starters have begun to start their first workers already: the pool only waits for those.
             (self._core.expect if starter.starts_early else self._core.populate)()
         except BaseException:
+            # Some workers may have started. Only the core's threads end them, so those must run too.
             self._core.terminate()
             self._core.watch()
             self._terminate()
@@ -348,6 +358,7 @@ class Pool:
         from concurrent.futures import Future  # noqa: PLC0415 - few want one, and it loads slowly
 
         future: Future[R] = Future()
+        # The call cannot be withdrawn, so the future must refuse to be cancelled.
         future.set_running_or_notify_cancel()
         self.apply_async(func, args, kwds, future.set_result, future.set_exception)
         return future
@@ -485,12 +496,15 @@ class Pool:
         """
         self._check_running()
         if isinstance(thing, (bytes, bytearray, memoryview)):
+            # The shared memory holds plain bytes, whatever the format and shape of a view.
             return self._placed(memoryview(thing).cast("B"))
         body, views = self._dumps.parted(thing)
         if not views:
             raise TypeError(
                 f"there is no buffer in this {type(thing).__name__} to share; pass bytes, an array, or an object that contains arrays"
             )
+        # The object is rebuilt around the shared copies. When it is pickled for a task, their addresses
+        # identify them.
         return loads(body, buffers=[self._placed(view) for view in views])
 
     def _placed(self, view: memoryview) -> memoryview:
@@ -511,6 +525,8 @@ class Pool:
 
     def close(self) -> None:
         """Accept no more work. Workers end when all accepted work is done."""
+        # Before the first call there is no work to finish, and no thread of the core that would stop the
+        # pool.
         if isinstance(self._starter, Late) and not self._starter.has_begun:
             self.terminate()
         elif self._state == RUN:
@@ -529,6 +545,8 @@ class Pool:
         if self._state not in (CLOSE, TERMINATE):
             raise ValueError("In unknown state")
         if self._state == CLOSE:
+            # A lazy map draws its input only while it is read, and a closing pool waits until all input is
+            # there.
             for iterator in list(self._lazy):
                 iterator._exhaust()
         self._core.wait_stopped()
@@ -537,6 +555,7 @@ class Pool:
         if self._relay is not None:
             self._relay.stop()
         _open.discard((self._starter, self._relay))
+        # Nothing is left for the finalizer to end.
         self._terminate.cancel()
 
     # Internals
@@ -555,6 +574,7 @@ class Pool:
         if self._threads or size <= 1:
             return None
         chunks = Chunks(self._dumps, self._core.define, func, style, size)
+        # The numbers of a range share nothing, so only the function could keep a chunk together.
         return chunks if chunks.is_always or type(items) is not range else None
 
     def _function_of_map(self, func: Callable[..., Any], style: int, size: int) -> PoolFunction:
@@ -588,6 +608,7 @@ class Pool:
             if found is None:
                 found = self._functions[func, style] = self._core.define(style, definition(func))
                 if len(self._functions) > _FUNCTIONS_MAX:
+                    # Unfinished calls keep their function defined, so this is safe at any time.
                     self._functions.popitem(last=False)
             return found
 
@@ -637,6 +658,8 @@ class Pool:
         self._check_running()
         result: CallResult[R] = CallResult(self, callback, error_callback)
         try:
+            # Without callbacks the caller fetches the result itself, and the pool's thread need not run
+            # Python.
             if result._callback_done is None:
                 function, item = self._prepare(func, args, kwds)
                 result._job, result._index = self._calls, self._calls.offer_call(function, item, waits)
@@ -688,9 +711,11 @@ class Pool:
         func, style, items = self._with_seeds(func, style, items)
         style |= FAILS_ONCE
         if chunksize is None:
+            # The default of multiprocessing: four chunks for each worker, rounded up.
             chunksize = -(-result._count // (4 * self._processes))
         function = self._function_of_map(func, style, chunksize)
         is_observed = result._callback_done is not None
+        # Results are taken as they arrive, because each has its place in the list already.
         result._job = job = self._core.open_map(max(1, chunksize), False, is_observed)
         chunks = self._chunks(func, style, items, chunksize)
         items, result._of_each = self._spread(items, chunksize)
@@ -699,6 +724,7 @@ class Pool:
         result._bar = bars.bar(self._progress, result._count, self._name)
         result._map = PoolMap(job, function, len(items), items if waits else None, chunks)
         if is_observed:
+            # Before any item is handed out, so that no notice is missed.
             self._listeners[job.id] = result
         return function, items, chunks
 
@@ -746,6 +772,7 @@ class Pool:
         try:
             return result.get()
         except KeyboardInterrupt:
+            # The exception may instead be the result itself: a task can raise KeyboardInterrupt too.
             if not result._done and result._job is not None:
                 try:
                     self._interrupt(result._job, result._index)
@@ -759,9 +786,12 @@ class Pool:
 
         Another Ctrl-C stops the running tasks at once.
         """
+        # A call that has not begun needs no signal.
         if item is not None and job.withdraw(item):
             return
         try:
+            # A task first gets KeyboardInterrupt, so that its `finally` blocks run. Only then is its worker
+            # killed.
             if job.interrupt(item):
                 end = time.monotonic() + _GRACE
                 while job.runners(item) and time.monotonic() < end:
@@ -829,6 +859,7 @@ class _Host:
         try:
             return self._starter.start(worker)
         except ChildProcessError:
+            # The template has died. It is replaced, and the start is tried once more.
             pool = self._pool()
             if pool is None or not isinstance(self._starter, (ForkedTemplate, FreshTemplate)):
                 raise
@@ -895,6 +926,7 @@ def _by_name(function: Callable[..., Any]) -> bytes:
 
 def rebuilt(told: bytes, what: str, index: int | None = None) -> BaseException:
     """Return a worker's exception as it was raised, with the worker's traceback as its cause."""
+    # The exception has a pickle of its own inside, so the text survives even if it cannot be rebuilt.
     text, summary, body = loads(told)
     error: BaseException
     try:
@@ -1019,6 +1051,7 @@ def _end(core: PoolCore, starter: Starter | Late, owner: int, relay: Relay | Non
     core.join_threads()
     chosen = starter.chosen if isinstance(starter, Late) else starter
     if isinstance(chosen, Threads):
+        # A thread cannot be killed, and `stop` would wait for its task.
         chosen.dismiss_idle()
     else:
         starter.stop()

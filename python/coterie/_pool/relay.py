@@ -208,7 +208,9 @@ class Begin:
             self._initializer(*arguments)
 
     def _forward(self, out_socket: socket.socket) -> None:
+        # If the pool's process reads nothing, records are lost rather than tasks blocked.
         out_socket.settimeout(_TIMEOUT)
+        # Importing logging here would slow the start of every worker, also of those that never log.
         _once_loaded("logging", lambda: _log_by(out_socket, self._levels))
 
         def show(
@@ -242,6 +244,7 @@ def _log_by(out_socket: socket.socket, levels: list[tuple[str, int]]) -> None:
     for logger in [logging.root, *logging.root.manager.loggerDict.values()]:
         if isinstance(logger, logging.Logger) and (logger.handlers or logger is logging.root):
             # Handlers that were inherited through a fork are removed: the pool's process calls its own.
+            # A record is forwarded once, by the last logger that it reaches.
             logger.handlers[:] = (
                 [_handler(out_socket)] if logger is logging.root or not logger.propagate else []
             )
@@ -268,6 +271,7 @@ class _Watch:
             return None
         with contextlib.suppress(ValueError):  # another thread has removed the hook already
             sys.meta_path.remove(self)
+        # The hook is gone by now, so the other finders answer.
         spec = importlib.util.find_spec(name)
         if spec is not None and spec.loader is not None:
             loader: Any = spec.loader
@@ -352,6 +356,8 @@ def _handler(out_socket: socket.socket) -> logging.Handler:
         def emit(self, record: logging.LogRecord) -> None:
             try:
                 text = record.getMessage()
+                # Arguments and tracebacks may be impossible to pickle, so their text is sent, as
+                # `QueueHandler` does.
                 fields = dict(record.__dict__, msg=text, message=text, args=None)
                 if record.exc_info:
                     fields["exc_text"] = logging.Formatter().formatException(record.exc_info)
@@ -379,6 +385,8 @@ def _send_record(out_socket: socket.socket, what: tuple[Any, ...], plain: str | 
 
 def _parts(said: bytes) -> Iterator[bytes]:
     """Split a pickled record into datagrams."""
+    # All workers share one socket, and forked ones count from the same number: the process id tells them
+    # apart.
     process, number = os.getpid(), next(_numbers) & 0xFFFFFFFF
     size = _DATAGRAM_MAX - _PART.size
     for start in range(0, len(said), size):

@@ -61,6 +61,8 @@ class Calls:
     ) -> None:
         """Call `func(*args, **kwds)` in a worker, and pass the result to the receiver."""
         function, item = pool._prepare(func, args, kwds)
+        # Outside the lock, because pickling may take long. So the result may arrive before the receiver is
+        # registered.
         receiver._index = index = self.job.offer_call(function, item, False)
         with self._lock:
             early = self._early.pop(index, None)
@@ -145,6 +147,7 @@ class AsyncResult(abc.ABC, Generic[R]):
 
     def ready(self) -> bool:
         """Return whether the call has finished."""
+        # With callbacks, only the pool's thread takes the result.
         if self._callback_done is not None:
             return self._callback_done.is_set()
         return self._done or self._arrive(0.0)
@@ -180,11 +183,13 @@ class AsyncResult(abc.ABC, Generic[R]):
     def _arrive(self, timeout: float | None) -> bool:
         """Wait for the result, and receive it; return whether it has arrived, or never will."""
         end = None if timeout is None else time.monotonic() + timeout
+        # For a lock -1 means no limit; other negative values, and those above TIMEOUT_MAX, are errors.
         limit = -1 if timeout is None else min(max(0.0, timeout), threading.TIMEOUT_MAX)
         # Several threads may wait, but only one can take the result from the pool.
         if not self._lock.acquire(timeout=limit):
             return False
         try:
+            # Otherwise another thread has received the result while this one waited for the lock.
             if self._pool is not None:
                 found = self._take(self._pool, end)
                 if found is None:
@@ -234,6 +239,7 @@ class CallResult(AsyncResult[R]):
             return None
         for _, failed, value in job.outcomes(self._index):
             return failed, value
+        # The wait has ended without a result, so none will come.
         return True, pool._termination_error()
 
     def _drop(self) -> None:
@@ -259,6 +265,7 @@ class MapResult(AsyncResult[R]):
     def _take(self, pool: Pool, end: float | None) -> tuple[bool, Any] | None:
         while True:
             left = _left(end)
+            # With a progress bar the wait is cut into steps, and the bar is updated between them.
             step = left if self._bar is None else min(INTERVAL, INTERVAL if left is None else left)
             is_over = self._advance(pool, step)
             if self._bar is not None:
@@ -271,6 +278,7 @@ class MapResult(AsyncResult[R]):
         del self._map
         self._drop()
         if found is None:
+            # The pool has ended before the map.
             return True, pool._termination_error()
         values, failure = found if pool._cluster is None else gathered(*found)
         return (False, values) if failure is None else (True, failure)
@@ -424,6 +432,8 @@ class IMapIterator(Iterator[R]):
                 if not ready:
                     self._fill(None)
                 value = ready.popleft()
+                # Once for each fetch, when half of it is read: workers go on while the reader takes the other
+                # half.
                 if len(ready) == self._low and not self._sealed:
                     self._feed()
             except KeyboardInterrupt:
@@ -534,6 +544,7 @@ class IMapIterator(Iterator[R]):
     def _finish(self, pool: Pool) -> None:
         self._give_up(pool)
         if self._error is not None:
+            # The input's exception comes after the results of the items that were drawn before it.
             self._ready.append(_Raised(self._error))
             self._error = None
 
@@ -552,6 +563,7 @@ class IMapIterator(Iterator[R]):
             wanted = 1 << 12 if everything else self._job.appetite(self._window)
             if wanted == 0:
                 return
+            # Rounded up to whole chunks: all items of a chunk that stays together must be offered at once.
             wanted = -(-wanted // self._chunksize) * self._chunksize
             batch: list[Any] = []
             try:
@@ -560,6 +572,7 @@ class IMapIterator(Iterator[R]):
                 self._error = error
                 # As in multiprocessing, the items of an incomplete chunk are lost.
                 del batch[len(batch) - len(batch) % self._chunksize :]
+            # A short batch means that the input is exhausted.
             self._sealed = self._error is not None or len(batch) < wanted
             self._job.offer(self._function, batch, self._sealed, self._chunks)
 
@@ -585,6 +598,7 @@ class IMapIterator(Iterator[R]):
         pool = getattr(self, "_pool", None)
         if pool is None:
             return
+        # Input that was not drawn yet cannot be run without this iterator.
         if self._keeps and self._sealed:
             self._job.abandon()
             if self._bar is not None:

@@ -155,6 +155,7 @@ class _Template(abc.ABC):
         # it ends.
         self._alive: list[int] = []
         self._connect()
+        # Requests and replies carry no identifier, so only one thread at a time may use the channel.
         self._lock = threading.RLock()
         self._members: dict[int, Member] = {}
         self._pid = 0
@@ -169,6 +170,7 @@ class _Template(abc.ABC):
     def _connect(self) -> None:
         self._channel, self._theirs = socket.socketpair()
         self._sentinel, alive = os.pipe()
+        # The pipes of earlier templates stay open, because their workers would end otherwise.
         self._alive.append(alive)
 
     @abc.abstractmethod
@@ -182,6 +184,7 @@ class _Template(abc.ABC):
             with contextlib.suppress(OSError):
                 os.waitpid(self._pid, 0)
             self._numbers.clear()
+            # The workers that are still running keep their places, so the new template starts none by itself.
             self.starts_early = False
             self._connect()
             self._launch()
@@ -204,6 +207,7 @@ class _Template(abc.ABC):
             if pid is None:
                 number = _next_number()
                 pid = self._register_member(worker, number, self._ask(START, worker, number))
+        # The template answers a failed fork with the negated errno.
         if pid < 0:
             raise OSError(-pid, f"a worker could not be forked: {os.strerror(-pid)}")
         return pid
@@ -231,6 +235,8 @@ class _Template(abc.ABC):
                 status = self._ask(REAP, 0, member.pid)
             except OSError:
                 status = UNKNOWN
+            # The status is lost if the worker's template has died. multiprocessing's forkserver reports 255
+            # then, too.
             member.exitcode = 255 if status == UNKNOWN else status
             self._listed.discard(member)
             _children().discard(member)
@@ -245,8 +251,10 @@ class _Template(abc.ABC):
             self._channel.sendall(REQUEST.pack(LEAVE, 0, 0))
 
     def _ask(self, verb: bytes, worker: int, number: int) -> int:
+        # The process ids of the first workers come before the reply to this request.
         while self._numbers:
             self._read_first_pid()
+        # If the template has died, `_hear` says so.
         with contextlib.suppress(OSError):
             self._channel.sendall(REQUEST.pack(verb, worker, number))
         return self._hear()
@@ -271,6 +279,7 @@ class _Template(abc.ABC):
         with self._lock:
             if self._pid == 0:
                 return
+            # Closing the channel is what ends a template that was not dismissed.
             self.leave()
             with contextlib.suppress(OSError):
                 os.waitpid(self._pid, 0)
@@ -302,6 +311,7 @@ class ForkedTemplate(_Template):
         reports = -1
         if is_checked:
             reports, initializer.report = os.pipe()
+        # Text that is still buffered would be written again by each worker.
         util._flush_std_streams()  # type: ignore[attr-defined]
         with warnings.catch_warnings():
             # Python 3.12 and later warn of forks with threads, also of those that survive it.
@@ -310,16 +320,23 @@ class ForkedTemplate(_Template):
         if self._pid == 0:
             try:
                 signal.signal(signal.SIGINT, signal.SIG_IGN)
+                # Checked again in the child: a thread may have begun an import between the parent's check and
+                # the fork.
                 if reports >= 0 and forks.importers():
                     os.write(initializer.report, _IMPORT)
                     os._exit(0)
+                # With the parent's ends open here, neither the template nor its workers would see the end of
+                # file.
                 self.leave()
                 template.serve(self._theirs, plan)
             finally:
+                # The child must never return into the user's program, or run its exit handlers.
                 os._exit(1)
         self._theirs.close()
         os.close(self._sentinel)
         if reports >= 0:
+            # This copy of the write end would keep the pipe from reporting the end of file if all children
+            # die.
             os.close(initializer.report)
             initializer.report = -1
             self._check(reports)
@@ -353,6 +370,7 @@ class ForkedTemplate(_Template):
 
     def _abandon(self) -> None:
         """Kill the template, and all workers that it has started."""
+        # The template first, so that it forks no more workers while their process ids are read.
         os.kill(self._pid, signal.SIGKILL)
         os.waitpid(self._pid, 0)
         self._pid = 0
@@ -379,9 +397,12 @@ class FreshTemplate(_Template):
         data, pipe = os.pipe()
         plan = self._plan()
         preparation = spawn.get_preparation_data("template")
+        # The template must not run the user's script again: what it needs of ``__main__`` is sent by value.
         for key in ("init_main_from_name", "init_main_from_path"):
             preparation.pop(key, None)
         preparation["start_method"] = "fork"
+        # multiprocessing pickles its locks, queues and descriptors only while it believes that a child is
+        # spawned.
         set_spawning_popen(self)  # type: ignore[arg-type]
         try:
             sent = pickle.dumps(preparation) + dump_by_value(plan, self.main)
@@ -409,6 +430,7 @@ class FreshTemplate(_Template):
         self._theirs.close()
         os.close(self._sentinel)
         os.close(data)
+        # Written after the start, because the plan may be larger than the pipe's buffer.
         with open(pipe, "wb") as out:  # noqa: PTH123 - a descriptor
             out.write(sent)
 
@@ -509,6 +531,7 @@ class ByContext:
         self.main: Main = ImportedMain()
         self._context: Any = context
         self._files, self._place = files, place.afar()
+        # Blocking no signal only reads this thread's mask, which workers are to inherit.
         self._mask = signal.pthread_sigmask(signal.SIG_BLOCK, [])
         self._begun = _Begun(initializer, initargs, self.main)
         self._sentinel, self._alive = os.pipe()
@@ -630,6 +653,7 @@ class Threads:
             self._count += 1
             desk = self.core.desk(worker)
             name = f"{self._name}-{self._count}"
+            # A daemon, so that a task that never ends cannot keep the interpreter from exiting.
             thread = threading.Thread(target=self._work, args=(worker, desk), name=name, daemon=True)
             self._members[worker] = thread
             thread.start()
@@ -686,6 +710,7 @@ def _before_fork() -> None:
     _collected.append(gc.isenabled())
     gc.disable()
     pool_hold(_TIMEOUT)
+    # After the hold, so that the pools' threads make no further views of shared memory before the fork.
     pool_pin()
 
 

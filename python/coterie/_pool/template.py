@@ -66,6 +66,7 @@ def serve(channel: socket.socket, plan: Plan) -> None:
         channel.sendall(REPLY.pack(start(worker, number)))
     while True:
         request = channel.recv(REQUEST.size)
+        # The end of file: the pool's process has closed the channel, or has died.
         if len(request) != REQUEST.size:
             for child in workers:  # they end by themselves, unless they were stopped
                 os.kill(child, signal.SIGKILL)
@@ -76,6 +77,8 @@ def serve(channel: socket.socket, plan: Plan) -> None:
         if verb == START:
             channel.sendall(REPLY.pack(start(worker, number)))
         else:
+            # Workers are reaped only on request, so that a process id stays valid while the pool may signal
+            # it.
             workers.discard(number)
             channel.sendall(REPLY.pack(_reap(number)))
     # Reap all workers. If the pool's process dies meanwhile, they end by themselves.
@@ -100,7 +103,10 @@ def _start(channel: socket.socket, plan: Plan, worker: int, number: int) -> int:
         return child
     code = 1
     try:
+        # Otherwise the pool would not see the end of file when the template dies.
         channel.close()
+        # multiprocessing's own entry point of a child: it sets `current_process` and runs hooks and
+        # finalizers.
         code = _process(plan, worker, number)._bootstrap(parent_sentinel=plan.sentinel)
     finally:
         os._exit(code)
@@ -110,9 +116,11 @@ def _process(plan: Plan, worker: int, number: int) -> Any:
     files, place, initializer, initargs, names, kind = plan.settings
     arguments = (files[worker], len(files), worker, plan.sentinel, True, place, initializer, initargs)
     process: Any = kind(target=work, args=arguments)
+    # Workers appear as children of the pool's process, not of the template.
     process._identity = (*plan.identity, number)
     process._parent_pid = plan.parent_id
     process._parent_name = plan.parent_name
+    # multiprocessing lets no daemonic process have children, and tasks may start some.
     process._config["daemon"] = False
     process.name = names.format(":".join(map(str, process._identity)))
     return process
@@ -132,6 +140,7 @@ def main(channel: int, data: int) -> None:
 
     with open(data, "rb") as pipe:
         preparation = pickle.load(pipe)
+        # Two pickles: the first sets `sys.path`, which unpickling the plan may need.
         spawn.prepare(preparation)
         plan = pickle.load(pipe)
     try:

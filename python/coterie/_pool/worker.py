@@ -35,6 +35,7 @@ class Codec:
             body = _dump_error(error)
         except Exception as why:  # noqa: BLE001 - whatever a user's __reduce__ raises
             body = _dump_error(_unencodable(why, error))
+        # The quotes around the text are those of multiprocessing's `RemoteTraceback`.
         return pickle.dumps((f'\n"""\n{text}"""', summary, body))
 
     def encoding_failure(self, why: BaseException, result: object) -> bytes:
@@ -62,6 +63,8 @@ class _Explained:
         said = ["".join(traceback.format_exception_only(type(each), each)) for each in chain]
         path = [place for each in chain for place in _path(each.__traceback__)]
         is_group = any(isinstance(each, BaseExceptionGroup) for each in chain)
+        # The text is reused if only the last line differs. That of a group has its members' tracebacks below
+        # that line.
         if is_group or path != self._path or said[1:] != self._said[1:]:
             text = "".join(traceback.format_exception(type(error), error, error.__traceback__))
             if is_group or not text.endswith(said[0]):
@@ -76,6 +79,7 @@ def _chain(error: BaseException) -> list[BaseException]:
     while True:
         last = chain[-1]
         before = last.__cause__ or (None if last.__suppress_context__ else last.__context__)
+        # Causes may form a cycle.
         if before is None or any(before is each for each in chain):
             return chain
         chain.append(before)
@@ -139,6 +143,7 @@ def _unencodable(why: BaseException, thing: object) -> BaseException:
         )
     error.__cause__ = why
     try:
+        # A reason that cannot be rebuilt would make the whole error unreadable for the pool.
         loads(_dump_error(why))
     except Exception:  # noqa: BLE001 - whatever a user's __reduce__ raises
         return error
@@ -205,6 +210,7 @@ def work(
     if desk.is_superfluous() and getattr(initializer, "is_bare", False):
         return  # the pool was closed before this worker started, and there is no user's initializer to run
     limits.limit(place.threads, place.libraries)
+    # A native thread ends this process when the pool's process dies, even while a task holds the GIL.
     pool_follow(sentinel, False)
 
     def interrupted(number: int, frame: FrameType | None) -> None:  # noqa: ARG001 - the shape of a handler
@@ -213,6 +219,7 @@ def work(
 
     def terminated(number: int, frame: FrameType | None) -> None:  # noqa: ARG001 - the same
         if desk.is_superfluous():
+            # Raised again with the default action, so that the exit status shows the signal.
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             signal.raise_signal(signal.SIGTERM)
 
@@ -229,6 +236,7 @@ def work(
             initializer(*initargs)
     except BaseException as error:  # noqa: BLE001 - told to whoever waits for a result
         told = codec.failure(error)
+        # Before the pool is told, because it may kill this worker as soon as it knows.
         _empty_queues()
         desk.give_up(told)
         raise SystemExit(1) from None

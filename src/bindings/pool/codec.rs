@@ -219,6 +219,7 @@ impl<'a, 'py> Sender<'a, 'py> {
         send: impl FnOnce(PackedObject<'_>) -> R,
     ) -> PyResult<R> {
         let Some(plain) = plain(object) else {
+            // Small containers are tried before pickle, which takes over if they hold anything else.
             let mut bytes = self.scratch.take();
             bytes.clear();
             let sent = if nested::encode(object, &mut bytes) {
@@ -243,6 +244,8 @@ impl<'a, 'py> Sender<'a, 'py> {
         }
         let py = object.py();
         let made = self.dumps.call1((object,))?;
+        // `dumps` returns the pickle as bytes or another buffer, or in a pair with the buffers that it left
+        // out.
         if let Ok(bytes) = made.cast::<PyBytes>() {
             return Ok(send(self.body(py, BodyKind::Pickle, bytes.as_bytes(), &[])));
         }
@@ -290,6 +293,8 @@ impl<'a, 'py> Sender<'a, 'py> {
         }
         for buffer in buffers {
             let bytes = buffer.bytes();
+            // Bytes that lie in a shared extent already are sent by reference. Others are copied into the
+            // arena, or, when it is full, into the message.
             let shared = self.arena.and_then(|arena| arena.find_shared(bytes.as_ptr(), bytes.len()));
             if let Some((shared, place)) = shared {
                 parts.push((PartMode::Shared, place));
@@ -523,6 +528,7 @@ impl Encoded {
                 true
             }
         })?;
+        // Only now: an item that cannot be encoded leaves the batch as it was.
         starts.push(start as u32);
         Ok(is_parcel || bytes.len() - start > BODY_MAX)
     }
@@ -552,6 +558,7 @@ impl Encoded {
 
     /// Removes and returns the items of the batch.
     pub(super) fn take(&mut self) -> ItemOffer {
+        // The next batch of a map is likely to be as large, so it need not grow step by step.
         self.expected = (self.items.bytes.len(), self.items.starts.len());
         mem::take(&mut self.items)
     }

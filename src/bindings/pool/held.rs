@@ -40,6 +40,8 @@ impl HeldOffers {
     fn take_next(&self, py: Python<'_>, job: JobId, count: u64) -> PyResult<Option<(u64, HeldOffer)>> {
         guard::attached(py, &self.0, |offers| {
             let (&(_, place), held) = offers.range((job, 0)..=(job, u64::MAX)).next()?;
+            // A call must enter with the index that its caller was given. The one before it may not be stored
+            // yet.
             let is_next = matches!(held, HeldOffer::Rest { .. }) || place == count;
             is_next.then(|| offers.remove(&(job, place)).map(|held| (place, held)))?
         })
@@ -94,6 +96,7 @@ impl PoolCore {
         waits: bool,
     ) -> PyResult<u64> {
         let pool = self.ours()?;
+        // Threads pass objects by handle, so waiting would save no memory.
         let Some(index) = (if self.threads { None } else { pool.enter(job) }) else {
             return self.encode_call(job, function.get().place, item, waits);
         };
@@ -112,6 +115,7 @@ impl PoolCore {
         sealed: bool,
     ) -> PyResult<()> {
         let (py, pool) = (function.py(), self.ours()?);
+        // An iterator is read to its end here: it runs the user's code, which belongs in the caller's thread.
         let may_wait = !self.threads && source.is_at_hand();
         if !may_wait || pool.has_room(job) {
             let mut offering = Offering::new(self, job, function, false)?;
@@ -124,6 +128,7 @@ impl PoolCore {
         if let Some(place) = pool.wait_for_room(job) {
             let function = function.clone().unbind();
             self.held.put(py, job, place, HeldOffer::Rest { function, source, sealed })?;
+            // As in `enter_call`: the host may have been told of room before the offer was stored.
             pool.look();
         }
         Ok(())
@@ -144,6 +149,7 @@ impl PoolCore {
                 HeldOffer::Rest { function, mut source, sealed } => {
                     let mut offering = Offering::new(self, job, function.bind(py), false)?;
                     let is_over = offering.with_room(&mut source, true)?;
+                    // Before the job is sealed, so that the pump that follows finds no offer waiting.
                     if is_over {
                         pool.served(job);
                     }
@@ -154,6 +160,7 @@ impl PoolCore {
                 }
             }
         }
+        // The driver tells the host again if offers are left and there is room.
         pool.look();
         Ok(())
     }

@@ -31,6 +31,7 @@ impl PoolFunction {
 
 impl Drop for PoolFunction {
     fn drop(&mut self) {
+        // A forked child drops its copy too, and must not touch the pool's lock.
         if let Some(pool) = self.pool.upgrade().filter(|pool| pool.is_ours()) {
             pool.release(self.place);
         }
@@ -166,6 +167,7 @@ impl PoolJob {
     /// Drops the job. No further item is begun, and the results of running items are discarded.
     fn cancel(&self, py: Python<'_>) -> PyResult<()> {
         let Some(pool) = self.pool() else { return Ok(()) };
+        // A job's items are in two places: those that wait for room are not in the driver yet.
         self.core.get().held.forget(py, self.id)?;
         pool.cancel(self.id);
         Ok(())

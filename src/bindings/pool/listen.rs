@@ -28,10 +28,13 @@ impl PoolListener {
     fn new(file: RawFd, hear: Py<PyAny>) -> PyResult<Self> {
         let (end, alive) = mpsc::channel();
         let listen = move || {
+            // Dropped when the thread ends. `JoinHandle` cannot wait with a timeout, but the channel can.
             let _end = end;
             system::block_signals();
             // The sleep may end early, without anything to read: then it goes on.
             while !system::readable(&[file], Instant::NEVER)[0] || is_heard(&hear) {}
+            // Dropped while attached, so that the function's reference is released now and not at some later
+            // call.
             Python::attach(|_| drop(hear));
         };
         let thread = std::thread::Builder::new().name("coterie-listen".into()).spawn(listen)?;
@@ -41,6 +44,7 @@ impl PoolListener {
     /// Waits at most `timeout` seconds for the thread to end; returns whether it has. The thread does not
     /// wait for itself.
     fn join(&self, py: Python<'_>, timeout: f64) -> PyResult<bool> {
+        // A forked child does not have the thread.
         if system::process_id() != self.owner {
             return Ok(true);
         }

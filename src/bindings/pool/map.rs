@@ -167,6 +167,8 @@ impl PoolMap {
     /// that.
     fn advance(&self, py: Python<'_>, timeout: Option<f64>) -> PyResult<bool> {
         let deadline = super::deadline(timeout);
+        // Taken out of its lock, because decoding runs Python code and waiting detaches. It is put back after
+        // an error too, so that the caller may wait again.
         let mut state = self.take_state(py)?;
         let waited = self.work(py, &mut state, deadline);
         guard::attached(py, &self.state, |place| *place = Some(state))?;

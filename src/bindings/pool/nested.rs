@@ -138,6 +138,7 @@ fn begin(tag: u8, length: usize, bytes: &mut Vec<u8>) -> Option<()> {
     if bytes.len().saturating_add(length) > LARGEST {
         return None;
     }
+    // Two bytes are enough, because `LARGEST` is below 2^16.
     let [low, high, ..] = length.to_le_bytes();
     bytes.extend_from_slice(&[tag, low, high]);
     Some(())
@@ -234,9 +235,11 @@ impl<'a, 'py> NestedReader<'a, 'py> {
         if body.len() > SHORT {
             return Ok(PyString::from_bytes(self.py, body)?.into_any());
         }
+        // Allocated on first use: most decoders never see a dict.
         if self.keys.is_empty() {
             self.keys.resize_with(KEYS, || None);
         }
+        // A cheap hash of the first byte, the last byte and the length. A collision only costs a new string.
         let ends = body
             .first()
             .zip(body.last())

@@ -208,6 +208,7 @@ impl Items {
             Self::Range { left: 0, .. } => return Ok(None),
             Self::Range { next, step, left } => {
                 let bits = *next;
+                // In two's complement, wrapping addition is right for negative steps too.
                 *next = bits.wrapping_add(*step);
                 *left -= 1;
                 return Ok(Some(Item::Number(bits)));
@@ -284,6 +285,8 @@ impl<'a, 'py> Offering<'a, 'py> {
             match item {
                 Item::Number(bits) => self.push_number(Number { kind: BodyKind::Int, bits }),
                 Item::Object(object) => {
+                    // Items that travel by value share nothing. The first one that needs pickle makes Python
+                    // look at the rest of its chunk.
                     self.sender.refuses_pickle.set(source.may_share());
                     let is_pushed = self.push(&object)?;
                     self.sender.refuses_pickle.set(false);
@@ -302,6 +305,7 @@ impl<'a, 'py> Offering<'a, 'py> {
     /// of its items, or `None` if they are to be handed out one by one.
     fn join(&mut self, source: &mut ItemSource, first: Option<&Bound<'py, PyAny>>) -> PyResult<Option<u64>> {
         let (count, Some(function)) = source.join(self.py, first)? else { return Ok(None) };
+        // Earlier items go first: they have the lower indices, and need not stay together.
         self.hand_out(false);
         self.pool.keep_together(self.job);
         let mut numbers = Encoded::default();
@@ -315,6 +319,7 @@ impl<'a, 'py> Offering<'a, 'py> {
     /// Encodes all items of a source, or with `may_wait` only as long as there is room; returns whether the
     /// source is exhausted.
     pub(super) fn with_room(&mut self, source: &mut ItemSource, may_wait: bool) -> PyResult<bool> {
+        // Whether there is room is asked once for each batch, because the question takes the pool's lock.
         self.pauses = may_wait;
         loop {
             if self.some(source, u64::MAX)? {
@@ -366,6 +371,7 @@ impl<'a, 'py> Offering<'a, 'py> {
             }
             Err(_) if self.sender.refuses_pickle.get() => return Ok(false),
             Err(error) => {
+                // The items before this one go first, so that the error gets this item's index.
                 self.hand_out(false);
                 self.core.offer_error(self.py, self.job, &error)?;
             }
@@ -380,6 +386,7 @@ impl<'a, 'py> Offering<'a, 'py> {
 
     /// Hands out the items that are encoded. `sealed`: no more items will come.
     fn hand_out(&mut self, sealed: bool) {
+        // An empty batch is still offered if it has to seal the job.
         if self.batch.is_empty() && !sealed {
             return;
         }
@@ -391,6 +398,7 @@ impl<'a, 'py> Offering<'a, 'py> {
     }
 
     fn offer(&mut self, function: u32, items: ItemOffer, sealed: bool) {
+        // The offer pumps, and that time is counted as transport.
         self.watch.uncounted(|| self.pool.offer(self.job, function, items, sealed, self.waits));
         self.has_handed_out = true;
     }

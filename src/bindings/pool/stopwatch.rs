@@ -29,6 +29,7 @@ pub(super) struct Stopwatch {
 impl Stopwatch {
     pub(super) fn new() -> Self {
         let since = system::now();
+        // Until an item was measured, all time counts as the user's code.
         Self { since, stride: 1, left: 0, marks: [since; 3], count: 0, parts: [0, 1, 0] }
     }
 
@@ -87,6 +88,7 @@ impl Stopwatch {
         let span = (now - self.since).as_nanos() as u64;
         self.since = now;
         let whole: u64 = self.parts.iter().sum::<u64>().max(1);
+        // In 128 bits: the product of two times of a few seconds, in nanoseconds, overflows 64.
         let share = |part: u64| (u128::from(span) * u128::from(part) / u128::from(whole)) as u64;
         tell(self.parts.map(share));
     }

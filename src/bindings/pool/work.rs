@@ -148,6 +148,8 @@ impl<'py> WorkerLoop<'_, 'py> {
                         None => self.read(desk)?,
                     };
                     self.watch.lap();
+                    // An item that cannot be decoded is answered with that error: each claim needs exactly
+                    // one result, because results carry no index.
                     let result = item.and_then(|item| self.call(function as usize, &item));
                     self.watch.lap();
                     self.answer(desk, function, result)?;
@@ -170,17 +172,20 @@ impl<'py> WorkerLoop<'_, 'py> {
             match desk.read() {
                 ReaderResult::Message(header, body) if header.kind == BodyKind::Function => {
                     let place = header.function as usize;
+                    // The number stands for another function from now on.
                     self.failure.take_if(|(function, _)| *function == header.function);
                     if self.functions.len() <= place {
                         self.functions.resize_with(place + 1, || WorkerFunction::Unknown);
                         self.gathered.resize(place + 1, false);
                     }
                     self.gathered[place] = body.first().is_some_and(|first| first & GATHERED != 0);
+                    // Loaded with its first call, so that an error in loading becomes that item's result.
                     self.functions[place] = WorkerFunction::Told(body.to_vec());
                     desk.release();
                 }
                 ReaderResult::Message(header, body) => {
                     let item = self.decode(header.kind, body);
+                    // Only after decoding: `body` may be lent from the ring.
                     desk.release();
                     return Ok((header.function, item));
                 }
@@ -208,6 +213,7 @@ impl<'py> WorkerLoop<'_, 'py> {
         self.functions[place] = self.load(flags, body);
         let result = self.call_loaded(place, item);
         if flags & FRESH != 0 {
+            // This also drops the loaded function, with whatever the call has changed in it.
             self.functions[place] = WorkerFunction::Told(definition);
         }
         result
@@ -272,6 +278,7 @@ impl<'py> WorkerLoop<'_, 'py> {
         if let Some(objects) = self.receiver.objects {
             return send(self.py, desk, BodyKind::Object, &objects.put(&result)?.to_le_bytes());
         }
+        // When the ring is full, the number takes the general path below, which waits for room.
         if codec::number(&result).is_some_and(|number| desk.write_number(number)) {
             return Ok(());
         }
@@ -279,6 +286,8 @@ impl<'py> WorkerLoop<'_, 'py> {
             PackedObject::Small(kind, body) => send(self.py, desk, kind, body),
             PackedObject::Parcel(body, kept) => {
                 send(self.py, desk, BodyKind::Parcel, &body)?;
+                // Given up only once the message is written. After an error above they are dropped, and so
+                // freed.
                 kept.into_iter().for_each(ExtentKeeper::send);
                 Ok(())
             }
@@ -315,6 +324,7 @@ impl<'py> WorkerLoop<'_, 'py> {
 fn send(py: Python<'_>, desk: &mut WorkerDesk, kind: BodyKind, body: &[u8]) -> PyResult<()> {
     if body.len() <= BODY_MAX {
         loop {
+            // Read before the attempt: if the pool makes room in between, the wait below ends at once.
             let head = desk.result_head();
             if desk.write(kind, body) {
                 return Ok(());

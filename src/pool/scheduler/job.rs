@@ -87,12 +87,15 @@ impl PoolJob {
     }
 
     pub(super) fn give_back(&mut self, items: Range<u64>) {
+        // Items that return from a worker after the cancellation count as finished, like those that were
+        // waiting.
         if self.cancelled {
             self.finished += items.end - items.start;
             return;
         }
         self.waiting += items.end - items.start;
         let place = self.pending.partition_point(|range| range.start < items.start);
+        // Neighbouring ranges are merged, because a run never reaches beyond one range.
         let joins_next = self.pending.get(place).is_some_and(|next| next.start == items.end);
         let joins_last = place > 0 && self.pending[place - 1].end == items.start;
         match (joins_last, joins_next) {
@@ -116,6 +119,7 @@ impl PoolJob {
         let end = if self.is_next_together() {
             (first.start / self.chunk + 1) * self.chunk
         } else {
+            // An ordinary run must end before the first chunk that stays together.
             self.together_from.unwrap_or(u64::MAX).min(first.start + most)
         };
         Some(first.start..first.end.min(end))
@@ -133,6 +137,7 @@ impl PoolJob {
 
     /// Returns how many items last as long as `slice`; one when the time of an item is unknown.
     pub(super) fn run(&self, slice: Duration) -> u64 {
+        // The mean is at least a nanosecond, because a coarse clock may measure zero.
         self.mean.map_or(1, |mean| (slice.as_nanos() as f64 / mean.max(1.0)) as u64).max(1)
     }
 

@@ -91,6 +91,7 @@ impl PoolWorker {
     }
 
     pub(super) fn may_take(&self, now: Instant, slice: Duration) -> bool {
+        // More items would only wait behind a slow one, and be taken back.
         let is_slow = self.open() > 0 && now - self.since >= slice;
         self.stage == WorkerStage::Working && !is_slow && !self.has_together()
     }
@@ -103,6 +104,7 @@ impl PoolWorker {
         if claims > self.claims && !self.is_running() {
             self.since = now; // an item's time never counts from before it began
         }
+        // The count comes from memory that the worker can overwrite, so it is kept within what is possible.
         self.claims = self.claims.max(claims.min(self.handed));
     }
 
@@ -130,6 +132,7 @@ impl PoolWorker {
         self.handed += piece.count;
         if let Some(budget) = &mut self.budget {
             let begun = (piece.job, piece.first / chunk);
+            // A chunk may be handed over in several pieces, but is one task.
             if self.chunk != Some(begun) {
                 *budget -= 1;
                 self.chunk = Some(begun);
@@ -153,6 +156,7 @@ impl PoolWorker {
     pub(super) fn finish(&mut self, count: u64) -> Option<JobId> {
         let job = self.take_front(count)?.job;
         self.finished += count;
+        // Results are reported before claims, and a result implies its claim.
         self.claims = self.claims.max(self.finished);
         self.measured += count;
         self.job = Some(job);

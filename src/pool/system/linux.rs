@@ -75,6 +75,7 @@ pub(super) fn keep_for_children(
     offset: usize,
 ) -> io::Result<()> {
     let access = libc::PROT_READ | libc::PROT_WRITE;
+    // A new mapping replaces these pages in place. It lacks `MADV_DONTFORK`, and is copied on write.
     let flags = libc::MAP_PRIVATE | libc::MAP_FIXED;
     // SAFETY: the range is ours and mapped from the same place of the same file, so that the content stays
     // the same.
@@ -128,6 +129,8 @@ fn control_groups() -> Vec<u64> {
             }
             _ => continue,
         };
+        // The limit of any ancestor applies too. A group without one says "max" in version 2, which is no
+        // number.
         for folder in Path::new(path.trim_start_matches('/')).ancestors() {
             let limit = std::fs::read_to_string(Path::new(root).join(folder).join(file));
             limits.extend(limit.ok().and_then(|limit| limit.trim().parse::<u64>().ok()));
@@ -166,6 +169,8 @@ impl Sleepers {
         expected: u32,
         deadline: Instant,
     ) -> WaitResult {
+        // The helper and the dispatcher sleep on the same word; the bitset lets a worker wake just one of
+        // them.
         wait(word, expected, who.bit(), deadline)
     }
 
@@ -197,6 +202,8 @@ pub const fn wake_nobody_here() {}
 const ANYBODY: u32 = 1;
 
 fn wait(word: &AtomicU32, expected: u32, set: u32, deadline: Instant) -> WaitResult {
+    // Neither the wait nor the wake-up has `FUTEX_PRIVATE_FLAG`, because the word may be shared between
+    // processes.
     let nanoseconds = deadline.as_nanos();
     let time = libc::timespec {
         tv_sec: (nanoseconds / 1_000_000_000) as libc::time_t,

@@ -155,6 +155,7 @@ impl Sleepers {
     pub fn open(files: &[RawFd], worker: usize) -> io::Result<Self> {
         let &[helper, dispatcher, read] = files else { return Err(io::ErrorKind::InvalidInput.into()) };
         let writing = |file| Ok::<_, io::Error>(Pipe { read: None, write: Some(duplicate(file)?) });
+        // Empty pipes stand for the workers before this one, so that `pipe` finds it by its number.
         let mut workers: Vec<Pipe> = (0..worker).map(|_| Pipe::default()).collect();
         workers.push(Pipe { read: Some(duplicate(read)?), write: None });
         Ok(Self { helper: writing(helper)?, dispatcher: writing(dispatcher)?, workers })
@@ -234,6 +235,7 @@ fn bench() -> &'static SleepingThreads {
 pub fn wait_here(word: &AtomicU32, expected: u32, deadline: Instant) -> WaitResult {
     let bench = bench();
     let guard = bench.lock.lock().unwrap_or_else(PoisonError::into_inner);
+    // Checked under the lock, which `wake_here` takes after the word has changed: no wake-up is lost.
     if word.load(Ordering::SeqCst) != expected {
         return WaitResult::Woken;
     }
@@ -264,6 +266,7 @@ pub fn wake_one(word: &AtomicU32) {
 
 /// Forgets the threads that sleep in [`wait_here`]: the child of a fork has none of them.
 pub fn wake_nobody_here() {
+    // The old value is leaked: its lock may be taken for ever.
     BENCH.store(ptr::null_mut(), Ordering::Release);
 }
 
