@@ -20,9 +20,9 @@ use crate::base::time::Instant;
 use crate::cluster::raft::{self, Membership};
 use crate::cluster::replica::asks::{MemberAnswer, MemberInfo, MemberRequest, ReplicaError};
 use crate::cluster::replica::{
-    Machine, Replica, ReplicaRequest, ReplicaSettings, SessionLimits, SnapshotStore,
+    ConnectionLeases, Machine, Replica, ReplicaRequest, ReplicaSettings, SessionLimits, SnapshotStore,
 };
-use crate::cluster::store::{LeaseId, Store, StoreLimits};
+use crate::cluster::store::{Store, StoreLimits};
 
 /// A member that runs in a thread of this process.
 pub struct MemoryMember {
@@ -157,8 +157,8 @@ struct MemoryDriver {
     machine: Machine<Store>,
     asked: RequestId,
     responders: BTreeMap<RequestId, (u64, ReplyHandler)>,
-    /// By connection and lease: the attachment that ends with the connection.
-    holds: BTreeMap<u64, BTreeMap<LeaseId, u64>>,
+    /// The leases of each connection.
+    holds: BTreeMap<u64, ConnectionLeases>,
 }
 
 impl MemoryDriver {
@@ -225,7 +225,8 @@ impl MemoryDriver {
                 self.executor.request(time, self.asked, request);
             }
             Err(MemberRequest::Hold { lease, attachment }) => {
-                self.holds.entry(connection).or_default().insert(lease, attachment);
+                let is_outdated = |lease, attachment| self.executor.protocol.is_outdated(lease, attachment);
+                self.holds.entry(connection).or_default().insert(lease, attachment, is_outdated);
                 respond(Ok(MemberAnswer::Done));
             }
             Err(MemberRequest::Status) => {
@@ -250,7 +251,7 @@ impl MemoryDriver {
 
     /// Handles the end of a client's connection: its leases end soon, and its waiting requests fail.
     fn close(&mut self, time: Instant, connection: u64) {
-        for (lease, attachment) in self.holds.remove(&connection).unwrap_or_default() {
+        for (lease, attachment) in self.holds.remove(&connection).unwrap_or_default().iter() {
             self.asked.0 += 1;
             self.executor.request(time, self.asked, ReplicaRequest::Detached { lease, attachment });
         }

@@ -11,6 +11,7 @@
 //! because it cannot know which renewals the previous leader has confirmed.
 
 mod ages;
+mod connection;
 mod renewals;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +24,7 @@ use crate::cluster::raft::Term;
 use crate::cluster::state::{LeaseChange, LeaseId, LeaseTerms};
 
 pub(crate) use ages::RevisionAges;
+pub use connection::ConnectionLeases;
 pub(crate) use renewals::{Renewal, Renewals};
 
 /// The times of all leases, as one member knows them.
@@ -147,6 +149,12 @@ impl LeaseTimes {
         }
     }
 
+    /// Whether a lease has ended, or has a later attachment. A lease that is not applied yet has not ended.
+    pub(crate) fn is_outdated(&self, lease: LeaseId, attachment: u64) -> bool {
+        // Attachments are indexes of the log, so an unknown lease with an old one has ended.
+        self.attachment(lease).map_or(attachment <= self.attachment_max, |latest| attachment < latest)
+    }
+
     /// Notes that the holder of a lease has disconnected without releasing it: from this member, or from the
     /// peer that reports it.
     pub(crate) fn detach(
@@ -158,10 +166,8 @@ impl LeaseTimes {
     ) {
         let known = self.terms.get(&lease).copied();
         // A connection also reports leases that have ended. Nothing would ever remove them here, and they would
-        // fill `detached`. Attachments are indexes of the log, so an unknown lease with an old one has ended.
-        let is_outdated =
-            known.map_or(attachment <= self.attachment_max, |terms| attachment < terms.attachment);
-        if is_outdated || self.detached.len() >= DETACHED_MAX {
+        // fill `detached`.
+        if self.is_outdated(lease, attachment) || self.detached.len() >= DETACHED_MAX {
             return;
         }
         let news = self.detached.insert(lease, attachment) != Some(attachment);

@@ -19,6 +19,7 @@ use crate::cluster::net::{
 use crate::cluster::replica::asks::{
     ASKS, AnswerEnvelope, MemberAnswer, MemberResult, REPLIES, RequestEnvelope,
 };
+use crate::cluster::replica::{ConnectionLeases, Replica};
 use crate::cluster::store::{Caller, LeaseId};
 
 /// A connection from a client.
@@ -36,7 +37,7 @@ pub(super) struct ServedConnection {
     /// Signals that replies were sent, so that [`ServedConnection::has_room`] may be true again.
     room: Notify,
     /// The leases whose holder uses this connection, with their attachments.
-    holds: Mutex<BTreeMap<LeaseId, u64>>,
+    holds: Mutex<ConnectionLeases>,
     /// The client's watches, by the client's ids for them, with the request to the replica that each is
     /// waiting for.
     watches: Mutex<BTreeMap<u64, RequestId>>,
@@ -143,14 +144,15 @@ impl ServedConnection {
     }
 
     /// Records that the holder of a lease uses this connection.
-    pub(super) fn hold(&self, lease: LeaseId, attachment: u64) {
-        self.holds.lock().unwrap_or_else(PoisonError::into_inner).insert(lease, attachment);
+    pub(super) fn hold(&self, lease: LeaseId, attachment: u64, replica: &Replica) {
+        let mut holds = self.holds.lock().unwrap_or_else(PoisonError::into_inner);
+        holds.insert(lease, attachment, |lease, attachment| replica.is_outdated(lease, attachment));
     }
 
     /// Whether the client holds a lease by this connection for which `is_attached` is true.
     pub(super) fn holds_any(&self, is_attached: impl Fn(LeaseId, u64) -> bool) -> bool {
         let holds = self.holds.lock().unwrap_or_else(PoisonError::into_inner);
-        holds.iter().any(|(lease, attachment)| is_attached(*lease, *attachment))
+        holds.iter().any(|(lease, attachment)| is_attached(lease, attachment))
     }
 
     /// Returns the time that the client needs to connect again, if it is longer than usual.
@@ -215,7 +217,7 @@ pub(super) async fn serve(
     connection.close();
     // However the connection has ended, the driver must learn which leases have lost their holder.
     let holds = std::mem::take(&mut *connection.holds.lock().unwrap_or_else(PoisonError::into_inner));
-    inbox.push(MemberInput::Gone(connection, holds.into_iter().collect()));
+    inbox.push(MemberInput::Gone(connection, holds.iter().collect()));
 }
 
 async fn hear(

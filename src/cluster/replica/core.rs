@@ -189,6 +189,11 @@ impl Replica {
         self.leases.attachment(lease) == Some(attachment)
     }
 
+    /// Whether a lease has ended or has a later attachment, as far as this member has applied the log.
+    pub fn is_outdated(&self, lease: LeaseId, attachment: u64) -> bool {
+        self.leases.is_outdated(lease, attachment)
+    }
+
     /// Whether all other members report how long their clients need to connect again. Then each of them, as the leader,
     /// gives the clients of all members this time.
     pub fn knows_graces(&self) -> bool {

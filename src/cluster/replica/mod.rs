@@ -55,6 +55,7 @@ mod sessions;
 mod settings;
 mod snapshot_store;
 
+pub use crate::cluster::lease::ConnectionLeases;
 pub use asks::{MemberAnswer, ReplicaError};
 pub use codec::{HEADER_BYTES, LogCommand};
 pub use core::Replica;

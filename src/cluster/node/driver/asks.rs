@@ -80,7 +80,7 @@ impl Driver {
                 // A caller inside this process ends together with the member, so its connection needs no
                 // watching.
                 if let RequestSource::Client(connection, _) = asker {
-                    connection.hold(*lease, *attachment);
+                    connection.hold(*lease, *attachment, self.replica());
                 }
                 MemberAnswer::Done
             }
