@@ -28,7 +28,7 @@ from coterie._member.member import Member
 from coterie._member.ports import free_ports
 from coterie.exceptions import ConfigError, CoterieError, StoppedError, UnavailableError
 
-# Seconds to wait for a child process after SIGTERM. Closing a member takes two seconds at most.
+# Seconds to wait for a child process after SIGTERM. A member waits 2 s for a client that does not move.
 _STOP_TIMEOUT = 5.0
 # Seconds to wait for an answer of a child process. The first answer includes the start of an interpreter.
 _ANSWER_TIMEOUT = 30.0

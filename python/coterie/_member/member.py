@@ -330,7 +330,7 @@ class Member(Client):
     def close(self) -> None:
         """Shut the member down in order: transfer its leadership, release its locks, and write all data.
 
-        This takes two seconds at most. Closing a member twice is allowed.
+        It waits for its clients to move to the leader, at most two seconds for each. Closing twice is allowed.
         """
         _living.discard(self)
         # The client is closed before the member, because releasing its locks needs a running member.
