@@ -362,3 +362,31 @@ def test_programs_that_tasks_have_started_go_on_after_the_pool(method: str) -> N
 
 def start_program() -> int:
     return subprocess.Popen(["sleep", "60"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL).pid
+
+
+def test_a_pool_ends_though_the_thread_that_reaps_its_workers_collects_it() -> None:
+    done = run("""
+import gc, multiprocessing, os, threading, time, warnings
+from coterie import Pool
+from coterie._pool.starters import _Template
+
+warnings.simplefilter("ignore")
+gc.disable()
+collected, reap = threading.Event(), _Template.reap
+
+def collect_and_reap(template, worker):
+    gc.collect()
+    collected.set()
+    return reap(template, worker)
+
+_Template.reap = collect_and_reap
+pool = Pool(2)
+pool.itself, worker = pool, pool.apply(os.getpid)
+del pool
+os.kill(worker, 9)
+if not collected.wait(10):
+    os._exit(1)
+while multiprocessing.active_children():
+    time.sleep(0.01)
+""")
+    assert (done.returncode, done.stderr) == (0, "")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _thread
 import multiprocessing
 import os
 import pickle
@@ -254,9 +255,8 @@ class Pool:
         self._host, self._starter, self._threads, self._copies = host, starter, threads, host.copies
         # As in multiprocessing, with the same priority: it runs once, on `terminate`, when the pool is
         # collected, or at exit. Its arguments must not refer to the pool.
-        self._terminate = util.Finalize(
-            self, _end, args=(self._core, starter, self._owner, self._relay), exitpriority=15
-        )
+        parts = (weakref.ref(self), self._core, starter, self._owner, self._relay)
+        self._terminate = util.Finalize(self, _end, args=parts, exitpriority=15)
         if not isinstance(starter, Late):
             self._start_workers(starter)
         # Only now, or the template that was just forked would have closed these descriptors.
@@ -1040,13 +1040,33 @@ def _starter(
     return fresh
 
 
-def _end(core: PoolCore, starter: Starter | Late, owner: int, relay: Relay | None) -> None:
+# Seconds for which the garbage collector waits for the workers of a pool that nobody refers to.
+_COLLECTOR_TIMEOUT = 1.0
+
+
+def _end(
+    pool: weakref.ref[Pool], core: PoolCore, starter: Starter | Late, owner: int, relay: Relay | None
+) -> None:
     """End the workers and wait until they have ended. Do nothing in a forked child: it has no workers."""
     if owner != os.getpid():
         return
     core.terminate()
     if isinstance(starter, Late) and not starter.has_begun:
         core.watch()  # the core stops only if it is watched
+    # The garbage collector may run on the thread that reaps the workers, or on one that holds a lock which that thread
+    # needs. Then the pool stops only after this call has returned.
+    deadline = time.monotonic() + _COLLECTOR_TIMEOUT
+    while pool() is None and not core.is_stopped():
+        if time.monotonic() > deadline:
+            # Not by `threading`, whose locks this thread may hold too.
+            _thread.start_new_thread(_release, (core, starter, relay))
+            return
+        time.sleep(0.0005)
+    _release(core, starter, relay)
+
+
+def _release(core: PoolCore, starter: Starter | Late, relay: Relay | None) -> None:
+    """Wait until the workers have ended, then end the pool's threads and its template."""
     core.wait_stopped()
     core.join_threads()
     chosen = starter.chosen if isinstance(starter, Late) else starter
