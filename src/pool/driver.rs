@@ -158,7 +158,7 @@ pub(super) struct LockedPool {
     pub(super) state: PoolState,
     pub(super) failure: Option<PoolFailure>,
     notices: Vec<PoolNotice>,
-    /// Whether items and results are handles of objects, because workers are threads.
+    /// Whether messages may hold handles of objects: workers are threads, or an item could not be encoded.
     has_handles: bool,
     /// Totals of workers that have ended, and counts that are kept nowhere else.
     past: PoolStatistics,
@@ -346,7 +346,7 @@ impl Pool {
     pub fn offer(&self, job: JobId, function: u32, offer: ItemOffer, sealed: bool, waits: bool) -> u64 {
         let ItemOffer { bytes, starts, kept } = offer;
         let core = &mut *self.lock();
-        let Some(items) = core.rings.items.get_mut(&job) else { return 0 };
+        let Some(items) = core.rings.items.get_mut(&job) else { return self.refuse(core, &bytes) };
         let (first, count) = (items.count(), starts.len() as u64);
         if count > 0 {
             // Large buffers count too: the messages that refer to them are only a few words long.
@@ -377,7 +377,10 @@ impl Pool {
     /// withdrawn while it waited for room. Returns the item's index.
     pub fn offer_finished(&self, job: JobId, outcome: Option<(BodyKind, &[u8])>) -> u64 {
         let mut core = self.lock();
-        let Some(items) = core.rings.items.get_mut(&job) else { return 0 };
+        core.has_handles |= outcome.is_some();
+        let Some(items) = core.rings.items.get_mut(&job) else {
+            return outcome.map_or(0, |(kind, body)| self.refuse(&mut core, &single(0, kind, body).bytes));
+        };
         // The item takes an index in both the store and the scheduler, so that later items keep theirs.
         let index = items.skip();
         core.scheduler.offer_finished(job);
@@ -387,6 +390,13 @@ impl Pool {
             self.tell(&core);
         }
         index
+    }
+
+    /// Releases the objects of messages whose job has ended meanwhile. Returns 0 in place of an index.
+    fn refuse(&self, core: &mut LockedPool, messages: &[u8]) -> u64 {
+        core.discard(messages);
+        self.tell(core);
+        0
     }
 
     /// Keeps the chunks of the job together that are offered from now on: one worker runs all items of a chunk.
@@ -1018,8 +1028,9 @@ impl LockedPool {
 
     /// Has the host release the objects of messages that nobody will read.
     fn discard(&mut self, messages: &[u8]) {
-        if self.has_handles && !messages.is_empty() {
-            self.notices.push(PoolNotice::Discarded(handles(messages)));
+        let found = if self.has_handles { handles(messages) } else { Vec::new() };
+        if !found.is_empty() {
+            self.notices.push(PoolNotice::Discarded(found));
         }
     }
 
