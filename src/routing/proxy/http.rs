@@ -252,7 +252,9 @@ impl Conversation {
             // An interim response, such as the permission to send the body.
             let rest = reply.split_off(response.length);
             // Clients of HTTP/1.0 know no interim responses (RFC 9110, section 15.2).
-            if !request.is_old && self.client.write_all(reply).await.is_err() {
+            if !request.is_old
+                && (self.client.write_all(reply).await.is_err() || self.client.flush().await.is_err())
+            {
                 return Err(Silence::Client);
             }
             *reply = rest;
@@ -396,19 +398,18 @@ pub(super) async fn tunnel(
     let mut none = Vec::new();
     poll_fn(|context| {
         if !sent && let Poll::Ready(outcome) = up.poll(client, backend, &mut none, alarm, context) {
-            sent = true;
             if outcome.is_err() {
                 return Poll::Ready(());
             }
-            // Only this direction is closed: the backend may still answer.
-            let _ = Pin::new(&mut *backend).poll_shutdown(context);
+            // Only this direction is closed: the backend may still answer. The last record of TLS may have to wait
+            // for room in the socket; then the finished flow leads here again.
+            sent = Pin::new(&mut *backend).poll_shutdown(context).is_ready();
         }
         if !received && let Poll::Ready(outcome) = down.poll(backend, client, &mut none, alarm, context) {
-            received = true;
             if outcome.is_err() {
                 return Poll::Ready(());
             }
-            let _ = Pin::new(&mut *client).poll_shutdown(context);
+            received = Pin::new(&mut *client).poll_shutdown(context).is_ready();
         }
         if sent && received { Poll::Ready(()) } else { alarm.poll(context).map(drop) }
     })
