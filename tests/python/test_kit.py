@@ -644,7 +644,7 @@ def test_a_consumer_that_is_interrupted_before_its_turn_can_still_take_the_item(
     assert take(jobs) == b"job"
 
 
-@pytest.mark.parametrize("kind", ["service", "barrier"])
+@pytest.mark.parametrize("kind", ["service", "barrier", "queue"])
 def test_a_task_that_is_cancelled_while_it_sets_its_key_leaves_none(
     kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -657,8 +657,13 @@ def test_a_task_that_is_cancelled_while_it_sets_its_key_leaves_none(
                 raise asyncio.CancelledError
 
             monkeypatch.setattr(client._core, "put", put_without_answer)
+            calls = {
+                "service": lambda: web.register("a:80"),
+                "barrier": client.barrier("start", 2).wait,
+                "queue": client.queue("jobs").get,
+            }
             with pytest.raises(asyncio.CancelledError):
-                await (web.register("a:80") if kind == "service" else client.barrier("start", 2).wait())
+                await calls[kind]()
             async with asyncio.timeout(20):
                 while await client.kv.count(f"coterie/{kind}/"):
                     await asyncio.sleep(0.001)

@@ -8,6 +8,7 @@ taken it is gone; all consumers see both in one watch, in the order of the chang
 from __future__ import annotations
 
 import bisect
+import contextlib
 import heapq
 import json
 import operator
@@ -277,7 +278,13 @@ class WorkQueue(Follower):
             if self._lease is None or self._lease.lost.is_set():
                 # A new id, so that the items which were taken under the old one are free for everybody.
                 consumer, lease = uuid.uuid4().hex, await open_lease(self._core, self._ttl, self._timeout)
-                await lease.put(self._consumer_key(consumer), b"")
+                try:
+                    await lease._put_unique(self._consumer_key(consumer), b"")
+                except BaseException:
+                    # Other consumers would leave items to a consumer that does not exist.
+                    with contextlib.suppress(RuntimeError):  # the program ends
+                        run_beside(lease.release)
+                    raise
                 self._consumer, self._lease = consumer, lease
 
     def _consumer_key(self, consumer: str) -> bytes:
