@@ -4,6 +4,8 @@ import importlib
 import pathlib
 import pickle
 import pkgutil
+import re
+import subprocess
 import sys
 
 import coterie
@@ -32,6 +34,9 @@ def main() -> None:
     assert pickle.loads(pickle.dumps(ring)).get("key") == ring.get("key")
     with coterie.Pool(2) as pool:
         assert pool.map(abs, range(-3, 0)) == [3, 2, 1]
+    # The options take their help from a docstring, whose indentation depends on the version of Python.
+    options = subprocess.check_output([sys.executable, "-m", "coterie", "member", "--help"], text=True)
+    assert re.search(r"--quota \S+\s+\w+ \w+ \w+", options), options
     assert pathlib.Path(coterie.__file__).with_name("py.typed").exists()
     print(f"smoke: coterie {coterie.__version__}, {len(modules)} modules, {len(coterie.__all__)} names")
 

@@ -130,7 +130,8 @@ def add_settings(command: argparse.ArgumentParser, module: str, of: str, *, with
     # Annotations are text here, because they are not evaluated.
     types = {"float": positive, "float | None": _seconds, "int": whole_number, "int | None": whole_number}
     # In numpydoc, a parameter is a line "name : type", and indented lines of text.
-    rows = re.findall(r"^ {4}(\w+) : .*\n((?: {8}.*\n)+)", described.__doc__ or "", re.MULTILINE)
+    # Python 3.13 removes the common indentation of docstrings by itself, and earlier versions do not.
+    rows = re.findall(r"^(\w+) : .*\n((?: {4}.*\n)+)", f"{inspect.getdoc(described)}\n", re.MULTILINE)
     first_sentences = {name: re.split(r"\.\s", text.replace("``", ""))[0] for name, text in rows}
     for name, parameter in inspect.signature(described).parameters.items():
         if name in without:
