@@ -168,6 +168,7 @@ class MetricsServer:
         host, _, port = checked_address("address", address).rpartition(":")
         if not (port.isdecimal() and int(port) <= 65_535):
             raise refused("address", address, "'host:port', with a port from 0 to 65535")
+        sources = tuple(sources)
         readers = [_process, *(_reader(source, "") for source in sources)]
         members = [source for source in sources if isinstance(source, Member)]
 

@@ -329,3 +329,9 @@ go_on.set()
 
 def test_a_forked_child_ends_without_waiting_for_the_functions_of_its_parent() -> None:
     assert subprocess.check_output([sys.executable, "-W", "ignore", "-c", FORKING], text=True) == "0\n"
+
+
+@pytest.mark.parametrize("dtype", ["u1", "i1", "u8"])
+def test_insert_takes_an_index_whose_type_cannot_hold_the_length(dtype: str) -> None:
+    found = da.insert(da.arange(300), np.array([5], dtype), 7).compute()
+    np.testing.assert_array_equal(found, np.insert(np.arange(300), 5, 7))

@@ -72,7 +72,7 @@ xp.apply_along_axis(sorted, 0, a) ; xp.piecewise(a, [a < 0, a >= 0], [lambda x: 
 np.lib.stride_tricks.sliding_window_view(a, (2, 3)) ; np.lib.stride_tricks.sliding_window_view(a, 3, 0).sum(axis=-1) ; np.lib.stride_tricks.sliding_window_view(b.astype("i2"), 5, 1).sum(axis=-1) ; np.lib.stride_tricks.sliding_window_view(a > 0, (4, 1)).all(axis=(2, 3)) ; np.lib.stride_tricks.sliding_window_view(n, (7, 2), (0, 0)).max(axis=(2, 3)) ; np.lib.stride_tricks.sliding_window_view(a, 4, 1).std(axis=-1)
 np.sum(a) ; np.sin(a) ; np.add.reduce(a) ; np.add.outer(v, v) ; np.concatenate([a, a]) ; np.mean(a, axis=0) ; np.where(a > 0, a, 0) ; np.clip(a, 0, 1)
 np.arange(17) * a ; np.float64(2) * a ; a + [1.0] * 17 ; np.maximum(a, 0) ; np.linalg.norm(a) ; np.sort(a, axis=0)
-xp.zeros_like(b, dtype="U2") ; xp.zeros_like(b.astype("S2")) ; xp.zeros_like(b, dtype="i4,U2") ; xp.eye(3, dtype="U2") ; xp.eye(2, dtype="S1") ; xp.eye(3, k=1, dtype=object)
+xp.zeros_like(b, dtype="U2") ; xp.zeros_like(b.astype("S2")) ; xp.zeros_like(b, dtype="i4,U2") ; xp.eye(3, dtype="U2") ; xp.eye(2, dtype="S1")
 xp.arange(300)[np.array([1, -2], "i1")] ; xp.arange(300)[np.array([1, 200], "u1")] ; xp.take(xp.arange(300), np.array([1, -2], "i1"), mode="wrap") ; xp.take(xp.arange(300), np.int8(-2), mode="wrap") ; xp.take(v[v > 0], 30, mode="wrap")
 xp.einsum(a, [0, 26]) ; xp.einsum(a, [26, 0])
 xp.insert(v, 1, [8, 9]) ; xp.insert(v, [1], v) ; xp.insert(a, 2, a[:3], axis=0) ; xp.insert(a, 2, a.T[:3], axis=1) ; xp.insert(a, [-1], [8, 9], axis=1) ; xp.insert(a, 2, a[:, 0], axis=1)

@@ -41,7 +41,10 @@ def health(url: str) -> tuple[int, dict[str, str]]:
 
 
 def test_the_health_of_a_member_is_whether_it_could_write() -> None:
-    with coterie.Cluster(3) as cluster, metrics.serve("127.0.0.1:0", cluster.member(0)) as server:
+    with (
+        coterie.Cluster(3) as cluster,
+        metrics.MetricsServer("127.0.0.1:0", iter([cluster.member(0)])) as server,
+    ):
         assert health(server.url) == (200, {"health": "true", "reason": ""})
         found = read(server.url)
         assert found['coterie_has_majority{member="n0"}'] == 1

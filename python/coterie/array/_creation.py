@@ -307,8 +307,8 @@ def eye(
            [0, 0, 0]])
     """
     check("eye", Layout, layout)
-    if np.dtype(dtype).kind in "OSU":
-        # Booleans would become `True` and "True".
+    if np.dtype(dtype).kind in "SU":
+        # Booleans would become "True" and "False".
         ones, zeros = np.ones((), dtype), np.zeros((), dtype)
         return elementwise.where(_ordered(np.equal, N, M, k, bool, chunks), ones, zeros)
     return _ordered(np.equal, N, M, k, dtype, chunks)

@@ -626,7 +626,7 @@ def insert(arr: Any, obj: Any, values: Any, axis: int | None = None) -> Array:
     places = np.atleast_1d(np.arange(length)[obj] if isinstance(obj, slice) else np.asarray(obj))
     if places.size and (places.min() < -length or places.max() > length):
         raise IndexError(f"index {places} is out of bounds for axis {axis} with size {length}")
-    places = np.where(places < 0, places + length, places)
+    places = np.where(places < 0, places + np.int64(length), places)
     values = asarray(values, arr.dtype)  # which refuses integers that the type lacks
     values = values[(None,) * (arr.ndim - values.ndim)]
     # As in NumPy, a scalar index takes the values along their first axis, and a single index takes all of them.
