@@ -166,7 +166,7 @@ impl MemberCore {
         py.detach(|| self.member.wait(timeout))
     }
 
-    /// Stop the member in order, within two seconds at most.
+    /// Stop the member in order.
     fn close(&self, py: Python<'_>) {
         py.detach(|| self.member.close());
     }

@@ -286,8 +286,8 @@ impl PyBalancer {
     fn insert(&self, py: Python<'_>, backend: &Bound<'_, PyAny>, weight: f64, first: bool) -> PyResult<()> {
         let shared = &self.shared;
         let now = shared.now(py)?;
-        // A removed backend stays in `slots` until it is purged, and would count as present.
         let _changing = shared.changing(py)?;
+        // A removed backend stays in `slots` until it is purged, and would count as present.
         shared.purge(py)?;
         let slots = shared.slots.bind(py);
         if let Some(slot) = slots.get_item(backend)? {
@@ -559,9 +559,14 @@ impl PyBalancer {
             // lookup and the count.
             let changing = shared.changing(py)?;
             let slot = shared.slot(py, backend)?;
-            guard::attached(py, &shared.inner, |inner| done(inner, slot))?;
+            let has_news = guard::attached(py, &shared.inner, |inner| {
+                done(inner, slot);
+                inner.balancer.has_news()
+            })?;
             drop(changing);
-            shared.report(py)?;
+            if has_news {
+                shared.report(py)?;
+            }
         }
         Ok(())
     }

@@ -332,8 +332,9 @@ impl LeaseRenewer {
 
     /// Revokes all leases, which releases all locks, and runs the delayed tasks at once.
     pub(super) fn close(&self, inner: &Arc<ClientInner>, farewell: &Arc<CloseOnDrop>) {
-        let leases = self.take_all();
+        // First, because `take_all` wakes the renewer's thread, which would run the tasks after this has returned.
         let later = std::mem::take(&mut locked(&self.shared.state).delayed_tasks);
+        let leases = self.take_all();
         for then in later.into_values() {
             then(inner);
         }

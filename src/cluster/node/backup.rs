@@ -79,7 +79,7 @@ impl BackupWriter {
         };
         let backup = self.backup.get_or_insert_with(|| BackupPages::new(answer.revision));
         if self.length == 0 {
-            // Leaves room for the head, which `finish` writes when the number of keys is known.
+            // Leaves room for the head, which `finish` writes when the digest and the checksum are known.
             self.length = backup.head().len() as u64;
         }
         let is_first = matches!(self.next, KeyRange::One(_));
