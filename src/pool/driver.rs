@@ -158,7 +158,7 @@ pub(super) struct LockedPool {
     pub(super) state: PoolState,
     pub(super) failure: Option<PoolFailure>,
     notices: Vec<PoolNotice>,
-    /// Whether messages may hold handles of objects: workers are threads, or an item could not be encoded.
+    /// Whether items and results are handles of objects, because workers are threads.
     has_handles: bool,
     /// Totals of workers that have ended, and counts that are kept nowhere else.
     past: PoolStatistics,
@@ -377,7 +377,6 @@ impl Pool {
     /// withdrawn while it waited for room. Returns the item's index.
     pub fn offer_finished(&self, job: JobId, outcome: Option<(BodyKind, &[u8])>) -> u64 {
         let mut core = self.lock();
-        core.has_handles |= outcome.is_some();
         let Some(items) = core.rings.items.get_mut(&job) else {
             return outcome.map_or(0, |(kind, body)| self.refuse(&mut core, &single(0, kind, body).bytes));
         };

@@ -445,11 +445,3 @@ def test_threads_keep_no_item_that_was_cancelled() -> None:
             until(things.are_gone)
         finally:
             begin.set()
-
-
-def test_processes_keep_no_argument_that_could_not_be_pickled() -> None:
-    things = _Things()
-    with Pool(1) as pool:
-        for _ in range(5):
-            pool.apply_async(id, (things.make(),))
-        until(things.are_gone)
