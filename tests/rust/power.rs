@@ -18,7 +18,7 @@ use coterie::verification::sim::{
 #[test]
 fn worlds_of_a_store_through_bytes_hold() {
     let (mut crashes, mut rotted, mut damaged, mut answers) = (0, 0, 0, 0);
-    for seed in 0..8 {
+    for seed in 0..10 {
         let mut world: Stored<ByteMedium> = Scenario::through_bytes(seed).build_over();
         stored::finish(&mut world).unwrap_or_else(|failure| panic!("{failure}"));
         answers += world.watch().counts().answers;

@@ -117,6 +117,8 @@ impl StandardScenario {
             operations: ms(pick(&mut random, [200, 500, 2_000, 2_000])),
             until: HORIZON,
         };
+        // Real members apply entries and store snapshots on other threads, while Raft goes on.
+        world.apply = Latency::new(Duration::ZERO, ms(pick(&mut random, [0, 0, 5, 50])));
         if clients.changes {
             // Members come and go, so the quorum at the end is not known beforehand. Therefore all members
             // heal.
