@@ -335,3 +335,13 @@ def test_a_forked_child_ends_without_waiting_for_the_functions_of_its_parent() -
 def test_insert_takes_an_index_whose_type_cannot_hold_the_length(dtype: str) -> None:
     found = da.insert(da.arange(300), np.array([5], dtype), 7).compute()
     np.testing.assert_array_equal(found, np.insert(np.arange(300), 5, 7))
+
+
+@pytest.mark.parametrize("chunks", [-1, 100])
+@pytest.mark.parametrize(("dtype", "element"), [("f2", 1), ("c8", 0.1 + 0.1j)])
+def test_sums_of_narrow_types_are_rounded_once(dtype: str, element: complex, chunks: int) -> None:
+    a = np.full((6, 5000), element, dtype)
+    found = da.from_array(a, chunks).T.sum(axis=0).compute()
+    np.testing.assert_array_equal(
+        found, a.sum(axis=1, dtype=np.result_type(a, "f8")).astype(dtype), strict=True
+    )

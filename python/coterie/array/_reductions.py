@@ -285,6 +285,10 @@ def _sum_type(dtype: np.dtype[Any], wanted: Any = None) -> np.dtype[Any]:
     return np.dtype(np.uint64) if dtype.kind == "u" and dtype.itemsize < 8 else dtype
 
 
+# The types in which float16 and complex64 are summed.
+_WIDER = {"e": np.float64, "F": np.complex128}
+
+
 def _total(
     ufunc: np.ufunc,
     x: Array,
@@ -299,6 +303,11 @@ def _total(
     x = _filled(x, where, ufunc.identity)
     # As in NumPy, dtype= converts the elements before they are combined: floats are cut off one by one.
     x = x if dtype is None else astype(x, kind)
+    if ufunc is np.add and x.dtype.char in _WIDER:
+        # NumPy adds the rows of a block one by one in their own type, in which 2048 + 1 may be 2048.
+        wide = _WIDER[x.dtype.char]
+        total = _fold(astype(x, wide), "sum", axis, keepdims, wide, np.sum)
+        return _started(ufunc, astype(total, kind), initial)
     name, function = ("sum", np.sum) if ufunc is np.add else ("product", np.prod)
     return _started(ufunc, _fold(x, name, axis, keepdims, kind, function), initial)
 
