@@ -150,6 +150,9 @@ struct BlockedState<T> {
     waker: Option<Waker>,
 }
 
+/// How long a wait for a lock or for events counts as a call: longer than the client's thread leaves its tasks to callers.
+const CALLER_WAIT: Duration = Duration::from_millis(3);
+
 /// How often a blocked main thread checks for signals.
 const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(150);
 /// How often other threads check. They run no signal handlers, and thousands of them may wait.
@@ -206,10 +209,16 @@ impl<T: Send> BlockedCall<T> {
     fn wait_or_cancel(
         &self,
         py: Python<'_>,
+        client: &Client,
         until: Instant,
         cancel: impl FnOnce() -> bool,
     ) -> PyResult<Option<T>> {
-        let mut waited = self.wait(py, until);
+        // After a series of calls, the client's tasks run only on a thread that waits as a caller. But a caller that
+        // waits for long would keep other threads from such series, so this one is a caller only at first.
+        let mut waited = self.start_and_wait(py, Some(client), until.min(client::now() + CALLER_WAIT), || {});
+        if matches!(waited, Ok(None)) {
+            waited = self.wait(py, until);
+        }
         if !matches!(waited, Ok(Some(_))) && !cancel() {
             // After a signal the result is dropped here, which releases a lock and returns events to their watch.
             waited = waited.and(self.wait(py, Instant::NEVER));
@@ -600,7 +609,7 @@ impl ClientCore {
         let until = deadline(wait.filter(|wait| *wait > 0.0));
         let (blocked, waiter) = BlockedCall::new();
         let under_way = client.acquire(acquire, |held| waiter.finish(held));
-        convert::held(py, blocked.wait_or_cancel(py, until, || under_way.cancel())?.flatten())
+        convert::held(py, blocked.wait_or_cancel(py, client, until, || under_way.cancel())?.flatten())
     }
 
     /// Watch keys, from a revision on, or from now on.

@@ -100,6 +100,11 @@ impl Client {
 }
 
 impl Watcher {
+    /// Returns the client that the watch belongs to.
+    pub fn client(&self) -> Client {
+        Client { inner: Arc::clone(&self.inner) }
+    }
+
     /// Waits for the next batch. `done` receives `None` when the watch was closed. Only one caller can wait
     /// at a time.
     pub fn next(

@@ -152,7 +152,7 @@ impl ClientWatch {
         }
         let (blocked, waiter) = BlockedCall::new();
         start(waiter);
-        match blocked.wait_or_cancel(py, deadline(timeout), || watcher.cancel())? {
+        match blocked.wait_or_cancel(py, &watcher.client(), deadline(timeout), || watcher.cancel())? {
             Some(events) => convert::batch(py, events),
             None => Ok(PyList::empty(py).into_any().unbind()),
         }
