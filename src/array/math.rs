@@ -28,8 +28,8 @@ pub(super) fn sin_cos(x: f64) -> (f64, f64) {
     let p = q * MIDDLE;
     let r = a - p;
     // The rounding errors of r and p, and the third part of π/2: near a multiple of π they are most of the
-    // sine.
-    let rest = q.mul_add(-LOW, ((a - r) - p) - q.mul_add(MIDDLE, -p));
+    // sine. They are negated, and subtracted below: -0 - 0 keeps the sign of sin(-0), which -0 + 0 would lose.
+    let excess = q.mul_add(LOW, q.mul_add(MIDDLE, -p) - ((a - r) - p));
 
     // The polynomials are evaluated by Estrin's scheme (1960): a processor computes pairs of terms in
     // parallel.
@@ -38,8 +38,7 @@ pub(super) fn sin_cos(x: f64) -> (f64, f64) {
     let high = z.mul_add(1.589_690_995_211_55e-10, -2.505_076_025_340_686_4e-8);
     let middle = z.mul_add(2.755_731_370_707_006_8e-6, -1.984_126_982_985_795e-4);
     let low = z.mul_add(8.333_333_333_322_49e-3, -0.166_666_666_666_666_32);
-    let sine = r + (z * r).mul_add(w.mul_add(w.mul_add(high, middle), low), rest);
-    let sine = if x == 0.0 { x } else { sine }; // the sum has lost the sign of -0
+    let sine = r - (z * r).mul_add(-w.mul_add(w.mul_add(high, middle), low), excess);
 
     let top = w.mul_add(
         -1.135_964_755_778_819_5e-11,

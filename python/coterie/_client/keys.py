@@ -19,7 +19,9 @@ def home_of(kind: str, name: str) -> str:
 
 def pairs_of(items: Mapping[Any, Any] | Iterable[tuple[Any, Any]]) -> list[tuple[Any, Any]]:
     """Return the items of a mapping, or an iterable of pairs as a list."""
-    pairs = list(items.items() if isinstance(items, Mapping) else items)
+    if isinstance(items, Mapping):
+        return list(items.items())
+    pairs = list(items)
     for pair in pairs:
         if not (isinstance(pair, tuple) and len(pair) == 2):
             raise ConfigError(f"{pair!r} is not a tuple (key, value): give a dict, or such tuples")

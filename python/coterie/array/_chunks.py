@@ -44,6 +44,8 @@ def normalize(
     """Return the lengths of all chunks that `chunks` describes, in any notation of dask.array."""
     if not shape:
         return ()
+    if type(chunks) is int:
+        chunks = (chunks,) * len(shape)
     if (
         type(chunks) is tuple
         and {*map(type, chunks)} == {int}

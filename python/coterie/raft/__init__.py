@@ -237,7 +237,9 @@ class Node(_coterie.RaftNode):
             is_int = isinstance(value, int) and not isinstance(value, bool)
             if type(defaults[name]) is int and not (is_int and 0 <= value < 1 << 64):
                 raise _ConfigError(f"{name} is {value!r}; it must be an int, 0 or more")
-        settings["lease"] = Lease(float(lease)) if isinstance(lease, SupportsFloat) else lease
+        # Testing for a protocol takes longer than all the rest, and a world starts many nodes.
+        is_number = lease is not None and isinstance(lease, SupportsFloat)
+        settings["lease"] = Lease(float(settings["lease"])) if is_number else lease
         return super().__new__(cls, id, settings)
 
     if TYPE_CHECKING:

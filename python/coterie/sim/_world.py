@@ -779,6 +779,8 @@ def replay(build: Callable[[], World], seconds: float) -> str:
 
 def _taking_id(factory: Callable[..., Any]) -> Callable[[int], Any]:
     """Return a factory that takes an id, for a factory that may take no argument."""
+    if factory is Node:  # reading a signature takes as long as making a world
+        return factory
     try:
         signature = inspect.signature(factory)
     except ValueError:  # a compiled class may have no signature

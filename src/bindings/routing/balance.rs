@@ -767,7 +767,8 @@ impl SharedBalancer {
     }
 
     /// Reads the request's key; `None` if the policy does not use keys. The result borrows from `key` or from `kept`.
-    #[inline]
+    #[inline(always)]
+    #[expect(clippy::inline_always, reason = "as a call, it returns its result through memory in each pick")]
     fn key<'a, 'py: 'a>(
         &self,
         key: Option<&'a Bound<'py, PyAny>>,
