@@ -198,6 +198,21 @@ def test_a_missing_full_copy_is_found_although_a_later_one_is_there(archived: Ar
     assert "the full copy of revision" in archive.verify(str(archived.place))[0][0]
 
 
+def test_the_last_changes_are_archived_if_it_ends_right_after_its_first_copy(
+    archived: Archive, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupted(_: object) -> None:
+        archived.member.kv["last"] = "1"
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(archive._Archiver, "_announce", interrupted)
+    archiver = archive._Archiver(archived.member, archive._Place(str(archived.place)), "one", 3600, None)
+    archived.member.kv["first"] = "1"
+    with archived.member.lock("archive") as lock, pytest.raises(KeyboardInterrupt):
+        archiver.run(lock)
+    assert b"last" in archived.restored(tmp_path / "new")
+
+
 def test_the_last_changes_are_archived_at_the_end(archived: Archive, tmp_path: Path) -> None:
     archived.start()
     archived.catch_up()

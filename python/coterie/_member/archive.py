@@ -274,7 +274,15 @@ class _Archiver:
         self._gaps: list[list[int]] = noted.get("gaps", [])
 
     def run(self, lock: Lock) -> None:
-        """Archive changes until the lock is lost."""
+        """Archive changes until the lock is lost. If interrupted, first archive what has happened until then."""
+        try:
+            self._archive(lock)
+        except KeyboardInterrupt:
+            if self._revision:  # without a full copy, changes restore nothing
+                self._finish()
+            raise
+
+    def _archive(self, lock: Lock) -> None:
         if not self._revision:
             # A new archive begins with a full copy, to which the changes apply.
             self._note(self._copy())
@@ -282,9 +290,6 @@ class _Archiver:
         while not lock.lost.is_set():
             try:
                 self._follow(lock)
-            except KeyboardInterrupt:
-                self._finish()
-                raise
             except CompactedError:
                 _log.error(
                     "the changes after revision %d are lost, because the cluster has discarded them while nothing was "
