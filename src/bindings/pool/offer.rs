@@ -101,7 +101,8 @@ impl ItemSource {
         self.items.traverse(visit)
     }
 
-    #[inline]
+    #[inline(always)]
+    #[expect(clippy::inline_always, reason = "a call for each item slows a map of numbers")]
     fn next<'py>(&mut self, py: Python<'py>) -> PyResult<Option<Item<'py>>> {
         if let Some((list, at)) = &mut self.ahead {
             let item = list.bind(py).get_item(*at)?;
@@ -202,7 +203,8 @@ impl Items {
         }
     }
 
-    #[inline]
+    #[inline(always)]
+    #[expect(clippy::inline_always, reason = "a call for each item slows a map of numbers")]
     fn next<'py>(&mut self, py: Python<'py>) -> PyResult<Option<Item<'py>>> {
         let object = match self {
             Self::Range { left: 0, .. } => return Ok(None),

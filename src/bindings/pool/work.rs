@@ -219,7 +219,8 @@ impl<'py> WorkerLoop<'_, 'py> {
         result
     }
 
-    #[inline]
+    #[inline(always)]
+    #[expect(clippy::inline_always, reason = "a call for each item slows a map of numbers")]
     fn call_loaded(&self, place: usize, item: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
         match self.functions.get(place).unwrap_or(&WorkerFunction::Unknown) {
             WorkerFunction::Loaded(CallStyle::One, function) => {
