@@ -17,10 +17,10 @@ CARGO_DENY ?= $(BIN)/cargo-deny
 RUST_SOURCES := $(shell find src macros -type d -o -name '*.rs') Cargo.toml Cargo.lock
 PYTHON_SOURCES := $(shell find python -type d -o -name '*.py' -o -name '*.pyi' -o -name py.typed) pyproject.toml README.md
 
-# Builds and lints run beside each other, because each of them uses one processor for much of its time. Members and
-# pools live by real time, so beside tests, types and docs get only the time that would be idle.
-TESTS := build-tests& set-up lint& wheel check-stubs notebooks build-tests lint typing&& docs&& \
-	test-rust test-python test-chaos test-power typing docs
+# Builds, lints and docs run beside each other, because each of them uses one processor for much of its time. No test
+# runs beside anything else: members and pools live by real time.
+TESTS := build-tests& set-up lint& wheel docs& check-stubs typing build-tests lint notebooks docs \
+	test-rust test-python test-chaos test-power
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:

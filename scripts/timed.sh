@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # Makes the targets one after the other, stops at the first failure, and prints how long each target took.
-# `wheel&` starts the target `wheel` in the background; a later `wheel` waits until it has ended. `wheel&&` does the
-# same with the lowest priority.
+# `wheel&` starts the target `wheel` in the background; a later `wheel` waits until it has ended.
 #
 #     scripts/timed.sh TITLE TARGET...
 set -uo pipefail
@@ -10,7 +9,7 @@ title=$1; shift
 summary= status=0
 beside=() # the targets in the background, by the ids of their processes
 started=$(date +%s)
-run() { nice -n "${2:-0}" "${MAKE:-make}" --no-print-directory "$1"; }
+run() { "${MAKE:-make}" --no-print-directory "$1"; }
 trap 'for process in "${!beside[@]}"; do kill -- "-$process" 2> /dev/null; done' EXIT
 finish() {
     for process in "${!beside[@]}"; do
@@ -26,11 +25,9 @@ finish() {
 for target in "$@"; do
     before=$(date +%s)
     if [ "$target" != "${target%&}" ]; then
-        name=${target%%&*} niceness=0
-        [ "$target" = "$name&" ] || niceness=19
-        printf '\n== %s, beside what follows\n' "$name"
+        printf '\n== %s, beside what follows\n' "${target%&}"
         set -m # a process group of its own, so that the trap can end all of it
-        run "$name" "$niceness" & beside[$!]=$name
+        run "${target%&}" & beside[$!]=${target%&}
         set +m
         continue
     fi
