@@ -20,20 +20,20 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="elsewhere worke
 
 
 def run(program: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False
-    )
+    # Python 3.12 and later warn of the programs' own forks.
+    command = [sys.executable, "-W", "ignore:This process:DeprecationWarning", "-c", program]
+    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
 # A thread without any Python code, which waits until the program ends.
-NATIVE = """
+UNNAMED = """
 import ctypes
 libc = ctypes.CDLL(None)
 semaphore, thread = ctypes.create_string_buffer(64), ctypes.c_ulong()
 libc.sem_init(semaphore, 0, 0)
 libc.pthread_create(ctypes.byref(thread), None, libc.sem_wait, semaphore)
-libc.pthread_setname_np(thread, {name!r})
 """
+NATIVE = UNNAMED + "libc.pthread_setname_np(thread, {name!r})\n"
 PYTHON = "import threading; threading.Thread(target=threading.Event().wait, daemon=True).start()\n"
 WORK = """
 import multiprocessing, string, threading
@@ -54,7 +54,9 @@ for _ in range(2):
 
 
 @pytest.mark.parametrize(
-    "thread", [PYTHON, *(NATIVE.format(name=name) for name in (b"jemalloc_bg_thd", b"ZMQbg/IO/0"))]
+    "thread",
+    [PYTHON, UNNAMED, *(NATIVE.format(name=name) for name in (b"jemalloc_bg_thd", b"ZMQbg/IO/0"))],
+    ids=["Python's", "unnamed", "jemalloc", "ZeroMQ"],
 )
 def test_workers_see_what_was_set_up_though_harmless_threads_run(thread: str) -> None:
     done = run(thread + WORK)

@@ -26,7 +26,7 @@ _LOADERS = ("numpy", "scipy", "torch", "sklearn", "numexpr")
 
 
 # More threads than any machine has processors: a larger number in a library's memory is no thread count.
-SANE = 1 << 16
+_SANE = 1 << 16
 # Whether this process is a worker in which `announce` has set the variables.
 _is_worker = False
 
@@ -127,7 +127,7 @@ def _limit_openblas(path: str, threads: int) -> None:
         # forked process has none yet.
         count = ctypes.c_int.in_dll(library, "blas_cpu_number")
         # The variable is only lowered; a higher number is left to OpenBLAS's function.
-        if threads <= count.value <= SANE:
+        if threads <= count.value <= _SANE:
             count.value = threads
             return
     # The wheels of NumPy and SciPy rename OpenBLAS's symbols.

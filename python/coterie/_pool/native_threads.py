@@ -1,0 +1,139 @@
+"""Finds the threads of native libraries for which a forked process might wait for ever. Linux only.
+
+A thread with a name of its own counts, unless that name is known to be harmless. A thread without one counts only
+if it belongs to OpenMP. The other libraries that leave their threads unnamed (OpenBLAS, numexpr, Arrow, TBB) start
+them again in a child, or do without them.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import time
+from typing import NamedTuple
+
+from coterie._pool.limits import OPENMP
+
+# How the names of harmless threads begin: this package's, jemalloc's (in pyarrow), ZeroMQ's (in Jupyter), and the one
+# that `import polars` starts to delete spill files.
+_HARMLESS = ("coterie", "jemalloc_bg_thd", "ZMQbg/", "polars-ooc-clea")
+# A running thread may be about to take its name, to end, or to sleep. One that has used this many ticks of CPU time
+# meanwhile does none of these. After their work, OpenBLAS's threads spin for about 10 ticks before they sleep.
+_BUSY_TICKS = 25
+# Seconds to wait for running threads, on a machine that gives them no CPU time.
+_TIMEOUT = 10.0
+# Bytes at the top of a sleeping thread's stack that are searched for return addresses.
+_STACK_BYTES = 4096
+# Linux cuts the names of threads to this length.
+_NAME_LENGTH = 15
+
+
+class Status(NamedTuple):
+    """What Linux reports about a thread or a process."""
+
+    name: str
+    #: "S" while it sleeps, "Z" when it has ended.
+    state: str
+    #: The CPU time that it has used.
+    ticks: int
+
+
+def status(task: str) -> Status | None:
+    """Return the status of the thread whose directory in ``/proc`` is `task`; None if it has ended."""
+    try:
+        with open(f"{task}/stat", encoding="utf-8", errors="replace") as file:  # noqa: PTH123 - pathlib loads slowly
+            _, _, rest = file.read().partition("(")
+    except OSError:
+        return None
+    # The name may contain spaces and parentheses. After it come the state and, as fields 14 and 15 of
+    # proc(5), the user and system time.
+    name, _, rest = rest.rpartition(")")
+    fields = rest.split()
+    return Status(name, fields[0], int(fields[11]) + int(fields[12]))
+
+
+def blocking_fork() -> list[str]:
+    """Return the names of the threads, or of their libraries, that forbid a fork."""
+    deadline = time.monotonic() + _TIMEOUT
+    first_ticks: dict[int, int] = {}
+    asleep: set[int] = set()
+    while suspects := _suspects():
+        # A thread counts once it was asleep twice in a row, or has been busy for a while.
+        is_settled = all(
+            task in asleep if state == "S" else ticks >= first_ticks.setdefault(task, ticks) + _BUSY_TICKS
+            for task, (_, state, ticks) in suspects.items()
+        )
+        if is_settled or time.monotonic() > deadline:
+            return sorted({suspect.name for suspect in suspects.values()})
+        asleep = {task for task, suspect in suspects.items() if suspect.state == "S"}
+        time.sleep(0.001)  # lets a thread go on that waits for the interpreter
+    return []
+
+
+def _suspects() -> dict[int, Status]:
+    """Return the native threads that are not known to be harmless now, by their ids."""
+    try:
+        tasks = os.listdir("/proc/self/task")  # noqa: PTH208 - pathlib loads slowly
+    except OSError:  # not on Linux
+        return {}
+    if len(tasks) == 1:
+        return {}
+    threads = {int(task): each for task in tasks if (each := status(f"/proc/self/task/{task}")) is not None}
+    python = {os.getpid(), threading.get_native_id(), *(thread.native_id for thread in threading.enumerate())}
+    native = {
+        task: each
+        for task, each in threads.items()
+        if task not in python and not each.name.startswith(_HARMLESS)
+    }
+    if not native:
+        return {}
+    # A new thread has the name of the thread that started it, which may have been renamed since.
+    inherited = {each.name for task, each in threads.items() if task in python}
+    inherited.add(sys.executable.rpartition("/")[2][:_NAME_LENGTH])
+    code = _library_code()
+    openmp = {library for library, _ in code if library.startswith(OPENMP)}
+    suspects = {}
+    for task, thread in native.items():
+        is_unnamed = thread.name in inherited
+        if is_unnamed and not openmp:
+            continue
+        libraries = _libraries_on_stack(task, code)
+        # A thread whose stack cannot be read may belong to OpenMP.
+        in_use = openmp if libraries is None else openmp & libraries
+        if in_use and (is_unnamed or libraries):
+            suspects[task] = thread._replace(name=min(in_use))
+        elif not is_unnamed and not libraries:  # OpenBLAS may have the name of a Python thread that has ended
+            suspects[task] = thread
+    return suspects
+
+
+def _library_code() -> list[tuple[str, range]]:
+    """Return the file names of the loaded OpenMP and OpenBLAS libraries, with the addresses of their code."""
+    with open("/proc/self/maps", encoding="utf-8", errors="replace") as maps:  # noqa: PTH123 - pathlib loads slowly
+        executable = [line for line in maps if " r-xp " in line]
+    code = []
+    for line in executable:
+        library = line.rpartition("/")[2].rstrip()
+        if library.startswith(OPENMP) or "openblas" in library:
+            start, end = line.partition(" ")[0].split("-")
+            code.append((library, range(int(start, 16), int(end, 16))))
+    return code
+
+
+def _libraries_on_stack(task: int, code: list[tuple[str, range]]) -> set[str] | None:
+    """Return the libraries in whose `code` a thread sleeps; None if it runs, or if the system does not say.
+
+    This tells OpenMP that is in use from OpenMP that is only loaded, as by ``import sklearn``, and needs no
+    private symbol of any library.
+    """
+    try:
+        # The last two fields are the stack pointer and the program counter: see proc_pid_syscall(5).
+        with open(f"/proc/self/task/{task}/syscall", encoding="ascii") as file:  # noqa: PTH123 - as above
+            stack, counter = (int(field, 16) for field in file.read().split()[-2:])
+        with open("/proc/self/mem", "rb", buffering=0) as memory:  # noqa: PTH123 - as above
+            top = os.pread(memory.fileno(), _STACK_BYTES, stack)
+        addresses = {counter, *memoryview(top).cast("P")}
+    except (OSError, ValueError, TypeError):
+        return None
+    return {library for library, span in code if any(address in span for address in addresses)}
