@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 from sklearn import cluster, datasets, decomposition, linear_model, preprocessing
+from sklearn.base import clone
 from sklearn.exceptions import ConvergenceWarning
 from sklearn.pipeline import make_pipeline
 from sklearn.utils.estimator_checks import check_estimator
@@ -54,6 +55,46 @@ def test_logistic_regression_has_the_coefficients_of_scikit_learn(load: Any, sol
         found = ml.LogisticRegression(solver=solver, **settings).fit(*data)
         assert_same(found, known, "coef_", "intercept_", "classes_")
         assert found.loss_curve_[-1] == min(found.loss_curve_)
+
+
+@pytest.mark.filterwarnings("ignore::FutureWarning")  # of parameters that scikit-learn is replacing
+@pytest.mark.parametrize(("name", "value"), [("C", 0.05), ("alpha", 20.0), ("alpha", 1e-3), ("C", 1e3)])
+def test_the_penalty_is_set_by_each_parameter_that_scikit_learn_has(name: str, value: float) -> None:
+    if name not in linear_model.LogisticRegression().get_params():
+        name, value = "C" if name == "alpha" else "alpha", 1 / value
+    X, y = datasets.make_classification(300, 5, flip_y=0.3, random_state=0)
+    settings = {name: value, "tol": 1e-8}
+    known = linear_model.LogisticRegression(**settings).fit(X, y)
+    assert_same(ml.LogisticRegression(**settings).fit(*chunked(X, y)), known, "coef_", "intercept_")
+
+
+@pytest.mark.filterwarnings(
+    "ignore::FutureWarning", "ignore::UserWarning"
+)  # where scikit-learn still has them
+def test_penalty_and_n_jobs_work_also_where_scikit_learn_has_removed_them() -> None:
+    X, y = datasets.make_classification(300, 8, n_redundant=0, flip_y=0.3, random_state=0)
+    free = linear_model.LogisticRegression(C=1e9, tol=1e-8).fit(X, y)
+    assert_same(clone(ml.LogisticRegression(None, C=0.01, tol=1e-8)).fit(*chunked(X, y)), free, "coef_")
+    usual = ml.LogisticRegression(penalty="l2", n_jobs=2).fit(*chunked(X, y))
+    assert_same(usual, linear_model.LogisticRegression().fit(X, y), "coef_")
+    sparse = ml.LogisticRegression("l1", C=0.02, solver="saga")
+    assert (sparse.fit(X, y).coef_ == 0).sum() >= 5
+    with pytest.raises(ValueError, match="cannot combine chunked arrays"):
+        ml.LogisticRegression("l1").fit(*chunked(X, y))
+
+
+def test_a_parameter_of_a_later_scikit_learn_works_with_its_default_and_is_refused_otherwise(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    defaults = {**ml.LinearRegression._defaults, "positive": "deprecated", "shrinkage": "auto"}
+    monkeypatch.setattr(ml.LinearRegression, "_defaults", defaults)
+    monkeypatch.setattr(ml.LinearRegression, "_parameter_constraints", {})
+    model, X = ml.LinearRegression(positive="deprecated"), da.asarray([[0.0], [1.0]])
+    model.shrinkage = "auto"
+    assert model.fit(X, [1.0, 3.0]).coef_ == pytest.approx([2])
+    model.shrinkage = 0.5
+    with pytest.raises(ValueError, match=r"chunked arrays with shrinkage=0\.5"):
+        model.fit(X, [1.0, 3.0])
 
 
 @pytest.mark.usefixtures("blocks")

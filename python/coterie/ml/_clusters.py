@@ -49,6 +49,7 @@ class KMeans(
     """
 
     cluster_centers_: Any
+    _supported = ("copy_x", "init", "max_iter", "n_clusters", "n_init", "random_state", "tol")
 
     def fit(self, X: Any, y: Any = None, sample_weight: Any = None) -> Self:
         """Find the clusters; see :class:`sklearn.cluster.KMeans`."""

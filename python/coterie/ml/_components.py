@@ -40,6 +40,12 @@ class PCA(
     [[0.0, 1.0, 0.0]]
     """
 
+    _supported = (
+        *("copy", "whiten"),
+        # These have no effect on the solvers here.
+        *("iterated_power", "n_oversamples", "power_iteration_normalizer", "random_state", "tol"),
+    )
+
     def fit(self, X: Any, y: Any = None) -> Self:
         """Fit the model; see :class:`sklearn.decomposition.PCA`."""
         wanted = self.n_components

@@ -8,7 +8,7 @@ import functools
 import inspect
 import warnings
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 from sklearn.base import BaseEstimator  # type: ignore[import-untyped]
@@ -24,23 +24,38 @@ if TYPE_CHECKING:
 
 __all__ = ["OnChunks"]
 
+_Translate = Callable[..., dict[str, Any]]
+
 
 class OnChunks:
     """Gives a class of scikit-learn the arguments `engine` and `memory_limit`, and methods that accept chunked arrays.
 
     It stands before scikit-learn's class among the bases. Methods named in `blockwise` are called for each block.
+    `earlier` turns arguments that scikit-learn has removed into those that it has now.
     """
 
     engine: str | Pool | None
     memory_limit: float | str | None
+    # The parameters of scikit-learn's class of which every value works with chunked arrays.
+    _supported: ClassVar[tuple[str, ...]]
+    # The default of each of its parameters.
+    _defaults: ClassVar[dict[str, Any]]
 
-    def __init_subclass__(cls, blockwise: tuple[str, ...] = (), **settings: Any) -> None:
+    def __init_subclass__(
+        cls, blockwise: tuple[str, ...] = (), earlier: _Translate | None = None, **settings: Any
+    ) -> None:
         # A user's subclass of an estimator inherits all this, and must not be wrapped a second time.
         if OnChunks in cls.__bases__:
-            cls.__init__ = _constructor(super().__init__)  # type: ignore[method-assign]
+            _, *parameters = inspect.signature(super().__init__).parameters.values()
+            cls._defaults = {parameter.name: parameter.default for parameter in parameters}
+            cls.__init__ = _constructor(super().__init__, earlier)  # type: ignore[method-assign]
             for name in blockwise:
                 setattr(cls, name, _blockwise(getattr(super(), name)))
         super().__init_subclass__(**settings)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        # A model that an earlier scikit-learn has pickled lacks the parameters that were added since.
+        super().__setstate__({**self._defaults, **state})  # type: ignore[misc]
 
     def __sklearn_clone__(self) -> Any:
         # Clones share a pool, which cannot be copied.
@@ -57,10 +72,16 @@ class OnChunks:
     def _does_not_support(self, *data: Any, **settings: tuple[Any, ...]) -> bool:
         """Whether scikit-learn has to do the work: an argument has a value for which there is no code here.
 
-        `settings` are the values that are supported. Raises an error if scikit-learn cannot do it either, because the
-        data are chunked, or `engine` or `memory_limit` is set.
+        `settings` are the values that are supported beside the default, which scikit-learn may change. A parameter
+        that is neither there nor in `_supported`, such as one that a later scikit-learn adds, must have its default.
+        Raises an error if scikit-learn cannot do the work either, because the data are chunked, or `engine` or
+        `memory_limit` is set.
         """
-        wrong = [name for name, values in settings.items() if getattr(self, name, values[0]) not in values]
+        wrong = [
+            name
+            for name, default in self._defaults.items()
+            if name not in self._supported and getattr(self, name) not in (default, *settings.get(name, ()))
+        ]
         if hasattr(self, "_skl_callbacks"):
             wrong.append("set_callbacks()")
         # SciPy's sparse matrices and arrays all have this attribute.
@@ -74,7 +95,8 @@ class OnChunks:
             if wrong:
                 value = getattr(self, wrong[0], None)
                 works = ", ".join(map(repr, settings.get(wrong[0], ())))
-                what = f"{wrong[0]}={value!r}; values that work: {works}" if works else wrong[0]
+                what = f"{wrong[0]}={value!r}" if wrong[0] in self._defaults else wrong[0]
+                what += f"; values that work: {works}" if works else ""
             raise ValueError(f"{type(self).__name__} cannot combine {where} with {what}")
         return True
 
@@ -147,7 +169,7 @@ def _finite(model: str, names: tuple[str, ...], allow_nan: bool, *blocks: Any) -
     return 0
 
 
-def _constructor(parent: Callable[..., None]) -> Callable[..., None]:
+def _constructor(parent: Callable[..., None], earlier: _Translate | None) -> Callable[..., None]:
     def __init__(  # noqa: N807 - it becomes a method
         self: Any,
         *args: Any,
@@ -155,6 +177,8 @@ def _constructor(parent: Callable[..., None]) -> Callable[..., None]:
         memory_limit: float | str | None = None,
         **settings: Any,
     ) -> None:
+        if earlier is not None:
+            args, settings = (), earlier(*args, **settings)
         parent(self, *args, **settings)
         self.engine, self.memory_limit = engine, memory_limit
 
@@ -164,6 +188,8 @@ def _constructor(parent: Callable[..., None]) -> Callable[..., None]:
     __init__.__signature__ = signature.replace(  # type: ignore[attr-defined]
         parameters=[*signature.parameters.values(), *own]
     )
+    if earlier is not None:
+        vars(__init__)["_earlier"] = earlier
     return __init__
 
 

@@ -40,6 +40,8 @@ class LinearRegression(
     [3.0, -1.0]
     """
 
+    _supported = ("copy_X", "fit_intercept", "n_jobs", "tol")
+
     def fit(self, X: Any, y: Any, sample_weight: Any = None) -> Self:
         """Fit the model; see :class:`sklearn.linear_model.LinearRegression`."""
         if self._does_not_support(X, positive=(False,)):

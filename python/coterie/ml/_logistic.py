@@ -3,6 +3,7 @@
 # ruff: noqa: N803, N806 - X is scikit-learn's name for the samples
 from __future__ import annotations
 
+import inspect
 import warnings
 from typing import Any, Self
 
@@ -19,11 +20,28 @@ from coterie.ml._rows import Rows
 
 __all__ = ["LogisticRegression"]
 
+_PARAMETERS = inspect.signature(linear_model.LogisticRegression).parameters
+
+
+def _without_penalty(
+    penalty: str | None = "deprecated", *, n_jobs: int | None = None, **settings: Any
+) -> dict[str, Any]:  # noqa: ARG001 - it had no effect on a fit
+    """Translate the arguments that scikit-learn 1.10 has removed, so that programs which pass them keep working."""
+    if penalty is None:
+        settings.pop("C", None)
+        return {**settings, "alpha": 0.0}
+    if penalty in ("l1", "l2"):
+        return {**settings, "l1_ratio": float(penalty == "l1")}
+    if penalty not in ("elasticnet", "deprecated"):
+        raise ValueError(f"penalty must be 'l1', 'l2', 'elasticnet' or None, not {penalty!r}")
+    return settings
+
 
 class LogisticRegression(
     OnChunks,
     linear_model.LogisticRegression,  # type: ignore[misc]
     blockwise=("decision_function", "predict", "predict_proba", "predict_log_proba"),
+    earlier=None if "penalty" in _PARAMETERS else _without_penalty,
 ):
     """:class:`sklearn.linear_model.LogisticRegression` for data of any size.
 
@@ -53,13 +71,18 @@ class LogisticRegression(
     """
 
     loss_curve_: list[float]
+    _supported = (
+        *("alpha", "C", "class_weight", "fit_intercept", "max_iter", "tol", "warm_start"),
+        *("intercept_scaling", "n_jobs", "random_state"),  # these have no effect on the solvers here
+    )
 
     def fit(self, X: Any, y: Any, sample_weight: Any = None) -> Self:
         """Fit the model; see :class:`sklearn.linear_model.LogisticRegression`."""
         if self._does_not_support(
             X,
             solver=("lbfgs", "newton-cholesky"),
-            penalty=("l2", "deprecated", None),
+            multi_class=("auto", "multinomial"),
+            penalty=("l2", None),
             l1_ratio=(0, None),
             dual=(False,),
             verbose=(0,),
@@ -80,12 +103,24 @@ class LogisticRegression(
             scale = compute_class_weight(self.class_weight, classes=classes, y=classes)
         total = counts.sum() if scale is None else counts @ scale
         self.classes_ = classes
+        self.solver_ = "newton-cholesky" if self.solver == "newton-cholesky" else "lbfgs"
         with self._rows(X, labels, sample_weight) as rows:
             coef = self._minimize(
                 rows, X.shape[1], classes if isinstance(labels, Array) else None, scale, total
             )
         self.coef_, self.intercept_ = coef[:, :-1].astype(X.dtype), coef[:, -1].astype(X.dtype)
         return self
+
+    def _strength(self) -> float:
+        """Return the factor of the penalty, which scikit-learn takes as `alpha` since 1.10, and before as `C`."""
+        if getattr(self, "penalty", "l2") is None:
+            return 0.0
+        inverse, alpha = getattr(self, "C", "deprecated"), getattr(self, "alpha", 1.0)
+        if isinstance(inverse, str):
+            return float(alpha)
+        if alpha != 1:
+            raise ValueError(f"alpha={alpha} and C={inverse} both set the penalty; give only alpha")
+        return float(1 / inverse)
 
     def _labels(self, y: Any, sample_weight: Any) -> tuple[Any, Any, Any]:
         """Return the classes, the weight of each, and the class of each row: its number, or for chunks the label."""
@@ -105,12 +140,12 @@ class LogisticRegression(
     ) -> np.ndarray[Any, Any]:
         """Return the best coefficients: for each output a row that ends with the intercept."""
         outputs = 1 if len(self.classes_) == 2 else len(self.classes_)
-        is_newton = self.solver == "newton-cholesky"
+        is_newton = self.solver_ == "newton-cholesky"
         is_free = np.ones((outputs, width + 1), bool)
         is_free[:, -1] = self.fit_intercept
         penalty = np.zeros((outputs, width + 1))
-        # The loss is a mean here, so 1 / C is divided by the total weight, too. The intercept has no penalty.
-        penalty[:, :-1] = 0 if self.penalty is None else 1 / (self.C * total)
+        # The loss is a mean here, so the penalty is divided by the total weight, too. The intercept has none.
+        penalty[:, :-1] = self._strength() / total
         penalty, kept = penalty[is_free], np.flatnonzero(is_free)
         coef = np.zeros((outputs, width + 1))
         if self.warm_start and hasattr(self, "coef_"):
@@ -154,7 +189,7 @@ class LogisticRegression(
         # The status 2 of Newton's method says that floats have no better coefficients.
         if found.status != 0 and not (is_newton and found.status == 2):
             warnings.warn(
-                f"{self.solver} failed to converge after {found.nit} iteration(s): {found.message}\n"
+                f"{self.solver_} failed to converge after {found.nit} iteration(s): {found.message}\n"
                 f"Increase max_iter={self.max_iter}, or scale the data with StandardScaler",
                 ConvergenceWarning,
                 stacklevel=3,

@@ -40,6 +40,7 @@ class StandardScaler(OnChunks, preprocessing.StandardScaler):  # type: ignore[mi
     var_: Any
     scale_: Any
     n_samples_seen_: Any
+    _supported = ("copy", "with_mean", "with_std")
 
     def partial_fit(self, X: Any, y: Any = None, sample_weight: Any = None) -> Self:
         """Add rows to those that the means and variances are of."""
