@@ -121,8 +121,11 @@ def _open(name: str, workers: int) -> Any:
         return loky.ProcessPoolExecutor(workers)
     import ray.util.multiprocessing  # noqa: PLC0415
 
-    # Without an address Ray looks for a cluster that runs already, or ran here once, and waits for it.
-    return ray.util.multiprocessing.Pool(workers, ray_address="local")
+    from coterie._engines import local_ray  # noqa: PLC0415
+
+    if not ray.is_initialized():
+        local_ray.start(workers)
+    return ray.util.multiprocessing.Pool(workers)
 
 
 def timed(body: Callable[..., object], *arguments: object) -> float:

@@ -204,10 +204,11 @@ def dask_scheduler(_: Callable[[], int]) -> tuple[str, Callable[[], None]]:
 
 def ray_head(free_port: Callable[[], int]) -> tuple[str, Callable[[], None]]:
     port, client = free_port(), free_port()
-    command = f"start --head --block --port={port} --ray-client-server-port={client} --num-cpus=2 --include-dashboard=false"
+    program = f"from coterie._engines import local_ray; local_ray.serve(2, {port}, {client})"
     process = subprocess.Popen(
-        [Path(sys.executable).parent / "ray", *command.split(), "--node-ip-address=127.0.0.1"],
-        env=os.environ | {"RAY_USAGE_STATS_ENABLED": "0"},
+        [sys.executable, "-c", program],
+        # gRPC's fork handlers sometimes crash the process that Ray starts for a new client.
+        env=os.environ | {"GRPC_ENABLE_FORK_SUPPORT": "0"},
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
         start_new_session=True,

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import CancelledError
 from typing import Any
 
+from coterie._engines import local_ray
 from coterie._engines.clusters import Cluster
 from coterie._pool import cpus
 from coterie.exceptions import ConfigError, UnavailableError, WorkerDiedError
@@ -46,10 +45,7 @@ class RayCluster(Cluster):
                     if "://" in engine:
                         self._ray.init(engine)
                     else:
-                        with _without_reports():
-                            self._ray.init(
-                                "local", num_cpus=processes or cpus.available(), include_dashboard=False
-                            )
+                        local_ray.start(processes or cpus.available())
                 except (ConnectionError, TimeoutError) as error:
                     raise UnavailableError(f"no cluster answers at {engine}: {error}") from error
                 _opened = engine
@@ -101,17 +97,3 @@ class _RayTask:
     def cancel(self) -> None:
         # With force, Ray kills the worker, and so also ends a task that is in compiled code.
         self._ray.cancel(self._reference, force=True)
-
-
-@contextlib.contextmanager
-def _without_reports() -> Iterator[None]:
-    """Disable Ray's usage reports for a cluster that is started here, unless the user has set the option."""
-    name = "RAY_USAGE_STATS_ENABLED"
-    if name in os.environ:
-        yield
-        return
-    os.environ[name] = "0"
-    try:
-        yield
-    finally:
-        del os.environ[name]

@@ -1,0 +1,67 @@
+"""Starts a Ray cluster on this machine that talks to loopback only. Pools, tests and benchmarks all start it here.
+
+Left to itself, a Ray head reaches out in three ways, whatever its setting for usage reports is:
+
+- Its API server, which runs even without a dashboard, asks the metadata services of three clouds, and `ray start`
+  lets it report that reports are off (`UsageStatsHead.run`). Tasks do not need this server, so it is not started.
+- It finds its address by connecting a socket to a public name server, and then listens on all interfaces
+  (`services.get_node_ip_address`). With clusters of several machines disabled, as on macOS, it uses loopback.
+- On a machine with TPUs it asks Google's metadata service about them. So it is told that there are none.
+
+The first two need private parts of Ray. If a version of Ray lacks them, nothing is started.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+from collections.abc import Iterator
+from importlib import import_module
+from unittest import mock
+
+from coterie.exceptions import ConfigError
+
+# Ray's own processes, and so its tasks, inherit these variables.
+_ENVIRONMENT = {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0", "RAY_USAGE_STATS_ENABLED": "0"}
+_RESOURCES = {"TPU": 0}
+
+
+def start(cpus: int) -> None:
+    """Start a cluster, and connect this process to it. `ray.shutdown` ends it."""
+    with _loopback_only():
+        import_module("ray").init("local", num_cpus=cpus, resources=dict(_RESOURCES), include_dashboard=False)
+
+
+def serve(cpus: int, port: int, client_port: int) -> None:
+    """Run a cluster at ``ray://127.0.0.1:client_port`` until this process is terminated."""
+    options = ["--head", "--block", "--include-dashboard=false", f"--resources={json.dumps(_RESOURCES)}"]
+    options += [f"--num-cpus={cpus}", f"--port={port}", f"--ray-client-server-port={client_port}"]
+    with _loopback_only():
+        import_module("ray.scripts.scripts").start(options)
+
+
+def _do_nothing(*_: object, **__: object) -> None:
+    pass
+
+
+@contextlib.contextmanager
+def _loopback_only() -> Iterator[None]:
+    """Change how Ray starts a head inside the ``with`` block."""
+    with contextlib.ExitStack() as changes:
+        # Not `mock.patch.dict`: other threads would see an empty environment while it restores the old one.
+        for name, value in _ENVIRONMENT.items():
+            if name in os.environ:
+                changes.callback(os.environ.update, {name: os.environ[name]})
+            else:
+                changes.callback(os.environ.pop, name, None)
+            os.environ[name] = value
+        try:
+            changes.enter_context(mock.patch("ray._private.ray_constants.ENABLE_RAY_CLUSTER", new=False))
+            changes.enter_context(mock.patch("ray._private.node.Node.start_api_server", new=_do_nothing))
+        except (AttributeError, ImportError) as error:
+            raise ConfigError(
+                f"Coterie cannot start Ray {import_module('ray').__version__} so that it talks to this machine only. "
+                "Call ray.init() before you open the pool, or give the address of a cluster: engine='ray://host:port'"
+            ) from error
+        yield
