@@ -40,7 +40,9 @@ def described(thing: Any) -> dict[str, Any]:
             if name.startswith("_"):
                 continue
             if callable(getattr(thing, name)) and not inspect.isclass(member):
-                methods.setdefault(name, parameters(getattr(thing, name)))
+                # The first parameter of a plain function is the object, whatever its name.
+                method = member.__get__(thing) if inspect.isfunction(member) else getattr(thing, name)
+                methods.setdefault(name, parameters(method))
             else:
                 fields.add(name)
     return {"fields": sorted(fields), "methods": methods}

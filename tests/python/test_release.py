@@ -8,23 +8,15 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
+
+import coterie.array as da
 
 # By release, module and name: the fields, the methods and their parameters. `scripts/public_names.py` writes them.
 RELEASES = {
     file.stem.removeprefix("public-names-"): json.loads(file.read_text())
     for file in sorted((Path(__file__).parents[1] / "data").glob("public-names-*.json"))
-}
-# These take their arguments in the order of dask and NumPy now, which the release before did not.
-AS_IN_DASK = {
-    "Array.__init__",  # it took a node of the private engine, which no program could make
-    "Array.astype",
-    "Array.map_overlap",
-    "Array.moment",
-    "Array.rechunk",
-    "array",
-    "Generator.choice",
-    "RandomState.choice",
 }
 
 
@@ -51,7 +43,6 @@ def test_each_name_of_a_release_is_there_and_takes_what_it_took(release: str, mo
             # Only clients make objects that begin with a client's `core`; no program calls these methods.
             elif parameters is not None and parameters["positional"][:1] != ["core"]:
                 broken += missing(f"{name}.{method}", found, parameters)
-    broken = [line for line in broken if line.split("(")[0] not in AS_IN_DASK]
     assert not broken, "\n".join(broken)
 
 
@@ -74,17 +65,68 @@ def missing(name: str, function: Any, then: dict[str, list[str]]) -> list[str]:
         if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD)
     ]
     positional = [key for key in positional if key not in ("self", "cls")]
+    # `*args` takes the arguments after the named ones.
+    wanted = then["positional"][: len(positional) if inspect.Parameter.VAR_POSITIONAL in kinds else None]
     broken = []
-    if (
-        inspect.Parameter.VAR_POSITIONAL not in kinds
-        and positional[: len(then["positional"])] != then["positional"]
-    ):
+    if positional[: len(wanted)] != wanted:
         broken.append(f"{name}({', '.join(positional)}) was {name}({', '.join(then['positional'])})")
     if inspect.Parameter.VAR_KEYWORD not in kinds:
         broken += [f"{name}(…, {key}=) is gone" for key in then["keyword"] if key not in now]
-    return broken
+    # A function may have a second signature; the calls in `CALLS` try those.
+    return missing(name, function._earlier, then) if broken and hasattr(function, "_earlier") else broken
 
 
 def test_the_guard_sees_names() -> None:
-    assert [sum(map(len, names.values())) > 150 for names in RELEASES.values()] == [True, True]
+    assert [sum(map(len, names.values())) > 150 for names in RELEASES.values()] == [True] * 3
     assert missing("f", lambda a, *, b: (a, b), {"positional": ["b"], "keyword": ["c"]}) != []
+    assert missing("f", lambda a, *rest, **more: (a, rest, more), {"positional": ["b"], "keyword": []}) != []
+
+
+X = da.from_array(np.arange(40.0).reshape(10, 4), chunks=(10, 2))
+
+
+def scaled(block, function=np.sqrt):
+    return function(block)
+
+
+def generator():
+    return da.random.default_rng(1)
+
+
+# Calls in the form of release 0.2 and of release 0.3, each beside the same call with keywords.
+CALLS = {
+    "X.astype('f4', 'same_kind')": "X.astype('f4', casting='same_kind')",
+    "X.astype('i2', 'unsafe', False)": "X.astype('i2')",
+    "X.astype('f4', 'C', 'same_kind', True, False)": "X.astype('f4')",
+    "X.moment(2, 0, True)": "X.moment(2, axis=0, keepdims=True)",
+    "X.moment(2, 0, np.True_, ddof=1)": "X.moment(2, axis=0, keepdims=True, ddof=1)",
+    "X.moment(2, 0, 'f4', True)": "X.moment(2, axis=0, dtype='f4', keepdims=True)",
+    "X.moment(2, 0, None)": "X.moment(2, axis=0)",
+    "X.rechunk(3, True)": "X.rechunk(3, balance=True)",
+    "X.rechunk(3, 4)": "X.rechunk(3)",
+    "X.rechunk(3, None, None, True)": "X.rechunk(3, balance=True)",
+    "X.map_blocks(function=np.sqrt)": "np.sqrt(X)",
+    "X.map_blocks(scaled, function=np.exp)": "np.exp(X)",
+    "X.map_blocks(func=scaled, function=np.exp)": "np.exp(X)",
+    "X.map_overlap(function=np.sqrt, depth=1, boundary=0)": "np.sqrt(X)",
+    "X.map_overlap(scaled, 1, 0, True, function=np.exp)": "np.exp(X)",
+    "da.array(a=[1, 2], dtype='f4')": "da.array(x=[1, 2], dtype='f4')",
+    "da.array([1, 2], 'f4', 2)": "da.array([[1, 2]], dtype='f4')",
+    "da.Array(X._node, X.chunks, X.dtype)": "X",
+    "generator().choice(5, 12, True, None, 0, 4)": "generator().choice(5, 12, chunks=4)",
+    "generator().choice(50, 12, False, None, 0, False)": "generator().choice(50, 12, False, shuffle=False)",
+    "generator().choice(5, 12, True, None, 0, True, 4)": "generator().choice(5, 12, chunks=4)",
+    "da.random.RandomState(1).choice(5, 12, True, None, 0, (6,))": "da.random.RandomState(1).choice(5, 12, chunks=6)",
+}
+
+
+@pytest.mark.parametrize("call", CALLS)
+def test_calls_of_each_release_mean_what_they_meant(call: str) -> None:
+    result, expected = eval(call), eval(CALLS[call])
+    assert (result.chunks, result.dtype) == (expected.chunks, expected.dtype)
+    np.testing.assert_allclose(result.compute(), expected.compute())
+
+
+def test_a_casting_rule_by_position_is_kept() -> None:
+    with pytest.raises(TypeError, match="according to the rule 'safe'"):
+        X.astype("f4", "safe")

@@ -18,6 +18,7 @@ from coterie.array import (
     _chunks,
     _creation as creation,
     _dask as dask,
+    _earlier as earlier,
     _elementwise as elementwise,
     _files as files,
     _indexing as indexing,
@@ -35,6 +36,7 @@ from coterie.array import (
 from coterie.array._chunks import Chunks
 from coterie.array._dask import from_graph as _from_graph
 from coterie.array._deferred import Later, is_masked
+from coterie.array._earlier import also_accepts
 
 __all__ = ["Array"]
 
@@ -100,10 +102,14 @@ class Array:
     # If these are the windows of another array: that, and for each window its axis and length.
     _windows: tuple[Array, list[tuple[int, int]]] | None
 
+    @also_accepts(earlier.constructor)
     def __init__(
         self, dask: Any, name: str, chunks: Any, dtype: Any = None, meta: Any = None, shape: Any = None
     ) -> None:
-        found = _from_graph(dask, name, chunks, dtype, meta, shape)
+        if isinstance(dask, tuple):  # the engine's expression, from a call as in release 0.2
+            found = _base.new_array(dask[0], chunks, dtype, dask[1])
+        else:
+            found = _from_graph(dask, name, chunks, dtype, meta, shape)
         self.chunks, self.dtype = found.chunks, found.dtype
         self._change(found)
 
@@ -441,6 +447,7 @@ class Array:
 
     # ── Types ────────────────────────────────────────────────────────────────────────────────────────────────────────
 
+    @also_accepts(earlier.astype)
     def astype(
         self,
         dtype: Any,
@@ -504,7 +511,7 @@ class Array:
     mean = reductions.mean
     var = reductions.var
     std = reductions.std
-    moment = reductions.moment
+    moment = also_accepts(earlier.moment)(reductions.moment)
     min = reductions.min
     max = reductions.max
     any = reductions.any
@@ -564,6 +571,7 @@ class Array:
 
     # ── Chunks ───────────────────────────────────────────────────────────────────────────────────────────────────────
 
+    @also_accepts(earlier.rechunk)
     def rechunk(
         self,
         chunks: Any = "auto",
@@ -600,10 +608,12 @@ class Array:
             found = tuple(map(_chunks.balanced, found))
         return _base.new_array(self._node, found, self.dtype, self._deferred)
 
+    @also_accepts(earlier.map_blocks)
     def map_blocks(self, func: Callable[..., Any], *args: Any, **settings: Any) -> Array:
         """Call a function on each chunk; see :func:`coterie.array.map_blocks`."""
         return blocks.map_blocks(func, self, *args, **settings)
 
+    @also_accepts(earlier.map_overlap)
     def map_overlap(
         self, func: Callable[..., Any], depth: Any, boundary: Any = None, trim: bool = True, **settings: Any
     ) -> Array:

@@ -11,7 +11,14 @@ from typing import Any, TypedDict, Unpack
 import numpy as np
 
 from coterie._coterie import ArrayNode
-from coterie.array import _calls, _chunks, _elementwise as elementwise, _running as running, _shapes as shapes
+from coterie.array import (
+    _calls,
+    _chunks,
+    _earlier as earlier,
+    _elementwise as elementwise,
+    _running as running,
+    _shapes as shapes,
+)
 from coterie.array._base import Array, from_node, new_array
 from coterie.array._deferred import Deferred, from_objects, like
 from coterie.array._sources import Reader, dtype_of
@@ -565,6 +572,7 @@ def asanyarray(a: Any, dtype: Any = None, chunks: Any = None, **layout: Any) -> 
     return asarray(a, dtype, chunks, **layout)
 
 
+@earlier.also_accepts(earlier.array, is_method=False)
 def array(
     x: Any,
     dtype: Any = None,

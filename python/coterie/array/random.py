@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from coterie._coterie import ArrayNode
-from coterie.array import _calls, _chunks
+from coterie.array import _calls, _chunks, _earlier as earlier
 from coterie.array._base import Array, from_node
 from coterie.array._elementwise import asarray, astype, broadcast
 
@@ -197,6 +197,7 @@ class Generator:
         # The offset from `low` may not fit a signed dtype, but it wraps around, and the sum wraps back.
         return astype(drawn, dtype) + dtype.type(low)
 
+    @earlier.also_accepts(earlier.choice)
     def choice(
         self,
         a: Any,

@@ -1,0 +1,77 @@
+"""The signatures of release 0.2 that differ from dask's, which release 0.3 adopted. Calls in both forms work.
+
+Each function here has the earlier signature. It returns the arguments under their present names, or None if the types
+of the arguments show that the call is in the present form.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any, TypeVar, cast
+
+import numpy as np
+
+from coterie._coterie import ArrayNode
+
+_F = TypeVar("_F", bound=Callable[..., Any])
+_Arguments = dict[str, Any] | None
+_BOOL = (bool, np.bool_)
+
+
+def also_accepts(earlier: Callable[..., _Arguments], *, is_method: bool = True) -> Callable[[_F], _F]:
+    """Let a function also take the calls of an `earlier` signature."""
+
+    def decorate(function: _F) -> _F:
+        @functools.wraps(function)
+        def call(*args: Any, **keywords: Any) -> Any:
+            try:
+                translated = earlier(*args[is_method:], **keywords)
+            except TypeError:  # the call does not fit the earlier signature
+                translated = None
+            if translated is None:
+                return function(*args, **keywords)
+            return function(*args[:is_method], **translated)
+
+        vars(call)["_earlier"] = earlier
+        return cast("_F", call)
+
+    return decorate
+
+
+def constructor(node: Any, chunks: Any, dtype: Any, later: Any = None) -> _Arguments:
+    if node is not None and not isinstance(node, ArrayNode):
+        return None
+    return {"dask": (node, later), "name": None, "chunks": chunks, "dtype": dtype}
+
+
+def astype(dtype: Any, casting: Any, copy: Any = True) -> _Arguments:
+    is_casting = casting in ("no", "equiv", "safe", "same_kind", "same_value", "unsafe")
+    return {"dtype": dtype, "casting": casting, "copy": copy} if is_casting else None
+
+
+def moment(order: Any, axis: Any, keepdims: Any, **others: Any) -> _Arguments:
+    is_flag = isinstance(keepdims, (*_BOOL, int))  # no dtype is given as a number
+    return {"order": order, "axis": axis, "keepdims": keepdims, **others} if is_flag else None
+
+
+def rechunk(chunks: Any, balance: Any, **others: Any) -> _Arguments:
+    return {"chunks": chunks, "balance": balance, **others} if isinstance(balance, _BOOL) else None
+
+
+def map_blocks(function: Any, **others: Any) -> _Arguments:
+    return None if "func" in others else {"func": function, **others}
+
+
+def map_overlap(function: Any, depth: Any, boundary: Any = None, **others: Any) -> _Arguments:
+    return map_blocks(function, depth=depth, boundary=boundary, **others)
+
+
+def array(a: Any, dtype: Any = None, **others: Any) -> _Arguments:
+    return None if "x" in others else {"x": a, "dtype": dtype, **others}
+
+
+def choice(a: Any, size: Any, replace: Any, p: Any, axis: Any, chunks: Any, **others: Any) -> _Arguments:
+    if isinstance(chunks, _BOOL):
+        return None
+    return {"a": a, "size": size, "replace": replace, "p": p, "axis": axis, "chunks": chunks, **others}
