@@ -234,6 +234,9 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     def abort_everything(self, ensure_ready: bool = True) -> None:
         """End the workers, with all calls that still run."""
         if self._pool is not None:
+            # As loky does, this also ends the programs that those calls have started.
+            if self._pool._told_calls is not None:
+                self._pool._told_calls.job.kill_runners(None)
             self._pool.terminate()
             self._pool = None
         settings = () if self._files is None else self._files.settings

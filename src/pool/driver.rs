@@ -1169,9 +1169,14 @@ impl LockedPool {
         self.deadline = self.scheduler.deadline(now);
     }
 
+    /// Kills a worker, and the programs that it has started.
     pub(super) fn kill(&mut self, worker: usize) {
         if let Some(process) = &mut self.processes[worker] {
             process.is_kill_pending = process.is_unidentified;
+            if let Some(handle) = process.handle.as_ref().filter(|_| !process.ended) {
+                handle.signal(libc::SIGSTOP);
+                system::kill_descendants(process.id);
+            }
         }
         self.signal(worker, libc::SIGKILL);
     }

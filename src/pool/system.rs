@@ -4,6 +4,7 @@
 //! - `linux`: anonymous memory files, futexes, process descriptors.
 //! - `posix`: shared memory whose name is removed at once, and a pipe for each sleeper. For systems that lack
 //!   the above, and with the feature `portable-pool` for Linux too, so that it is tested there.
+//! - `descendants`: the programs that a worker has started.
 //! - `darwin`: what POSIX lacks, as macOS provides it: kqueue, and memory that children do not inherit.
 
 use std::io;
@@ -15,6 +16,7 @@ use crate::base::time::Instant;
 
 #[cfg(target_os = "macos")]
 mod darwin;
+mod descendants;
 #[cfg(target_os = "linux")]
 #[cfg_attr(
     feature = "portable-pool",
@@ -38,6 +40,7 @@ use posix as native;
 /// Whether sleepers are woken through pipes.
 pub const IS_PORTABLE: bool = cfg!(any(feature = "portable-pool", target_os = "macos"));
 
+pub use descendants::kill_descendants;
 pub use native::{
     Process, SleepBell, Sleepers, ended, memory, read_word, release, wait_here, wake_here, wake_nobody_here,
     wake_one,

@@ -1,0 +1,63 @@
+//! Ends the programs that a worker has started.
+
+/// Rounds of stopping new descendants, against a program that starts others as fast as they are stopped.
+const ROUNDS: usize = 32;
+
+/// Kills all descendants of the process `root`, which must be stopped and not reaped yet.
+///
+/// Workers are in the program's process group, so no signal reaches exactly these processes. They are all stopped
+/// before the first is killed: a running one could start another, and the children of a dead one get a new parent.
+pub fn kill_descendants(root: i32) {
+    let mut family = vec![root];
+    for _ in 0..ROUNDS {
+        let known = family.len();
+        for child in children(&family) {
+            if !family.contains(&child) {
+                signal(child, libc::SIGSTOP);
+                family.push(child);
+            }
+        }
+        if family.len() == known {
+            break;
+        }
+    }
+    for &descendant in family[1..].iter().rev() {
+        signal(descendant, libc::SIGKILL);
+    }
+}
+
+fn signal(process: i32, signal: i32) {
+    // SAFETY: a plain system call. The id means the same process as when it was listed, because its parent is
+    // stopped and cannot reap it.
+    unsafe { libc::kill(process, signal) };
+}
+
+/// Returns the children of these processes. `/proc/*/task/*/children` is missing in many kernels.
+#[cfg(target_os = "linux")]
+fn children(parents: &[i32]) -> Vec<i32> {
+    let parent_of = |process: i32| {
+        let stat = std::fs::read(format!("/proc/{process}/stat")).ok()?;
+        // The name stands in parentheses and may hold any byte. The state and the parent follow it.
+        let rest = stat.rsplit(|&byte| byte == b')').next()?;
+        str::from_utf8(rest).ok()?.split_whitespace().nth(1)?.parse().ok()
+    };
+    std::fs::read_dir("/proc")
+        .into_iter()
+        .flatten()
+        .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
+        .filter(|&process| parent_of(process).is_some_and(|parent| parents.contains(&parent)))
+        .collect()
+}
+
+/// Returns the children of these processes.
+#[cfg(target_os = "macos")]
+fn children(parents: &[i32]) -> Vec<i32> {
+    let children_of = |&parent: &i32| {
+        let mut children = vec![0; 4096];
+        let bytes = size_of_val(children.as_slice()) as libc::c_int;
+        // SAFETY: the buffer has that many bytes. Entries that the call does not fill stay 0.
+        unsafe { libc::proc_listchildpids(parent, children.as_mut_ptr().cast(), bytes) };
+        children.into_iter().filter(|&child: &i32| child > 0)
+    };
+    parents.iter().flat_map(children_of).collect()
+}
