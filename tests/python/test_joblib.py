@@ -35,7 +35,7 @@ def test_scikit_learn_finds_the_same_as_alone() -> None:
     samples, labels = make_classification(400, 10, random_state=0)
 
     def learn() -> list[Any]:
-        search = GridSearchCV(LogisticRegression(), {"C": [0.1, 1, 10]}).fit(samples, labels)
+        search = GridSearchCV(LogisticRegression(), {"tol": [1, 0.1, 1e-4]}).fit(samples, labels)
         forest = RandomForestClassifier(20, random_state=0).fit(samples, labels)
         scores = cross_val_score(LogisticRegression(), samples, labels, cv=4)
         return [search.best_params_, search.best_score_, forest.score(samples, labels), scores.tolist()]
@@ -66,25 +66,35 @@ def test_large_arrays_arrive_whole() -> None:
     assert joblib.Parallel()(joblib.delayed(np.sum)(array) for _ in range(3)) == [array.sum()] * 3
 
 
-def test_calls_that_use_the_same_array_share_one_copy(monkeypatch: pytest.MonkeyPatch) -> None:
+LAYOUTS = {
+    "contiguous": lambda array: array,
+    "by columns": np.asfortranarray,
+    "some columns": lambda array: array[:, :-1],
+    "reversed": lambda array: array[::-2],
+    "time spans": lambda array: array.view("m8[s]"),
+}
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_calls_that_use_the_same_array_share_one_copy(layout: str, monkeypatch: pytest.MonkeyPatch) -> None:
     copied, place = [], SharedCopies._place
 
     def count(copies: SharedCopies, view: memoryview) -> memoryview | None:
         copied.append(view.nbytes)
         return place(copies, view)
 
-    def sum_and_spoil(array: Any) -> float:
-        total = float(array.sum())
-        array[:] = -1
+    def sum_and_spoil(array: Any) -> Any:
+        total = array.sum(axis=1)[1]
+        array[:] = array[0]
         return total
 
     monkeypatch.setattr(SharedCopies, "_place", count)
-    array = np.ones(1 << 20)
+    array = LAYOUTS[layout](np.arange(1 << 20).reshape(1024, 1024))
     for _ in range(2):
         # Tasks that joblib sends together share the array, as in a chunk of a pool's map.
         parallel = joblib.Parallel(batch_size=1)
-        assert parallel(joblib.delayed(sum_and_spoil)(array) for _ in range(20)) == [array.sum()] * 20
-        array += 1
+        assert parallel(joblib.delayed(sum_and_spoil)(array) for _ in range(20)) == [array[1].sum()] * 20
+        array += array[1, 1]
     assert copied == [array.nbytes] * 2
 
 

@@ -95,13 +95,19 @@ class SharedCopies:
         An array that is sent for the first time is shared only if `at_once`: most are sent once, and a worker may then
         have the memory for itself.
         """
-        if array.nbytes < _LARGE or array.dtype.hasobject or not array.flags.forc:
+        if array.nbytes < _LARGE or array.dtype.hasobject:
             return None
-        rebuild, (buffer, *shape) = array.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
-        if not isinstance(buffer, pickle.PickleBuffer):
+        order = "F" if array.flags.fnc else "C"
+        in_order = array.T if order == "F" else array
+        sample = in_order.flat[:: max(1, array.nbytes // _SAMPLE)].tobytes()
+        if not array.flags.forc:  # other views of the same memory have other elements
+            sample += repr((array.shape, array.strides)).encode()
+        # `ravel` copies an array that is not contiguous.
+        key = (_address(array), array.nbytes, sample)
+        copy = self._copy(key, lambda: in_order.ravel().view("u1").data, at_once=at_once)
+        if copy is None:
             return None
-        copy = self._copy(buffer.raw(), _address(array), at_once=at_once)
-        return None if copy is None else (rebuild, (_Rebuilt(map_privately, [copy]), *shape))
+        return type(array), (array.shape, array.dtype, _Rebuilt(map_privately, [copy]), 0, None, order)
 
     def share_view(self, view: memoryview, *, at_once: bool = False) -> memoryview:
         """Return the shared copy of a large buffer that nobody writes to, like one of Arrow; or else the buffer."""
@@ -110,10 +116,11 @@ class SharedCopies:
         core = self._core()
         if core is None or core.is_placed(view):
             return view
-        return self._copy(view, _address(_bytes(view)), at_once=at_once) or view
+        key = (_address(_bytes(view)), view.nbytes, bytes(view[:: view.nbytes // _SAMPLE]))
+        return self._copy(key, lambda: view, at_once=at_once) or view
 
-    def _copy(self, view: memoryview, address: int, *, at_once: bool) -> memoryview | None:
-        key = (address, view.nbytes, bytes(view[:: view.nbytes // _SAMPLE]))
+    def _copy(self, key: Key, read: Callable[[], memoryview], *, at_once: bool) -> memoryview | None:
+        """Return the shared copy of the bytes that `read` returns; None if they are not shared."""
         # The first time, the buffer is only remembered.
         if key not in self._arrays and not at_once:
             self._arrays[key] = None
@@ -121,8 +128,10 @@ class SharedCopies:
         copy, scope = self._arrays.get(key), self._scopes.get(threading.get_ident())
         is_known = scope is not None and (key in scope[0] or key in scope[1])
         # The key has only a sample, so a copy is used again only after all bytes were compared.
-        if copy is None or not (is_known or _is_same(key, copy)):
-            copy = self._place(view)
+        if copy is None or not is_known:
+            view = read()
+            if copy is None or not _is_same(view, copy):
+                copy = self._place(view)
             if copy is None:
                 return None
             self._arrays[key] = copy
@@ -152,13 +161,13 @@ class SharedCopies:
         return None if core is None else core.place(view)
 
 
-def _is_same(key: Key, copy: memoryview) -> bool:
+def _is_same(view: memoryview, copy: memoryview) -> bool:
     """Return whether a copy has the same bytes as the buffer."""
     import ctypes  # noqa: PLC0415 - who has loaded NumPy has loaded this
 
     compare = ctypes.CDLL(None).memcmp  # unlike a comparison by Python, it lets other threads run
     compare.argtypes = [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t]
-    return bool(compare(key[0], _address(_bytes(copy)), key[1]) == 0)
+    return bool(compare(_address(_bytes(view)), _address(_bytes(copy)), view.nbytes) == 0)
 
 
 def _bytes(view: memoryview) -> Any:
