@@ -484,11 +484,11 @@ class _Initializer:
     """The user's initializer. Logs the exceptions that it raises, as `concurrent.futures` does."""
 
     def __init__(self, initializer: Callable[..., object]) -> None:
-        self._initializer = initializer
+        self.__wrapped__ = initializer  # the pool looks there for the globals that it sets
 
     def __call__(self, *arguments: Any) -> None:
         try:
-            self._initializer(*arguments)
+            self.__wrapped__(*arguments)
         except BaseException:
             _base.LOGGER.critical("Exception in initializer:", exc_info=True)
             raise

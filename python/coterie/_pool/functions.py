@@ -22,6 +22,7 @@ from typing import Any, cast
 
 from coterie._coterie import PoolCore
 from coterie._pool.copies import SharedCopies
+from coterie._pool.initialized import with_initialized_globals
 
 loads = pickle.loads
 # Bytes from which a buffer is placed in shared memory; smaller buffers are copied faster than that.
@@ -189,7 +190,7 @@ def _pickler() -> Any:
                 return _cache, (obj.__wrapped__, obj.cache_parameters())
             elif id(obj) in self._main.inherited:
                 return _inherited, (self._main.inherited[id(obj)][0],)
-            return super().reducer_override(obj)
+            return with_initialized_globals(obj, super().reducer_override(obj))
 
     return Pickler
 

@@ -26,6 +26,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 from coterie._coterie import PoolListener
+from coterie._pool import initialized
 
 if TYPE_CHECKING:
     # Imported only when something is logged: the import takes longer than starting a worker.
@@ -204,8 +205,7 @@ class Begin:
             with contextlib.suppress(OSError):  # another worker was first, and nobody reads any more
                 os.write(self.report, READY)
             os.close(self.report)
-        if self._initializer is not None:
-            self._initializer(*arguments)
+        initialized.initialize(self._initializer, arguments)
 
     def _forward(self, out_socket: socket.socket) -> None:
         # If the pool's process reads nothing, records are lost rather than tasks blocked.

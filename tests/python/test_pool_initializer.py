@@ -1,0 +1,96 @@
+"""Tasks see what the initializer has set, however they are sent to the workers."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+PROGRAM = """
+import functools, multiprocessing, random, sys, threading
+import coterie
+
+factor, offset, calls = 1, 0, None
+models, settings, generator = {}, {"unit": "m"}, random.Random(1)
+
+class Holder:
+    model = None
+
+def load():
+    global factor, calls
+    factor, calls = 10, 0
+    globals()["fresh"] = settings["unit"]
+
+def set_up(name):
+    load()
+    models[name] = 2
+    generator.seed(5)
+    Holder.model = "loaded"
+
+def scaled(number):
+    return number * factor + offset
+
+def count():
+    global calls
+    calls += 1
+    return calls
+
+def look():
+    return models, fresh, Holder.model, generator.getstate() == random.Random(5).getstate()
+
+if __name__ == "__main__":
+    how = sys.argv[1]
+    if how == "notebook":  # a prompt, and a second thread
+        sys.ps1 = ">>> "
+        threading.Thread(target=threading.Event().wait, daemon=True).start()
+    if how == "new interpreter":
+        from coterie._pool import forks
+        forks.obstacle = lambda: "a planted obstacle"
+    context = multiprocessing.get_context(how) if how in ("spawn", "forkserver") else None
+    with coterie.Pool(1, functools.partial(set_up, "a"), context=context) as pool:
+        print(pool.map(scaled, range(3)), pool.map(lambda number: number * factor, range(3)))
+        print(pool.apply(look), pool.apply(lambda: (models, fresh, Holder.model)))
+        print([pool.apply(count) for _ in range(3)], pool.apply(lambda: calls))
+        # What the initializer has not changed still comes from the caller.
+        offset, settings["unit"] = 5, "km"
+        print(pool.apply(lambda: (factor + offset, settings)))
+    with coterie.Executor(1, context, lambda: set_up("b")) as executor:
+        print(executor.submit(lambda: (factor, models)).result())
+"""
+
+
+@pytest.mark.parametrize("how", ["script", "notebook", "new interpreter", "spawn", "forkserver"])
+def test_tasks_see_the_globals_that_the_initializer_has_set(how: str, tmp_path: Path) -> None:
+    script = tmp_path / "program.py"
+    script.write_text(PROGRAM)
+    done = subprocess.run(
+        [sys.executable, script, how], capture_output=True, text=True, timeout=100, check=False
+    )
+    assert done.stdout.splitlines() == [
+        "[0, 10, 20] [0, 10, 20]",
+        "({'a': 2}, 'm', 'loaded', True) ({'a': 2}, 'm', 'loaded')",
+        "[1, 2, 3] 3",
+        "(15, {'unit': 'km'})",
+        "(10, {'b': 2})",
+    ], done.stderr
+
+
+def test_a_lazy_object_is_not_loaded_before_the_initializer_runs() -> None:
+    program = """
+import coterie
+class Lazy:
+    def __getattribute__(self, name):
+        print("loaded", name)
+        return object.__getattribute__(self, name)
+settings = Lazy()
+def set_up():
+    print("set up")
+    return settings
+with coterie.Pool(1, set_up) as pool:
+    pool.apply(abs, [1])
+"""
+    output = subprocess.check_output([sys.executable, "-c", program], text=True, timeout=100)
+    assert output.splitlines()[-1] == "set up"
+    assert "__reduce_ex__" not in output
