@@ -389,6 +389,12 @@ def test_times_may_be_whatever_can_be_compared() -> None:
     assert linearizable(at(STALE, lambda time: (time + 1) // 2)).is_linearizable
 
 
+@pytest.mark.parametrize("history", [[], [check.Operation("c", "write", 1, start=0, end=1, outcome="fail")]])
+def test_a_history_that_proves_nothing_passes_with_a_warning(history: list[check.Operation]) -> None:
+    with pytest.warns(RuntimeWarning, match="proves nothing"):
+        assert linearizable(history).is_linearizable
+
+
 def test_an_empty_cell_of_a_table_of_texts_is_no_value() -> None:
     table = "process,operation,value,result,start,end\nc1,read,,,0.0,0.1\nc1,write,1,,0.2,0.3\nc2,read,,1,0.4,0.5\n"
     rows = list(csv.DictReader(table.splitlines()))

@@ -110,6 +110,11 @@ def to_zarr(
     elif mode not in ("a", "w", "w-"):
         raise ValueError(f"mode must be 'a', 'w' or 'w-' to create an array, not {mode!r}")
     else:
+        if not hasattr(zarr, "create_array"):
+            raise ImportError(
+                f"to_zarr needs zarr 3 to create an array, and this is zarr {zarr.__version__}. "
+                "Upgrade it (pip install 'zarr>=3'), or create the array with zarr.open_array and pass that"
+            )
         # An empty axis has a chunk of length 0, but Zarr's chunks need at least one element.
         given = {"chunks": tuple(max(length, 1) for length in arr.chunksize), "overwrite": mode == "w"}
         url = zarr.create_array(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from html import escape
 from pathlib import Path
@@ -307,6 +308,11 @@ def linearizable(
     ConfigError
         A record is malformed, or the model does not have an operation; nothing was checked.
 
+    Warns
+    -----
+    RuntimeWarning
+        The history is empty, or all of its operations have failed.
+
     Notes
     -----
     The problem is NP-complete. If every value is written only once, the check takes ``n log n`` time for
@@ -345,6 +351,13 @@ def linearizable(
         raise ConfigError(f"timeout: seconds must be more than 0, not {timeout!r}")
     if not 0 < memory_limit < 1 << 63:
         raise ConfigError(f"memory_limit: bytes must be more than 0 and below 2**63, not {memory_limit!r}")
+    if all(operation.outcome == "fail" for operation in history):
+        warnings.warn(
+            "the history has no operations, or only failed ones, so the check proves nothing; "
+            "make sure that it was recorded and exported",
+            RuntimeWarning,
+            stacklevel=2,
+        )
     keys = None
     if chosen.kind == "python" and (partition := getattr(chosen.settings[0], "partition", None)) is not None:
         keys = [partition(operation) for operation in history]

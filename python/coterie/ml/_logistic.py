@@ -24,8 +24,11 @@ _PARAMETERS = inspect.signature(linear_model.LogisticRegression).parameters
 
 
 def _without_penalty(
-    penalty: str | None = "deprecated", *, n_jobs: int | None = None, **settings: Any
-) -> dict[str, Any]:  # noqa: ARG001 - it had no effect on a fit
+    penalty: str | None = "deprecated",
+    *,
+    n_jobs: int | None = None,  # noqa: ARG001 - it had no effect on a fit
+    **settings: Any,
+) -> dict[str, Any]:
     """Translate the arguments that scikit-learn 1.10 has removed, so that programs which pass them keep working."""
     if penalty is None:
         settings.pop("C", None)
