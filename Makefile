@@ -8,6 +8,10 @@ DIST := dist
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 # The caller's Python environment must not affect our tools, nor let them import the source tree.
 unexport PYTHONPATH PYTHONHOME VIRTUAL_ENV
+# Most installed modules are never imported. The others are compiled at their first import, and then cached.
+unexport PYTHONDONTWRITEBYTECODE
+INSTALL := $(BIN)/python -m pip install --quiet --no-compile
+COVERAGE := COVERAGE_FILE=$(CURDIR)/target/coverage/lines $(BIN)/python -m coverage
 # One name for the build's interpreter in every step, so that cargo never builds PyO3 twice.
 export PYO3_PYTHON := $(CURDIR)/$(BIN)/python
 
@@ -17,10 +21,9 @@ CARGO_DENY ?= $(BIN)/cargo-deny
 RUST_SOURCES := $(shell find src macros -type d -o -name '*.rs') Cargo.toml Cargo.lock
 PYTHON_SOURCES := $(shell find python -type d -o -name '*.py' -o -name '*.pyi' -o -name py.typed) pyproject.toml README.md
 
-# Builds, lints and docs run beside each other, because each of them uses one processor for much of its time. No test
-# runs beside anything else: members and pools live by real time.
-TESTS := build-tests& set-up lint& wheel docs& check-stubs typing build-tests lint notebooks docs \
-	test-rust test-python test-chaos test-power
+# Builds, lints and docs run beside each other, because each of them uses one CPU for much of its time.
+TESTS := build-tests& set-up-tests wheel build-tests test-rust test-python test-chaos test-power
+CHECKS := set-up lint& wheel docs& check-stubs typing lint notebooks docs
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
@@ -37,15 +40,19 @@ demo: $(VENV)/.installed ## build the wheel, install it into .venv, take the tou
 	$(BIN)/python -m coterie demo
 
 .PHONY: test
-test: ## run all checks: lints, types, Rust, Python, docs, notebooks
+test: ## build, and run the tests: Rust, Python, injected faults
 	@MAKE="$(MAKE)" scripts/timed.sh "make test" $(foreach target,$(TESTS),"$(target)")
+
+.PHONY: check
+check: ## linters, types, docs and notebooks
+	@MAKE="$(MAKE)" scripts/timed.sh "make check" $(foreach target,$(CHECKS),"$(target)")
 
 .PHONY: quick
 quick: set-up ## after a change: lints, unit tests, every example of the docs
 	@MAKE="$(MAKE)" scripts/timed.sh "make quick" "quick-wheel&" quick-lint quick-units quick-wheel quick-examples
 
 .PHONY: verify
-verify: test ## the same as `make test`; changes no file that git tracks
+verify: test check ## both of them; changes no file that git tracks
 
 .PHONY: fix
 fix: set-up ## make automatic changes: formatting, safe fixes of lints, the client for threads, stubs
@@ -60,6 +67,9 @@ fix: set-up ## make automatic changes: formatting, safe fixes of lints, the clie
 .PHONY: set-up
 set-up: $(VENV)/.tools ## the virtual environment with all tools, at the versions that pyproject.toml asks for
 
+.PHONY: set-up-tests
+set-up-tests: $(VENV)/.test
+
 $(VENV)/.made:
 	@scripts/requirements.sh $(PYTHON) $(CARGO)
 	$(PYTHON) -m venv --clear $(VENV)
@@ -70,16 +80,20 @@ $(VENV)/.builder: $(VENV)/.made pyproject.toml
 	$(BIN)/python -m pip install --quiet --group build
 	@touch $@
 
-$(VENV)/.tools: $(VENV)/.builder pyproject.toml
-	$(BIN)/python -m pip install --quiet --group dev
+$(VENV)/.test: $(VENV)/.builder
+	$(INSTALL) --group test
 	@touch $@
 
-$(VENV)/.engines: $(VENV)/.tools
-	$(BIN)/python -m pip install --quiet --group engines
+$(VENV)/.tools: $(VENV)/.test
+	$(INSTALL) --group check
+	@touch $@
+
+$(VENV)/.engines $(VENV)/.scientific $(VENV)/.coverage: $(VENV)/.%: $(VENV)/.test
+	$(INSTALL) --group $*
 	@touch $@
 
 $(VENV)/.bench: $(VENV)/.engines
-	$(BIN)/python -m pip install --quiet --group bench
+	$(INSTALL) --group bench
 	@touch $@
 
 .PHONY: wheel
@@ -93,12 +107,12 @@ $(DIST)/.built: $(RUST_SOURCES) $(PYTHON_SOURCES) | $(VENV)/.builder
 	$(BIN)/maturin build --quiet --release --locked --interpreter $(BIN)/python --out $(DIST)
 	@touch $@
 
-$(VENV)/.installed: $(DIST)/.built
+$(VENV)/.installed: $(DIST)/.built | $(VENV)/.made
 	$(BIN)/python -m pip install --quiet --force-reinstall --no-deps $(DIST)/*.whl
 	$(BIN)/python -m pip install --quiet "$$(ls $(DIST)/*.whl)[array]"
 	@touch $@
 
-## Parts of `make test`
+## Parts of `make test` and `make check`
 
 # Each of these crates has a lock file of its own, so that its dependencies do not affect the others.
 LONE_CRATES := benches/raftcore benches/etcdload tests/preload
@@ -119,10 +133,7 @@ lint: set-up ## rustfmt, clippy, ruff, licences, and whether the generated clien
 # All tests in Rust share one build. It has the planted bugs, which do nothing unless a test turns one on; the
 # wheel has none.
 FEATURES := array,member,mutants,pool
-# `make RETRY=true` repeats tests that have failed, once. CI does so, because it shares its processors with other
-# work, and members and pools live by real time. Faults of chaos tests and of worlds are never repeated away.
 # `--tests` leaves out the examples, which have no tests; `lint` checks them.
-RETRY ?= false
 RUST_TESTS := $(CARGO) test --quiet --locked --features $(FEATURES) --tests
 PRELOAD := --quiet --locked --manifest-path tests/preload/Cargo.toml --target-dir target/preload
 
@@ -134,19 +145,19 @@ build-tests:
 
 .PHONY: test-rust
 test-rust: ## all tests in Rust, without Python: pure cores, planted bugs, members on real sockets and disks
-	$(RUST_TESTS) || { $(RETRY) && $(RUST_TESTS); }
+	$(RUST_TESTS)
 
 # Three processes for two processors, because many tests wait for time to pass. `worksteal` spreads the last tests.
 .PHONY: test-python
-test-python: set-up wheel ## the installed wheel: tests, doctests, the README's code
-	$(BIN)/python -m pytest -n 3 --dist worksteal --durations 10 tests/python || { $(RETRY) && $(BIN)/python -m pytest --last-failed tests/python; }
+test-python: set-up-tests wheel ## the installed wheel: tests, doctests, the README's code
+	$(BIN)/python -m pytest -n 3 --dist worksteal --durations 10 tests/python
 
 .PHONY: test-chaos
-test-chaos: set-up wheel ## faults of real processes, networks and disks: nothing is lost, stale or locked twice
+test-chaos: set-up-tests wheel ## faults of real processes, networks and disks: nothing is lost, stale or locked twice
 	$(BIN)/python -m pytest -s tests/chaos/test_chaos.py
 
 .PHONY: test-power
-test-power: set-up wheel ## the power of all members fails again and again: acknowledged writes survive
+test-power: set-up-tests wheel ## the power of all members fails again and again: acknowledged writes survive
 	$(CARGO) test $(PRELOAD)
 	$(CARGO) build $(PRELOAD) --release
 	$(BIN)/python -m pytest -s tests/chaos/test_power.py
@@ -242,7 +253,8 @@ fuzz: ## fuzz targets, guided by coverage (FUZZ_SECONDS=600 each, FUZZ="frames::
 	CARGO="$(CARGO)" scripts/fuzz.sh $(FUZZ_SECONDS) $(FUZZ)
 
 .PHONY: test-upgrade
-test-upgrade: ## replace members of each release by those of this build, which take over their data
+test-upgrade: set-up-tests wheel ## open what each release has stored, and replace its members by those of this build
+	$(BIN)/python -m pytest -q tests/python/test_release.py tests/python/test_stored_releases.py
 	CARGO="$(CARGO)" scripts/test-upgrade.sh $(FEATURES)
 
 ARRAY_EXAMPLES ?= 100000
@@ -261,11 +273,24 @@ engines: $(VENV)/.engines wheel ## tests with real servers on this machine: Redi
 	scripts/engines.sh
 	$(BIN)/python -m pytest $(ENGINE_TESTS)
 
-.PHONY: engines-lowest
-engines-lowest: $(VENV)/.engines wheel ## the same with the lowest allowed versions of the client libraries
+.PHONY: test-lowest
+test-lowest: $(DIST)/.built ## the main job of each extra, with the lowest Python and packages that pyproject.toml allows
 	scripts/engines.sh
-	$(BIN)/python -m pip install --quiet --upgrade --no-deps --target $(VENV)/lowest $$($(BIN)/python scripts/lowest.py redis kazoo urllib3 joblib)
-	PYTHONPATH=$(VENV)/lowest $(BIN)/python -m pytest $(ENGINE_TESTS) --ignore tests/engines/test_clusters.py
+	scripts/test-lowest.sh $(DIST)/*.whl
+
+.PHONY: engines-lowest
+engines-lowest: test-lowest
+
+.PHONY: test-scientific
+test-scientific: $(VENV)/.scientific wheel ## pools beside 25 scientific packages; installs several gigabytes
+	$(BIN)/python -m pytest tests/python/test_pool_libraries.py
+
+COVERED ?= tests/python
+.PHONY: coverage
+coverage: $(VENV)/.coverage wheel ## the lines of the Python package that no test reaches (COVERED="tests/python tests/engines")
+	mkdir -p target/coverage && $(COVERAGE) erase
+	-$(COVERAGE) run -m pytest -q -n 3 --dist worksteal $(COVERED)
+	$(COVERAGE) combine --quiet && $(COVERAGE) report
 
 .PHONY: chaos-engines
 chaos-engines: $(VENV)/.engines wheel ## Redis, etcd and ZooKeeper fail for SECONDS seconds each: no lock is held twice (COTERIE_CHAOS_SEED=N)
@@ -290,7 +315,7 @@ test-wheel: wheel ## test the wheel in an empty environment, with no Rust on the
 	scripts/test-wheel.sh $(PYTHON) $(DIST)/*.whl
 
 .PHONY: test-source
-test-source: $(VENV)/.made ## test `pip install .`
+test-source: $(VENV)/.made ## test `pip install` of the last commit, from a git URL
 	scripts/test-source.sh $(PYTHON)
 
 .PHONY: test-free-threaded

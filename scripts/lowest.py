@@ -1,11 +1,10 @@
 #!/usr/bin/env python3
-"""Print the lowest allowed versions of optional dependencies, for pip: scripts/lowest.py redis kazoo."""
+"""Print the lowest versions that the package and some extras allow, for pip: scripts/lowest.py ml redis."""
 
-import re
 import sys
 import tomllib
 from pathlib import Path
 
-extras = tomllib.loads(Path("pyproject.toml").read_text(encoding="utf-8"))["project"]["optional-dependencies"]
-lowest = dict(re.split(r">=", re.sub(r"\[.*?\]", "", need)) for needs in extras.values() for need in needs)
-print(*(f"{name}=={lowest[name]}" for name in sys.argv[1:]))
+project = tomllib.loads(Path("pyproject.toml").read_text(encoding="utf-8"))["project"]
+extras = (need for extra in sys.argv[1:] for need in project["optional-dependencies"][extra])
+print(*sorted({need.replace(">=", "==") for need in (*project["dependencies"], *extras)}))

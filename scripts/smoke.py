@@ -1,4 +1,4 @@
-"""A short test of an installed Coterie, which needs nothing but the wheel."""
+"""A short test of an installed Coterie, and of the README's examples, which needs nothing but the wheel."""
 
 import importlib
 import pathlib
@@ -38,6 +38,11 @@ def main() -> None:
     options = subprocess.check_output([sys.executable, "-m", "coterie", "member", "--help"], text=True)
     assert re.search(r"--quota \S+\s+\w+ \w+ \w+", options), options
     assert pathlib.Path(coterie.__file__).with_name("py.typed").exists()
+    readme = (pathlib.Path(__file__).parents[1] / "README.md").read_text(encoding="utf-8")
+    examples = re.findall(r"^```python\n(.*?)^```$", readme, flags=re.MULTILINE | re.DOTALL)
+    assert examples
+    for example in examples:
+        subprocess.run([sys.executable, "-c", example], check=True, timeout=100)
     print(f"smoke: coterie {coterie.__version__}, {len(modules)} modules, {len(coterie.__all__)} names")
 
 

@@ -25,10 +25,11 @@ jobs:
         with:
           components: clippy, rustfmt
       - uses: Swatinem/rust-cache@v2
+      - uses: mamba-org/setup-micromamba@v2 # for the other versions of Python, and for servers
       - run: .ci/run
         if: runner.os == 'Linux'
       # The proof of the wheel wants a path without Rust, as Debian lays it out.
-      - run: make test
+      - run: make test check
         if: runner.os == 'macOS'
 
   minimum-rust:
@@ -43,7 +44,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.12", "3.13", "3.14"]
+        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5

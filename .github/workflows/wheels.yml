@@ -48,7 +48,7 @@ jobs:
         with:
           target: ${{ matrix.target }}
           args: --release --locked --out dist --interpreter ${{ steps.python.outputs.python-path }}
-      - run: python -m pip install --no-index dist/*.whl && cd / && python "$GITHUB_WORKSPACE/scripts/smoke.py"
+      - run: python -m pip install dist/*.whl && cd / && python "$GITHUB_WORKSPACE/scripts/smoke.py"
       - uses: actions/upload-artifact@v4
         with:
           name: macos-${{ matrix.target }}-${{ matrix.python }}

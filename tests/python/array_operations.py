@@ -321,7 +321,6 @@ WORDS = {
 }
 
 
-# ruff: noqa: ANN001, ANN204 - helpers are printed as users write: without types
 # ── Helpers of the programs, printed with those that use them ────────────────────────────────────────────────────────
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import importlib.util
 import pkgutil
 import signal
 import sys
@@ -30,6 +31,13 @@ def pytest_configure() -> None:
     """Make Ctrl-C work even if a shell has started pytest in the background, where SIGINT is ignored."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Skip the tests of packages that have no wheel for this Python, or that only some targets install."""
+    for marker in item.iter_markers("requires"):
+        if importlib.util.find_spec(marker.kwargs["package"]) is None:
+            pytest.skip(f"{marker.kwargs['package']} is not installed")
 
 
 def pytest_report_header() -> list[str]:

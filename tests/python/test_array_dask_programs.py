@@ -175,6 +175,7 @@ def test_the_mean_of_windows_is_that_of_numpy(dtype: str) -> None:
     da.assert_eq(found.mean(axis=(-2, -1)), wanted.mean(axis=(-2, -1)), atol=1e-2 if dtype == "f2" else 1e-5)
 
 
+@pytest.mark.requires(package="h5py")
 def test_an_array_without_elements_is_written_to_hdf5(tmp_path: Path) -> None:
     da.ones((0, 3)).to_hdf5(tmp_path / "empty.h5", "x")
     with pytest.importorskip("h5py").File(tmp_path / "empty.h5") as file:

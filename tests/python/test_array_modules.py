@@ -7,7 +7,6 @@ from typing import Any
 
 import dask
 import dask.array
-import h5py
 import numpy as np
 import pytest
 import scipy.fft
@@ -173,6 +172,13 @@ def test_arrays_are_written_to_files_and_read_by_name(tmp_path: Path) -> None:
     assert da.from_zarr(tmp_path / "a.zarr").shape == (2, 9)
     with pytest.raises(ValueError, match="existing"):
         x.to_zarr(tmp_path / "b.zarr", region=(slice(2),))
+
+
+@pytest.mark.requires(package="h5py")
+def test_arrays_are_written_to_hdf5_files(tmp_path: Path) -> None:
+    import h5py  # noqa: PLC0415 - it may be missing
+
+    x = da.from_array(A, chunks=5)
     da.to_hdf5(tmp_path / "a.h5", {"/x": x, "/y": x.sum(axis=0)}, compression="gzip")
     x.to_hdf5(tmp_path / "a.h5", "/z", chunks=(2, 2))
     with h5py.File(tmp_path / "a.h5") as file:

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import dask.array as dask
-import h5py
 import netCDF4
 import numpy as np
 import pandas as pd
@@ -134,6 +133,7 @@ with netCDF4.Dataset(folder / "a") as a, netCDF4.Dataset(folder / "b") as b, h5p
 
 
 @pytest.mark.parametrize("how", ["default", "True", "own"])
+@pytest.mark.requires(package="h5py")
 def test_threads_read_files_whose_libraries_are_not_thread_safe(how: str, tmp_path: Path) -> None:
     ended = subprocess.run(
         [sys.executable, "-c", THREADS, how, tmp_path], capture_output=True, text=True, check=False
@@ -144,7 +144,10 @@ def test_threads_read_files_whose_libraries_are_not_thread_safe(how: str, tmp_pa
 # ── Other objects ────────────────────────────────────────────────────────────────────────────────────────────────────
 
 
+@pytest.mark.requires(package="h5py")
 def test_data_sets_of_h5py_are_read_whatever_they_hold(tmp_path: Path) -> None:
+    import h5py  # noqa: PLC0415 - it may be missing
+
     with h5py.File(tmp_path / "a.h5", "w") as file:
         records = np.array([(1, 2.5), (3, 4.5)], [("a", "i4"), ("b", "f8")])
         values = {
@@ -602,9 +605,12 @@ def test_a_panic_on_a_thread_of_the_engine_reaches_the_caller() -> None:
 @pytest.mark.parametrize(
     "program", ["x[::-1]", "x.T + x", "np.roll(x, 7, 0)", "x * 2", "x - x.mean(0)", "x[::-1][x[:, 0] > -1]"]
 )
+@pytest.mark.requires(package="h5py")
 def test_an_array_is_stored_into_its_own_source(
     program: str, kind: str, at_once: bool, tmp_path: Path
 ) -> None:
+    import h5py  # noqa: PLC0415 - it may be missing
+
     a = np.arange(1600.0).reshape(40, 40)
     wanted = eval(program, {"x": a.copy(), "np": np})
     with h5py.File(tmp_path / "a.h5", "w") as file:

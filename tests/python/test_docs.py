@@ -48,8 +48,13 @@ def blocks() -> list[tuple[str, CodeType]]:
     return found
 
 
+def with_requirements(test: doctest.DocTest) -> object:
+    marks = [pytest.mark.requires(package="h5py")] if "import h5py" in (test.docstring or "") else []
+    return pytest.param(test, id=test.name, marks=marks)
+
+
 @pytest.mark.usefixtures("nothing_is_saved")
-@pytest.mark.parametrize("example", doctests(), ids=lambda example: example.name)
+@pytest.mark.parametrize("example", [with_requirements(test) for test in doctests()])
 def test_docstring(example: doctest.DocTest) -> None:
     said: list[str] = []
     results = doctest.DocTestRunner(optionflags=OPTIONS).run(example, out=said.append)

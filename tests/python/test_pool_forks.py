@@ -114,7 +114,7 @@ import numpy as np
 from coterie import Pool
 held = threading.Event()
 def draw():
-    with np.random.mtrand._rand._bit_generator.lock:
+    with np.random.get_bit_generator().lock:
         held.set()
         threading.Event().wait()
 threading.Thread(target=draw, daemon=True).start()

@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 import os
 import subprocess
 import sys
@@ -76,10 +75,14 @@ def run(program: str, directory: Path) -> subprocess.CompletedProcess[str]:
     )
 
 
-@pytest.mark.parametrize("package", [*FORKED, *NOT_FORKED_AFTER_USE])
+@pytest.mark.parametrize(
+    "package",
+    [
+        pytest.param(name, marks=pytest.mark.requires(package=name))
+        for name in (*FORKED, *NOT_FORKED_AFTER_USE)
+    ],
+)
 def test_workers_use_a_package_that_the_program_has_imported_and_used(package: str, tmp_path: Path) -> None:
-    if importlib.util.find_spec(package) is None:
-        pytest.skip(f"{package} is not installed: make test-scientific")
     done = run(PROGRAM.format(package=package, work={**FORKED, **NOT_FORKED_AFTER_USE}[package]), tmp_path)
     assert done.returncode == 0, done.stderr
     after_import, after_use = done.stdout.split()

@@ -1,0 +1,27 @@
+#!/usr/bin/env bash
+# Runs the main job of each extra with the lowest versions that pyproject.toml allows, on the lowest Python.
+#
+#     scripts/test-lowest.sh WHEEL
+set -euo pipefail
+set -f # the brackets of extras are no patterns
+
+cd "$(dirname "$0")/.."
+wheel=$1 python=.venv-lowest/bin/python
+"$(scripts/python.sh "$(sed -n 's/^requires-python = ">=\(.*\)"/\1/p' pyproject.toml)")" -m venv --clear .venv-lowest
+$python -m pip install --quiet --no-compile --upgrade "pip>=25.1"
+install() { $python -m pip install --quiet --no-compile "$@"; }
+
+# Together, so that a bound which excludes another one fails here.
+pins=$($python scripts/lowest.py array dask etcd metrics ml ray redis zookeeper)
+echo "Python $($python -c 'import platform; print(platform.python_version())'):" $pins
+install "$wheel" $pins --group test
+$python -m pytest -q -n 2 tests/python/test_array_names.py tests/python/test_ml.py tests/python/test_metrics.py \
+    tests/python/test_pool_initializer.py tests/python/test_stored_releases.py -k 'not accepts_the_class'
+$python -m pytest -q tests/engines/test_locks.py tests/engines/test_clusters.py tests/engines/test_local_ray.py \
+    -k 'greater_token or give_what_they_give_here or test_local_ray'
+
+# This extra allows an earlier scikit-learn than `ml` does. zarr is no extra, but its version 2 is still common.
+pins="$($python scripts/lowest.py array sklearn) zarr<3"
+echo "$pins"
+install $pins
+$python -m pytest -q tests/python/test_joblib.py tests/python/test_zarr_versions.py
