@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import functools
+import json
 import multiprocessing
 import os
+import subprocess
 import sys
 from collections.abc import Callable
 from types import SimpleNamespace
@@ -75,12 +77,35 @@ def calls(count: int, size: int | None) -> dict[str, Callable[[Any], Any]]:
     }
 
 
-@pytest.mark.parametrize("size", [None, 1, 7])
-def test_results_are_those_of_multiprocessing(size: int | None) -> None:
-    with multiprocessing.get_context("fork").Pool(2) as theirs, Pool(2) as ours:
-        for count in 3, 40:
-            for name, call in calls(count, size).items():
-                assert call(ours) == call(theirs), (name, count)
+SIZES = [None, 1, 7]
+
+
+def results_of(pool: Any, size: int | None) -> dict[str, Any]:
+    return {f"{name}, {count}": call(pool) for count in (3, 40) for name, call in calls(count, size).items()}
+
+
+def print_results_of_multiprocessing() -> None:
+    pool = multiprocessing.get_context("fork").Pool(2)
+    results = [results_of(pool, size) for size in SIZES]
+    # Not `terminate`, which waits for ever for a worker that handles, blocks or ignores SIGTERM.
+    pool.close()
+    pool.join()
+    json.dump(results, sys.stdout)
+
+
+@pytest.fixture(scope="module")
+def expected() -> dict[int | None, dict[str, Any]]:
+    """Results of multiprocessing in a new interpreter: its workers would inherit pytest's locks and handlers."""
+    printed = subprocess.check_output([sys.executable, __file__], timeout=90)
+    return dict(zip(SIZES, json.loads(printed), strict=True))
+
+
+@pytest.mark.parametrize("size", SIZES)
+def test_results_are_those_of_multiprocessing(
+    size: int | None, expected: dict[int | None, dict[str, Any]]
+) -> None:
+    with Pool(2) as pool:
+        assert results_of(pool, size) == expected[size]
 
 
 def test_a_chunk_may_be_longer_than_a_worker_has_room_for() -> None:
@@ -114,3 +139,7 @@ def test_an_item_that_cannot_be_pickled_has_this_error(tmp_path: Any) -> None:
         outcomes = list(pool.imap(len, [seen, [seen, file], seen, [seen]], 4, outcomes=True))
     assert [outcome.value for outcome in outcomes] == [0, None, 0, 1]
     assert isinstance(outcomes[1].error, TypeError)
+
+
+if __name__ == "__main__":
+    print_results_of_multiprocessing()
