@@ -28,9 +28,11 @@ import coterie
 from coterie import Executor, StoppedError, TaskTimeoutError, WorkerDiedError
 from coterie._pool import cpus
 
+sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
+from waiting import TIMEOUT, eventually, wait_for_file
+
 METHODS = ["fork", "spawn", "forkserver"]
 BACKENDS: list[Any] = ["process", "thread"]
-TIMEOUT = 60
 
 
 @pytest.fixture(scope="module", params=BACKENDS)
@@ -43,13 +45,6 @@ def executor(request: pytest.FixtureRequest) -> Iterator[Executor]:
 def processes() -> Iterator[Executor]:
     with Executor(2) as executor:
         yield executor
-
-
-def until(condition: Any) -> None:
-    deadline = time.monotonic() + TIMEOUT
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
 
 
 def test_it_is_an_executor_of_the_standard_library(executor: Executor) -> None:
@@ -120,12 +115,13 @@ def test_map_ends_with_the_first_exception(executor: Executor) -> None:
         next(results)
 
 
-def test_map_gives_up_when_its_time_is_over(executor: Executor) -> None:
+def test_map_gives_up_when_its_time_is_over(executor: Executor, tmp_path: Path) -> None:
     stop = time.monotonic() + TIMEOUT
-    results = executor.map(lambda _: time.sleep(1), range(4), timeout=0.2)
+    results = executor.map(wait_for_file, [tmp_path / "go"] * 4, timeout=0.2)
     with pytest.raises(TimeoutError):
         list(results)
     assert time.monotonic() < stop
+    (tmp_path / "go").touch()
     assert executor.submit(abs, -1).result(TIMEOUT) == 1
 
 
@@ -154,13 +150,14 @@ def test_a_map_that_nobody_looks_at_is_done_all_the_same(tmp_path: Path) -> None
     assert len(list(tmp_path.iterdir())) == 20
 
 
-def test_what_has_not_begun_can_be_cancelled(executor: Executor) -> None:
-    blockers = [executor.submit(time.sleep, 0.5) for _ in range(2)]
-    until(lambda: all(future.running() for future in blockers))
+def test_what_has_not_begun_can_be_cancelled(executor: Executor, tmp_path: Path) -> None:
+    blockers = [executor.submit(wait_for_file, tmp_path / "go") for _ in range(2)]
+    eventually(lambda: all(future.running() for future in blockers))
     waiting = [executor.submit(abs, x) for x in range(10)]
     assert not any(future.running() for future in waiting)
     assert all(future.cancel() for future in waiting[::2])
     assert not blockers[0].cancel()
+    (tmp_path / "go").touch()
     assert wait(waiting, TIMEOUT).not_done == set()
     assert [future.cancelled() for future in waiting] == [True, False] * 5
     assert [future.result(TIMEOUT) for future in waiting[1::2]] == [1, 3, 5, 7, 9]
@@ -173,14 +170,14 @@ def test_what_has_not_begun_can_be_cancelled(executor: Executor) -> None:
 def test_what_runs_is_cancelled_by_force_and_its_worker_replaced(processes: Executor) -> None:
     workers = set(processes._processes)
     futures = [processes.submit(time.sleep, 600) for _ in range(2)]
-    until(lambda: all(future.running() for future in futures))
+    eventually(lambda: all(future.running() for future in futures))
     assert not futures[0].cancel()
     assert futures[0].cancel(force=True)
     assert futures[0].cancelled()
     assert processes.submit(os.getpid).result(TIMEOUT) not in workers, "the other worker is busy"
     assert futures[1].running()
     assert futures[1].cancel(force=True)
-    until(lambda: not workers & set(processes._processes))
+    eventually(lambda: not workers & set(processes._processes))
     assert processes.submit(abs, -1).result(TIMEOUT) == 1
 
 
@@ -201,11 +198,11 @@ def test_what_runs_is_ended_though_the_pool_does_not_know_its_worker_yet() -> No
             pass
         assert future.cancel(force=True)
         assert executor.submit(abs, -1).result(TIMEOUT) == 1
-    with Executor(1, task_timeout=0.1) as executor:
+    with Executor(1, task_timeout=0.5) as executor:
         future = executor.submit(time.sleep, 600)
         while not future.running():
             pass
-        end = time.monotonic() + 0.3
+        end = time.monotonic() + 0.7
         while time.monotonic() < end:
             pass
         assert isinstance(future.exception(TIMEOUT), TaskTimeoutError)
@@ -215,7 +212,7 @@ def test_a_thread_cannot_be_ended() -> None:
     release = threading.Event()
     with Executor(1, backend="thread") as executor:
         future = executor.submit(release.wait)
-        until(future.running)
+        eventually(future.running)
         assert not future.cancel(force=True)
         release.set()
         assert future.result(TIMEOUT)
@@ -250,7 +247,7 @@ def test_a_call_is_tried_again_when_asked(tmp_path: Path) -> None:
 
 
 def test_a_call_that_runs_too_long_is_ended() -> None:
-    with Executor(1, task_timeout=0.2) as executor:
+    with Executor(1, task_timeout=1) as executor:
         assert isinstance(executor.submit(time.sleep, 60).exception(TIMEOUT), TaskTimeoutError)
         assert executor.submit(abs, -1).result(TIMEOUT) == 1
 
@@ -266,7 +263,7 @@ def test_an_initializer_that_raises_breaks_the_executor(
         with pytest.raises(BrokenExecutor, match="no such place") as caught:
             executor.submit(abs, 1).result(TIMEOUT)
         assert isinstance(caught.value.__cause__, LookupError)
-        until(lambda: executor._broken)
+        eventually(lambda: executor._broken)
         with pytest.raises(BrokenExecutor):
             executor.submit(abs, 1)
         with pytest.raises(BrokenExecutor):
@@ -296,9 +293,15 @@ def test_shutdown_waits_for_what_was_submitted(backend: Any) -> None:
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_shutdown_may_cancel_what_has_not_begun(backend: Any) -> None:
+def test_shutdown_may_cancel_what_has_not_begun(backend: Any, tmp_path: Path) -> None:
+    def release_the_workers(_: object) -> None:
+        if sum(future.cancelled() for future in futures) > 20:
+            (tmp_path / "go").touch()
+
     executor = Executor(2, backend=backend)
-    futures = [executor.submit(time.sleep, 0.1) for _ in range(50)]
+    futures = [executor.submit(wait_for_file, tmp_path / "go") for _ in range(50)]
+    for future in futures:
+        future.add_done_callback(release_the_workers)
     results = executor.map(time.sleep, [0.1] * 50)
     executor.shutdown(cancel_futures=True)
     assert all(future.done() for future in futures)
@@ -493,8 +496,7 @@ def test_a_call_that_runs_can_be_ended_however_young_its_worker_is() -> None:
 def test_workers_can_be_ended_at_once(end: str) -> None:
     executor = Executor(2)
     runs = [executor.submit(time.sleep, 60) for _ in range(2)]
-    while not all(future.running() for future in runs):
-        time.sleep(0.01)
+    eventually(lambda: all(future.running() for future in runs))
     waits = executor.submit(abs, 1)
     getattr(executor, end)()
     for future in runs:

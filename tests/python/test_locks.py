@@ -14,6 +14,7 @@ import warnings
 import weakref
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -22,7 +23,8 @@ import coterie
 import coterie.aio
 from coterie import Cluster, LockLostError, LockTimeoutError, UnavailableError
 
-PATIENCE = 20.0
+sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
+from waiting import TIMEOUT, eventually, refusing_address
 
 
 @pytest.fixture(scope="module")
@@ -31,21 +33,26 @@ def cluster() -> Iterator[Cluster]:
         yield cluster
 
 
+def queue_length(client: coterie.client.Client, name: str) -> int:
+    """How many hold the lock or wait for it."""
+    return client.kv.count(f"\0queue/lock/{name}\0")
+
+
 def test_who_waits_while_all_members_restart_is_the_only_one_who_gets_the_lock() -> None:
     with Cluster(1) as cluster, cluster.connect() as a, cluster.connect() as b, cluster.connect() as c:
         first = a.lock("job", ttl=2)
         first.acquire()
         waiting, got = b.lock("job", ttl=2), threading.Event()
-        thread = threading.Thread(target=lambda: waiting.acquire(timeout=PATIENCE) and got.set())
+        thread = threading.Thread(target=lambda: waiting.acquire(timeout=TIMEOUT) and got.set())
         thread.start()
-        time.sleep(0.3)
+        eventually(lambda: queue_length(c, "job") == 2)
         cluster.stop(0)
         cluster.restart(0)
         # The holder keeps its lock if it is back within its grace period, which is longer on a busy machine.
         if not got.wait(5):
             with contextlib.suppress(LockLostError):
                 first.release()
-        thread.join(2 * PATIENCE)
+        thread.join(TIMEOUT)
         third = c.lock("job").acquire(blocking=False)
         assert got.is_set()
         assert not (third and waiting.locked())
@@ -97,10 +104,10 @@ def test_a_client_that_is_closed_enters_no_critical_section(cluster: Cluster) ->
 
             thread = threading.Thread(target=work, args=(client, name, said))
             thread.start()
-            time.sleep(0.03)
+            eventually(lambda: queue_length(other, name) == 2)  # noqa: B023 - it is called at once
             client.close()
-            assert other.lock(name).acquire(timeout=PATIENCE)
-            thread.join(PATIENCE)
+            assert other.lock(name).acquire(timeout=TIMEOUT)
+            thread.join(TIMEOUT)
             assert said == ["closed"]
 
 
@@ -115,23 +122,23 @@ def test_threads_that_share_a_lock_each_have_their_own_hold(cluster: Cluster) ->
             try:
                 with shared as lock:
                     entered[number].set()
-                    end[number].wait(PATIENCE)
+                    end[number].wait(TIMEOUT)
                     tokens[number] = lock.token
             except LockLostError as error:
                 heard[number] = error.token
 
         first, second = (threading.Thread(target=hold, args=(number,)) for number in range(2))
         first.start()
-        assert entered[0].wait(PATIENCE)
+        assert entered[0].wait(TIMEOUT)
         second.start()
         other.kv.delete(shared.key)  # as an operator may do
-        assert entered[1].wait(PATIENCE)
+        assert entered[1].wait(TIMEOUT)
         end[0].set()
-        first.join(PATIENCE)
+        first.join(TIMEOUT)
         assert heard == [tokens[0], None]
         assert not other.lock("shared").acquire(blocking=False), "the second one has it"
         end[1].set()
-        second.join(PATIENCE)
+        second.join(TIMEOUT)
         assert heard == [tokens[0], None]
         assert tokens[1] > tokens[0]
 
@@ -158,15 +165,15 @@ def test_tasks_that_share_a_lock_each_have_their_own_hold(cluster: Cluster) -> N
                 try:
                     async with shared:
                         entered[number].set()
-                        await asyncio.sleep(PATIENCE if number == 0 else 0.1)
+                        await asyncio.sleep(TIMEOUT if number == 0 else 0.1)
                 except LockLostError:
                     told.append(number)
 
             tasks = [asyncio.create_task(hold(0))]
             await entered[0].wait()
             tasks.append(asyncio.create_task(hold(1)))
-            await client._core.ask(client._core.compiled.revoke, shared._acquired().lease, PATIENCE)
-            await asyncio.wait_for(asyncio.gather(*tasks), PATIENCE)
+            await client._core.ask(client._core.compiled.revoke, shared._acquired().lease, TIMEOUT)
+            await asyncio.wait_for(asyncio.gather(*tasks), TIMEOUT)
             assert told == [0]
             assert await client.lock("tasks").acquire(blocking=False), "the second one has released it"
 
@@ -200,36 +207,31 @@ def test_a_reentrant_lock_that_was_lost_says_so(cluster: Cluster) -> None:
             try:
                 with client.rlock("again"), client.rlock("again"):
                     entered.set()
-                    end.wait(PATIENCE)
+                    end.wait(TIMEOUT)
             except LockLostError as error:
                 heard.append(type(error))
 
         thread = threading.Thread(target=hold)
         thread.start()
-        assert entered.wait(PATIENCE)
+        assert entered.wait(TIMEOUT)
         mine = client.rlock("again")
         other.kv.delete(mine.key)
-        assert mine.acquire(timeout=PATIENCE)
+        assert mine.acquire(timeout=TIMEOUT)
         end.set()
-        thread.join(PATIENCE)
+        thread.join(TIMEOUT)
         assert heard == [LockLostError]
         assert not other.lock("again").acquire(blocking=False)
         mine.release()
 
 
 HOLDER = """
-import sys, time, coterie
+import sys, coterie
 with coterie.connect(sys.argv[1], secret=sys.argv[2].encode()) as client:
     lock = client.lock("pause", ttl=0.3)
     lock.acquire()
-    before = time.monotonic()
     print("held", flush=True)
-    while True:
-        now = time.monotonic()
-        if now - before > 0.3:  # it stood still
-            print(lock.lost.is_set(), flush=True)
-            break
-        before = now
+    sys.stdin.readline()  # the line is written during the pause
+    print(lock.lost.is_set(), flush=True)
 """
 
 
@@ -237,33 +239,41 @@ def test_who_wakes_from_a_pause_knows_at_once_that_the_lock_is_lost(cluster: Clu
     with cluster.connect() as client:
         for _ in range(5):
             arguments = [sys.executable, "-c", HOLDER, cluster.url, cluster.secret.decode()]
-            with subprocess.Popen(arguments, stdout=subprocess.PIPE, text=True) as holder:
+            with subprocess.Popen(
+                arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+            ) as holder:
                 assert holder.stdout is not None
                 holder.stdout.readline()
                 holder.send_signal(signal.SIGSTOP)
-                with client.lock("pause", timeout=PATIENCE):
-                    time.sleep(0.4)
+                with client.lock("pause", timeout=TIMEOUT):
+                    time.sleep(0.4)  # at least its time to live
+                    print(file=holder.stdin, flush=True)
                     holder.send_signal(signal.SIGCONT)
                     assert holder.stdout.readline() == "True\n"
 
 
-def test_a_member_that_cannot_be_reached_is_named_with_the_reason() -> None:
-    address = "127.0.0.1:1"  # nobody listens there
-    with coterie.connect(f"coterie://{address}", secret=b"s" * 32, timeout=0.2) as client:
+@pytest.fixture
+def address() -> Iterator[str]:
+    with refusing_address() as address:
+        yield address
+
+
+def test_a_member_that_cannot_be_reached_is_named_with_the_reason(address: str) -> None:
+    with coterie.connect(f"coterie://{address}", secret=b"s" * 32, timeout=1) as client:
         refused = rf"{address}: .*refused.*coterie member NAME --data-dir FOLDER --listen {address}"
         with pytest.raises(UnavailableError, match=refused):
             client.kv.get("x")
         with pytest.raises(LockTimeoutError, match=refused), client.lock("x", timeout=0.2):
             pass
         assert not client.lock("x").acquire(timeout=0.1)
-    command = [sys.executable, "-m", "coterie", "status", f"coterie://{address}", "--timeout", "60"]
-    told = subprocess.run(command, capture_output=True, text=True, timeout=20, check=False)
+    command = [sys.executable, "-m", "coterie", "status", f"coterie://{address}", "--timeout", "600"]
+    told = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False)
     assert told.returncode != 0
     assert "refused" in told.stderr
 
 
 def test_many_who_wait_for_one_lock_all_get_it(cluster: Cluster) -> None:
-    clients = [cluster.connect(timeout=PATIENCE) for _ in range(50)]
+    clients = [cluster.connect(timeout=TIMEOUT) for _ in range(50)]
     count, inside = 0, 0
 
     def work(client: coterie.client.Client) -> None:
@@ -278,7 +288,7 @@ def test_many_who_wait_for_one_lock_all_get_it(cluster: Cluster) -> None:
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(3 * PATIENCE)
+        thread.join(TIMEOUT)
     assert count == len(clients)
     for client in clients:
         client.close()

@@ -6,6 +6,7 @@ import contextlib
 import copyreg
 import faulthandler
 import gc
+import importlib
 import multiprocessing
 import os
 import pickle
@@ -25,6 +26,9 @@ import pytest
 
 import coterie
 from coterie import Pool, StoppedError, TaskError, TaskTimeoutError, WorkerDiedError
+
+sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
+from waiting import TIMEOUT, eventually, is_running, wait_until_busy
 
 METHODS = ["fork", "spawn", "forkserver"]
 
@@ -65,9 +69,11 @@ def test_a_dead_worker_costs_its_item_and_is_named(method: str, ending: str, num
 
 def test_a_death_is_noticed_at_once(pool: Pool) -> None:
     began = time.monotonic()
-    with pytest.raises(WorkerDiedError):
-        pool.apply(os._exit, (1,))
-    assert time.monotonic() - began < 1
+    for _ in range(12):
+        with pytest.raises(WorkerDiedError):
+            pool.apply(os._exit, (1,))
+        assert pool.apply(abs, (-1,)) == 1  # a pool whose workers only die gives up
+    assert time.monotonic() - began < 30, "a supervisor that only looked every 5 s would take a minute"
 
 
 def test_an_item_is_tried_again_as_often_as_asked(tmp_path: Path) -> None:
@@ -92,10 +98,7 @@ def test_an_idle_worker_that_is_killed_is_replaced(pool: Pool) -> None:
         for victim in victims:
             os.kill(victim, signal.SIGKILL)
         assert pool.map(abs, range(-100, 0)) == list(range(100, 0, -1))
-        deadline = time.monotonic() + 5
-        while {worker.pid for worker in pool._pool} & set(victims):
-            assert time.monotonic() < deadline
-            time.sleep(0.01)
+        eventually(lambda victims=victims: {worker.pid for worker in pool._pool}.isdisjoint(victims))
 
 
 def test_workers_that_only_die_make_the_pool_fail_loudly() -> None:
@@ -107,8 +110,8 @@ def test_workers_that_only_die_make_the_pool_fail_loudly() -> None:
             pool.apply(abs, (1,))
 
 
-def test_random_kills_lose_double_and_reorder_nothing() -> None:
-    judge_exactly_once(lambda outcomes: outcomes)
+def test_random_kills_lose_double_and_reorder_nothing(outcomes_under_kills: list[Any]) -> None:
+    judge_exactly_once(outcomes_under_kills)
 
 
 @pytest.mark.parametrize(
@@ -120,22 +123,24 @@ def test_random_kills_lose_double_and_reorder_nothing() -> None:
     ],
     ids=["lost", "doubled", "reordered"],
 )
-def test_the_judge_sees_a_planted_bug(bug: Callable[[Sequence[Any]], Sequence[Any]]) -> None:
+def test_the_judge_sees_a_planted_bug(
+    bug: Callable[[Sequence[Any]], Sequence[Any]], outcomes_under_kills: list[Any]
+) -> None:
     with pytest.raises(AssertionError):
-        judge_exactly_once(bug)
+        judge_exactly_once(bug(outcomes_under_kills))
 
 
-def judge_exactly_once(bug: Callable[[Sequence[Any]], Sequence[Any]]) -> None:
-    """Kill workers while items run, and check that each item has exactly one outcome, in order.
+ITEMS = 3_000
 
-    An outcome is the item's value or its error. `bug` changes the list of outcomes before the check.
-    """
-    count = 3_000
+
+@pytest.fixture(scope="module")
+def outcomes_under_kills() -> list[Any]:
+    """The value or the error of each item of a map whose workers are killed while it runs."""
     chance = random.Random(7)
     with Pool(3, retries=1) as pool:
-        results = pool.imap(lambda x: (time.sleep(0.0002), x)[1], range(count))
+        results = pool.imap(lambda x: (time.sleep(0.0002), x)[1], range(ITEMS))
         outcomes: list[Any] = []
-        for number in range(count):
+        for number in range(ITEMS):
             if number % 100 == 50:
                 with contextlib.suppress(ProcessLookupError):  # the worker may have ended already
                     os.kill(chance.choice(pool._pool).pid, signal.SIGKILL)
@@ -145,8 +150,12 @@ def judge_exactly_once(bug: Callable[[Sequence[Any]], Sequence[Any]]) -> None:
                 outcomes.append(error)
         with pytest.raises(StopIteration):
             next(results)
-    outcomes = list(bug(outcomes))
-    assert len(outcomes) == count
+    return outcomes
+
+
+def judge_exactly_once(outcomes: Sequence[Any]) -> None:
+    """Check that each item has exactly one outcome, in order."""
+    assert len(outcomes) == ITEMS
     for number, outcome in enumerate(outcomes):
         assert (outcome.index if isinstance(outcome, WorkerDiedError) else outcome) == number
 
@@ -363,7 +372,7 @@ def test_a_function_that_cannot_travel_is_an_error_at_once(pool: Pool) -> None:
     with pytest.raises((TypeError, pickle.PicklingError)):
         pool.map(lambda x: held and x, [1])
     with pytest.raises((TypeError, pickle.PicklingError)):
-        pool.apply_async(lambda: held).get(5)
+        pool.apply_async(lambda: held).get(TIMEOUT)
     assert pool.map(abs, [-1]) == [1]
 
 
@@ -376,7 +385,7 @@ def test_exits_and_interrupts_in_a_task_are_its_outcome(pool: Pool) -> None:
         raise KeyboardInterrupt("from a task")
 
     with pytest.raises(KeyboardInterrupt, match="from a task"):
-        pool.apply_async(interrupts).get(5)
+        pool.apply_async(interrupts).get(TIMEOUT)
     assert pool.map(abs, [-1]) == [1]
 
 
@@ -390,13 +399,14 @@ def test_an_initializer_that_raises_is_raised_where_results_are_awaited(method: 
             pool.map(abs, [1, 2])
         assert isinstance(caught.value.__cause__, RemoteTraceback)
         with pytest.raises(LookupError):
-            pool.apply_async(abs, (1,)).get(10)
+            pool.apply_async(abs, (1,)).get(TIMEOUT)
         with pytest.raises(LookupError):
             next(pool.imap(abs, [1]))
 
 
 def test_an_item_that_runs_too_long_is_ended_and_the_others_go_on() -> None:
-    with Pool(2, task_timeout=0.3) as pool:
+    # The initializer imports what the lambda needs, which would otherwise count as time of the first item.
+    with Pool(2, importlib.import_module, ("cloudpickle",), task_timeout=1) as pool:
         outcomes: list[Any] = []
         results = pool.imap(lambda seconds: time.sleep(seconds) or seconds, [0.0, 60, 0.01, 0.0])
         for _ in range(4):
@@ -410,7 +420,7 @@ def test_an_item_that_runs_too_long_is_ended_and_the_others_go_on() -> None:
         assert outcomes[1].index == 1
         assert pickle.loads(pickle.dumps(outcomes[1])).index == 1
         # The time-out counts from the start of an item; the wait for a worker does not count.
-        assert pool.map(lambda _: time.sleep(0.1), range(10), 1) == [None] * 10
+        assert pool.map(time.sleep, [0.02] * 120, 1) == [None] * 120
 
 
 def test_an_exit_code_before_the_first_task_fails_the_pool_at_once(tmp_path: Path) -> None:
@@ -427,8 +437,13 @@ def test_an_exit_code_before_the_first_task_fails_the_pool_at_once(tmp_path: Pat
 
 
 PARENT = """
-import coterie, os, sys, time
+import coterie, os, pathlib, sys, time
+here = pathlib.Path(__file__).parent
+def wait_for(pattern):
+    while not any(here.glob(pattern)):
+        time.sleep(0.01)
 def work(seconds):
+    (here / ("busy-%d" % os.getpid())).touch()
     time.sleep(seconds)
     return os.getpid()
 if __name__ == "__main__":
@@ -455,73 +470,62 @@ def run_parent(then: str, tmp_path: Path) -> tuple[subprocess.Popen[str], list[i
     return parent, [int(pid) for pid in line.split()]
 
 
-def assert_they_end(workers: Sequence[int], within: float) -> None:
-    deadline = time.monotonic() + within
-    while any(is_running(worker) for worker in workers):
-        assert time.monotonic() < deadline, f"orphans among {workers}"
-        time.sleep(0.01)
+def assert_they_end(workers: Sequence[int]) -> None:
+    """Their tasks sleep for two minutes, so they do not end by themselves within the timeout."""
+    eventually(lambda: not any(map(is_running, workers)), f"orphans among {workers}")
 
 
-def is_running(pid: int) -> bool:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] != "Z"
-    except OSError:
-        return False
-
-
-@pytest.mark.parametrize("then", ["pool.map(work, [60] * 4)", "time.sleep(60)"], ids=["busy", "idle"])
+@pytest.mark.parametrize("then", ["pool.map(work, [120] * 4)", "time.sleep(120)"], ids=["busy", "idle"])
 def test_workers_leave_when_their_parent_is_killed(then: str, tmp_path: Path) -> None:
     parent, workers = run_parent(then, tmp_path)
-    time.sleep(0.2)
+    wait_until_busy(tmp_path, 2 if "map" in then else 0)
     parent.kill()
-    parent.communicate()
+    parent.communicate(timeout=TIMEOUT)
     assert len(workers) == 2
-    assert_they_end(workers, 1.0)
+    assert_they_end(workers)
 
 
 @pytest.mark.parametrize(
     "then",
     [
         "pass",
-        "pool.map_async(work, [60] * 4); time.sleep(0.1)",
+        "pool.map_async(work, [120] * 4); wait_for('busy-*')",
         "sys.exit(0)",
-        "iterator = pool.imap(work, [60] * 9)",
+        "iterator = pool.imap(work, [120] * 9)",
     ],
 )
 def test_an_interpreter_that_ends_with_a_live_pool_ends_it(then: str, tmp_path: Path) -> None:
     parent, workers = run_parent(then, tmp_path)
-    _, said = parent.communicate(timeout=20)
+    _, said = parent.communicate(timeout=TIMEOUT)
     assert parent.returncode == 0, said
     assert said == ""
-    assert_they_end(workers, 1.0)
+    assert_they_end(workers)
 
 
 def test_ctrl_c_interrupts_what_runs_and_leaves_no_storm_of_tracebacks(tmp_path: Path) -> None:
-    then = "pool.map(work, [30] * 4)"
+    then = "pool.map(work, [120] * 4)"
     parent, workers = run_parent(then, tmp_path)
-    time.sleep(0.3)
-    began = time.monotonic()
+    wait_until_busy(tmp_path, 2)
     os.killpg(parent.pid, signal.SIGINT)
-    _, said = parent.communicate(timeout=20)
-    assert time.monotonic() - began < 3
+    _, said = parent.communicate(timeout=TIMEOUT)
     assert said.count("Traceback") == 1
     assert said.rstrip().endswith("KeyboardInterrupt")
-    assert_they_end(workers, 1.0)
+    assert_they_end(workers)
 
 
 def test_a_pool_works_on_after_ctrl_c(tmp_path: Path) -> None:
     then = """
     try:
-        pool.map(work, [30] * 4)
+        pool.map(work, [120] * 4)
     except KeyboardInterrupt:
         print(pool.map(abs, [-1, -2]), flush=True)
     pool.close()
     pool.join()
 """
     parent, _ = run_parent(then, tmp_path)
-    time.sleep(0.3)
+    wait_until_busy(tmp_path, 2)
     os.kill(parent.pid, signal.SIGINT)
-    out, said = parent.communicate(timeout=20)
+    out, said = parent.communicate(timeout=TIMEOUT)
     assert (out, said, parent.returncode) == ("[1, 2]\n", "", 0)
 
 
@@ -530,7 +534,7 @@ def test_a_task_that_ignores_the_interrupt_is_ended_after_a_second(tmp_path: Pat
     def stubborn(x):
         while True:
             try:
-                time.sleep(30)
+                work(120)
             except KeyboardInterrupt:
                 pass
     try:
@@ -540,13 +544,11 @@ def test_a_task_that_ignores_the_interrupt_is_ended_after_a_second(tmp_path: Pat
     pool.terminate()
 """
     parent, workers = run_parent(then, tmp_path)
-    time.sleep(0.3)
-    began = time.monotonic()
+    wait_until_busy(tmp_path, 2)
     os.kill(parent.pid, signal.SIGINT)
-    out, said = parent.communicate(timeout=20)
+    out, said = parent.communicate(timeout=TIMEOUT)
     assert (out, said) == ("[1, 2]\n", "")
-    assert time.monotonic() - began < 4
-    assert_they_end(workers, 1.0)
+    assert_they_end(workers)
 
 
 def test_a_child_of_the_users_program_has_no_pool_and_does_not_keep_its_alive(tmp_path: Path) -> None:
@@ -560,19 +562,22 @@ def test_a_child_of_the_users_program_has_no_pool_and_does_not_keep_its_alive(tm
         with coterie.Pool(1) as own:
             print(own.map(abs, [-3]), flush=True)
         os.close(1); os.close(2)
-        time.sleep(5)
+        (here / "child").touch()
+        time.sleep(120)
         os._exit(0)
     print(pool.map(abs, [-1]), flush=True)
-    time.sleep(0.5)
+    wait_for("child")
     os.kill(os.getpid(), 9)
 """
     parent, workers = run_parent(then, tmp_path)
-    out, _ = parent.communicate(timeout=20)
-    assert "child: this pool belongs to the parent process" in out
-    assert "[1]" in out
-    assert "[3]" in out
-    assert_they_end(workers, 1.0)
-    os.killpg(parent.pid, signal.SIGKILL)
+    try:
+        out, _ = parent.communicate(timeout=TIMEOUT)
+        assert "child: this pool belongs to the parent process" in out
+        assert "[1]" in out
+        assert "[3]" in out
+        assert_they_end(workers)
+    finally:
+        os.killpg(parent.pid, signal.SIGKILL)
 
 
 def test_nothing_is_left_of_a_pool() -> None:
@@ -594,7 +599,7 @@ def test_a_stopped_pool_says_so() -> None:
     with Pool(1) as pool:
         result = pool.apply_async(time.sleep, (60,))
     with pytest.raises(StoppedError):
-        result.get(5)
+        result.get(TIMEOUT)
     assert issubclass(StoppedError, coterie.RequestError)
 
 

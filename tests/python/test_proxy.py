@@ -23,8 +23,12 @@ import pytest
 
 import coterie
 from coterie.__main__ import main
+from coterie._member.ports import free_ports
 from coterie.balance import Healthy, LeastConnections, PeakEwma, Proxy, RoundRobin
 from coterie.exceptions import ConfigError
+
+sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
+from waiting import TIMEOUT, eventually, refusing_address
 
 
 class Backend(ThreadingHTTPServer):
@@ -34,7 +38,9 @@ class Backend(ThreadingHTTPServer):
     request_queue_size = 200
 
     def __init__(self, name: str, port: int = 0) -> None:
-        self.name, self.seen, self.delay, self.status = name, list[str](), 0.0, 200
+        self.name, self.seen, self.status = name, list[str](), 200
+        self.may_answer = threading.Event()
+        self.may_answer.set()
         self.connections: list[socket.socket] = []
         super().__init__(("127.0.0.1", port), Handler)
         self.address = f"127.0.0.1:{self.server_port}"
@@ -64,7 +70,7 @@ class Handler(BaseHTTPRequestHandler):
                 body += self.rfile.read(size + 2)[:-2]
             self.rfile.readline()
         self.server.seen.append(self.path)
-        time.sleep(self.server.delay)
+        self.server.may_answer.wait(TIMEOUT)
         told = self.headers["X-Forwarded-For"] if self.path == "/who" else self.server.name
         answer = body or str(told).encode()
         self.send_response(self.server.status)
@@ -102,7 +108,7 @@ def backends() -> Iterator[Callable[[str], Backend]]:
 
 def get(proxy: Proxy, path: str = "/", **options: Any) -> bytes:
     with urllib.request.urlopen(
-        urllib.request.Request(f"http://{proxy.address}{path}", **options), timeout=10
+        urllib.request.Request(f"http://{proxy.address}{path}", **options), timeout=TIMEOUT
     ) as answer:
         body: bytes = answer.read()
         return body
@@ -110,7 +116,7 @@ def get(proxy: Proxy, path: str = "/", **options: Any) -> bytes:
 
 def raw(address: str, request: bytes) -> bytes:
     host, _, port = address.rpartition(":")
-    with socket.create_connection((host, int(port)), 10) as connection:
+    with socket.create_connection((host, int(port)), TIMEOUT) as connection:
         connection.sendall(request)
         return b"".join(iter(lambda: connection.recv(65536), b""))
 
@@ -118,7 +124,7 @@ def raw(address: str, request: bytes) -> bytes:
 def test_requests_are_balanced_over_kept_connections(backends: Callable[[str], Backend]) -> None:
     one, other = backends("one"), backends("other")
     with Proxy("127.0.0.1:0", RoundRobin([one.address, other.address])) as proxy:
-        client = http.client.HTTPConnection(proxy.address, timeout=10)
+        client = http.client.HTTPConnection(proxy.address, timeout=TIMEOUT)
         answers = []
         for _ in range(6):
             client.request("GET", "/")
@@ -139,7 +145,7 @@ def test_bodies_of_any_size_and_kind_arrive_whole(backends: Callable[[str], Back
         for size in (1, 5_000, 70_000, 5_000_000):
             body = os.urandom(size)
             assert get(proxy, data=body) == body
-            client = http.client.HTTPConnection(proxy.address, timeout=10)
+            client = http.client.HTTPConnection(proxy.address, timeout=TIMEOUT)
             client.request(
                 "POST",
                 "/",
@@ -152,16 +158,14 @@ def test_bodies_of_any_size_and_kind_arrive_whole(backends: Callable[[str], Back
         assert get(proxy, "/stream") == b"one" * 100
 
 
-def test_a_backend_that_ends_costs_no_request_and_is_used_again(backends: Callable[[str], Backend]) -> None:
-    one, other = backends("one"), backends("other")
+def test_a_backend_that_ends_costs_no_request_and_is_used_again(backends: Callable[..., Backend]) -> None:
+    one, other = backends("one"), backends("other", *free_ports(1))  # no connection takes this port meanwhile
     with Proxy("127.0.0.1:0", RoundRobin([one.address, other.address])) as proxy:
         assert {get(proxy), get(proxy)} == {b"one", b"other"}
         other.end()
         assert {get(proxy) for _ in range(20)} == {b"one"}
         backends("other again", other.server_port)
-        until = time.monotonic() + 5
-        while get(proxy) != b"other again":
-            assert time.monotonic() < until, "the backend gets no requests although it is back"
+        eventually(lambda: get(proxy) == b"other again", "the backend gets no requests although it is back")
 
 
 def test_a_request_that_may_have_been_seen_is_not_sent_twice() -> None:
@@ -189,17 +193,12 @@ def test_a_request_that_may_have_been_seen_is_not_sent_twice() -> None:
 
 
 def test_the_log_and_not_the_client_learns_why_no_backend_answers(caplog: pytest.LogCaptureFixture) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        free = listener.getsockname()[1]
-    with Proxy("127.0.0.1:0", [f"127.0.0.1:{free}"]) as proxy:
+    with refusing_address() as address, Proxy("127.0.0.1:0", [address]) as proxy:
         answer = raw(proxy.address, b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
         assert answer.startswith(b"HTTP/1.1 502 ")
-        assert str(free).encode() not in answer
-        until = time.monotonic() + 10
-        while f"answered 502 to 127.0.0.1: 127.0.0.1:{free}: Connection refused" not in caplog.text:
-            assert time.monotonic() < until, caplog.text
-            time.sleep(0.01)
-        proxy.remove(f"127.0.0.1:{free}")
+        assert address.rpartition(":")[2].encode() not in answer
+        eventually(lambda: f"answered 502 to 127.0.0.1: {address}: Connection refused" in caplog.text)
+        proxy.remove(address)
         assert raw(proxy.address, b"GET / HTTP/1.1\r\nHost: a\r\n\r\n").startswith(b"HTTP/1.1 503 ")
 
 
@@ -235,7 +234,7 @@ def test_a_response_that_arrives_together_with_interim_ones_is_passed_on() -> No
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
         threading.Thread(target=serve, args=(listener,), daemon=True).start()
-        with Proxy("127.0.0.1:0", [f"127.0.0.1:{listener.getsockname()[1]}"], timeout=3) as proxy:
+        with Proxy("127.0.0.1:0", [f"127.0.0.1:{listener.getsockname()[1]}"], timeout=30) as proxy:
             answer = raw(proxy.address, b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
     assert answer.startswith(interim + b"HTTP/1.1 200 OK\r\n")
     assert answer.endswith(b"\r\n\r\nok")
@@ -244,7 +243,7 @@ def test_a_response_that_arrives_together_with_interim_ones_is_passed_on() -> No
 def test_a_backend_that_hangs_costs_time_but_no_request(backends: Callable[[str], Backend]) -> None:
     with socket.create_server(("127.0.0.1", 0), backlog=50) as hangs:  # it accepts, and never answers
         addresses = [f"127.0.0.1:{hangs.getsockname()[1]}", backends("one").address]
-        with Proxy("127.0.0.1:0", RoundRobin(addresses), timeout=0.5) as proxy:
+        with Proxy("127.0.0.1:0", RoundRobin(addresses), timeout=2) as proxy:
             assert [get(proxy) for _ in range(10)] == [b"one"] * 10
             assert proxy.stats().repeated == 1
 
@@ -266,7 +265,7 @@ def test_backends_change_under_load_without_a_lost_request(backends: Callable[[s
         over = threading.Event()
 
         def ask() -> None:
-            client = http.client.HTTPConnection(proxy.address, timeout=10)
+            client = http.client.HTTPConnection(proxy.address, timeout=TIMEOUT)
             while not over.is_set():
                 client.request("GET", "/")
                 answers.append(client.getresponse().read())
@@ -289,7 +288,7 @@ def test_backends_change_under_load_without_a_lost_request(backends: Callable[[s
 
 def test_a_full_backend_lets_requests_wait_for_a_limited_time(backends: Callable[[str], Backend]) -> None:
     one = backends("one")
-    one.delay = 0.2
+    one.may_answer.clear()
     with Proxy("127.0.0.1:0", [one.address], requests=1, queue_timeout=0.3) as proxy:
         statuses = []
 
@@ -300,6 +299,8 @@ def test_a_full_backend_lets_requests_wait_for_a_limited_time(backends: Callable
         clients = [threading.Thread(target=ask) for _ in range(8)]
         for each in clients:
             each.start()
+        eventually(lambda: len(statuses) == 7)
+        one.may_answer.set()
         for each in clients:
             each.join()
         assert sorted(set(statuses)) == [b"200", b"503"]
@@ -311,9 +312,7 @@ def test_an_unhealthy_backend_gets_no_requests_until_it_is_well(backends: Callab
     with Proxy("127.0.0.1:0", RoundRobin([one.address, other.address]), check="/health") as proxy:
 
         def wait_for(expected: set[bytes]) -> None:
-            until = time.monotonic() + 10
-            while {ask(), ask()} != expected:
-                assert time.monotonic() < until
+            eventually(lambda: {ask(), ask()} == expected)
 
         def ask() -> bytes:
             return raw(proxy.address, b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").rpartition(
@@ -352,7 +351,7 @@ def test_bytes_and_addresses_pass_over_tcp() -> None:
 
         def ask(proxy: Proxy, text: bytes) -> bytes:
             host, _, port = proxy.address.rpartition(":")
-            with socket.create_connection((host, int(port)), 10) as client:
+            with socket.create_connection((host, int(port)), TIMEOUT) as client:
                 client.sendall(text)
                 client.shutdown(socket.SHUT_WR)
                 return b"".join(iter(lambda: client.recv(65536), b""))
@@ -393,13 +392,13 @@ def test_connections_are_encrypted_on_both_sides(tmp_path: Path, backends: Calla
     ):
         assert get(outer) == b"one"
         url = f"https://localhost:{inner.address.rpartition(':')[2]}/"
-        with urllib.request.urlopen(url, context=trusting, timeout=10) as answer:
+        with urllib.request.urlopen(url, context=trusting, timeout=TIMEOUT) as answer:
             assert answer.read() == b"one"
 
         def served() -> bytes | None:
             host, _, port = inner.address.rpartition(":")
             with (
-                socket.create_connection((host, int(port)), 10) as plain,
+                socket.create_connection((host, int(port)), TIMEOUT) as plain,
                 trusting.wrap_socket(plain, server_hostname="localhost") as secure,
             ):
                 return secure.getpeercert(binary_form=True)
@@ -408,10 +407,7 @@ def test_connections_are_encrypted_on_both_sides(tmp_path: Path, backends: Calla
         new_chain, new_key, _ = certificate("new")
         Path(key).write_bytes(Path(new_key).read_bytes())
         Path(chain).write_bytes(Path(new_chain).read_bytes())
-        until = time.monotonic() + 10
-        while served() == before:
-            assert time.monotonic() < until, "the new certificate is not used"
-            time.sleep(0.05)
+        eventually(lambda: served() != before, "the new certificate is not used")
 
 
 def test_a_slow_encrypted_client_gets_the_last_bytes_of_a_backend_that_stays_connected(
@@ -435,7 +431,7 @@ def test_a_slow_encrypted_client_gets_the_last_bytes_of_a_backend_that_stays_con
         with Proxy("127.0.0.1:0", [backend], tcp=True, certificate=chain, key=key) as proxy:
             for size in sizes:
                 plain = socket.socket()
-                plain.settimeout(10)
+                plain.settimeout(TIMEOUT)
                 plain.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
                 plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 536)  # keeps the proxy's buffer small
                 plain.connect(("127.0.0.1", int(proxy.address.rpartition(":")[2])))
@@ -463,14 +459,23 @@ def test_an_access_log_has_a_line_for_each_request(
 
 def test_a_proxy_that_closes_lets_requests_end(backends: Callable[[str], Backend]) -> None:
     one = backends("one")
-    one.delay = 0.3
-    proxy = Proxy("127.0.0.1:0", [one.address])
+    one.may_answer.clear()
+    [port] = free_ports(1)  # no server that asks for any port gets this one afterwards
+    proxy = Proxy(f"127.0.0.1:{port}", [one.address])
+
+    def refuses() -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) != 0
+
     answers: list[bytes] = []
     asking = threading.Thread(target=lambda: answers.append(get(proxy)))
     asking.start()
-    while not one.seen:
-        time.sleep(0.01)
-    proxy.close()
+    eventually(lambda: one.seen)
+    closing = threading.Thread(target=proxy.close)
+    closing.start()
+    eventually(refuses)
+    one.may_answer.set()
+    closing.join()
     asking.join()
     assert answers == [b"one"]
     with pytest.raises(OSError, match="refused"):
@@ -518,7 +523,7 @@ def test_the_command_serves_until_it_is_told_to_stop(backends: Callable[[str], B
         answers = {raw(address, b"GET / HTTP/1.0\r\n\r\n")[-3:] for _ in range(4)}
         assert answers == {b"one", b"her"}
         process.send_signal(signal.SIGTERM)
-        assert process.wait(10) == 0
+        assert process.wait(TIMEOUT) == 0
 
 
 @pytest.mark.parametrize(
@@ -545,6 +550,4 @@ def test_the_backends_of_a_service_are_followed(backends: Callable[[str], Backen
         with Proxy("127.0.0.1:0", RoundRobin(web)) as proxy:
             assert get(proxy) == b"one"
             web.register(other.address)
-            until = time.monotonic() + 10
-            while get(proxy) != b"other":
-                assert time.monotonic() < until
+            eventually(lambda: get(proxy) == b"other")

@@ -7,8 +7,9 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
@@ -16,20 +17,14 @@ import coterie
 import coterie.aio
 from coterie import Cluster, RequestError
 
-PATIENCE = 20.0
+sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
+from waiting import TIMEOUT, eventually
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
     with Cluster(3) as cluster:
         yield cluster
-
-
-def until(holds: Callable[[], bool]) -> None:
-    end = time.monotonic() + PATIENCE
-    while not holds():
-        assert time.monotonic() < end
-        time.sleep(0.01)
 
 
 def queue_length(client: coterie.client.Client, kind: str, name: str) -> int:
@@ -43,10 +38,11 @@ def test_a_semaphore_never_has_more_holders_than_permits(cluster: Cluster) -> No
     def work(client: coterie.client.Client) -> None:
         nonlocal inside, most
         for _ in range(20):
-            with client.semaphore("uploads", 3, timeout=PATIENCE):
+            with client.semaphore("uploads", 3, timeout=TIMEOUT):
                 with mutex:
                     inside += 1
                     most = max(most, inside)
+                eventually(lambda: most >= 3)  # noqa: B023 - the latest value is meant
                 time.sleep(0.001)
                 with mutex:
                     inside -= 1
@@ -63,9 +59,9 @@ def test_the_permit_of_a_killed_process_goes_to_the_next_one(cluster: Cluster) -
     code = f"""
 import coterie, time
 client = coterie.connect({cluster.url!r}, secret={cluster.secret!r})
-with client.semaphore("killed", 2):
+with client.semaphore("killed", 2, ttl=600):
     print("holds", flush=True)
-    time.sleep(60)
+    time.sleep(120)
 """
     with cluster.connect() as client, subprocess.Popen([sys.executable, "-c", code], stdout=-1) as process:
         assert process.stdout is not None
@@ -74,7 +70,7 @@ with client.semaphore("killed", 2):
         assert first.acquire(blocking=False)
         assert not second.acquire(blocking=False)
         process.kill()
-        assert second.acquire(timeout=5)  # long before the lease of ten seconds ends
+        assert second.acquire(timeout=TIMEOUT)  # long before the lease of ten minutes ends
         assert second.token > first.token
 
 
@@ -115,19 +111,19 @@ def test_readers_hold_together_and_do_not_overtake_a_waiting_writer(cluster: Clu
         assert first.acquire(blocking=False)
         assert second.acquire(blocking=False)
         writer, late = same.writing(), table.reading()
-        writing = threads.submit(writer.acquire, timeout=PATIENCE)
-        until(lambda: queue_length(client, "writer", "table") == 1)
+        writing = threads.submit(writer.acquire, timeout=TIMEOUT)
+        eventually(lambda: queue_length(client, "writer", "table") == 1)
         assert not table.reading().acquire(blocking=False)
-        reading = threads.submit(late.acquire, timeout=PATIENCE)
-        until(lambda: queue_length(client, "reader", "table") == 3)
+        reading = threads.submit(late.acquire, timeout=TIMEOUT)
+        eventually(lambda: queue_length(client, "reader", "table") == 3)
         first.release()
         assert not writing.done()
         second.release()
-        assert writing.result(PATIENCE)
+        assert writing.result(TIMEOUT)
         assert not reading.done()
         assert writer.token > second.token
         writer.release()
-        assert reading.result(PATIENCE)
+        assert reading.result(TIMEOUT)
         assert late.token > writer.token
 
 
@@ -143,11 +139,11 @@ def test_a_read_write_lock_alone_names_its_two_locks() -> None:
 def test_what_has_the_same_name_is_independent() -> None:
     with (
         coterie.connect("memory:") as client,
-        client.lock("x", timeout=1),
-        client.semaphore("x", 1, timeout=1),
-        client.rwlock("x", timeout=1).writing(),
+        client.lock("x", timeout=TIMEOUT),
+        client.semaphore("x", 1, timeout=TIMEOUT),
+        client.rwlock("x", timeout=TIMEOUT).writing(),
     ):
-        assert client.election("x").campaign(timeout=1)
+        assert client.election("x").campaign(timeout=TIMEOUT)
 
 
 def test_tasks_share_them_too() -> None:
@@ -177,7 +173,7 @@ def test_they_are_refused_until_every_member_is_upgraded_and_locks_are_kept_mean
             cluster._settings.pop("format_version", None)
             cluster.stop(member)
             cluster.restart(member)
-        with client.semaphore("s", 2, timeout=PATIENCE), client.rwlock("t", timeout=PATIENCE).reading():
+        with client.semaphore("s", 2, timeout=TIMEOUT), client.rwlock("t", timeout=TIMEOUT).reading():
             assert not job.lost.is_set()
 
 

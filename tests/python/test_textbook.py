@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 import time
+from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 from typing import Any
@@ -13,6 +15,9 @@ import pytest
 import coterie
 from coterie import ConfigError, UnavailableError, textbook
 from coterie.textbook import DistributedSystem
+
+sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
+from waiting import TIMEOUT
 
 
 class Node:
@@ -281,10 +286,9 @@ def test_raft_by_hand_elects_nobody_without_a_majority() -> None:
 
 def test_five_writers_in_threads_end_with_one_value(capsys: pytest.CaptureFixture[str]) -> None:
     nodes = [textbook.Node(id) for id in range(5)]
-    end = threading.Event()
 
     def spread(node: textbook.Node) -> None:
-        while not end.is_set():
+        for _ in range(20):
             for other in nodes:
                 if other != node:
                     other.receive_data(node, node.id * 10)
@@ -293,8 +297,6 @@ def test_five_writers_in_threads_end_with_one_value(capsys: pytest.CaptureFixtur
     threads = [threading.Thread(target=spread, args=(node,)) for node in nodes]
     for thread in threads:
         thread.start()
-    time.sleep(0.1)
-    end.set()
     for thread in threads:
         thread.join()
     assert len({node.data for node in nodes}) == 1
@@ -437,6 +439,7 @@ class Scripted:
     def __init__(self, *answers: Any, unreachable: str | None = None, at: str = "") -> None:
         self.answers, self.unreachable, self.at = list(answers), unreachable, at
         self.sent: list[tuple[str, str]] = []
+        self.hurry = threading.Event()  # ends the wait for a late answer
 
     def send(self, participant: str, word: str) -> None:
         if participant == self.unreachable and word == self.at:
@@ -448,7 +451,7 @@ class Scripted:
         if isinstance(answer, Exception):
             raise answer
         if isinstance(answer, float):
-            time.sleep(answer)
+            self.hurry.wait(answer)
         return answer
 
 
@@ -462,14 +465,17 @@ def test_all_are_ready_and_commit(answer: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    "answer", ["no", ["ready", "no"], ["no", "ready"], ["ready"], [], None, {"a": "ready"}, OSError(), 1.0]
+    "answer", ["no", ["ready", "no"], ["no", "ready"], ["ready"], [], None, {"a": "ready"}, OSError(), 30.0]
 )
 def test_whoever_does_not_agree_in_time_aborts_it_and_all_are_told(answer: Any) -> None:
+    timeout = 0.5 if isinstance(answer, float) else 60  # each `send` has to be in time, too
     coordinator = Scripted(answer)
-    assert not coterie.two_phase_commit(coordinator, ["a", "b"], timeout=0.05)
+    assert not coterie.two_phase_commit(coordinator, ["a", "b"], timeout=timeout)
+    coordinator.hurry.set()
     assert coordinator.sent[2:] == [("a", "abort"), ("b", "abort")]
     coordinator = Scripted("ready", answer if not isinstance(answer, Exception) else OSError())
-    assert not coterie.three_phase_commit(coordinator, ["a", "b"], timeout=0.05)
+    assert not coterie.three_phase_commit(coordinator, ["a", "b"], timeout=timeout)
+    coordinator.hurry.set()
     assert coordinator.sent[2:] == [("a", "query"), ("b", "query"), ("a", "abort"), ("b", "abort")]
 
 
@@ -480,19 +486,30 @@ def test_who_cannot_be_asked_aborts_it() -> None:
 
 
 class Late(textbook.Participant):
+    """Answers "prepare" only when the test lets it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.may_answer = threading.Event()
+        self.callers: list[threading.Thread] = []
+
     def receive(self, word: str) -> str | None:
-        time.sleep(0.5)
+        if word == "prepare":
+            self.callers.append(threading.current_thread())
+            self.may_answer.wait(TIMEOUT)
         return super().receive(word)
 
 
 def test_a_participant_that_answers_too_late_aborts_the_transaction() -> None:
-    late, other, coordinator = Late(), textbook.Participant(), textbook.Coordinator()
+    other, coordinator = textbook.Participant(), textbook.Coordinator()
     for commit in (coterie.two_phase_commit, coterie.three_phase_commit):
-        assert not commit(coordinator, [late, other], timeout=0.05)
+        late = Late()
+        assert not commit(coordinator, [late, other], timeout=0.5)
         assert other.committed is False
         # The late answer must not count for the next transaction.
         assert commit(coordinator, [other, textbook.Participant()])
-        time.sleep(0.6)
+        late.may_answer.set()
+        late.callers[0].join(TIMEOUT)
         assert commit(coordinator, [other, textbook.Participant()])
 
 
