@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import os
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -15,8 +16,10 @@ import pytest
 
 from coterie import Outcome, StoppedError, WorkerDiedError, aio
 
+sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
+from waiting import TIMEOUT, eventually, wait_for_file
+
 BACKENDS: list[Any] = ["process", "thread"]
-TIMEOUT = 60
 
 
 def run(main: Any) -> Any:
@@ -62,14 +65,17 @@ def test_errors_are_raised_where_they_belong(backend: Any) -> None:
     run(main())
 
 
-def test_the_loop_goes_on_while_workers_work() -> None:
+def test_the_loop_goes_on_while_workers_work(tmp_path: Path) -> None:
     async def main() -> int:
         async with aio.Pool(2) as pool:
-            mapped = asyncio.ensure_future(pool.map(time.sleep, [0.05] * 8))
+            mapped = asyncio.ensure_future(pool.map(wait_for_file, [tmp_path / "go"] * 8))
             turns = 0
             while not mapped.done():
                 await asyncio.sleep(0.001)
                 turns += 1
+                if turns == 11:
+                    (tmp_path / "go").touch()
+            await mapped
             return turns
 
     assert run(main()) > 10
@@ -94,42 +100,50 @@ def test_many_results_reach_the_loop_in_few_calls() -> None:
     assert Counting.calls < 5000
 
 
-def test_a_cancelled_task_cancels_what_has_not_begun(tmp_path: Path) -> None:
+@pytest.mark.parametrize("way", ["map", "apply", "imap"])
+def test_a_cancelled_task_cancels_what_has_not_begun(way: str, tmp_path: Path) -> None:
     def work(x: int) -> None:
-        (tmp_path / str(x)).touch()
+        (tmp_path / f"item-{x}").touch()
+        wait_for_file(tmp_path / "go")
         time.sleep(0.1)
 
     def count() -> int:
-        return len(list(tmp_path.iterdir()))
+        return len(list(tmp_path.glob("item-*")))
+
+    async def ask(pool: aio.Pool) -> None:
+        if way == "map":
+            await pool.map(work, range(100))
+        elif way == "apply":
+            await asyncio.gather(*(pool.apply(work, (x,)) for x in range(100)))
+        else:
+            await anext(pool.imap(lambda x: [work(x), time.sleep(60)], range(100)))
 
     async def main() -> None:
         async with aio.Pool(2) as pool:
-            for asked in (
-                pool.map(work, range(100)),
-                asyncio.gather(*(pool.apply(work, (x,)) for x in range(100))),
-                anext(pool.imap(lambda x: [work(x), time.sleep(60)], range(100))),
-            ):
-                with pytest.raises(TimeoutError):
-                    await asyncio.wait_for(asked, 0.3)
-                begun = count()
-                await asyncio.sleep(0.5)
-                assert count() <= begun + 2, "what ran may go on; no other begins"
-                if begun < 90:
-                    continue
-                pytest.fail("it had all begun")
+            asked = asyncio.create_task(ask(pool))
+            await asyncio.to_thread(eventually, count)
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(asked, 0.01)
+            begun = count()
+            assert begun < 90, "it had all begun"
+            (tmp_path / "go").touch()
+            await asyncio.sleep(0.3)  # a slow machine lets fewer begin, never more
+            assert count() <= begun + 2, "what ran may go on; no other begins"
 
     run(main())
 
 
-def test_what_is_cancelled_leaves_room_for_others() -> None:
+def test_what_is_cancelled_leaves_room_for_others(tmp_path: Path) -> None:
     async def main() -> None:
         async with aio.Pool(1) as pool:
-            first = asyncio.ensure_future(pool.apply(time.sleep, (0.3,)))
-            await asyncio.sleep(0.1)
+            first = asyncio.ensure_future(pool.apply(wait_for_file, (tmp_path / "go",)))
+            await asyncio.to_thread(eventually, lambda: pool.stats().user_code > 0)
             others = [asyncio.ensure_future(pool.apply(time.sleep, (60,))) for _ in range(20)]
-            await asyncio.sleep(0.05)
+            await asyncio.to_thread(eventually, lambda: pool.stats().waiting == 21)
             for other in others:
                 other.cancel()
+            await asyncio.wait(others)
+            (tmp_path / "go").touch()
             assert await pool.apply(abs, (-1,)) == 1
             await first
             assert pool.stats().waiting == 0
@@ -225,12 +239,18 @@ def test_one_pool_serves_many_loops() -> None:
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_a_callable_hears_how_far_a_map_is(backend: Any) -> None:
+def test_a_callable_hears_how_far_a_map_is(backend: Any, tmp_path: Path) -> None:
     heard: list[tuple[int, int | None]] = []
 
+    def hear(done: int, total: int | None) -> None:
+        heard.append((done, total))
+        (tmp_path / "heard").touch()
+
     async def main() -> None:
-        async with aio.Pool(2, backend=backend, progress=lambda *told: heard.append(told)) as pool:
-            await pool.map(time.sleep, [0.02] * 30)
+        async with aio.Pool(2, backend=backend, progress=hear) as pool:
+            await pool.map(
+                lambda x: time.sleep(0.02) if x < 29 else wait_for_file(tmp_path / "heard"), range(30)
+            )
             assert heard == sorted(set(heard))
             assert len(heard) > 1, "now and then, and not only at the end"
             assert heard[-1] == (30, 30)
@@ -262,7 +282,7 @@ def test_no_thread_is_left() -> None:
             await pool.apply(abs, (1,))
 
     run(main())
-    assert threading.enumerate() == before
+    assert set(threading.enumerate()) <= set(before)  # threads of earlier tests may have ended
 
 
 def test_the_pool_prints_itself() -> None:

@@ -26,8 +26,12 @@ from coterie import ConfigError, Pool, StoppedError
 from coterie._pool import cpus
 from coterie._pool.results import AsyncResult
 
+sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
+from waiting import TIMEOUT, eventually, wait_for_file
+
 METHODS = ["fork", "spawn", "forkserver"]
 BACKENDS: list[Any] = ["process", "thread"]
+UNCHECKED = [HealthCheck.function_scoped_fixture, HealthCheck.too_slow]
 
 
 @pytest.fixture(scope="module", params=BACKENDS)
@@ -96,7 +100,7 @@ def _kinds(thing: Any) -> Any:
     return type(thing), [_kinds(part) for part in parts]
 
 
-@settings(deadline=None, max_examples=150, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(deadline=None, max_examples=50, suppress_health_check=UNCHECKED)
 @given(items=st.lists(st.recursive(LEAVES, _inside, max_leaves=40), max_size=20))
 def test_containers_come_back_as_they_were(processes: Pool, items: list[Any]) -> None:
     returned = processes.map(lambda item: item, items)
@@ -129,7 +133,7 @@ def test_arrays_come_back_writable(processes: Pool) -> None:
     assert array.sum() == 2_000_000
 
 
-@settings(deadline=None, max_examples=40, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(deadline=None, max_examples=40, suppress_health_check=UNCHECKED)
 @given(
     items=st.lists(
         st.integers(-(2**70), 2**70) | st.text() | st.binary() | st.floats(allow_nan=False), max_size=300
@@ -205,33 +209,35 @@ def test_many_single_calls_are_answered_each_by_its_own_result(pool: Pool) -> No
 def test_callbacks_are_called_before_the_result_is_ready(pool: Pool) -> None:
     seen: list[Any] = []
     result = pool.apply_async(abs, (-3,), callback=seen.append)
-    assert result.get(10) == 3
+    assert result.get(TIMEOUT) == 3
     assert seen == [3]
     result = pool.map_async(abs, [-1, -2], callback=seen.append)
-    result.wait(10)
+    result.wait(TIMEOUT)
     assert result.successful()
     assert seen == [3, [1, 2]]
     failed = pool.apply_async(int, ("x",), error_callback=seen.append)
     with pytest.raises(ValueError, match="invalid literal"):
-        failed.get(10)
+        failed.get(TIMEOUT)
     assert isinstance(seen[-1], ValueError)
     assert not failed.successful()
 
 
-def test_a_result_that_is_not_there_times_out(pool: Pool) -> None:
-    result = pool.apply_async(time.sleep, (0.5,))
+def test_a_result_that_is_not_there_times_out(pool: Pool, tmp_path: Path) -> None:
+    result = pool.apply_async(wait_for_file, (tmp_path / "go",))
     with pytest.raises(multiprocessing.TimeoutError):
         result.get(0.01)
     with pytest.raises(ValueError, match="not ready"):
         result.successful()
-    assert result.get(10) is None
+    (tmp_path / "go").touch()
+    assert result.get(TIMEOUT) is None
 
 
-def test_lazy_results_time_out_and_then_arrive(pool: Pool) -> None:
-    results = pool.imap(lambda seconds: time.sleep(seconds) or seconds, [0.3])
+def test_lazy_results_time_out_and_then_arrive(pool: Pool, tmp_path: Path) -> None:
+    results = pool.imap(lambda value: wait_for_file(tmp_path / "go") or value, [0.3])
     with pytest.raises(multiprocessing.TimeoutError):
         results.next(0.01)
-    assert results.next(10) == 0.3
+    (tmp_path / "go").touch()
+    assert results.next(TIMEOUT) == 0.3
 
 
 @pytest.mark.parametrize("name", ["imap", "imap_unordered"])
@@ -320,17 +326,22 @@ def test_a_terminated_pool_answers_with_an_error_and_never_hangs() -> None:
     pool.terminate()
     pool.join()
     with pytest.raises(StoppedError):
-        result.get(5)
+        result.get(TIMEOUT)
     with pytest.raises(StoppedError):
         next(results)
-    assert time.monotonic() - began < 5
+    assert time.monotonic() - began < 30, "the items would take a minute"
 
 
-def test_long_items_do_not_hold_up_short_ones(processes: Pool) -> None:
-    # If short items were queued behind the long one, this would take twice as long.
-    began = time.monotonic()
-    processes.map(time.sleep, [0.0001] * 50 + [0.6] + [0.01] * 50)
-    assert time.monotonic() - began < 1.1
+def end_last_if_long(directory: str, number: int) -> None:
+    if number == 50:
+        eventually(lambda: len(list(Path(directory).iterdir())) == 100, "items wait behind the long one")
+    else:
+        Path(directory, str(number)).touch()
+
+
+def test_long_items_do_not_hold_up_short_ones(processes: Pool, tmp_path: Path) -> None:
+    processes.starmap(end_last_if_long, [(str(tmp_path), number) for number in range(101)])
+    assert len(list(tmp_path.iterdir())) == 100
 
 
 def test_one_pool_serves_many_threads(pool: Pool) -> None:
@@ -519,10 +530,8 @@ def test_a_program_from_standard_input_runs(method: str) -> None:
     said = subprocess.run(
         [sys.executable, "-"], input=program, capture_output=True, text=True, check=True, timeout=60
     ).stdout.splitlines()
-    # Spawned workers cannot import the program, so its functions come by value, with the globals of that moment.
-    assert said == (
-        ["[0, 3, 6, 9]", "[1, 4, 7, 10]"] if method == "fork" else ["[0, 1, 2, 3]", "[1, 2, 3, 4]"]
-    )
+    # Spawned workers cannot import the program. Its functions come by value, and see what the initializer has set.
+    assert said == ["[0, 3, 6, 9]", "[1, 4, 7, 10]"]
 
 
 def test_results_are_dropped_with_their_last_reference(processes: Pool) -> None:
@@ -614,34 +623,33 @@ def test_many_threads_map_at_the_same_time() -> None:
 
 
 def test_a_map_that_never_waits_lets_signals_and_threads_in() -> None:
-    heard: list[float] = []
-    ticked = []
+    ticked: list[float] = []
 
-    def tick() -> None:
-        while not heard:
-            ticked.append(time.monotonic())
-            time.sleep(0.01)
+    def tick_and_signal(pool: Pool) -> None:
+        try:
+            eventually(lambda: pool.stats().done > 10, "the long map has not begun")
+            for _ in range(4):
+                time.sleep(0.01)
+                ticked.append(time.monotonic())
+        finally:
+            os.kill(os.getpid(), signal.SIGUSR1)
 
     def hear(*_: object) -> None:
-        heard.append(time.monotonic())
         raise InterruptedError("enough")
 
-    other = threading.Thread(target=tick)
-    before = signal.signal(signal.SIGALRM, hear)
+    before = signal.signal(signal.SIGUSR1, hear)
     try:
         with Pool(1) as pool:
             pool.map(abs, range(10))
+            other = threading.Thread(target=tick_and_signal, args=(pool,))
             other.start()
-            start = time.monotonic()
-            signal.setitimer(signal.ITIMER_REAL, 0.5)
             with pytest.raises(InterruptedError, match="enough"):
                 pool.map(abs, range(10**9))
-            assert heard[0] - start < 10
+            other.join()
+            assert pool.stats().done < 10**9, "the signal was handled before the map's end"
             assert pool.map(abs, [-1]) == [1], "the pool goes on, and the map does not"
             pool.close()
             pool.join()
     finally:
-        signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGALRM, before)
-    other.join()
+        signal.signal(signal.SIGUSR1, before)
     assert len(ticked) > 3

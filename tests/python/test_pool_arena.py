@@ -16,6 +16,9 @@ import pytest
 
 from coterie import ConfigError, Pool, WorkerDiedError
 
+sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
+from waiting import eventually
+
 KIB, MIB = 1 << 10, 1 << 20
 kept: list[Any] = []
 
@@ -65,10 +68,7 @@ def used(pool: Pool) -> int:
 
 
 def wait_until_used(pool: Pool, expected: int) -> None:
-    deadline = time.monotonic() + 10
-    while used(pool) != expected and time.monotonic() < deadline:
-        time.sleep(0.01)
-    assert used(pool) == expected
+    eventually(lambda: used(pool) == expected, f"the pool does not use {expected} bytes")
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn"])
@@ -362,11 +362,8 @@ def test_an_idle_pool_gives_its_memory_back() -> None:
         kept_result = results[5]
         del results
         assert shared_memory() > 16 * MIB
-        deadline = time.monotonic() + 30
         # What remains: one result, the rings, and the index of a large arena.
-        while shared_memory() > 8 * MIB and time.monotonic() < deadline:
-            time.sleep(0.2)
-        assert shared_memory() <= 8 * MIB
+        eventually(lambda: shared_memory() <= 8 * MIB)
         assert (kept_result == 5).all()
         assert pool.map(filled, [3])[0][-1] == 3
 

@@ -16,6 +16,9 @@ import pytest
 import coterie
 from coterie import Pool
 
+sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
+from waiting import TIMEOUT, eventually, wait_for_file
+
 SIZE = 8 << 20
 TABLE = bytes(SIZE)
 
@@ -95,15 +98,16 @@ def test_a_pool_that_is_terminated_drops_what_waits() -> None:
     pool.join()
     for result in results:
         with pytest.raises(coterie.StoppedError):
-            result.get(10)
+            result.get(TIMEOUT)
 
 
-def test_calls_that_wait_can_be_cancelled() -> None:
+def test_calls_that_wait_can_be_cancelled(tmp_path: Path) -> None:
     with coterie.Executor(2) as executor:
-        busy = [executor.submit(time.sleep, 2) for _ in range(2)]
+        busy = [executor.submit(wait_for_file, tmp_path / "go") for _ in range(2)]
         futures = [executor.submit(take, TABLE, number) for number in range(30)]
         assert executor.stats().waiting == len(futures) + len(busy)
         assert all(future.cancel() for future in futures[20:])
+        (tmp_path / "go").touch()
         for number, future in enumerate(futures):
             if not future.cancelled():
                 assert future.result(60) == (number, SIZE)
@@ -146,13 +150,22 @@ def test_a_lazy_map_draws_no_more_of_large_items_than_its_workers_need() -> None
     assert most < 60, "drawn and not answered"
 
 
-def test_all_workers_have_something_to_do_when_items_are_large() -> None:
-    def wait(_: bytes) -> int:
-        time.sleep(0.05)
-        return os.getpid()
+def keep_in_step(path: str) -> int:
+    """Let neither of two workers get ahead during its first five items, however the system schedules them."""
+    directory = Path(path)
+    step = len(list(directory.glob(f"*-{os.getpid()}")))
+    (directory / f"{step}-{os.getpid()}").touch()
+    if step < 5:
+        eventually(lambda: len(list(directory.glob(f"{step}-*"))) == 2, "the other worker has nothing to do")
+    return os.getpid()
 
+
+def test_all_workers_have_something_to_do_when_items_are_large(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> None:
     with Pool(2) as pool:
         for map_all in (pool.map, lambda f, items: pool.map_async(f, items).get(60)):
-            workers = map_all(wait, [TABLE] * 20)
+            path = str(tmp_path_factory.mktemp("steps"))
+            workers = map_all(lambda _, path=path: keep_in_step(path), [TABLE] * 20)
             assert min(workers.count(worker) for worker in set(workers)) >= 5
             assert len(set(workers)) == 2

@@ -15,12 +15,16 @@ import warnings
 import weakref
 from collections.abc import Iterator
 from multiprocessing.pool import MaybeEncodingError  # type: ignore[attr-defined]
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from coterie import Executor, Outcome, Pool, StoppedError, WorkerDiedError, aio
 from coterie._pool import forks, stats
+
+sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
+from waiting import eventually
 
 METHODS = ["fork", "spawn", "forkserver"]
 BACKENDS: list[Any] = ["process", "thread"]
@@ -137,10 +141,10 @@ def test_with_tqdm_it_draws(backend: Any, capsys: pytest.CaptureFixture[str]) ->
         assert drawn.endswith("\n"), "the bar is closed"
         assert pool.apply(abs, (-1,)) == 1
         assert capsys.readouterr().err == ""
-    until = time.monotonic() + 20  # a worker thread may need a moment to end
-    while not set(threading.enumerate()) <= set(before):
-        assert time.monotonic() < until, "a thread of tqdm's would keep the next pool from forking"
-        time.sleep(0.01)
+    eventually(  # a worker thread may need a moment to end
+        lambda: set(threading.enumerate()) <= set(before),
+        "a thread of tqdm's would keep the next pool from forking",
+    )
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
@@ -164,11 +168,8 @@ def test_figures_are_what_was_done(backend: Any) -> None:
 
 def test_figures_count_what_runs_and_what_waits() -> None:
     with Pool(1) as pool:
-        pool.map_async(time.sleep, [30] * 5)
-        deadline = time.monotonic() + 60
-        while pool.stats().user_code < 0.2:
-            assert time.monotonic() < deadline
-            time.sleep(0.02)
+        pool.map_async(time.sleep, [120] * 5)
+        eventually(lambda: pool.stats().user_code >= 0.2)
         assert (pool.stats().done, pool.stats().waiting) == (0, 5)
 
 
@@ -207,13 +208,6 @@ def _logs(x: int) -> int:
     return x
 
 
-def until(condition: Any) -> None:
-    deadline = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
-
-
 @pytest.mark.parametrize("method", [*METHODS, "fresh"])
 def test_what_workers_log_is_handled_here(
     method: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
@@ -225,7 +219,7 @@ def test_what_workers_log_is_handled_here(
         monkeypatch.setattr(forks, "warn", lambda _: None)
     with Pool(2, context=context) as pool:
         pool.map(_logs, range(20))
-        until(lambda: len(caplog.records) >= 20)
+        eventually(lambda: len(caplog.records) >= 20)
     assert sorted(record.getMessage() for record in caplog.records) == sorted(f"item {x}" for x in range(20))
     assert all(record.process != os.getpid() for record in caplog.records)
     assert {record.name for record in caplog.records} == {"work.shop"}
@@ -240,7 +234,7 @@ def test_an_exception_that_is_logged_keeps_its_traceback(caplog: pytest.LogCaptu
 
     with Pool(1) as pool:
         pool.apply(fails)
-        until(lambda: caplog.records)
+        eventually(lambda: caplog.records)
     assert "KeyError: 'no such place'" in (caplog.records[0].exc_text or "")
     assert caplog.records[0].getMessage() == "caught"
 
@@ -261,7 +255,7 @@ def test_warnings_of_workers_are_shown_here() -> None:
         warnings.simplefilter("always")
         pool.apply(warnings.simplefilter, ("always",))
         pool.map(warns, range(3))
-        until(lambda: len(caught) >= 3)
+        eventually(lambda: len(caught) >= 3)
     assert sorted(str(warning.message) for warning in caught) == ["item 0", "item 1", "item 2"]
     assert all(warning.filename == __file__ for warning in caught)
 
@@ -422,26 +416,26 @@ def test_threads_keep_no_result_that_nobody_wants(how: str) -> None:
             begin.set()
         elif how == "calls dropped late":
             results = [pool.apply_async(things.make) for _ in range(50)]
-            until(lambda: pool.stats().waiting == 0)
+            eventually(lambda: pool.stats().waiting == 0)
             del results
         elif how == "map dropped":
             pool.map_async(things.make, range(1, 50))
         else:
             with pytest.raises(ValueError, match="0"):
                 pool.map(things.make, [1, 2, 3, 0, 4, 5, 6] * 50)
-        until(lambda: pool.stats().waiting == 0)
-        until(things.are_gone)
+        eventually(lambda: pool.stats().waiting == 0)
+        eventually(things.are_gone)
         assert pool.map(abs, range(-50, 0)) == list(range(50, 0, -1))
 
 
 def test_threads_keep_no_item_that_was_cancelled() -> None:
     things, begin = _Things(), threading.Event()
     with Executor(1, backend="thread") as executor:
-        until(executor.submit(begin.wait).running)
+        eventually(executor.submit(begin.wait).running)
         try:
             assert executor.submit(id, things.make()).cancel()
             with pytest.raises(TimeoutError):
                 next(executor.map(id, (things.make() for _ in range(50)), timeout=0))
-            until(things.are_gone)
+            eventually(things.are_gone)
         finally:
             begin.set()

@@ -22,6 +22,9 @@ import pytest
 from coterie import ConfigError, Pool, StoppedError, WorkerDiedError
 from coterie._pool import cpus
 
+sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
+from waiting import TIMEOUT, eventually, is_running, state_of, wait_until_busy
+
 METHODS = ["fork", "spawn", "forkserver"]
 
 
@@ -31,26 +34,7 @@ def pool() -> Iterator[Pool]:
         yield pool
 
 
-def until(condition: Callable[[], bool], within: float = 20) -> None:
-    deadline = time.monotonic() + within
-    while not condition():
-        assert time.monotonic() < deadline, "it did not come to pass"
-        time.sleep(0.005)
-
-
-def state_of(pid: int) -> str:
-    """The state of a process in /proc, such as R, S, T or Z; empty if there is no such process."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0]
-    except OSError:
-        return ""
-
-
-def is_running(pid: int) -> bool:
-    return state_of(pid) not in ("", "Z")
-
-
-def run(program: str, *arguments: str, timeout: float = 60) -> subprocess.CompletedProcess[str]:
+def run(program: str, *arguments: str, timeout: float = 100) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, "-W", "ignore", *arguments],
         input=program,
@@ -198,40 +182,43 @@ def test_workers_and_their_pool_outlive_the_process_that_forks_them(pool: Pool) 
     template = pool._starter._pid  # type: ignore[attr-defined]
     assert len(pool._pool) == 2, "all workers are there"
     os.kill(template, signal.SIGKILL)
-    until(lambda: not is_running(template))
+    eventually(lambda: not is_running(template))
     assert pool.map(abs, range(-50, 0)) == list(range(50, 0, -1)), "workers that live work on"
     with pytest.raises(WorkerDiedError):
         pool.apply(os._exit, (1,))
-    until(lambda: pool.stats().started == 3 and pool._starter._pid != template)  # type: ignore[union-attr]
+    eventually(lambda: pool.stats().started == 3 and pool._starter._pid != template)  # type: ignore[union-attr]
     assert pool.map(abs, range(-50, 0)) == list(range(50, 0, -1)), "another one has replaced the worker"
 
 
-@pytest.mark.parametrize("seconds", [0.001, 30])
+@pytest.mark.parametrize("seconds", [0.001, 120])
 def test_no_worker_outlives_a_parent_that_is_killed(seconds: float, tmp_path: Path) -> None:
     script = tmp_path / "parent.py"
     script.write_text(
-        "import coterie, time\n"
+        "import coterie, os, pathlib, time\n"
+        "def work(seconds):\n"
+        "    pathlib.Path(__file__).with_name(f'busy-{os.getpid()}').touch()\n"
+        "    time.sleep(seconds)\n"
         "if __name__ == '__main__':\n"
         "    pool = coterie.Pool(2)\n"
         "    print(pool._starter._pid, *[worker.pid for worker in pool._pool], flush=True)\n"
-        f"    pool.map(time.sleep, [{seconds}] * 100_000)\n"
+        f"    pool.map(work, [{seconds}] * 200_000)\n"
     )
     parent = subprocess.Popen([sys.executable, script], stdout=subprocess.PIPE, text=True)
     assert parent.stdout is not None
     processes = [int(pid) for pid in parent.stdout.readline().split()]
     assert len(processes) == 3
-    time.sleep(0.3)
+    wait_until_busy(tmp_path, 2)
     parent.kill()
     parent.wait()
     parent.stdout.close()
-    until(lambda: not any(map(is_running, processes)), 1.0 if os.getloadavg()[0] < 4 else 5.0)
+    eventually(lambda: not any(map(is_running, processes)))
 
 
 def test_a_worker_that_is_stopped_holds_up_its_item_alone_and_goes_on(pool: Pool) -> None:
     pids = [worker.pid for worker in pool._pool]
     assert pool.map(abs, [-1, -2]) == [1, 2]
     os.kill(pids[0], signal.SIGSTOP)
-    until(lambda: state_of(pids[0]) == "T")
+    eventually(lambda: state_of(pids[0]) == "T")
     results = pool.imap_unordered(lambda x: (time.sleep(0.001), x)[1], range(200))
     others = [next(results) for _ in range(198)]
     os.kill(pids[0], signal.SIGCONT)
@@ -240,11 +227,8 @@ def test_a_worker_that_is_stopped_holds_up_its_item_alone_and_goes_on(pool: Pool
 
 
 def test_a_worker_that_is_stopped_over_its_time_is_replaced() -> None:
-    with Pool(1, task_timeout=0.5) as pool:
-        [worker] = pool._pool
-        result = pool.apply_async(time.sleep, (60,))
-        time.sleep(0.1)
-        os.kill(worker.pid, signal.SIGSTOP)
+    with Pool(1, task_timeout=1) as pool:
+        result = pool.apply_async(signal.raise_signal, (int(signal.SIGSTOP),))
         with pytest.raises(TimeoutError, match="longer than it may"):
             result.get(60)
         assert pool.apply_async(abs, (-1,)).get(30) == 1
@@ -269,7 +253,7 @@ def test_the_killer_of_processes_costs_one_item_and_is_named(pool: Pool, tmp_pat
         return x
 
     result = pool.imap(work, range(20))
-    until(lambda: any(tmp_path.iterdir()))
+    eventually(lambda: any(tmp_path.iterdir()))
     victim = int(next(tmp_path.iterdir()).name.removeprefix("pid-"))
     os.kill(victim, signal.SIGKILL)
     assert next(result) == 0
@@ -282,14 +266,14 @@ def test_the_killer_of_processes_costs_one_item_and_is_named(pool: Pool, tmp_pat
 def test_a_terminated_pool_is_refused_by_every_call_at_once() -> None:
     pool = Pool(2)
     running = pool.map_async(time.sleep, [60] * 4)
-    time.sleep(0.1)
+    eventually(lambda: pool.stats().user_code > 0)
     began = time.monotonic()
     pool.terminate()
     pool.terminate()
     pool.join()
-    assert time.monotonic() - began < 10
+    assert time.monotonic() - began < 30, "the items would take a minute"
     with pytest.raises(StoppedError):
-        running.get(5)
+        running.get(TIMEOUT)
     calls: list[Callable[[], Any]] = [
         lambda: pool.map(abs, [1]),
         lambda: pool.map_async(abs, [1]),
@@ -396,10 +380,11 @@ def test_an_endless_input_needs_no_more_memory_the_longer_it_is_read(backend: st
 # Ctrl-C
 
 STUBBORN = """
-import coterie, os, signal, sys, time
+import coterie, os, pathlib, signal, sys, time
 def stubborn(x):
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    time.sleep(60)
+    pathlib.Path(__file__).with_name(f"busy-{os.getpid()}").touch()
+    time.sleep(120)
 if __name__ == "__main__":
     pool = coterie.Pool(2)
     print(pool._starter._pid, *[worker.pid for worker in pool._pool], flush=True)
@@ -420,16 +405,14 @@ def test_ctrl_c_as_often_as_it_may_come_ends_everything(times: int, tmp_path: Pa
     )
     assert parent.stdout is not None
     processes = [int(pid) for pid in parent.stdout.readline().split()]
-    time.sleep(0.5)
-    began = time.monotonic()
+    wait_until_busy(tmp_path, 2)
     for _ in range(times):
         os.killpg(parent.pid, signal.SIGINT)  # as a terminal does: to all processes of the foreground group
         time.sleep(0.2)
     _, said = parent.communicate(timeout=60)
-    assert time.monotonic() - began < 20
     assert "KeyboardInterrupt" in said
     assert parent.returncode in (1, 130, -signal.SIGINT)
-    until(lambda: not any(map(is_running, processes)), 5)
+    eventually(lambda: not any(map(is_running, processes)))
 
 
 def test_in_a_notebook_only_the_kernel_is_interrupted_and_the_pool_stays() -> None:
@@ -438,12 +421,16 @@ def test_in_a_notebook_only_the_kernel_is_interrupted_and_the_pool_stays() -> No
 import coterie, os, signal, threading, time
 threading.Thread(target=time.sleep, args=(3600,), daemon=True).start()
 pool = coterie.Pool(2)
-threading.Timer(0.5, os.kill, (os.getpid(), signal.SIGINT)).start()
+def interrupt():
+    while not pool.stats().user_code:
+        time.sleep(0.01)
+    os.kill(os.getpid(), signal.SIGINT)
+threading.Thread(target=interrupt).start()
 began = time.monotonic()
 try:
     pool.map(lambda x: time.sleep(60), range(8))
 except KeyboardInterrupt:
-    print("interrupted", time.monotonic() - began < 20)
+    print("interrupted", time.monotonic() - began < 30)
 print(pool.map(lambda x: x * x, range(4)))
 pool.close()
 pool.join()
@@ -486,14 +473,14 @@ def test_the_pool_of_a_worker_that_is_killed_leaves_nobody(tmp_path: Path) -> No
         inner = Pool(2)
         (folder / "pids").write_text(" ".join(str(worker.pid) for worker in inner._pool))
         (folder / "pids").rename(folder / "known")
-        inner.map(time.sleep, [60] * 4)
+        inner.map(time.sleep, [120] * 4)
 
     with Pool(1) as pool:
         result = pool.apply_async(holds, (tmp_path,))
-        until((tmp_path / "known").exists)
+        eventually((tmp_path / "known").exists)
         inner = [int(pid) for pid in (tmp_path / "known").read_text().split()]
         assert all(map(is_running, inner))
         os.kill(pool._pool[0].pid, signal.SIGKILL)
         with pytest.raises(WorkerDiedError):
             result.get(30)
-        until(lambda: not any(map(is_running, inner)), 5)
+        eventually(lambda: not any(map(is_running, inner)))

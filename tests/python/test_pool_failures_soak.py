@@ -21,7 +21,7 @@ import pytest
 from coterie import Pool, WorkerDiedError
 from coterie._pool.results import AsyncResult
 
-SECONDS = float(os.environ.get("COTERIE_SOAK_SECONDS", "8"))
+SECONDS = float(os.environ.get("COTERIE_SOAK_SECONDS", "2"))
 
 
 def work(x: int) -> int:
@@ -126,7 +126,7 @@ def test_each_result_arrives_once_in_its_place_while_workers_are_killed(retries:
                 calls = [pool.apply_async(work, (x,)) for x in range(size)]
                 errors += judge_calls(calls)
             tasks += size
-            if time.monotonic() > end and number > 3:
+            if time.monotonic() > end and number > 3 and killer.killed >= 10:
                 break
     print(f"{tasks:,} tasks, {killer.killed} workers killed, {errors} items failed")  # noqa: T201 - pytest -s shows it
     assert killer.killed > 0

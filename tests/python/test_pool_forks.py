@@ -9,12 +9,14 @@ import select
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
 
 from coterie import Pool
+
+sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
+from waiting import TIMEOUT, wait_until_busy
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="elsewhere workers are not forked by default")
 
@@ -181,21 +183,28 @@ os.wait()
 def test_a_service_that_handles_sigterm_finishes_its_calls(method: str, tmp_path: Path) -> None:
     # systemd sends the signal to all processes of the service.
     program = """
-import multiprocessing, signal, sys, time
+import multiprocessing, os, pathlib, signal, sys, time
 import coterie
 stopping = []
+here = pathlib.Path(__file__).parent
+def work():
+    (here / f"busy-{os.getpid()}").touch()
+    while not (here / "go").exists():
+        time.sleep(0.01)
 if __name__ == "__main__":
     signal.signal(signal.SIGTERM, lambda *_: stopping.append(1))
     with coterie.Executor(2, multiprocessing.get_context(sys.argv[1])) as executor:
         assert executor.submit(abs, -1).result() == 1
-        calls = [executor.submit(time.sleep, 1) for _ in range(3)]
+        calls = [executor.submit(work) for _ in range(3)]
         print("begun", flush=True)
         while not stopping:
             time.sleep(0.01)
+        (here / "go").touch()
         print([call.result() for call in calls])
     with coterie.Pool(2) as pool:
         pool.map_async(time.sleep, [60] * 8)
-        time.sleep(0.3)
+        while not pool.stats().user_code:
+            time.sleep(0.01)
 """
     script = tmp_path / "service.py"
     script.write_text(program)
@@ -203,10 +212,10 @@ if __name__ == "__main__":
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, start_new_session=True) as service:
         assert service.stdout is not None
         assert service.stdout.readline() == "begun\n"
-        time.sleep(0.3)
+        wait_until_busy(tmp_path, 2)
         os.killpg(service.pid, signal.SIGTERM)
         assert service.stdout.read() == "[None, None, None]\n"
-        assert service.wait(20) == 0
+        assert service.wait(TIMEOUT) == 0
 
 
 def test_the_process_that_forks_workers_is_replaced_when_it_dies() -> None:
@@ -386,7 +395,7 @@ pool = Pool(2)
 pool.itself, worker = pool, pool.apply(os.getpid)
 del pool
 os.kill(worker, 9)
-if not collected.wait(10):
+if not collected.wait(50):
     os._exit(1)
 while multiprocessing.active_children():
     time.sleep(0.01)

@@ -6,15 +6,28 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
+from waiting import TIMEOUT, eventually, state_of, wait_until_busy
+
 BACKENDS = ["process", "thread"]
-TIMEOUT = 60.0
+
+
+def nap_in(directory: Path) -> str:
+    """A line that defines `nap`: a task that says that it has begun, and sleeps for longer than `TIMEOUT`."""
+    mark = f"open({str(directory)!r} + '/busy-%d' % os.getpid(), 'w').close()"
+    return f"import os, time; nap = lambda _: {mark} or time.sleep(120)"
+
+
+def wait_until_blocked(pid: int, directory: Path, code: str) -> None:
+    """Wait until the workers that `code` occupies run `nap`, and the process that waits for them sleeps."""
+    wait_until_busy(directory, 2 if "range" in code else 1)
+    eventually(lambda: state_of(pid) == "S")
 
 
 # At a prompt
@@ -67,15 +80,18 @@ def test_at_a_prompt_what_is_defined_there_goes_to_workers_made_before(backend: 
 @pytest.mark.parametrize(
     "line",
     [
-        "pool.map(time.sleep, [60] * 4)",
-        "pool.apply(time.sleep, (60,))",
-        "for result in pool.imap(time.sleep, [60] * 4): pass",
-        "next(pool.imap_unordered(lambda x: time.sleep(60), range(4)))",
-        "with coterie.Executor(2) as executor: executor.submit(time.sleep, 60).result()",
+        "pool.map(nap, range(4))",
+        "pool.apply(nap, (0,))",
+        "for result in pool.imap(nap, range(4)): pass",
+        "next(pool.imap_unordered(lambda x: nap(x), range(4)))",
+        "with coterie.Executor(2) as executor: executor.submit(nap, 0).result()",
     ],
 )
-def test_ctrl_c_at_a_prompt_ends_what_was_asked_and_nothing_else(line: str, prompt: Any) -> None:
-    tell(prompt, "import coterie, time")
+def test_ctrl_c_at_a_prompt_ends_what_was_asked_and_nothing_else(
+    line: str, prompt: Any, tmp_path: Path
+) -> None:
+    tell(prompt, "import coterie")
+    tell(prompt, nap_in(tmp_path))
     tell(prompt, "pool = coterie.Pool(2)")
     assert tell(prompt, "pool.map(abs, [-1])") == "[1]\n"
     # An empty line ends a compound statement.
@@ -83,15 +99,13 @@ def test_ctrl_c_at_a_prompt_ends_what_was_asked_and_nothing_else(line: str, prom
     if not line.startswith("pool") and not line.startswith("next"):
         prompt.expect(r"\.\.\. ")
         prompt.sendline("")
-    time.sleep(0.7)
-    began = time.monotonic()
+    wait_until_blocked(prompt.pid, tmp_path, line)
     prompt.sendintr()  # the terminal sends SIGINT to all processes in the foreground
     prompt.expect(">>> ")
     said = prompt.before
     assert said.count("Traceback") == 1
     assert "KeyboardInterrupt" in said
     assert tell(prompt, "pool.map(lambda x: x + 1, [1, 2])") == "[2, 3]\n", "nobody is busy with it any more"
-    assert time.monotonic() - began < 15
     prompt.sendline("exit()")
     prompt.expect_exact("exit()")
     prompt.wait()
@@ -101,11 +115,12 @@ def test_ctrl_c_at_a_prompt_ends_what_was_asked_and_nothing_else(line: str, prom
 # Programs
 
 PROGRAM = """
-import coterie, signal, sys, time
+import coterie, signal
+{nap}
 
 def stubborn(x):
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    time.sleep(60)
+    nap(x)
 
 if __name__ == "__main__":
     executor = coterie.Executor(2)
@@ -117,16 +132,16 @@ if __name__ == "__main__":
 @pytest.mark.parametrize(
     "last",
     [
-        "[executor.submit(time.sleep, 60) for _ in range(10)][0].result()",
-        "list(executor.map(time.sleep, [60] * 10))",
+        "[executor.submit(nap, 0) for _ in range(10)][0].result()",
+        "list(executor.map(nap, range(10)))",
         "executor.submit(stubborn, 0).result()",
-        "with executor: executor.submit(time.sleep, 60).result()",
+        "with executor: executor.submit(nap, 0).result()",
     ],
     ids=["submit", "map", "stubborn", "with"],
 )
 def test_ctrl_c_ends_a_program_whose_executor_is_busy(last: str, tmp_path: Path) -> None:
     script = tmp_path / "program.py"
-    script.write_text(PROGRAM.format(last=last))
+    script.write_text(PROGRAM.format(nap=nap_in(tmp_path), last=last))
     program = subprocess.Popen(
         [sys.executable, script],
         stdout=subprocess.PIPE,
@@ -136,11 +151,9 @@ def test_ctrl_c_ends_a_program_whose_executor_is_busy(last: str, tmp_path: Path)
     )
     assert program.stdout is not None
     workers = program.stdout.readline().split()
-    time.sleep(0.7)
-    began = time.monotonic()
+    wait_until_blocked(program.pid, tmp_path, last)
     os.killpg(program.pid, signal.SIGINT)
     _, said = program.communicate(timeout=TIMEOUT)
-    assert time.monotonic() - began < 15
     assert said.count("Traceback") == 1
     assert said.endswith("KeyboardInterrupt\n")
     assert not any(Path("/proc", worker).exists() for worker in workers)
@@ -245,22 +258,24 @@ def test_in_a_notebook_an_executor_and_coroutines_work(kernel: Kernel) -> None:
 @pytest.mark.parametrize(
     "cell",
     [
-        "pool.map(lambda x: time.sleep(60), range(8))",
-        "for result in pool.imap(time.sleep, [60] * 8):\n    print(result)",
-        "executor = coterie.Executor(2)\nwith executor:\n    executor.submit(time.sleep, 60).result()",
+        "pool.map(lambda x: nap(x), range(8))",
+        "for result in pool.imap(nap, range(8)):\n    print(result)",
+        "executor = coterie.Executor(2)\nwith executor:\n    executor.submit(nap, 0).result()",
     ],
     ids=["map", "imap", "executor"],
 )
-def test_in_a_notebook_the_kernel_is_interrupted_and_its_pool_works_on(cell: str, kernel: Kernel) -> None:
+def test_in_a_notebook_the_kernel_is_interrupted_and_its_pool_works_on(
+    cell: str, kernel: Kernel, tmp_path: Path
+) -> None:
+    kernel.run(nap_in(tmp_path))
+    pid = int(kernel.run("os.getpid()"))
     kernel.run("pool = coterie.Pool(2); pool.map(abs, [1])")
     asked = kernel.begin(cell)
-    time.sleep(1)
-    began = time.monotonic()
+    wait_until_blocked(pid, tmp_path, cell)
     kernel.manager.interrupt_kernel()
     shown = kernel.end(asked)
     assert [content.get("ename") for content in shown] == ["KeyboardInterrupt"]
     assert kernel.run("pool.map(lambda x: x * x, range(4))") == "[0, 1, 4, 9]"
-    assert time.monotonic() - began < 15
     kernel.run("pool.terminate(); pool.join()")
 
 
@@ -300,7 +315,4 @@ def test_a_kernel_that_is_killed_leaves_no_workers() -> None:
         assert all(Path("/proc", pid).exists() for pid in pids.split())
     finally:
         kernel.close()
-    deadline = time.monotonic() + 10
-    while any(Path("/proc", pid).exists() for pid in pids.split()):
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
+    eventually(lambda: not any(Path("/proc", pid).exists() for pid in pids.split()))

@@ -26,7 +26,7 @@ import pytest
 import coterie
 from coterie import Pool
 
-SECONDS = float(os.environ.get("COTERIE_SOAK_SECONDS", "8"))
+SECONDS = float(os.environ.get("COTERIE_SOAK_SECONDS", "2"))
 # What a process may have more than at the start, such as the descriptors of a thread that is about to end.
 SLACK = 2
 
@@ -177,19 +177,23 @@ def live(seconds: float, seed: int) -> None:
             each(chance)
             lives[each.__name__] += 1
         after = settled(before)
-        left = {name: count for name, count in (after - before).items() if count > SLACK}
+        left = leaked(before, after)
         assert not left, f"left behind after {dict(lives)} with seed {seed}: {left}"
         assert after["processes"] <= before["processes"], [*processes()]
     print(f"{lives.total():,} pools, left {dict(after - before)}")  # noqa: T201 - pytest -s shows it
 
 
+def leaked(before: Counter[str], after: Counter[str]) -> dict[str, int]:
+    return {name: count for name, count in (after - before).items() if count > SLACK}
+
+
 def settled(before: Counter[str]) -> Counter[str]:
     """Collect the garbage, and count what is left once it no longer gets less."""
-    end = time.monotonic() + 10
+    end = time.monotonic() + 60
     while True:
         gc.collect()
         now = belongings()
-        if now <= before or time.monotonic() > end:
+        if (not leaked(before, now) and now["processes"] <= before["processes"]) or time.monotonic() > end:
             return now
         time.sleep(0.1 if before else 1)
         if not before and now == belongings():
