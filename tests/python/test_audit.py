@@ -6,8 +6,8 @@ import gzip
 import hashlib
 import itertools
 import json
+import sys
 import time
-from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -19,14 +19,10 @@ from coterie import _coterie
 from coterie.__main__ import main
 from coterie._member.audit import verify
 
+sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
+from waiting import eventually
+
 PATIENCE = 30.0
-
-
-def eventually(holds: Callable[[], object]) -> None:
-    end = time.monotonic() + PATIENCE
-    while not holds():
-        assert time.monotonic() < end
-        time.sleep(0.02)
 
 
 def lines_of(file: Path) -> list[dict[str, Any]]:

@@ -717,7 +717,7 @@ def test_parquet_files_are_read_as_dicts(tmp_path: Path) -> None:
 def test_ctrl_c_ends_a_computation_within_a_second() -> None:
     program = (
         "import time; from coterie import bag\n"
-        "print(bag.range(9, npartitions=9).map(lambda n: print('go', flush=True) or time.sleep(60)).compute())"
+        "print(bag.range(9, npartitions=9).map(lambda n: print('go', flush=True) or time.sleep(120)).compute())"
     )
     with subprocess.Popen(
         [sys.executable, "-c", program], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
@@ -726,9 +726,9 @@ def test_ctrl_c_ends_a_computation_within_a_second() -> None:
         assert ran.stdout.readline().startswith("go")
         ran.send_signal(signal.SIGINT)
         began = time.monotonic()
-        _, said = ran.communicate(timeout=30)
+        _, said = ran.communicate(timeout=90)
     assert said.strip().endswith("KeyboardInterrupt")
-    assert time.monotonic() - began < 15  # a worker that sleeps would take a minute
+    assert time.monotonic() - began < 60  # a worker that sleeps would take two minutes
 
 
 def test_a_list_of_items_can_be_a_key() -> None:

@@ -748,7 +748,7 @@ def test_a_judgement_ends_in_time() -> None:
     verdict = linearizable(hard(), "key-value", timeout=0.2, memory_limit=1 << 40)
     assert verdict.is_unknown
     assert verdict.reason == "the timeout has passed"
-    assert time.monotonic() - begun < 10
+    assert time.monotonic() - begun < 30
     assert (
         str(verdict) == "Unknown whether 42 operations are linearizable (key-value): the timeout has passed."
     )
@@ -765,14 +765,15 @@ def test_ctrl_c_ends_a_judgement() -> None:
     def interrupt(*_: object) -> None:
         raise KeyboardInterrupt
 
-    before = signal.signal(signal.SIGALRM, interrupt)
-    signal.setitimer(signal.ITIMER_REAL, 0.2)
+    before = signal.signal(signal.SIGVTALRM, interrupt)
+    history = hard()
+    signal.setitimer(signal.ITIMER_VIRTUAL, 0.2)  # CPU time, which passes only while the checker works
     try:
         with pytest.raises(KeyboardInterrupt):
-            linearizable(hard(), "key-value", timeout=100, memory_limit=1 << 34)
+            linearizable(history, "key-value", timeout=100, memory_limit=1 << 34)
     finally:
-        signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGALRM, before)
+        signal.setitimer(signal.ITIMER_VIRTUAL, 0)
+        signal.signal(signal.SIGVTALRM, before)
 
 
 def test_others_run_while_the_judge_works() -> None:

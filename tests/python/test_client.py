@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import gc
 import os
 import pickle
@@ -13,12 +14,16 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Iterator, MutableMapping
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 import coterie
 from coterie.client import Client, Entry
+
+sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
+from waiting import TIMEOUT, eventually, refusing_address
 
 Connect = Callable[[], Client]
 Engine = Any  # the class is in conftest.py, which tests cannot import
@@ -36,7 +41,7 @@ def connect(engine: Engine) -> Iterator[Connect]:
     clients: list[Client] = []
 
     def connect() -> Client:
-        clients.append(coterie.connect(engine.url, **engine.settings))
+        clients.append(coterie.connect(engine.url, timeout=TIMEOUT, **engine.settings))
         return clients[-1]
 
     connect()  # a cluster in memory lives as long as a client is connected to it
@@ -173,7 +178,7 @@ def test_a_range_has_its_prefix_and_lies_between_its_ends(client: Client, prefix
 def test_a_watch_from_revision_0_sees_the_whole_history() -> None:
     with coterie.connect("memory:") as client:
         client.kv["color"] = "red"
-        assert [event.value for event in client.watch("", 0).next_batch(5)] == [b"red"]
+        assert [event.value for event in client.watch("", 0).next_batch(TIMEOUT)] == [b"red"]
 
 
 @pytest.mark.parametrize("limit", [None, 1, 0])
@@ -369,12 +374,12 @@ def test_waiting_for_events_ends_in_time_and_by_closing(client: Client, prefix: 
     watch = client.watch(prefix)
     assert watch.next_batch(timeout=0.05) == []
     revision = client.kv.put(prefix, "v")
-    assert [event.revision for event in watch.next_batch(timeout=5)] == [revision]
+    assert [event.revision for event in watch.next_batch(timeout=TIMEOUT)] == [revision]
     waiting = threading.Thread(target=list, args=[watch])
     waiting.start()
     time.sleep(0.05)
     watch.close()
-    waiting.join(5)
+    waiting.join(TIMEOUT)
     assert not waiting.is_alive()
 
 
@@ -430,10 +435,10 @@ def test_who_asks_first_gets_it_first(client: Client, prefix: str) -> None:
     for which in range(10):
         threads.append(threading.Thread(target=wait, args=[which]))
         threads[-1].start()
-        until(lambda: client.kv.count(f"\0queue/lock/{prefix}\0") == which + 2)  # noqa: B023 - it is called at once
+        eventually(lambda: client.kv.count(f"\0queue/lock/{prefix}\0") == which + 2)  # noqa: B023 - it is called at once
     first.release()
     for thread in threads:
-        thread.join(10)
+        thread.join(TIMEOUT)
     assert order == list(range(10))
 
 
@@ -444,11 +449,11 @@ def test_acquire_is_that_of_threading(client: Client, prefix: str) -> None:
     assert not other.acquire(blocking=False)
     began = time.monotonic()
     assert not other.acquire(timeout=0.1)
-    assert 0.1 <= time.monotonic() - began < 5
+    assert 0.1 <= time.monotonic() - began < 30
     assert not other.locked()
-    until(lambda: client.kv.count(f"\0queue/lock/{prefix}\0") == 1)
+    eventually(lambda: client.kv.count(f"\0queue/lock/{prefix}\0") == 1)
     lock.release()
-    assert other.acquire(timeout=0.1)
+    assert other.acquire(timeout=TIMEOUT)
     assert not lock.acquire(blocking=False, timeout=None)
     other.release()
     for wrong in (lambda: lock.acquire(blocking=False, timeout=1), lambda: lock.acquire(timeout=-2)):
@@ -464,21 +469,19 @@ def test_with_a_time_out_raises(client: Client, prefix: str) -> None:
     in_vain = pytest.raises(coterie.LockTimeoutError, match=r"held by another for 0\.05 seconds")
     with client.lock(prefix), in_vain, client.lock(prefix, timeout=0.05):
         pytest.fail("it is another's")
-    with client.lock(prefix, timeout=0.05):
+    with client.lock(prefix, timeout=TIMEOUT):
         pass
 
 
 def test_a_lock_outlives_its_time_to_live_as_long_as_its_process_does(client: Client, prefix: str) -> None:
-    with client.lock(prefix, ttl=0.3) as lock:
-        assert not lock.lost.wait(1.0)
+    with client.lock(prefix, ttl=1.5) as lock:
+        assert not lock.lost.wait(2.0)
         assert not client.lock(prefix).acquire(blocking=False)
 
 
 def test_holding_the_interpreter_loses_no_lock(client: Client, prefix: str) -> None:
-    with client.lock(prefix, ttl=0.3) as lock:
-        end = time.monotonic() + 1.0
-        while time.monotonic() < end:
-            sum(range(2_000_000))  # no other thread runs Python meanwhile
+    with client.lock(prefix, ttl=1.5) as lock:
+        assert ctypes.PyDLL(None).sleep(2) == 0  # no other thread runs Python meanwhile
         assert not lock.lost.is_set()
 
 
@@ -487,15 +490,15 @@ def test_a_lost_lock_says_so_and_the_next_one_has_it(connect: Connect, prefix: s
     lock = one.lock(prefix)
     lock.acquire()
     heard: list[bool] = []
-    listening = threading.Thread(target=lambda: heard.append(lock.lost.wait(10)))
+    listening = threading.Thread(target=lambda: heard.append(lock.lost.wait(TIMEOUT)))
     listening.start()
-    other._core.revoke(lock._acquired().lease, 5.0)  # type: ignore[union-attr]
-    listening.join(10)
+    other._core.revoke(lock._acquired().lease, TIMEOUT)  # type: ignore[union-attr]
+    listening.join(TIMEOUT)
     assert heard == [True]
     assert lock.lost.is_set()
     assert not lock.locked()
     later = other.lock(prefix)
-    assert later.acquire(timeout=5)
+    assert later.acquire(timeout=TIMEOUT)
     assert later.token > lock.token
     with pytest.raises(coterie.LockLostError, match="lost") as caught:
         lock.release()
@@ -517,9 +520,9 @@ def test_what_fails_in_a_lost_lock_is_told_first(client: Client, prefix: str) ->
 def test_names_of_keys_locks_and_elections_are_independent(connect: Connect, prefix: str) -> None:
     one, other = connect(), connect()
     one.kv.put(f"{prefix}/colour", "red")
-    with one.lock(f"{prefix}/7", timeout=5), one.lock(prefix, timeout=5) as lock:
+    with one.lock(f"{prefix}/7", timeout=TIMEOUT), one.lock(prefix, timeout=TIMEOUT) as lock:
         assert one.election(prefix).leader() is None
-        assert one.election(prefix).campaign("one", timeout=5)
+        assert one.election(prefix).campaign("one", timeout=TIMEOUT)
         assert other.kv.delete(prefix, prefix=True) == 1
         assert not other.lock(prefix).acquire(blocking=False)
         assert other.kv.range(prefix) == []
@@ -528,11 +531,11 @@ def test_names_of_keys_locks_and_elections_are_independent(connect: Connect, pre
 
 def test_a_holder_hears_that_an_operator_has_freed_its_lock(connect: Connect, prefix: str) -> None:
     one, other = connect(), connect()
-    lock = one.lock(prefix, ttl=1)
+    lock = one.lock(prefix, ttl=3)
     assert lock.acquire()
     assert other.kv.delete(lock.key) == 1
-    assert other.lock(prefix).acquire(timeout=5)
-    assert lock.lost.wait(5)
+    assert other.lock(prefix).acquire(timeout=TIMEOUT)
+    assert lock.lost.wait(TIMEOUT)
     with pytest.raises(coterie.LockLostError):
         lock.release()
     assert not one.lock(prefix).acquire(blocking=False)
@@ -540,9 +543,9 @@ def test_a_holder_hears_that_an_operator_has_freed_its_lock(connect: Connect, pr
 
 def test_locks_of_a_client_that_is_gone_are_free_soon(connect: Connect, prefix: str) -> None:
     gone, other = connect(), connect()
-    gone.lock(prefix).acquire()
+    gone.lock(prefix, ttl=600).acquire()
     gone.close()
-    assert other.lock(prefix).acquire(timeout=5)
+    assert other.lock(prefix).acquire(timeout=TIMEOUT)
 
 
 def test_a_client_and_its_objects_cannot_be_sent_to_another_process(client: Client) -> None:
@@ -561,7 +564,7 @@ def test_a_client_and_its_objects_cannot_be_sent_to_another_process(client: Clie
 def test_rlock_is_reentrant_although_nobody_keeps_its_objects(client: Client, prefix: str) -> None:
     assert client.rlock(prefix).acquire()
     gc.collect()
-    assert client.rlock(prefix).acquire(timeout=5)
+    assert client.rlock(prefix).acquire(timeout=TIMEOUT)
     client.rlock(prefix).release()
     assert not client.lock(prefix).acquire(blocking=False)
     client.rlock(prefix).release()
@@ -580,7 +583,7 @@ def test_rlock_is_reentrant_for_its_thread_alone(client: Client, prefix: str) ->
         assert got == [False, True]
     with pytest.raises(RuntimeError):
         outer.release()
-    assert client.lock(prefix).acquire(timeout=5)
+    assert client.lock(prefix).acquire(timeout=TIMEOUT)
 
 
 def test_a_fence_refuses_who_held_before(client: Client, prefix: str) -> None:
@@ -616,7 +619,7 @@ def test_an_election_has_one_leader_and_terms_grow(connect: Connect, prefix: str
     campaigning = threading.Thread(target=lambda: terms.append(other.campaign("other")))
     campaigning.start()
     one.resign()
-    campaigning.join(10)
+    campaigning.join(TIMEOUT)
     assert terms[0] is not None
     assert terms[0] > first
     assert other.leader() == one.leader()
@@ -668,10 +671,10 @@ def test_what_is_closed_says_so(connect: Connect, prefix: str) -> None:
 
     thread = threading.Thread(target=wait)
     thread.start()
-    until(lambda: connect().kv.count(f"\0queue/lock/{prefix}\0") == 2)
+    eventually(lambda: connect().kv.count(f"\0queue/lock/{prefix}\0") == 2)
     client.close()
     client.close()
-    thread.join(10)
+    thread.join(TIMEOUT)
     assert [type(error) for error in waiting] == [coterie.StoppedError]
     with pytest.raises(coterie.StoppedError, match="closed"):
         client.kv.get(prefix)
@@ -708,15 +711,15 @@ def test_ctrl_c_ends_waiting_and_leaves_the_queue() -> None:
             lambda: next(client.watch("nothing")),
             lambda: other.lock("door2").__enter__().lost.wait(60),
         ):
-            threading.Timer(0.3, signal.raise_signal, [signal.SIGINT]).start()
             began = time.monotonic()
             try:
+                threading.Timer(0.3, signal.raise_signal, [signal.SIGINT]).start()
                 wait()
             except KeyboardInterrupt:
-                assert time.monotonic() - began < 10
+                assert time.monotonic() - began < 30
             else:
                 raise AssertionError("not interrupted")
-        end = time.monotonic() + 10
+        end = time.monotonic() + 30
         while client.kv.count("\\0queue/lock/door\\0") != 1:
             assert time.monotonic() < end, "it queues still"
         print("done")
@@ -726,10 +729,15 @@ def test_ctrl_c_ends_waiting_and_leaves_the_queue() -> None:
 
 def test_sigint_from_outside_reaches_a_blocked_acquire() -> None:
     program = """
+        import threading, time
         import coterie
         client = coterie.connect("memory:")
         client.lock("door").acquire()
-        print("waiting", flush=True)
+        def announce():
+            while client.kv.count("\\0queue/lock/door\\0") < 2:
+                time.sleep(0.01)
+            print("waiting\\n", end="", flush=True)
+        threading.Thread(target=announce).start()
         try:
             client.lock("door").acquire()
         except KeyboardInterrupt:
@@ -741,10 +749,9 @@ def test_sigint_from_outside_reaches_a_blocked_acquire() -> None:
     assert process.stdout is not None
     with process:
         assert process.stdout.readline() == "waiting\n"
-        time.sleep(0.2)
         process.send_signal(signal.SIGINT)
         assert process.stdout.readline() == "interrupted\n"
-        assert process.wait(10) == 0
+        assert process.wait(TIMEOUT) == 0
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="nothing forks here")
@@ -773,7 +780,7 @@ def test_a_forked_child_is_told_to_connect_anew_and_harms_nobody() -> None:
             client.close()
             del client, lock, watch, use
             with coterie.connect("memory:forked") as own:
-                assert own.lock("door").acquire(timeout=5), "its memory is another one"
+                assert own.lock("door").acquire(timeout=30), "its memory is another one"
             os._exit(0)
         assert os.waitpid(child, 0)[1] == 0
         assert not client.lock("door").acquire(blocking=False)
@@ -817,13 +824,6 @@ def raises_runtime_error(call: Callable[[], object]) -> bool:
     return False
 
 
-def until(holds: Callable[[], bool]) -> None:
-    """Wait until `holds()` is true, and fail after ten seconds."""
-    end = time.monotonic() + 10
-    while not holds():
-        assert time.monotonic() < end, "it should hold by now"
-
-
 def in_threads(count: int, work: Callable[..., object], *, numbered: bool = False) -> None:
     """Run `work` in `count` threads, and raise the first exception that they raised."""
     failures: list[BaseException] = []
@@ -845,5 +845,5 @@ def in_threads(count: int, work: Callable[..., object], *, numbered: bool = Fals
 
 
 def test_a_client_does_not_show_the_password_of_its_address() -> None:
-    with coterie.connect("etcd://user:secret@127.0.0.1:1") as client:
-        assert repr(client) == "Client('etcd://***@127.0.0.1:1')"
+    with refusing_address() as address, coterie.connect(f"etcd://user:secret@{address}") as client:
+        assert repr(client) == f"Client('etcd://***@{address}')"

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
 from functools import wraps
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 import coterie.aio
+
+sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
+from waiting import TIMEOUT
 
 Engine = Any  # the class is in conftest.py, which tests cannot import
 
@@ -33,14 +38,14 @@ def looped(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[[Engine],
 
 @asynccontextmanager
 async def connected(engine: Engine) -> AsyncIterator[tuple[coterie.aio.Client, coterie.aio.Client]]:
-    one = coterie.aio.connect(engine.url, **engine.settings)
-    other = coterie.aio.connect(engine.url, **engine.settings)
+    one = coterie.aio.connect(engine.url, timeout=TIMEOUT, **engine.settings)
+    other = coterie.aio.connect(engine.url, timeout=TIMEOUT, **engine.settings)
     async with one, other:
         yield one, other
 
 
 async def until(holds: Callable[[], Awaitable[bool]]) -> None:
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(TIMEOUT):
         while not await holds():
             await asyncio.sleep(0.001)
 
@@ -202,7 +207,7 @@ async def test_acquire_takes_a_time_out(
         with pytest.raises(coterie.LockTimeoutError):
             async with other.lock(name, timeout=0.01):
                 pytest.fail("it is another's")
-    async with other.lock(name, timeout=5):
+    async with other.lock(name, timeout=TIMEOUT):
         pass
     with pytest.raises(RuntimeError):
         await other.lock(name).release()
@@ -212,25 +217,27 @@ async def test_acquire_takes_a_time_out(
 async def test_a_scope_ends_when_its_lock_is_lost(
     one: coterie.aio.Client, other: coterie.aio.Client, name: str
 ) -> None:
-    reached = []
+    reached, entered = [], asyncio.Event()
 
     async def hold(lock: coterie.aio.Lock | coterie.aio.RLock) -> None:
         async with lock:
             reached.append(lock)
+            entered.set()
             await asyncio.sleep(60)
 
     for lock in (one.lock(name), one.rlock(name)):
         holding = asyncio.create_task(hold(lock))
-        await until(lambda: is_(queued(one, name), 1))
+        await entered.wait()
+        entered.clear()
         entry = (await one.kv.range(f"\0queue/lock/{name}\0"))[0]
-        await other._core.ask(other._core.compiled.revoke, entry.lease, 5.0)
+        await other._core.ask(other._core.compiled.revoke, entry.lease, TIMEOUT)
         with pytest.raises(coterie.LockLostError) as caught:
             await holding
         assert caught.value.token == entry.create_revision
         assert lock.lost.is_set()
         assert await lock.lost.wait()
     assert len(reached) == 2
-    async with other.lock(name, timeout=5):
+    async with other.lock(name, timeout=TIMEOUT):
         pass
 
 
@@ -238,19 +245,28 @@ async def test_a_scope_ends_when_its_lock_is_lost(
 async def test_a_scope_that_is_cancelled_from_outside_is_cancelled(
     one: coterie.aio.Client, other: coterie.aio.Client, name: str
 ) -> None:
+    entered = asyncio.Event()
+
     async def hold() -> None:
         async with one.lock(name):
+            entered.set()
             await asyncio.sleep(60)
 
     holding = asyncio.create_task(hold())
-    await until(lambda: is_(queued(one, name), 1))
+    await entered.wait()
+    assert await queued(one, name) == 1
     holding.cancel()
     with pytest.raises(asyncio.CancelledError):
         await holding
     assert await queued(one, name) == 0
-    with pytest.raises(TimeoutError):
-        async with asyncio.timeout(0.05), one.lock(name):
+
+    async def time_out_inside() -> None:
+        async with asyncio.timeout(None) as timeout, one.lock(name):
+            timeout.reschedule(asyncio.get_running_loop().time())
             await asyncio.sleep(60)
+
+    with pytest.raises(TimeoutError):
+        await time_out_inside()
     assert await queued(one, name) == 0
 
 

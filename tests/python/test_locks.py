@@ -39,7 +39,12 @@ def queue_length(client: coterie.client.Client, name: str) -> int:
 
 
 def test_who_waits_while_all_members_restart_is_the_only_one_who_gets_the_lock() -> None:
-    with Cluster(1) as cluster, cluster.connect() as a, cluster.connect() as b, cluster.connect() as c:
+    with (
+        Cluster(1) as cluster,
+        cluster.connect(timeout=TIMEOUT) as a,
+        cluster.connect(timeout=TIMEOUT) as b,
+        cluster.connect(timeout=TIMEOUT) as c,
+    ):
         first = a.lock("job", ttl=2)
         first.acquire()
         waiting, got = b.lock("job", ttl=2), threading.Event()
@@ -90,8 +95,8 @@ def test_waiting_for_the_loss_of_a_lock_again_and_again_takes_no_memory() -> Non
 def test_a_client_that_is_closed_enters_no_critical_section(cluster: Cluster) -> None:
     for number in range(10):
         name = f"closed {number}"
-        with cluster.connect() as other:
-            client = cluster.connect()
+        with cluster.connect(timeout=TIMEOUT) as other:
+            client = cluster.connect(timeout=TIMEOUT)
             client.lock(name).acquire()
             said: list[str] = []
 
@@ -112,7 +117,7 @@ def test_a_client_that_is_closed_enters_no_critical_section(cluster: Cluster) ->
 
 
 def test_threads_that_share_a_lock_each_have_their_own_hold(cluster: Cluster) -> None:
-    with cluster.connect() as client, cluster.connect() as other:
+    with cluster.connect(timeout=TIMEOUT) as client, cluster.connect(timeout=TIMEOUT) as other:
         shared = client.lock("shared")
         entered, end = (threading.Event(), threading.Event()), (threading.Event(), threading.Event())
         heard: list[object] = [None, None]
@@ -144,7 +149,11 @@ def test_threads_that_share_a_lock_each_have_their_own_hold(cluster: Cluster) ->
 
 
 def test_a_lock_that_was_not_acquired_has_a_token_that_no_fence_admits(cluster: Cluster) -> None:
-    with cluster.connect() as client, cluster.connect() as other, client.lock("refused"):
+    with (
+        cluster.connect(timeout=TIMEOUT) as client,
+        cluster.connect(timeout=TIMEOUT) as other,
+        client.lock("refused"),
+    ):
         lock = other.lock("refused")
         with pytest.raises(RuntimeError, match="not acquired"):
             _ = lock.token  # before any call of `acquire`
@@ -199,7 +208,7 @@ def test_threads_that_ask_for_a_reentrant_lock_at_once_share_it() -> None:
 
 
 def test_a_reentrant_lock_that_was_lost_says_so(cluster: Cluster) -> None:
-    with cluster.connect() as client, cluster.connect() as other:
+    with cluster.connect(timeout=TIMEOUT) as client, cluster.connect(timeout=TIMEOUT) as other:
         entered, end = threading.Event(), threading.Event()
         heard: list[type[BaseException]] = []
 
@@ -236,7 +245,7 @@ with coterie.connect(sys.argv[1], secret=sys.argv[2].encode()) as client:
 
 
 def test_who_wakes_from_a_pause_knows_at_once_that_the_lock_is_lost(cluster: Cluster) -> None:
-    with cluster.connect() as client:
+    with cluster.connect(timeout=TIMEOUT) as client:
         for _ in range(5):
             arguments = [sys.executable, "-c", HOLDER, cluster.url, cluster.secret.decode()]
             with subprocess.Popen(

@@ -47,7 +47,7 @@ def test_a_semaphore_never_has_more_holders_than_permits(cluster: Cluster) -> No
                 with mutex:
                     inside -= 1
 
-    clients = [cluster.connect() for _ in range(6)]
+    clients = [cluster.connect(timeout=TIMEOUT) for _ in range(6)]
     with ThreadPoolExecutor(len(clients)) as threads:
         list(threads.map(work, clients))
     for client in clients:
@@ -63,7 +63,10 @@ with client.semaphore("killed", 2, ttl=600):
     print("holds", flush=True)
     time.sleep(120)
 """
-    with cluster.connect() as client, subprocess.Popen([sys.executable, "-c", code], stdout=-1) as process:
+    with (
+        cluster.connect(timeout=TIMEOUT) as client,
+        subprocess.Popen([sys.executable, "-c", code], stdout=-1) as process,
+    ):
         assert process.stdout is not None
         assert process.stdout.readline() == b"holds\n"
         first, second = client.semaphore("killed", 2), client.semaphore("killed", 2)
@@ -105,7 +108,11 @@ def test_a_semaphore_in_use_refuses_another_number_of_permits() -> None:
 
 
 def test_readers_hold_together_and_do_not_overtake_a_waiting_writer(cluster: Cluster) -> None:
-    with cluster.connect() as client, cluster.connect() as other, ThreadPoolExecutor(2) as threads:
+    with (
+        cluster.connect(timeout=TIMEOUT) as client,
+        cluster.connect(timeout=TIMEOUT) as other,
+        ThreadPoolExecutor(2) as threads,
+    ):
         table, same = client.rwlock("table"), other.rwlock("table")
         first, second = table.reading(), same.reading()
         assert first.acquire(blocking=False)
@@ -165,7 +172,11 @@ def test_tasks_share_them_too() -> None:
 
 
 def test_they_are_refused_until_every_member_is_upgraded_and_locks_are_kept_meanwhile() -> None:
-    with Cluster(3, format_version=2) as cluster, cluster.connect() as client, client.lock("job") as job:
+    with (
+        Cluster(3, format_version=2) as cluster,
+        cluster.connect(timeout=TIMEOUT) as client,
+        client.lock("job") as job,
+    ):
         for member in cluster.names:
             for ask in (client.semaphore("s", 2).acquire, client.rwlock("t").writing().acquire):
                 with pytest.raises(RequestError, match="format 3 on every member"):

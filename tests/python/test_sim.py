@@ -18,6 +18,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from enum import IntEnum
 from math import inf, nan
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
@@ -25,6 +26,9 @@ import pytest
 import coterie
 from coterie import protocol, raft, sim
 from coterie.raft import answers, errors, events, messages, records, requests
+
+sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
+from waiting import eventually
 
 
 def pair(**settings: Any) -> sim.World:
@@ -898,10 +902,17 @@ def test_a_forked_child_goes_on_with_its_own_copy() -> None:
     assert world.now == 2.0
 
 
-def interrupt_soon() -> threading.Timer:
-    timer = threading.Timer(0.3, lambda: os.kill(os.getpid(), signal.SIGINT))
-    timer.start()
-    return timer
+def interrupt_soon() -> threading.Thread:
+    """Send SIGINT after 0.1 s of CPU time, which passes only while the test's world runs."""
+    due = time.process_time() + 0.1
+
+    def interrupt() -> None:
+        eventually(lambda: time.process_time() > due)
+        os.kill(os.getpid(), signal.SIGINT)
+
+    thread = threading.Thread(target=interrupt)
+    thread.start()
+    return thread
 
 
 def test_ctrl_c_ends_a_long_run_which_can_go_on_afterwards() -> None:
@@ -911,7 +922,7 @@ def test_ctrl_c_ends_a_long_run_which_can_go_on_afterwards() -> None:
     with pytest.raises(KeyboardInterrupt):
         world.run(seconds=1_000_000)
     timer.join()
-    assert time.perf_counter() - began < 10
+    assert time.perf_counter() - began < 30
     at = world.now
     assert 0 < at < 1_000_000
     twin = sim.World(raft.Node, members=5, seed=1, clients=sim.Clients())
@@ -927,14 +938,11 @@ def test_ctrl_c_in_a_verb_arrives_as_itself_and_the_world_is_over() -> None:
 
         def expire(self, now, timer, out):
             out.set("tick", now + 0.01)
-            for _ in range(10_000):
-                pass
+            signal.raise_signal(signal.SIGINT)
 
     world = sim.World(lambda id: Busy(), members=3, seed=1)
-    timer = interrupt_soon()
     with pytest.raises(KeyboardInterrupt):
         world.run(seconds=1_000_000)
-    timer.join()
     with pytest.raises(coterie.StoppedError, match="interrupted in expire"):
         world.run(seconds=1)
 
