@@ -7,7 +7,7 @@ import inspect
 import logging
 import re
 import signal
-import threading
+import time
 from contextlib import ExitStack
 from typing import Any
 
@@ -86,10 +86,11 @@ def _run(chosen: argparse.Namespace) -> int:
             from coterie import metrics  # noqa: PLC0415 - see above
 
             stack.enter_context(metrics.serve(chosen.metrics, proxy))
+        # A list, because a handler that sets an `Event` would wait for the lock that its own thread holds.
+        signals: list[int] = []
+        for number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(number, lambda number, _: signals.append(number))
         print(f"listens on {proxy.address}", flush=True)
-        told = threading.Event()
-        signal.signal(signal.SIGTERM, lambda *_: told.set())
-        signal.signal(signal.SIGINT, lambda *_: told.set())
-        while not told.wait(0.5):
-            pass
+        while not signals:
+            time.sleep(0.05)
     return 0

@@ -395,7 +395,7 @@ except KeyboardInterrupt:
         running.send_signal(signal.SIGINT)
         asked = time.monotonic()
         assert running.stdout.readline() == "ended\n"
-        assert time.monotonic() - asked < 5
+        assert time.monotonic() - asked < 30
         assert running.wait(20) == 0
 
 

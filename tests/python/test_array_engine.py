@@ -178,11 +178,11 @@ def test_a_file_is_read_only_where_elements_are_needed(pick: Callable[[Any], Any
 
 @pytest.mark.parametrize("whole", [False, True], ids=["on blocks", "on the whole array"])
 def test_ctrl_c_answers_at_once_though_a_function_goes_on(whole: bool) -> None:
-    began, ended = threading.Event(), threading.Event()
+    began, released, ended = threading.Event(), threading.Event(), threading.Event()
 
     def slow(block: Any) -> Any:
         began.set()
-        time.sleep(1.5)  # as a call of a library that nobody can stop
+        released.wait(60)  # as a call of a library that nobody can stop
         ended.set()
         return block
 
@@ -193,11 +193,10 @@ def test_ctrl_c_answers_at_once_though_a_function_goes_on(whole: bool) -> None:
         signal.raise_signal(signal.SIGINT)
 
     threading.Thread(target=interrupt).start()
-    start = time.perf_counter()
     with pytest.raises(KeyboardInterrupt):
         x.compute(threads=2)
-    assert time.perf_counter() - start < 1.2
     assert not ended.is_set()
+    released.set()
     assert ended.wait(10)
 
 

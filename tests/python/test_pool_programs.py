@@ -48,7 +48,7 @@ def pipe(tmp_path: Path) -> Iterator[Pipe]:
 
 @pytest.mark.parametrize("method", ["fork", "forkserver"])
 def test_a_timeout_ends_the_programs_of_its_task(method: str, pipe: Pipe) -> None:
-    with coterie.Pool(1, task_timeout=2, context=multiprocessing.get_context(method)) as pool:
+    with coterie.Pool(1, task_timeout=3, context=multiprocessing.get_context(method)) as pool:
         command = f"exec > {pipe.path}; setsid sleep 100 & echo started; wait"
         with pytest.raises(TimeoutError):
             pool.apply(os.system, [command])
