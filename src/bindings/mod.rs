@@ -46,6 +46,8 @@ mod _coterie {
     use super::bell::Bell;
     #[cfg(unix)]
     #[pymodule_export]
+    use super::cluster::backup::{decode_backup, encode_backup};
+    #[pymodule_export]
     use super::cluster::client::{ClientAcquisition, ClientCore, ClientHold, ClientQueue, ClientWatch};
     #[pymodule_export]
     use super::cluster::member::{

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 
 import coterie
 from coterie.__main__ import main
-from coterie._member import archive, audit
+from coterie._member import audit, restoring
 from machines import PATIENCE, Group
 
 
@@ -34,7 +34,7 @@ def archived(group: Group) -> Iterator[None]:
             _await(lambda: json.loads((place / "identity").read_text())["revision"] >= last)
         finally:
             process.kill()
-    assert archive.verify(str(place))[0] == []
+    assert restoring.verify(str(place))[0] == []
     folder = group.folder / "restored"
     assert main(["restore", str(place), "--at", str(last), "--data-dir", str(folder), "--name", "new"]) == 0
     with coterie.Member("new", listen="127.0.0.1:0", data_dir=folder) as member:

@@ -18,7 +18,8 @@ import pytest
 
 import coterie
 from coterie.__main__ import main
-from coterie._member import archive
+from coterie._member import archive, restoring
+from coterie._member.archive_files import Place
 
 PATIENCE = 60.0
 SECRET = b"s" * 32
@@ -31,26 +32,37 @@ def eventually(holds: Callable[[], object]) -> None:
         time.sleep(0.05)
 
 
+def text_of(milliseconds: int) -> str:
+    return datetime.fromtimestamp(milliseconds / 1000).astimezone().isoformat()
+
+
 class Archive:
     """A cluster of one member, and the process that archives it."""
 
     def __init__(self, folder: Path, member: coterie.Member) -> None:
-        self.member, self._secret = member, folder / "secret"
+        self.member, self._secret, self._log = member, folder / "secret", folder / "log"
         self.place: Path | str = folder / "archive"
         self._secret.write_bytes(SECRET)
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self, *options: str) -> None:
         words = ["archive", self.member.url, str(self.place), "--secret-file", self._secret, *options]
-        self._process = subprocess.Popen([sys.executable, "-m", "coterie", *words])
+        with self._log.open("ab") as log:
+            self._process = subprocess.Popen([sys.executable, "-m", "coterie", *words], stderr=log)
+
+    def log(self) -> str:
+        return self._log.read_text()
 
     def catch_up(self) -> int:
         """Wait until the archive has everything, and return the revision."""
-        revision = self.member.kv.put("marker", str(time.monotonic()))
+        return self.wait_for(self.member.kv.put("marker", str(time.monotonic())))
+
+    def wait_for(self, revision: int) -> int:
+        """Wait until the archive has a revision, and return it."""
 
         def has_it() -> bool:
-            place = archive._Place(str(self.place))
-            return "identity" in place.names() and place.identity()["revision"] >= revision
+            place = Place(str(self.place))
+            return "identity" in place.names() and place.identity().revision >= revision
 
         eventually(has_it)
         return revision
@@ -90,6 +102,7 @@ def archived(tmp_path: Path) -> Iterator[Archive]:
         finally:
             with contextlib.suppress(AssertionError):
                 archived.stop(signal.SIGKILL)
+                sys.stderr.write(archived.log())
 
 
 def test_any_revision_and_any_time_come_back(archived: Archive, tmp_path: Path) -> None:
@@ -104,8 +117,7 @@ def test_any_revision_and_any_time_come_back(archived: Archive, tmp_path: Path) 
         revision = archived.catch_up()
         states[revision] = {entry.key: entry.value for entry in kv.range() if b"coterie/" not in entry.key}
         if number == 1:
-            time.sleep(0.01)
-            moment, then = datetime.now().astimezone().isoformat(), revision
+            moment, then = text_of(Place(str(archived.place)).pieces()[1][-1].time), revision
             # Killed without any warning, and started again.
             archived.stop(signal.SIGKILL)
             kv["meanwhile"] = "nobody archived"
@@ -120,7 +132,7 @@ def test_any_revision_and_any_time_come_back(archived: Archive, tmp_path: Path) 
         assert archived.restored(tmp_path / str(revision), str(revision)) == state
     assert archived.restored(tmp_path / "moment", moment) == states[then]
     assert archived.stop() == 0
-    assert archive.verify(str(archived.place))[0] == []
+    assert restoring.verify(str(archived.place))[0] == []
 
 
 def test_the_roles_of_each_moment_come_back(archived: Archive, tmp_path: Path) -> None:
@@ -131,7 +143,7 @@ def test_the_roles_of_each_moment_come_back(archived: Archive, tmp_path: Path) -
         archived.member.roles.grant(user, read="")
         revisions[user] = archived.member.status().revision
     # Without any other write.
-    eventually(lambda: archive._Place(str(archived.place)).identity()["revision"] >= revisions["bob"])
+    eventually(lambda: Place(str(archived.place)).identity().revision >= revisions["bob"])
     for user, revision in revisions.items():
         archived.restored(tmp_path / user, str(revision))
         with coterie.Member("new", listen="127.0.0.1:0", data_dir=tmp_path / user) as member:
@@ -143,11 +155,11 @@ def test_all_members_of_a_new_cluster_get_the_same_backup(archived: Archive, tmp
     archived.catch_up()
     archived.member.kv.put_many({f"key {number}": str(number) for number in range(300)})
     archived.catch_up()
-    copies = []
     for name in "ab":
-        (tmp_path / f"copy {name}").mkdir()
-        copies.append(archive.extract(str(archived.place), None, tmp_path / f"copy {name}")[0].read_bytes())
-    assert copies[0] == copies[1]
+        words = ["--data-dir", str(tmp_path / f"new {name}"), "--name", name, "--peers", "a=h:1,b=h:2"]
+        assert main(["restore", str(archived.place), *words]) == 0
+    one, other = (json.loads((tmp_path / f"new {name}" / "member.json").read_text()) for name in "ab")
+    assert one["members"] == other["members"], "the ids follow from the backup's bytes"
 
 
 def test_whatever_is_missing_damaged_or_exchanged_is_found(
@@ -188,14 +200,14 @@ def test_a_missing_full_copy_is_found_although_a_later_one_is_there(archived: Ar
     eventually(
         lambda: (
             archived.catch_up()
-            and len({each.revision for each in archive._Place(str(archived.place)).pieces("full")}) > 1
+            and len({each.revision for each in Place(str(archived.place)).pieces()[0]}) > 1
         )
     )
     archived.stop()
     first = min(Path(archived.place).glob("full-*"))
     for file in Path(archived.place).glob(f"{first.name[:38]}-*"):  # all of that revision
         file.unlink()
-    assert "the full copy of revision" in archive.verify(str(archived.place))[0][0]
+    assert "the full copy of revision" in restoring.verify(str(archived.place))[0][0]
 
 
 def test_the_last_changes_are_archived_if_it_ends_right_after_its_first_copy(
@@ -205,11 +217,10 @@ def test_the_last_changes_are_archived_if_it_ends_right_after_its_first_copy(
         archived.member.kv["last"] = "1"
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(archive._Archiver, "_announce", interrupted)
-    archiver = archive._Archiver(archived.member, archive._Place(str(archived.place)), "one", 3600, None)
+    monkeypatch.setattr(archive.Archiver, "_announce", interrupted)
     archived.member.kv["first"] = "1"
-    with archived.member.lock("archive") as lock, pytest.raises(KeyboardInterrupt):
-        archiver.run(lock)
+    with pytest.raises(KeyboardInterrupt):
+        archive.Archiver(archived.member, Place(str(archived.place)), 3600, None).run()
     assert b"last" in archived.restored(tmp_path / "new")
 
 
@@ -253,14 +264,14 @@ def test_changes_that_the_cluster_has_discarded_are_a_gap_that_is_told(
     archived.catch_up()
     archived.stop()
     assert archived.trouble(capsys) == (["archive stopped"], {"runs": 0, "has_gap": 0})
-    before = archive._Place(str(archived.place)).identity()["revision"]
+    before = Place(str(archived.place)).identity().revision
     archived.member.kv["key"] = "lost"
     archived.member.kv["key"] = "2"
     archived.member.compact(archived.member.status().revision)
     archived.start()
     archived.catch_up()
     assert archived.trouble(capsys) == (["archive gap"], {"runs": 1, "has_gap": 1})
-    [problem], _ = archive.verify(str(archived.place))
+    [problem], _ = restoring.verify(str(archived.place))
     assert problem.startswith(f"the changes after revision {before}, up to revision ")
     assert main(["archive", "verify", str(archived.place), "--accept-gaps"]) == 0
     assert archived.restored(tmp_path / "after")[b"key"] == b"2"
@@ -280,8 +291,8 @@ def test_only_what_restoring_needs_is_kept(archived: Archive, tmp_path: Path) ->
         time.sleep(0.1)
     archived.catch_up()
     archived.stop()
-    assert archive.verify(str(archived.place))[0] == []
-    oldest = min(piece.time for piece in archive._Place(str(archived.place)).pieces("full"))
+    assert restoring.verify(str(archived.place))[0] == []
+    oldest = min(piece.time for piece in Place(str(archived.place)).pieces()[0])
     assert oldest / 1000 > time.time() - 60
     assert archived.restored(tmp_path / "new")[b"key"] == archived.member.kv["key"]
 
@@ -293,3 +304,97 @@ def test_fsspec_opens_the_place_of_an_archive(archived: Archive, tmp_path: Path)
     archived.member.kv["key"] = "1"
     archived.catch_up()
     assert archived.restored(tmp_path / "new")[b"key"] == b"1"
+    assert {file.stat().st_mode & 0o777 for file in (tmp_path / "store" / "archive").iterdir()} <= {0o600}
+
+
+def test_a_time_while_the_archiver_is_away_is_refused(
+    archived: Archive, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(restoring, "_PRECISION", 0)  # so that the outage may be short
+    archived.start()
+    archived.catch_up()
+    archived.stop()
+    paid = archived.member.kv.put("order", "paid")
+    moment = datetime.now().astimezone().isoformat()
+    archived.member.kv.delete("order")
+    archived.start()
+    archived.catch_up()
+    with pytest.raises(coterie.ConfigError, match="is not known") as refusal:
+        restoring.extract(str(archived.place), moment)
+    before, after = map(int, re.findall(r"revision (\d+) at", str(refusal.value)))
+    assert before < paid < after
+    assert archived.restored(tmp_path / "new", str(paid))[b"order"] == b"paid"
+
+
+def test_a_place_that_refuses_writes_is_waited_for_and_the_doctor_says_so(
+    archived: Archive, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    archived.start()
+    archived.catch_up()
+    obstacle = Path(archived.place, ".identity")  # the name under which `identity` is written first
+
+    def is_blocked() -> bool:
+        with contextlib.suppress(FileExistsError):  # it is being written
+            obstacle.mkdir()
+        return obstacle.is_dir()
+
+    eventually(is_blocked)
+    archived.member.kv["key"] = "meanwhile"
+    eventually(lambda: archived.trouble(capsys)[0] == ["archive stopped"])
+    obstacle.rmdir()
+    archived.catch_up()
+    assert archived.log().count("until the place works again") == 1
+    assert restoring.verify(str(archived.place))[0] == []
+    assert archived.restored(tmp_path / "new")[b"key"] == b"meanwhile"
+
+
+def test_a_cluster_whose_store_is_full_is_archived(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with coterie.Member(
+        "a", listen="127.0.0.1:0", data_dir=tmp_path / "a", secret=SECRET, quota=1 << 20
+    ) as member:
+        with contextlib.suppress(coterie.QuotaError):
+            for number in range(100):
+                member.kv[f"key {number}"] = bytes(100_000)
+        archived = Archive(tmp_path, member)
+        try:
+            for number in range(2):  # the second process knows the cluster, which has no key to say so
+                member.kv.delete(f"key {number}")
+                archived.start()
+                archived.wait_for(member.status().revision)
+                assert archived.stop() == 0
+            assert archived.restored(tmp_path / "new").keys() == {entry.key for entry in member.kv.range()}
+            archived.start()
+            eventually(lambda: archived.log().count("store is full") == 3)
+            member.compact(member.status().revision)
+            member.disarm()
+            eventually(lambda: archived.trouble(capsys)[1] == {"runs": 1, "has_gap": 0})
+        finally:
+            archived.stop(signal.SIGKILL)
+
+
+def test_an_archive_knows_its_cluster_after_all_keys_were_deleted_in_its_absence(archived: Archive) -> None:
+    archived.start()
+    archived.catch_up()
+    archived.stop()
+    archived.member.kv.delete(prefix="")
+    archived.start()
+    archived.catch_up()
+
+
+def test_a_first_copy_without_a_note_is_taken_up_and_other_files_without_one_are_not(
+    archived: Archive,
+) -> None:
+    archived.start()
+    archived.catch_up()
+    archived.catch_up()
+    archived.stop()
+    Path(archived.place, "identity").unlink()
+    with pytest.raises(coterie.ConfigError, match="but not its file `identity`"):
+        archive.Archiver(archived.member, Place(str(archived.place)), 3600, None).run()
+    for file in Path(archived.place).glob("changes-*"):
+        file.unlink()
+    archived.start()
+    archived.catch_up()
+    assert restoring.verify(str(archived.place))[0] == []

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
+import json
 import logging
 import sys
 import tempfile
@@ -11,9 +13,15 @@ from typing import Any
 
 from coterie import _coterie
 from coterie._client.urls import open_core
-from coterie._member import archive
+from coterie._member import archive, restoring
+from coterie._member.archive_files import IDENTITY_KEY, Place, decode_state, encode_state, write_durably
 from coterie._member.command import add_trust, peers_of, positive, trust, whole_number
-from coterie.exceptions import ConfigError
+from coterie.exceptions import ConfigError, StorageError
+
+# What a restore adds to the revision: `RESTORED_BY` in `src/cluster/store/backup.rs`.
+_RESTORED_BY = 10**12
+# With that, revisions stay far from the end of 64 bits.
+_ABOVE_MAX = 1 << 62
 
 
 def add(commands: Any) -> None:
@@ -63,6 +71,12 @@ def add(commands: Any) -> None:
     )
     restore.add_argument(
         "--base", metavar="FILE", help="for a differential backup: the full one of its --since"
+    )
+    restore.add_argument(
+        "--above",
+        metavar="TOKEN",
+        type=whole_number,
+        help="a fencing token or revision of a cluster that was restored before: the new cluster's tokens begin far above it",
     )
     restore.add_argument(
         "--data-dir", required=True, help="the member's data folder, which must not exist yet or be empty"
@@ -129,7 +143,7 @@ def run_backup(chosen: argparse.Namespace) -> int:
         with tempfile.TemporaryDirectory(prefix=".coterie-", dir=file.parent) as folder:
             revision, keys, _ = _back_up(chosen, str(Path(folder, "full")))
             content = _coterie.compare_backups(chosen.since, Path(folder, "full"), combines=False)
-        archive.write_durably(file, content)
+        write_durably(file, content)
         size, since = len(content), f" that differ from {chosen.since}"
     print(f"{chosen.file}: {counted(keys, 'key')} of revision {revision}, {size:,} bytes{since}")
     return 0
@@ -186,7 +200,7 @@ def run_archive(chosen: argparse.Namespace) -> int:
         return 0
     if chosen.every or chosen.keep:
         raise ConfigError("--every and --keep are for archiving: verify changes nothing")
-    problems, restorable = archive.verify(chosen.place, accepts_gaps=chosen.accept_gaps)
+    problems, restorable = restoring.verify(chosen.place, accepts_gaps=chosen.accept_gaps)
     for problem in problems:
         print(f"coterie archive: {problem}", file=sys.stderr)
     print(restorable + (", except for what is missing or damaged" if problems else ""))
@@ -195,31 +209,81 @@ def run_archive(chosen: argparse.Namespace) -> int:
 
 def run_restore(chosen: argparse.Namespace) -> int:
     """Run `coterie restore`: create a member's folder from a backup or an archive."""
+    if (chosen.above or 0) > _ABOVE_MAX:
+        raise ConfigError(f"--above is {chosen.above}; it must be at most {_ABOVE_MAX}")
+    is_archive, peers = "://" in chosen.file or Path(chosen.file).is_dir(), peers_of(chosen.peers)
     with tempfile.TemporaryDirectory(prefix="coterie-") as folder:
-        file = chosen.file
-        if "://" in file or Path(file).is_dir():
-            if chosen.base is not None:
-                raise ConfigError(
-                    "--base is for differential backups, and an archive has its own full copies"
-                )
-            file, restored = archive.extract(file, chosen.at, Path(folder))
-            print(
-                # The archive may grow before the next member is restored, and all must begin with the same
-                # state.
-                f"{chosen.file}: revision {restored}. For the other members of the new cluster, use --at {restored}"
-            )
-        elif chosen.at is not None:
-            raise ConfigError("--at is for archives, and a backup has only one state")
-        elif chosen.base is not None:
-            file = str(Path(folder, "full"))
-            Path(file).write_bytes(_coterie.compare_backups(chosen.base, chosen.file, combines=True))
-        revision = _coterie.restore(
-            file, chosen.data_dir, chosen.cluster, chosen.name, peers_of(chosen.peers), chosen.quota
-        )
+        content, file = _state_of_archive(chosen) if is_archive else _state_of_backup(chosen), chosen.file
+        if content is not None:
+            file = Path(folder, "full")
+            file.write_bytes(content)
+        revision = _coterie.restore(file, chosen.data_dir, chosen.cluster, chosen.name, peers, chosen.quota)
     print(
         f"{chosen.data_dir} is ready: start the member {chosen.name!r} with it. The store begins at revision {revision}"
     )
+    _warn_of_tokens(chosen, revision, is_archive=is_archive)
     return 0
+
+
+def _state_of_archive(chosen: argparse.Namespace) -> bytes:
+    """Return the full backup that is restored."""
+    if chosen.base is not None:
+        raise ConfigError("--base is for differential backups, and an archive has its own full copies")
+    revision, state = restoring.extract(chosen.file, chosen.at)
+    # The archive may grow before the next member is restored, and all must begin with the same state.
+    print(
+        f"{chosen.file}: revision {revision}. For the other members of the new cluster, use --at {revision}"
+    )
+    return encode_state(max(revision, chosen.above or 0), state)
+
+
+def _state_of_backup(chosen: argparse.Namespace) -> bytes | None:
+    """Return the full backup that is restored; None if that is the file as it is."""
+    if chosen.at is not None:
+        raise ConfigError("--at is for archives, and a backup has only one state")
+    if chosen.base is not None:
+        content = _coterie.compare_backups(chosen.base, chosen.file, combines=True)
+    else:
+        content = Path(chosen.file).read_bytes()
+    # Decoding takes several times the file's size in memory, so it is done only if something changes.
+    if chosen.above is None and IDENTITY_KEY not in content:
+        return None if chosen.base is None else content
+    try:
+        revision, state = decode_state(content)
+    except ConfigError as error:
+        raise ConfigError(f"{chosen.file}: {error}") from None
+    return encode_state(max(revision, chosen.above or 0), state)
+
+
+def _warn_of_tokens(chosen: argparse.Namespace, revision: int, *, is_archive: bool) -> None:
+    """Say if an earlier restore has begun at about the same revision, and note this one beside the backup.
+
+    The command cannot go above it by itself: the members are restored one by one, and must all begin at the same revision.
+    """
+    file = Path(chosen.file)
+    place, name = (
+        (Place(chosen.file), ".restores")
+        if is_archive
+        else (Place(str(file.parent)), f".{file.name}.restores")
+    )
+    earlier: list[int] = []
+    # Backups may be read-only. Without the note, the general warning remains.
+    with contextlib.suppress(StorageError, ConfigError, ValueError, TypeError):
+        noted = [(str(member), int(start)) for member, start in json.loads(place.read(name) or "[]")]
+        # Another member with the same start belongs to the same new cluster.
+        earlier = [start for member, start in noted if member == chosen.name or start != revision]
+        place.write(name, json.dumps(sorted({*noted, (chosen.name, revision)})).encode())
+    if earlier and max(earlier) > revision - _RESTORED_BY // 2:
+        print(
+            f"coterie restore: warning: {chosen.file} was restored before, to begin at revision {max(earlier)}. If that cluster has "
+            f"served, this one may issue the same fencing tokens again: then restore all members anew, with --above {max(earlier)}",
+            file=sys.stderr,
+        )
+    elif chosen.above is None:
+        print(
+            "If another cluster was restored from a backup of the same cluster and has served, this one issues the same fencing "
+            "tokens again: then restore all members with --above and a token of that cluster."
+        )
 
 
 def run_accept_loss(chosen: argparse.Namespace) -> int:

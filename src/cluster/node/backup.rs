@@ -217,7 +217,10 @@ pub fn restore(file: &Path, member: &RestoreTarget) -> Result<u64, StartError> {
         return Err(wrong("peers", format!("{name:?} is not among them")).into());
     }
     // A restored member is a new one. An old journal in its folder would bring back the old id and log.
-    let is_empty = fs::read_dir(data_dir).map_or(true, |mut entries| entries.next().is_none());
+    // A fresh ext4 volume has `lost+found`.
+    let is_empty = fs::read_dir(data_dir).map_or(true, |mut entries| {
+        entries.all(|entry| entry.is_ok_and(|it| it.file_name() == "lost+found"))
+    });
     if !is_empty {
         let complaint =
             format!("{} is not empty: a member is restored into a new folder", data_dir.display());

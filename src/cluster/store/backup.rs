@@ -189,8 +189,28 @@ pub fn combine_backups(base: &Bytes, differential: &Bytes) -> Result<Vec<u8>, Ba
     for key in &difference.deleted {
         entries.remove(key);
     }
-    let (mut backup, mut pages) = (BackupPages::new(difference.revision), Vec::new());
-    backup.add(entries.into_values().collect(), &mut pages);
+    encode_backup(difference.revision, entries.into_values().collect()).map_err(|what| (false, what))
+}
+
+/// Returns the revision of a full backup, and its entries in the order of their keys.
+pub fn decode_backup(backup: &Bytes) -> Result<(Revision, Vec<KeyEntry>), &'static str> {
+    let store = Store::read_backup(backup)?;
+    Ok((store.revision(), store.contents().versions))
+}
+
+/// Returns the full backup of a store that has these entries at `revision`. They must be in the order of their keys.
+pub fn encode_backup(revision: Revision, entries: Vec<KeyEntry>) -> Result<Vec<u8>, &'static str> {
+    let is_possible = |entry: &KeyEntry| {
+        (1..=entry.mod_revision).contains(&entry.create_revision)
+            && entry.mod_revision <= revision
+            && entry.version > 0
+            && !entry.key.is_empty()
+    };
+    if !entries.iter().all(is_possible) || !entries.is_sorted_by(|one, next| one.key < next.key) {
+        return Err("it has an entry that no store can have");
+    }
+    let (mut backup, mut pages) = (BackupPages::new(revision), Vec::new());
+    backup.add(entries, &mut pages);
     backup.end(&mut pages);
     Ok([backup.head(), pages].concat())
 }
@@ -275,6 +295,22 @@ mod tests {
             let mut damaged = differential.to_vec();
             damaged[at] ^= 1;
             assert!(matches!(combine_backups(&base, &damaged.into()), Err((false, _))), "byte {at}");
+        }
+    }
+
+    #[test]
+    fn decoded_entries_give_the_same_backup_and_impossible_ones_none() {
+        let sound = backup(&store());
+        let (revision, entries) = decode_backup(&sound).expect("a backup");
+        assert_eq!(encode_backup(revision, entries.clone()).as_deref(), Ok(&sound[..]));
+        let first = &entries[0];
+        for impossible in [
+            vec![KeyEntry { version: 0, ..first.clone() }],
+            vec![KeyEntry { create_revision: first.mod_revision + 1, ..first.clone() }],
+            vec![KeyEntry { mod_revision: revision + 1, ..first.clone() }],
+            vec![first.clone(), first.clone()],
+        ] {
+            assert!(encode_backup(revision, impossible).is_err());
         }
     }
 

@@ -66,7 +66,9 @@ pub const VERSION: u16 = 1;
 
 pub use crate::cluster::state::{LeaseChange, LeaseId, LeaseTerms, Response, Revision, SEMANTICS};
 pub use audit::{AuditHead, AuditLines, write_json_text};
-pub use backup::{BackupPages, RESTORED_BY, combine_backups, differential_backup};
+pub use backup::{
+    BackupPages, RESTORED_BY, combine_backups, decode_backup, differential_backup, encode_backup,
+};
 pub use callers::{CALLER_BYTES_MAX, CALLERS_FROM, Caller};
 pub use limits::StoreLimits;
 #[cfg(feature = "mutants")]

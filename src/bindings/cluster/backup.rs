@@ -1,0 +1,48 @@
+//! The entries of backups, from which Python builds the state of an archive.
+
+use bytes::Bytes;
+use coterie_macros::shielded;
+use pyo3::prelude::*;
+use pyo3::types::PyBytes;
+
+use crate::bindings::errors;
+use crate::cluster::store::{self, KeyEntry};
+
+/// Key, value, create revision, modification revision and version.
+type BackupEntry<'py> = (Bound<'py, PyBytes>, Bound<'py, PyBytes>, u64, u64, u64);
+
+/// Return the revision of a full backup, and each key with its value, create revision, modification revision and version.
+#[shielded]
+#[pyfunction]
+pub(in crate::bindings) fn decode_backup<'py>(
+    py: Python<'py>,
+    content: &[u8],
+) -> PyResult<(u64, Vec<BackupEntry<'py>>)> {
+    let decoded = py.detach(|| store::decode_backup(&Bytes::copy_from_slice(content)));
+    let (revision, entries) = decoded.map_err(errors::config)?;
+    let shown = |KeyEntry { key, value, create_revision, mod_revision, version, .. }| {
+        (PyBytes::new(py, &key), PyBytes::new(py, &value), create_revision, mod_revision, version)
+    };
+    Ok((revision, entries.into_iter().map(shown).collect()))
+}
+
+/// Return the full backup with these entries, which are in the order of their keys.
+#[shielded]
+#[pyfunction]
+pub(in crate::bindings) fn encode_backup(
+    py: Python<'_>,
+    revision: u64,
+    entries: Vec<BackupEntry<'_>>,
+) -> PyResult<Vec<u8>> {
+    let copied = |bytes: Bound<'_, PyBytes>| Bytes::copy_from_slice(bytes.as_bytes());
+    let entry = |(key, value, create_revision, mod_revision, version)| KeyEntry {
+        key: copied(key),
+        value: copied(value),
+        create_revision,
+        mod_revision,
+        version,
+        lease: 0,
+    };
+    let entries = entries.into_iter().map(entry).collect();
+    py.detach(|| store::encode_backup(revision, entries)).map_err(errors::config)
+}
