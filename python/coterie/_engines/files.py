@@ -20,6 +20,7 @@ from typing import Any
 from urllib.parse import quote, unquote, urlsplit
 
 from coterie._coterie import Bell
+from coterie._durable import make_directories, sync, sync_directory
 from coterie._engines.engine import Engine, Found, Hold, key_bytes, now, should_stop, value_bytes
 from coterie.exceptions import ConfigError, StoppedError, StorageError
 
@@ -99,7 +100,9 @@ class _File:
         os.pwrite(self.descriptor, written, _HEAD)
         os.ftruncate(self.descriptor, _HEAD + len(written))
         # Tokens must keep growing even after a power loss.
-        os.fsync(self.descriptor)
+        sync(self.descriptor)
+        if token == 1:  # the file is new, and so is its name
+            sync_directory(self.path.parent)
         return token
 
     def close(self) -> None:
@@ -190,7 +193,7 @@ class FilesCore(Engine):
         path, said = self._folder / _file_name(name, elects=self.elects(purpose)), value_bytes(value)
         until = inf if wait is None else now() + wait
         try:
-            self._folder.mkdir(parents=True, exist_ok=True)
+            make_directories(self._folder)
             hold = self._wait(path, said, until, stop)
         except OSError as error:
             raise StorageError(f"{path}: {error.strerror}", path=str(path)) from error

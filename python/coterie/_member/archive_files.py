@@ -20,7 +20,6 @@ import base64
 import contextlib
 import hashlib
 import json
-import os
 import re
 import time
 import zlib
@@ -30,6 +29,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from coterie import _coterie
+from coterie._durable import make_directories, write_durably
 from coterie._member.reports import ARCHIVE
 from coterie.exceptions import ConfigError, CoterieError, StorageError
 
@@ -105,29 +105,6 @@ def milliseconds() -> int:
     return int(time.time() * 1000)
 
 
-def write_durably(path: Path, content: bytes) -> None:
-    """Write a file that only this user can read. It is there as a whole, or not at all."""
-    # In the same directory, because a rename is atomic only within one file system.
-    beside = path.with_name(f".{path.name}")
-    try:
-        with os.fdopen(os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
-            file.write(content)
-            file.flush()
-            # Before the rename, or a power loss could leave the name without its content.
-            os.fsync(file.fileno())
-        beside.replace(path)
-    except BaseException:
-        # On a full disk, each attempt would leave another part behind.
-        with contextlib.suppress(OSError):
-            beside.unlink()
-        raise
-    descriptor = os.open(path.parent, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)  # the new name, too
-    finally:
-        os.close(descriptor)
-
-
 class Place:
     """The directory or the object store of an archive. A file is there as a whole, or not at all.
 
@@ -189,7 +166,7 @@ class Place:
         """Create or replace a file."""
         with self._access():
             if self._files is None:
-                Path(self._path).mkdir(mode=0o700, parents=True, exist_ok=True)
+                make_directories(Path(self._path), 0o700)
                 write_durably(Path(self._path, name), content)
                 return
             try:

@@ -13,8 +13,9 @@ from typing import Any
 
 from coterie import _coterie
 from coterie._client.urls import open_core
+from coterie._durable import write_durably
 from coterie._member import archive, restoring
-from coterie._member.archive_files import IDENTITY_KEY, Place, decode_state, encode_state, write_durably
+from coterie._member.archive_files import IDENTITY_KEY, Place, decode_state, encode_state
 from coterie._member.command import add_trust, peers_of, positive, trust, whole_number
 from coterie.exceptions import ConfigError, StorageError
 

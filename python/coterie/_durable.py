@@ -1,0 +1,70 @@
+"""Writes that survive a power loss."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import os
+from pathlib import Path
+
+# What a file system answers that does not know `F_FULLFSYNC`, such as SMB.
+_UNSUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
+
+
+def sync(descriptor: int) -> None:
+    """Return when an open file or directory is on the disk.
+
+    On macOS, `os.fsync` only hands the data to the drive, which may keep it in its cache.
+    """
+    full = getattr(fcntl, "F_FULLFSYNC", None)
+    if full is not None:
+        try:
+            fcntl.fcntl(descriptor, full)
+        except OSError as error:
+            # After any other error the data may be lost, although a second sync succeeds.
+            if error.errno not in _UNSUPPORTED:
+                raise
+        else:
+            return
+    os.fsync(descriptor)
+
+
+def sync_directory(path: Path) -> None:
+    """Return when the names in a directory are on the disk."""
+    # Who may not read a directory cannot sync it, though it may be writable.
+    with contextlib.suppress(PermissionError):
+        descriptor = os.open(path, os.O_RDONLY)
+        try:
+            sync(descriptor)
+        finally:
+            os.close(descriptor)
+
+
+def make_directories(path: Path, mode: int = 0o777) -> None:
+    """Create a directory and its parents, if they are missing."""
+    if path.is_dir():
+        return
+    missing = [each for each in (path, *path.parents) if not each.exists()]
+    path.mkdir(mode, parents=True, exist_ok=True)
+    for each in missing:
+        sync_directory(each.parent)
+
+
+def write_durably(path: Path, content: bytes) -> None:
+    """Write a file that only this user can read. It is there as a whole, or not at all."""
+    # In the same directory, because a rename is atomic only within one file system.
+    beside = path.with_name(f".{path.name}")
+    try:
+        with os.fdopen(os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+            file.write(content)
+            file.flush()
+            # Before the rename, or a power loss could leave the name without its content.
+            sync(file.fileno())
+        beside.replace(path)
+    except BaseException:
+        # On a full disk, each attempt would leave another part behind.
+        with contextlib.suppress(OSError):
+            beside.unlink()
+        raise
+    sync_directory(path.parent)
