@@ -22,11 +22,15 @@ from urllib.parse import quote, unquote, urlsplit
 from coterie._coterie import Bell
 from coterie._durable import make_directories, sync, sync_directory
 from coterie._engines.engine import Engine, Found, Hold, key_bytes, now, should_stop, value_bytes
-from coterie.exceptions import ConfigError, StoppedError, StorageError
+from coterie.exceptions import ConfigError, StoppedError, StorageError, UnavailableError
 
 # A waiting process is woken when the lock is released. It also checks at this interval (in seconds),
 # in case the holder has died.
 _NAP = 0.02
+# Seconds until a candidate tries again whom a question for the leader has kept out.
+_PROBE = 0.0005
+# The number of elections of which a client remembers that they have no leader.
+_VACANT_MAX = 1024
 # The position of the token in the file.
 _HEAD = 8
 # The folder for files in shared memory on Linux.
@@ -83,6 +87,15 @@ class _File:
             fcntl.flock(self.descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             return False
+        return True
+
+    def is_only_probed(self) -> bool:
+        """Return whether nobody holds the file. If `lock` has failed, somebody has only asked for the leader."""
+        try:
+            fcntl.flock(self.descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return False
+        fcntl.flock(self.descriptor, fcntl.LOCK_UN)
         return True
 
     def is_there(self) -> bool:
@@ -176,6 +189,8 @@ class FilesCore(Engine):
         else:
             raise ConfigError(f"{url!r} must name a folder on this machine, such as file:///run/lock/app")
         self._closed = False
+        # For each election that had no leader when it was last probed: `_state` of its file then.
+        self._vacant: dict[Path, tuple[int, ...]] = {}
         self._held: weakref.WeakSet[_FileHold] = weakref.WeakSet()
 
     def acquire(
@@ -184,25 +199,31 @@ class FilesCore(Engine):
         value: bytes | str,
         _ttl: float,
         wait: float | None,
-        _timeout: float,
+        timeout: float,
         *,
         purpose: str = "lock",
         stop: threading.Event | None = None,
     ) -> Any:
         """Acquire a lock; return None if it was held elsewhere for `wait` seconds, or if `stop` was set."""
-        path, said = self._folder / _file_name(name, elects=self.elects(purpose)), value_bytes(value)
+        elects = self.elects(purpose)
+        path, said = self._folder / _file_name(name, elects=elects), value_bytes(value)
         until = inf if wait is None else now() + wait
         try:
             make_directories(self._folder)
-            hold = self._wait(path, said, until, stop)
+            hold = self._wait(path, said, until, stop, timeout if elects else None)
+        except UnavailableError:  # which is an OSError, too
+            raise
         except OSError as error:
             raise StorageError(f"{path}: {error.strerror}", path=str(path)) from error
         if hold is not None:
             self._held.add(hold)
         return hold
 
-    def _wait(self, path: Path, said: bytes, until: float, stop: threading.Event | None) -> _FileHold | None:
-        file = _File(path)
+    def _wait(
+        self, path: Path, said: bytes, until: float, stop: threading.Event | None, probes: float | None
+    ) -> _FileHold | None:
+        """Lock a file. `probes` is how many seconds after `until` questions for the leader are waited out; None for locks."""
+        file, is_probed = _File(path), False
         try:
             while not self._closed:
                 # Read the count before trying the lock, so that the wait below cannot miss a release.
@@ -216,15 +237,24 @@ class FilesCore(Engine):
                     continue
                 if is_locked:
                     return _FileHold(file, file.stamp(said))
-                if should_stop(until, stop):
+                if not should_stop(until, stop):
+                    file.nap(rung, min(_NAP, max(0.0, until - now())))
+                    continue
+                is_probed = probes is not None and not should_stop(inf, stop) and file.is_only_probed()
+                if not is_probed or now() >= until + (probes or 0):
                     break
-                file.nap(rung, min(_NAP, max(0.0, until - now())))
+                file.nap(rung, _PROBE)
         except BaseException:
             file.close()
             raise
         file.close()
         if self._closed:
             raise StoppedError("stopped: the client is closed")
+        if is_probed:
+            raise UnavailableError(
+                f"{path} has no leader, but a process that asks for the leader has not let go of the file for {probes:g} "
+                "seconds: it may be suspended"
+            )
         return None
 
     def holder(self, name: str | bytes, _timeout: float) -> Found | None:
@@ -232,12 +262,20 @@ class FilesCore(Engine):
         path = self._folder / _file_name(name, elects=True)
         try:
             with path.open("rb") as file:
+                # A probe keeps candidates out for a moment, and those of earlier releases then give up. Each new leader
+                # changes the file, so one probe is enough until then.
+                if self._vacant.get(path) == _state(file.fileno()):
+                    return None
                 try:
                     # A shared lock is granted only if there is no leader. Closing the file ends it.
                     fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
                 except BlockingIOError:
                     token, value = _read(file.fileno())
-                    return os.fsencode(path), value, token, token, 1, 0
+                    # Without a token, the first candidate has not finished its campaign.
+                    return (os.fsencode(path), value, token, token, 1, 0) if token else None
+                if len(self._vacant) >= _VACANT_MAX:
+                    self._vacant.clear()
+                self._vacant[path] = _state(file.fileno())
         except FileNotFoundError:
             pass
         return None
@@ -255,6 +293,12 @@ class FilesCore(Engine):
 
 def _size(descriptor: int) -> int:
     return os.fstat(descriptor).st_size
+
+
+def _state(descriptor: int) -> tuple[int, ...]:
+    """Return what differs after each acquisition, also if the file was deleted and its inode used again."""
+    status = os.fstat(descriptor)
+    return status.st_ino, status.st_ctime_ns, _read(descriptor)[0]
 
 
 def _read(descriptor: int) -> tuple[int, bytes]:
