@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from coterie._client.values import MemberInfo
+from coterie._member.chains import path_of
 from coterie._member.examination import REFUSALS, Facts, Silence, gather
 from coterie._member.reports import ARCHIVE
 
@@ -461,15 +462,31 @@ def _certificates(facts: Facts) -> Iterator[Finding]:
                 "not start again",
                 _RENEW,
             )
-    dates = [
-        (answer.name, f"the certificate of {answer.name}", answer.expires)
-        for answer in facts.answers.values()
-    ]
-    for name, what, expires in [*dates, (None, "the certificate of this client", facts.expires)]:
-        days = int((expires - time.time()) // 86_400) if expires else _WARNED_DAYS
-        if days < _WARNED_DAYS:
-            text = f"{what} expires in {days} days. Then nobody accepts it"
+
+
+def _expiries(facts: Facts) -> Iterator[Finding]:
+    """Certificates that expire soon: of members and of this client, their intermediate ones, and their authorities."""
+    chains = [(answer.name, answer.chain) for answer in facts.answers.values()]
+    authorities = set()
+    for name, chain in [*chains, (None, facts.chain)]:
+        for number, certificate in enumerate(path_of(chain, facts.authorities)):
+            days = int((certificate.expires - time.time()) // 86_400)
+            if days >= _WARNED_DAYS:
+                continue
+            when = f"expires in {days} days" if days >= 0 else "has expired"
+            if number and certificate in facts.authorities:
+                authorities.add(when)
+                continue
+            what = "an intermediate certificate in the chain" if number else "the certificate"
+            text = f"{what} of {name or 'this client'} {when}. Then nobody accepts it"
             yield Finding("certificate expires", name, text, _RENEW)
+    for when in sorted(authorities):
+        yield Finding(
+            "certificate expires",
+            None,
+            f"the certificate of the authority {when}. Members do not check its date, but other programs refuse all that it has signed",
+            "cat NEW_AUTHORITY >> AUTHORITY_FILE  # on all machines; then replace the certificates, which needs no restart",
+        )
 
 
 _RULES: tuple[Callable[[Facts], Iterator[Finding]], ...] = (
@@ -491,6 +508,7 @@ _RULES: tuple[Callable[[Facts], Iterator[Finding]], ...] = (
     _settings,
     _clocks,
     _certificates,
+    _expiries,
     _archive,
     _versions,
 )

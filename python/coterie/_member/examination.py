@@ -12,21 +12,19 @@ import contextlib
 import json
 import math
 import os
-import re
 import socket
-import ssl
 import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
-from datetime import datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from coterie._client.urls import member_addresses, open_core
 from coterie._client.values import MemberInfo, members_of
+from coterie._member.chains import Certificate, certificates_in, chain_at
 from coterie._member.reports import ArchiveState, Report, archive_state, report
-from coterie.exceptions import AuthError, CoterieError
+from coterie.exceptions import AuthError, CoterieError, UnavailableError
 
 # Members that are asked at the same time.
 _THREADS = 16
@@ -42,8 +40,6 @@ REFUSALS = {
     "certificate expired": ("has expired", ""),
     "wrong certificate": ("", "--tls-certificate FILE --tls-key FILE --tls-authority FILE"),
 }
-# The end of a certificate's validity: two times, each of 13 or 15 characters.
-_VALIDITY = re.compile(rb"(?:\x17\x0d|\x18\x0f)\d+Z(?:\x17\x0d|\x18\x0f)(\d+)Z")
 
 
 class _Answer(NamedTuple):
@@ -56,9 +52,9 @@ class _Answer(NamedTuple):
     committed: int
     applied: int
     members: list[MemberInfo]
-    # When its certificate expires, in seconds since 1970.
-    expires: float | None
-    # None if its release has no reports.
+    # Its certificate, and the others that it sends.
+    chain: list[Certificate]
+    # None if its release has no reports, or it gives this client none yet.
     report: Report | None
 
 
@@ -90,8 +86,9 @@ class Facts:
     committed: int = 0
     # The members that have followed no leader whenever they were asked.
     deaf: set[int] | None = None
-    # When the certificate of this client expires.
-    expires: float | None = None
+    # The certificates in this client's file, and in that of the authority.
+    chain: list[Certificate] = field(default_factory=list)
+    authorities: list[Certificate] = field(default_factory=list)
     # What the leader says about the store, once a majority has confirmed that it leads.
     store: tuple[Any, ...] | None = None
     archive: ArchiveState | None = None
@@ -200,7 +197,8 @@ def gather(url: str, timeout: float, cluster: str, trust: dict[str, Any], data_d
         _ask_all(facts, list(facts.answers), ask)
     if facts.silences:
         facts.local = _find_local({member.id for member in facts.members}, data_dirs)
-    facts.expires = _expiry(_read(trust["tls"][0])) if trust["tls"] else None
+    if trust["tls"]:
+        facts.chain, facts.authorities = certificates_in(trust["tls"][0]), certificates_in(trust["tls"][2])
     return facts
 
 
@@ -230,7 +228,10 @@ def _ask(address: str, timeout: float, cluster: str, trust: dict[str, Any]) -> _
         core = open_core(f"coterie://{address}", timeout, None, cluster, **trust, waits=False, stays=True)
         try:
             _, id, name, _, term, leader, (_, committed, applied, _) = core.member_status(timeout)
-            members, told = members_of(core.members(timeout)), report(core, timeout)
+            members, told = members_of(core.members(timeout)), None
+            # Until a member has heard from a majority, it does not know the roles, and lets restricted users wait.
+            with contextlib.suppress(UnavailableError):
+                told = report(core, timeout)
         except AuthError as refusal:
             why = str(refusal)
             return Silence(next(fault for fault, (word, _) in REFUSALS.items() if word in why), why)
@@ -240,8 +241,8 @@ def _ask(address: str, timeout: float, cluster: str, trust: dict[str, Any]) -> _
             if silence.fault != "silent" or time.monotonic() > until:
                 return silence
         else:
-            expires = _expiry(_certificate_at(address, trust["tls"], timeout)) if trust["tls"] else None
-            return _Answer(id, name, term, leader, committed, applied, members, expires, told)
+            chain = chain_at(address, trust["tls"], timeout) if trust["tls"] else []
+            return _Answer(id, name, term, leader, committed, applied, members, chain, told)
         finally:
             core.close()
 
@@ -281,42 +282,6 @@ def _is_closed(connection: socket.socket) -> bool:
         return False
     except ConnectionError:
         return True
-
-
-# Certificates
-
-
-def _certificate_at(address: str, tls: tuple[str, str, str], timeout: float) -> bytes:
-    """Return the certificate of a member, which a client has just verified."""
-    host, _, port = address.rpartition(":")
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    # Only the date is read, and nothing is sent over this connection.
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    try:
-        context.load_cert_chain(tls[0], tls[1])
-        with (
-            socket.create_connection((host.strip("[]"), int(port)), timeout) as plain,
-            context.wrap_socket(plain) as encrypted,
-        ):
-            return encrypted.getpeercert(binary_form=True) or b""
-    except OSError:
-        return b""
-
-
-def _read(certificate: str) -> bytes:
-    # The file may contain a chain, whose first certificate is the client's own.
-    return ssl.PEM_cert_to_DER_cert(Path(certificate).read_text().partition("-----END")[0] + ssl.PEM_FOOTER)
-
-
-def _expiry(certificate: bytes) -> float | None:
-    """Return when a certificate expires. Python shows the dates only of those that it has verified itself."""
-    found = _VALIDITY.search(certificate)
-    if found is None:
-        return None
-    # A year of two digits means 1950 to 2049, which `strptime` does not know.
-    date = found[1].decode()
-    century = "" if len(date) == 14 else "20" if date < "50" else "19"
-    return datetime.strptime(f"{century}{date}+0000", "%Y%m%d%H%M%S%z").timestamp()
 
 
 # Members on this machine

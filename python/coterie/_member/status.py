@@ -7,15 +7,29 @@ import json
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
+from coterie._client.rules import ROLES_KEY
 from coterie._client.synchronous import Client
-from coterie._client.urls import open_core
+from coterie._client.urls import member_addresses, open_core
 from coterie._client.values import MemberInfo, Status
-from coterie.exceptions import CoterieError, UnavailableError
+from coterie.exceptions import AuthError, CoterieError, UnavailableError
 
 # The fields that are ids. JSON has them also as text, because JavaScript and jq round numbers above 2**53.
 _IDS = ("id", "cluster", "member", "leader")
+
+
+class _Answer(NamedTuple):
+    """What a member says about itself, its log and the others."""
+
+    id: int
+    name: str
+    leads: bool
+    term: int
+    last: int
+    committed: int
+    applied: int
+    members: list[MemberInfo]
 
 
 def show(chosen: argparse.Namespace, trust: dict[str, Any]) -> list[str]:
@@ -28,17 +42,25 @@ def show(chosen: argparse.Namespace, trust: dict[str, Any]) -> list[str]:
         core = open_core(url, chosen.timeout, None, chosen.cluster, **trust, waits=False, stays=stays)
         return Client(url, core, chosen.timeout)
 
-    status, keys, trouble = None, 0, None
+    status, keys, trouble = None, "", None
     with connect(chosen.url) as client:
         # The list needs no majority, so the table is printed in an outage, too.
-        members = sorted(client.members, key=lambda member: member.name)
+        members = list(client.members)
         try:
-            status, keys = client.status(), client.kv.count()
+            status, keys = client.status(), _keys(client)
         except UnavailableError as error:
             trouble = error
-    # All at once, so that silent members cost one time-out in all.
-    with ThreadPoolExecutor(max(1, len(members))) as threads:
-        logs = list(threads.map(lambda member: _log(partial(connect, stays=True), member), members))
+    addresses = [*member_addresses(chosen.url), *(member.address for member in members)]
+    answers = _ask_all(partial(connect, stays=True), addresses)
+    # The member that answered first may be behind, or removed: then it never learns of that.
+    latest = max(answers.values(), key=lambda it: (it.leads, it.term, it.committed), default=None)
+    members = sorted(latest.members if latest else members, key=lambda member: member.name)
+    # Another member may listen at a member's address by now.
+    own = [answers.get(member.address) for member in members]
+    logs = [
+        (it.last, it.applied) if it and it.id == member.id else None
+        for member, it in zip(members, own, strict=True)
+    ]
     silent = [member.name for member, log in zip(members, logs, strict=True) if log is None]
     if chosen.json:
         applied = [log and log[1] for log in logs]
@@ -47,20 +69,29 @@ def show(chosen: argparse.Namespace, trust: dict[str, Any]) -> list[str]:
         if trouble is not None:
             raise trouble
         return silent
-    rows = [("name", "address", "role", "id", "log")]
-    for member, log in zip(members, logs, strict=True):
-        rows.append((member.name, member.address, _role(member), _hex(member.id), _progress(status, log)))
-    widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]
-    for row in rows:
-        print("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
+    _print_table(members, logs, status)
+    for address, answer in answers.items():
+        if all(member.id != answer.id for member in members):
+            print(f"{answer.name} ({address}) runs, but was removed, or belongs to another cluster")
     if status is None:
         if 2 * len(silent) >= len(members):
             print(
                 "If these members are lost for good, `coterie backup --help` says how to go on without them."
             )
         raise trouble or UnavailableError("no leader answers")
-    print(f"term {status.term}, revision {status.revision}: {counted(keys, 'key')}, {status.bytes:,} bytes")
+    print(f"term {status.term}, revision {status.revision}: {keys}{status.bytes:,} bytes")
     return silent
+
+
+def _print_table(
+    members: list[MemberInfo], logs: list[tuple[int, int] | None], status: Status | None
+) -> None:
+    rows = [("name", "address", "role", "id", "log")]
+    for member, log in zip(members, logs, strict=True):
+        rows.append((member.name, member.address, _role(member), _hex(member.id), _progress(status, log)))
+    widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]
+    for row in rows:
+        print("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
 
 
 def counted(number: int, noun: str, plural: str = "") -> str:
@@ -78,16 +109,39 @@ def _hex(id: int) -> str:
     return f"{id:016x}"
 
 
-def _log(connect: Callable[[str], Client], member: MemberInfo) -> tuple[int, int] | None:
-    """Return the last entries that the member itself has stored and applied; None if it does not answer."""
+def _keys(client: Client) -> str:
+    """Return the number of keys for the last line; nothing if roles may hide some from this user."""
     try:
-        with connect(f"coterie://{member.address}") as client:
+        client.kv.entry(ROLES_KEY)  # which only administrators may
+        return f"{counted(client.kv.count(), 'key')}, "
+    except AuthError:
+        return ""
+
+
+def _ask_all(connect: Callable[[str], Client], addresses: list[str]) -> dict[str, _Answer]:
+    """Return the answers from these addresses, and from all members that they name."""
+    answers: dict[str, _Answer] = {}
+    asked = {""}  # the address of a member that serves only its own process
+    while addresses := sorted({*addresses} - asked):
+        asked |= {*addresses}
+        # All at once, so that silent members cost one time-out in all.
+        with ThreadPoolExecutor(len(addresses)) as threads:
+            results = zip(addresses, threads.map(partial(_ask, connect), addresses), strict=True)
+            answers |= {address: answer for address, answer in results if answer}
+        addresses = [member.address for answer in answers.values() for member in answer.members]
+    return answers
+
+
+def _ask(connect: Callable[[str], Client], address: str) -> _Answer | None:
+    try:
+        with connect(f"coterie://{address}") as client:
             # Unlike `client.status`, this needs no majority.
-            _, id, *_, (last, _, applied, _) = client._core.member_status(client._timeout)
+            _, id, name, _, term, leader, (last, committed, applied, _) = client._core.member_status(
+                client._timeout
+            )
+            return _Answer(id, name, leader == id, term, last, committed, applied, list(client.members))
     except CoterieError:
         return None
-    # Another member may listen at this address by now.
-    return (last, applied) if id == member.id else None
 
 
 def _progress(status: Status | None, log: tuple[int, int] | None) -> str:
