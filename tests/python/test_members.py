@@ -15,6 +15,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -594,3 +595,25 @@ def test_members_that_were_started_apart_are_no_cluster_and_say_so(tmp_path: Pat
         ):
             second.kv["whose"]
         assert first.kv["whose"] == b"a", "what is there goes on"
+
+
+def test_a_report_counts_watches_connections_memory_and_the_latency_of_requests() -> None:
+    with Cluster(1) as cluster, cluster.connect(timeout=PATIENCE) as client:
+
+        def report() -> dict[str, Any]:
+            return json.loads(client._core.report(0, PATIENCE))
+
+        first = client.kv.put("key", "value") + 1
+        before = report()["latency"]
+        with client.watch("key", first) as watch:
+            for _ in range(3):
+                client.kv.put("key", client.kv["key"])
+            assert watch.next_batch(PATIENCE)
+            now = report()
+        assert (now["watches"], now["connections"]) == (1, 1)
+        assert sys.platform != "linux" or now["resident_bytes"] > 1 << 20
+        for kind in ("read", "write"):
+            counts = now["latency"][kind]["counts"]
+            assert len(counts) == len(before["bounds"]) + 1
+            assert sum(counts) == sum(before[kind]["counts"]) + 3
+            assert now["latency"][kind]["sum"] > before[kind]["sum"]

@@ -258,6 +258,9 @@ impl Driver {
             ExecutorTask::Answer(RequestId(INTERNAL_REQUEST), _) => {}
             ExecutorTask::Answer(id, answer) => {
                 self.closing_hears(id);
+                if let Some((_, kind, began)) = self.work.requests.get(id) {
+                    self.work.observations.note_answer(kind, began);
+                }
                 if let Some(asker) = self.work.requests.take(id) {
                     self.reply(asker, answer);
                 }

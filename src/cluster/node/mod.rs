@@ -35,6 +35,7 @@ mod failure;
 mod files;
 mod folder;
 mod inbox;
+mod latency;
 mod log;
 mod member;
 mod network;

@@ -2,6 +2,36 @@
 
 use super::inbox::RequestSource;
 use crate::base::id::RequestId;
+use crate::base::time::Instant;
+use crate::cluster::replica::asks::MemberRequest;
+use crate::cluster::store::{StoreCommand, StoreQuery};
+
+/// What a request does, as far as the member's statistics and limits tell requests apart.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum RequestKind {
+    /// A query that is answered without waiting for events.
+    Read,
+    /// A command that is answered when it is applied.
+    Write,
+    /// A command that creates a lease.
+    Grant,
+    /// A subscription, or a query for events.
+    Watch,
+    #[default]
+    Other,
+}
+
+impl RequestKind {
+    pub(super) fn of(request: &MemberRequest) -> Self {
+        match request {
+            MemberRequest::Command { command, .. } if StoreCommand::is_grant(command) => Self::Grant,
+            MemberRequest::Command { command, .. } if !StoreCommand::is_acquire(command) => Self::Write,
+            MemberRequest::Query { query, .. } if !StoreQuery::is_watch(query) => Self::Read,
+            MemberRequest::Query { .. } | MemberRequest::Watch { .. } => Self::Watch,
+            _ => Self::Other,
+        }
+    }
+}
 
 /// The source of each pending request, by the id of the request. An id is never reused.
 #[derive(Default)]
@@ -15,17 +45,30 @@ struct RequestSlot {
     /// The number of times that the slot was used before: the upper half of the request's id.
     generation: u32,
     asker: Option<RequestSource>,
+    kind: RequestKind,
+    began: Instant,
 }
 
 impl RequestTable {
     pub(super) fn add(&mut self, asker: RequestSource) -> RequestId {
+        self.add_timed(asker, RequestKind::Other, Instant::ZERO)
+    }
+
+    pub(super) fn add_timed(&mut self, asker: RequestSource, kind: RequestKind, began: Instant) -> RequestId {
         let place = self.free.pop().unwrap_or_else(|| {
             self.slots.push(RequestSlot::default());
             self.slots.len() as u32 - 1
         });
         let slot = &mut self.slots[place as usize];
-        slot.asker = Some(asker);
+        (slot.asker, slot.kind, slot.began) = (Some(asker), kind, began);
         RequestId(u64::from(slot.generation) << 32 | u64::from(place))
+    }
+
+    /// Returns the source and the kind of a pending request, and when it began.
+    pub(super) fn get(&self, id: RequestId) -> Option<(&RequestSource, RequestKind, Instant)> {
+        let slot =
+            self.slots.get(id.0 as u32 as usize).filter(|slot| u64::from(slot.generation) == id.0 >> 32)?;
+        Some((slot.asker.as_ref()?, slot.kind, slot.began))
     }
 
     pub(super) fn take(&mut self, id: RequestId) -> Option<RequestSource> {
@@ -78,7 +121,7 @@ mod tests {
     #[test]
     fn no_request_gets_the_id_whose_answers_are_dropped() {
         use crate::cluster::node::driver::INTERNAL_REQUEST;
-        let slot = RequestSlot { generation: (INTERNAL_REQUEST >> 32) as u32, asker: None };
+        let slot = RequestSlot { generation: (INTERNAL_REQUEST >> 32) as u32, ..RequestSlot::default() };
         let mut requests = RequestTable { slots: vec![slot], free: vec![0] };
         assert_ne!(requests.add(RequestSource::Nobody), RequestId(INTERNAL_REQUEST));
     }

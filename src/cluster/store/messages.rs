@@ -713,6 +713,25 @@ pub enum StoreRefusal {
     },
 }
 
+impl StoreCommand {
+    /// Returns whether an encoded command creates a lease, by its tag alone.
+    pub const fn is_grant(command: &[u8]) -> bool {
+        matches!(command, [5, ..])
+    }
+
+    /// Returns whether an encoded command queues for a lock, by its tag alone.
+    pub const fn is_acquire(command: &[u8]) -> bool {
+        matches!(command, [9 | 12, ..])
+    }
+}
+
+impl StoreQuery {
+    /// Returns whether an encoded query asks for events, by its tag alone.
+    pub const fn is_watch(query: &[u8]) -> bool {
+        matches!(query, [6, ..])
+    }
+}
+
 impl KeyRange {
     /// Returns the range of all keys.
     pub const fn all() -> Self {

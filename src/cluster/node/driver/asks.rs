@@ -12,6 +12,7 @@ use crate::cluster::node::clients::ServedConnection;
 use crate::cluster::node::inbox::{MemberInput, RequestSource};
 use crate::cluster::node::log::LogLevel;
 use crate::cluster::node::network::{AgreedConnection, MemberNetwork};
+use crate::cluster::node::requests::RequestKind;
 use crate::cluster::node::subscriptions::Subscription;
 use crate::cluster::raft::{MembershipChange, RaftRequest, RaftRole};
 use crate::cluster::replica::ReplicaRequest;
@@ -48,9 +49,13 @@ impl Driver {
         if self.must_hold(&ask) {
             return self.hold(asker, deadline, ask);
         }
+        let kind = RequestKind::of(&ask);
         match ask.into_request(deadline) {
             Ok(mut request) => match self.sign(&asker, &mut request) {
-                Ok(()) => self.request(now, asker, request),
+                Ok(()) => {
+                    let id = self.work.requests.add_timed(asker, kind, now);
+                    self.executor.request(now, id, request);
+                }
                 Err(error) => self.reply(asker, Err(error)),
             },
             Err(MemberRequest::Change(changes)) => self.find_members(now, asker, deadline, changes),

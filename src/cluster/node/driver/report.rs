@@ -13,9 +13,11 @@ use crate::base::id::NodeId;
 use crate::base::time::Instant;
 use crate::cluster::node::clock;
 use crate::cluster::node::folder::quoted;
+use crate::cluster::node::latency::{BUCKET_BOUNDS, LatencyHistogram};
+use crate::cluster::node::requests::RequestKind;
 use crate::cluster::store::Caller;
 
-/// What a member has observed of its disk and its peers.
+/// What a member has observed of its disk, its peers and its requests.
 #[derive(Default)]
 pub(super) struct Observations {
     pub(super) started: Instant,
@@ -25,6 +27,8 @@ pub(super) struct Observations {
     syncs: VecDeque<(Instant, Duration)>,
     /// When each peer was heard last.
     pub(super) heard: BTreeMap<NodeId, Instant>,
+    reads: LatencyHistogram,
+    writes: LatencyHistogram,
 }
 
 /// The number of syncs in a row that must be slow: any disk is slow once in a while.
@@ -39,6 +43,25 @@ impl Observations {
             self.syncs.pop_front();
         }
         self.syncs.push_back((now, now.since(began)));
+    }
+
+    /// Records the latency of a request, unless it is one that may wait for other clients.
+    pub(super) fn note_answer(&mut self, kind: RequestKind, began: Instant) {
+        let histogram = match kind {
+            RequestKind::Read => &mut self.reads,
+            RequestKind::Write | RequestKind::Grant => &mut self.writes,
+            RequestKind::Watch | RequestKind::Other => return,
+        };
+        histogram.record(clock::now().since(began));
+    }
+
+    fn latency(&self) -> String {
+        let shown = |histogram: &LatencyHistogram| {
+            let counts = list(histogram.counts.map(|count| count.to_string()));
+            object([("counts", counts), ("sum", histogram.sum.as_secs_f64().to_string())])
+        };
+        let bounds = list(BUCKET_BOUNDS.map(|micros| (micros as f64 / 1e6).to_string()));
+        object([("bounds", bounds), ("read", shown(&self.reads)), ("write", shown(&self.writes))])
     }
 
     /// Returns the time of the fastest of the last syncs.
@@ -72,9 +95,9 @@ impl Driver {
             list([record.number.to_string(), time.to_string(), quoted(level), quoted(record.text)])
         });
         let administers = self.may_administer(caller);
-        let (bytes, quota, semantics) = self.with_machine(|machine| {
+        let (bytes, quota, semantics, watches) = self.with_machine(|machine| {
             let store = machine.state();
-            (store.bytes(), store.limits().quota, store.semantics())
+            (store.bytes(), store.limits().quota, store.semantics(), store.watches())
         });
         let (files, files_max) = open_files();
         object([
@@ -93,6 +116,10 @@ impl Driver {
             ("syncing_for", optional(seen.syncing.map(age))),
             ("files", optional(files)),
             ("files_max", optional(files_max)),
+            ("resident_bytes", optional(resident_bytes())),
+            ("connections", self.network.clients().len().to_string()),
+            ("watches", watches.to_string()),
+            ("latency", seen.latency()),
             ("quota", quota.to_string()),
             ("read_lease", optional(config.read_lease.map(|lease| lease.as_secs_f64()))),
             ("election_timeout", config.election_timeout.as_secs_f64().to_string()),
@@ -123,6 +150,13 @@ fn free_bytes(folder: &Path) -> Option<u128> {
     // SAFETY: the path ends with a zero, and the call fills the structure if it succeeds.
     let disk = unsafe { (libc::statvfs(path.as_ptr(), disk.as_mut_ptr()) == 0).then(|| disk.assume_init()) }?;
     Some(u128::from(disk.f_bavail) * u128::from(disk.f_frsize))
+}
+
+/// Returns the resident memory of the process; `None` on systems other than Linux.
+fn resident_bytes() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    Some(line.trim().strip_suffix(" kB")?.parse::<u64>().ok()? << 10)
 }
 
 /// Returns how many descriptors the process has open, and how many it may have.
