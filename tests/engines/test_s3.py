@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from datetime import datetime
 from pathlib import Path
@@ -88,6 +89,7 @@ def test_a_store_that_is_away_is_waited_for_and_that_time_comes_back(
                 wait_for("works again, and has revision")
             member.kv["key"] = "meanwhile"
             wait_for("until the place works again")
+            time.sleep(2)  # a time may lack the changes of that long before it
             moment = datetime.now().astimezone().isoformat()
             member.kv["key"] = "the mistake"
             with store.serving():

@@ -378,3 +378,11 @@ def test_a_second_restore_is_warned_of_the_same_tokens_and_can_go_above_them(
     assert "the same fencing tokens" in warning
     assert token_after("third", *warning.split()[-2:]) > first + 10**11
     assert capsys.readouterr().err == ""
+
+
+def test_a_backup_can_come_through_a_pipe(planted: Planted, tmp_path: Path) -> None:
+    reading, writing = os.pipe()
+    with os.fdopen(writing, "wb") as pipe:
+        pipe.write(min(planted.directory.glob("full-*")).read_bytes())
+    with os.fdopen(reading), restored(Path(f"/dev/fd/{reading}"), tmp_path / "new") as member:
+        assert member.kv["n"] == b"1"

@@ -59,6 +59,8 @@ _WRITING = 120
 _PAUSE, _PAUSE_MAX = 1.0, 10.0
 # Seconds for each step of a full copy.
 _TIMEOUT = 30.0
+# What passes by itself. A compaction may overtake a full copy.
+_OUTAGES = (CompactedError, LockLostError, OverloadedError, UnavailableError, UnknownOutcomeError)
 
 
 def follow(url: str, address: str, every: float, keep: float | None, **trust: Any) -> None:
@@ -204,7 +206,7 @@ class Archiver:
                 try:
                     with self._turn() as lock:
                         self._archive(lock)
-                except (LockLostError, OverloadedError, UnavailableError, UnknownOutcomeError) as outage:
+                except _OUTAGES as outage:
                     _log.warning("nothing is archived until the cluster answers again: %s", outage)
                     time.sleep(_PAUSE)
                 except StorageError as outage:

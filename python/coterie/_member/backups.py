@@ -248,7 +248,8 @@ def _state_of_backup(chosen: argparse.Namespace) -> bytes | None:
         content = Path(chosen.file).read_bytes()
     # Decoding takes several times the file's size in memory, so it is done only if something changes.
     if chosen.above is None and IDENTITY_KEY not in content:
-        return None if chosen.base is None else content
+        # A pipe can be read only once.
+        return None if chosen.base is None and Path(chosen.file).is_file() else content
     try:
         revision, state = decode_state(content)
     except ConfigError as error:
@@ -261,7 +262,7 @@ def _warn_of_tokens(chosen: argparse.Namespace, revision: int, *, is_archive: bo
 
     The command cannot go above it by itself: the members are restored one by one, and must all begin at the same revision.
     """
-    file = Path(chosen.file)
+    file = Path(chosen.file).resolve()
     place, name = (
         (Place(chosen.file), ".restores")
         if is_archive
@@ -273,7 +274,8 @@ def _warn_of_tokens(chosen: argparse.Namespace, revision: int, *, is_archive: bo
         noted = [(str(member), int(start)) for member, start in json.loads(place.read(name) or "[]")]
         # Another member with the same start belongs to the same new cluster.
         earlier = [start for member, start in noted if member == chosen.name or start != revision]
-        place.write(name, json.dumps(sorted({*noted, (chosen.name, revision)})).encode())
+        if is_archive or file.is_file():
+            place.write(name, json.dumps(sorted({*noted, (chosen.name, revision)})).encode())
     if earlier and max(earlier) > revision - _RESTORED_BY // 2:
         print(
             f"coterie restore: warning: {chosen.file} was restored before, to begin at revision {max(earlier)}. If that cluster has "
