@@ -7,8 +7,11 @@ name, so that alerts and dashboards for etcd work.
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import json
 import resource
+import socket
 import threading
 import time
 import weakref
@@ -17,8 +20,10 @@ from functools import partial
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib import import_module
+from operator import attrgetter
 from pathlib import Path
-from typing import Any, NamedTuple, Self, TypeAlias
+from typing import Any, Literal, NamedTuple, Self, TypeAlias
+from urllib.parse import parse_qs
 
 from coterie._client.arguments import address as checked_address, refused
 from coterie._member import figures
@@ -37,18 +42,72 @@ __all__ = ["MetricsServer", "register", "serve"]
 Source: TypeAlias = Member | Pool | AsyncPool | Executor | Balancer[Any] | Proxy
 
 
-class _Metric(NamedTuple):
-    """A metric with its samples, each with its labels. The samples of a counter get a name that ends with ``_total``."""
+class _Sample(NamedTuple):
+    """A value of one time series. Its name is that of the metric with an ending such as ``_total``."""
 
     name: str
-    is_counter: bool
+    labels: dict[str, str]
+    value: float
+
+
+class _Metric(NamedTuple):
+    """A metric. Without samples, it is unknown at the moment."""
+
+    name: str
+    kind: Literal["gauge", "counter", "histogram"]
     text: str
-    samples: list[tuple[dict[str, str], float]]
+    samples: list[_Sample]
 
 
-_Reader: TypeAlias = Callable[[], Iterable[_Metric]]
-# What is registered, by registry. One collector reads all, because the samples of a name belong together.
-_registered: weakref.WeakKeyDictionary[Any, list[_Reader]] = weakref.WeakKeyDictionary()
+class _Measured(NamedTuple):
+    """A source, the label and the name that tell it from others, and the function that reads it."""
+
+    # A registry lives as long as the program, and must not keep a pool's processes alive.
+    source: weakref.ref[Any]
+    label: str
+    name: str
+    read: Callable[[Any, str], Iterable[_Metric]]
+
+
+class _Collector:
+    """Reads the metrics of several sources when somebody asks for them. The samples of a name belong together."""
+
+    def __init__(self) -> None:
+        self._measured: list[_Measured] = []
+
+    def add(self, source: Source, name: str) -> None:
+        """Measure a source as long as the program refers to it."""
+        new = _measure(source, name)
+        living = [each for each in self._measured if each.source() is not None]
+        taken = {each.name: each.source() for each in living if each.label == new.label}
+        # Prometheus refuses two series with the same labels.
+        names = (new.name if number == 1 else f"{new.name}-{number}" for number in itertools.count(1))
+        name = next(name for name in names if taken.get(name, source) is source)
+        self._measured = living if name in taken else [*living, new._replace(name=name)]
+
+    def read(self) -> list[_Metric]:
+        """Read all metrics."""
+        metrics: dict[str, _Metric] = {}
+        for each in self._measured:
+            for metric in () if (source := each.source()) is None else each.read(source, each.name):
+                metrics.setdefault(metric.name, metric._replace(samples=[])).samples.extend(metric.samples)
+        return list(metrics.values())
+
+    def describe(self) -> Iterator[Any]:
+        """Yield all metrics for ``prometheus_client``, which finds them by these names for ``?name[]=``."""
+        for metric in self.read():
+            family = import_module("prometheus_client.core").Metric(metric.name, metric.text, metric.kind)
+            for sample in metric.samples:
+                family.add_sample(*sample)
+            yield family
+
+    def collect(self) -> Iterator[Any]:
+        """Yield the metrics that are known now, for ``prometheus_client``."""
+        return (family for family in self.describe() if family.samples)
+
+
+_registered: weakref.WeakKeyDictionary[Any, _Collector] = weakref.WeakKeyDictionary()
+_registering = threading.Lock()
 
 
 def register(source: Source, *, name: str = "", registry: Any = None) -> None:
@@ -61,8 +120,8 @@ def register(source: Source, *, name: str = "", registry: Any = None) -> None:
     source : Member, Pool, Executor, Balancer or Proxy
         What to measure. It is read each time that the metrics are collected, and costs nothing in between.
     name : str, optional
-        The value of the label ``pool`` or ``balancer``, by default the name of the pool or the class. Two sources in one
-        registry need different names. A member has its own name, in the label ``member``.
+        The value of the label ``pool`` or ``balancer``, by default the name of the pool or the class. If another source
+        has that name, ``-2``, ``-3`` and so on is added. A member has its own name, in the label ``member``.
     registry : prometheus_client.CollectorRegistry, optional
         The registry; by default the one that ``prometheus_client`` uses for everything.
 
@@ -87,28 +146,15 @@ def register(source: Source, *, name: str = "", registry: Any = None) -> None:
         raise ConfigError(
             "prometheus_client is not installed: `pip install prometheus_client`, or use coterie.metrics.serve"
         ) from None
-    read, registry = _reader(source, name), core.REGISTRY if registry is None else registry
-    if registry in _registered:
-        _registered[registry].append(read)
-        return
-    readers = _registered[registry] = [read]
-
-    class Collector:
-        """Reads the metrics when somebody asks for them."""
-
-        def collect(self) -> Iterator[Any]:
-            for metric in _collect(readers):
-                kind = core.CounterMetricFamily if metric.is_counter else core.GaugeMetricFamily
-                labels = list(metric.samples[0][0]) if metric.samples else []
-                family = kind(metric.name, metric.text, labels=labels)
-                for values, number in metric.samples:
-                    family.add_metric([values[label] for label in labels], number)
-                yield family
-
-        def describe(self) -> list[Any]:
-            return []  # otherwise the registry would collect at once
-
-    registry.register(Collector())
+    registry = core.REGISTRY if registry is None else registry
+    with _registering:
+        collector = _registered.get(registry) or _Collector()
+        collector.add(source, name)
+        # The registry learns the names of a collector's metrics only when the collector is registered.
+        with contextlib.suppress(KeyError):
+            registry.unregister(collector)
+        registry.register(collector)
+        _registered[registry] = collector
 
 
 def serve(address: str, *sources: Source) -> MetricsServer:
@@ -116,13 +162,14 @@ def serve(address: str, *sources: Source) -> MetricsServer:
 
     ``/health`` answers with status 200 if each member among the sources could carry out a write now, and else with 503 and
     the reason. Everybody who reaches the address can read the metrics, so it should not be a public one.
+    ``/metrics?name[]=NAME&name[]=…`` gives only the series with these names.
 
     Parameters
     ----------
     address : str
-        ``host:port`` at which to listen. Port 0 picks a free port.
+        ``host:port`` at which to listen, such as ``127.0.0.1:9433`` or ``[::1]:9433``. Port 0 picks a free port.
     *sources : Member, Pool, Executor, Balancer or Proxy
-        What to measure.
+        What to measure. Of several with the same name, the later ones get ``-2``, ``-3`` and so on.
 
     Returns
     -------
@@ -169,17 +216,24 @@ class MetricsServer:
         if not (port.isdecimal() and int(port) <= 65_535):
             raise refused("address", address, "'host:port', with a port from 0 to 65535")
         sources = tuple(sources)
-        readers = [_process, *(_reader(source, "") for source in sources)]
+        collector = _Collector()
+        for source in sources:
+            collector.add(source, "")
         members = [source for source in sources if isinstance(source, Member)]
+
+        class Server(ThreadingHTTPServer):
+            address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
 
         class Handler(BaseHTTPRequestHandler):
             """Answers one request."""
 
             def do_GET(self) -> None:
                 """Answer with the metrics, or with the health of the members."""
-                match self.path.partition("?")[0]:
+                path, _, query = self.path.partition("?")
+                match path:
                     case "/metrics":
-                        text = "".join(map(_text, _collect(readers)))
+                        names = parse_qs(query).get("name[]")
+                        text = "".join(_text(metric, names) for metric in [*_process(), *collector.read()])
                         self._answer(HTTPStatus.OK, "text/plain; version=0.0.4; charset=utf-8", text)
                     case "/health":
                         reason = "; ".join(filter(None, map(figures.complaint, members)))
@@ -201,7 +255,7 @@ class MetricsServer:
                 """Log nothing: Prometheus asks every few seconds."""
 
         try:
-            self._server = ThreadingHTTPServer((host, int(port)), Handler)
+            self._server = Server((host.strip("[]"), int(port)), Handler)
         except OSError as error:
             raise ConfigError(f"metrics cannot be served at {address}: {error.strerror or error}") from None
         self.url = f"http://{host}:{self._server.server_port}"
@@ -223,9 +277,7 @@ class MetricsServer:
         self.close()
 
 
-def _reader(source: Source, name: str) -> _Reader:
-    """Return the function that reads the metrics of a source, as long as the program refers to it."""
-    read: Callable[[Any], Iterable[_Metric]]
+def _measure(source: Source, name: str) -> _Measured:
     match source:
         case Member():
             if name:
@@ -233,42 +285,48 @@ def _reader(source: Source, name: str) -> _Reader:
             status = figures.read(source)
             # Like a counter of Prometheus, the number of leader changes begins at 0.
             read = partial(_member, first_term=status["term"] if status else 0)
+            return _Measured(weakref.ref(source), "member", source.name, read)
         case Pool() | AsyncPool() | Executor():
-            read = partial(_pool, name=name)
+            return _Measured(weakref.ref(source), "pool", name or source.stats().name, _pool)
         case Balancer():
-            read = partial(_balancer, name=name)
+            return _Measured(weakref.ref(source), "balancer", name or type(source).__name__, _balancer)
         case Proxy():
-            read = partial(_proxy, name=name)
+            return _Measured(weakref.ref(source), "balancer", name or "Proxy", _proxy)
         case _:
             raise refused("source", source, "a Member, a Pool, an Executor, a Balancer or a Proxy")
-    # A registry lives as long as the program, and must not keep a pool's processes alive.
-    found = weakref.ref(source)
-    return lambda: () if (living := found()) is None else read(living)
 
 
-def _collect(readers: Iterable[_Reader]) -> Iterable[_Metric]:
-    """Read all metrics. Those of several sources with the same name become one."""
-    found: dict[str, _Metric] = {}
-    for read in readers:
-        for metric in read():
-            found.setdefault(metric.name, metric._replace(samples=[])).samples.extend(metric.samples)
-    return found.values()
+def _gauge(name: str, text: str, value: float | None, /, **labels: str) -> _Metric:
+    return _Metric(name, "gauge", text, [] if value is None else [_Sample(name, labels, float(value))])
 
 
-def _gauge(name: str, text: str, value: float, /, **labels: str) -> _Metric:
-    return _Metric(name, False, text, [(labels, float(value))])
+def _counter(name: str, text: str, value: float | None, /, **labels: str) -> _Metric:
+    samples = [] if value is None else [_Sample(f"{name}_total", labels, float(value))]
+    return _Metric(name, "counter", text, samples)
 
 
-def _counter(name: str, text: str, value: float, /, **labels: str) -> _Metric:
-    return _Metric(name, True, text, [(labels, float(value))])
+def _latency(latency: dict[str, Any] | None, /, **labels: str) -> _Metric:
+    """Return the histogram of a member's reads and writes."""
+    name, samples = "coterie_request_duration_seconds", []
+    for kind in ("read", "write"):
+        if latency is None:
+            break
+        own, counts = labels | {"kind": kind}, list(itertools.accumulate(latency[kind]["counts"]))
+        for bound, count in zip([*map(str, map(float, latency["bounds"])), "+Inf"], counts, strict=True):
+            samples.append(_Sample(f"{name}_bucket", own | {"le": bound}, float(count)))
+        samples.append(_Sample(f"{name}_sum", own, float(latency[kind]["sum"])))
+        samples.append(_Sample(f"{name}_count", own, float(counts[-1])))
+    return _Metric(
+        name, "histogram", "Time from a request to its answer, without watches and locks.", samples
+    )
 
 
-def _member(member: Member, first_term: int) -> Iterator[_Metric]:
+def _member(member: Member, name: str, first_term: int) -> Iterator[_Metric]:
     """Return what a member knows, and about the store what a majority has confirmed."""
     told = figures.read(member)
     if told is None:
         return  # it has stopped, as /health says
-    who = {"member": member.name}
+    who = {"member": name}
     gauge, counter = partial(_gauge, **who), partial(_counter, **who)
     yield gauge("etcd_server_has_leader", "Whether the member knows a leader.", told["leader"] is not None)
     yield gauge("etcd_server_is_leader", "Whether the member is the leader.", told["role"] == "leader")
@@ -282,37 +340,37 @@ def _member(member: Member, first_term: int) -> Iterator[_Metric]:
     yield gauge("etcd_server_proposals_pending", "Requests that wait at the member.", told["pending"])
     yield gauge("etcd_server_quota_backend_bytes", "The quota of the store.", told["quota"])
     others = [each for each in told["members"] if each["id"] != told["id"]]
-    links = [(who | {"Remote": each["name"]}, float(each["connected"])) for each in others]
-    text = "Whether there is a connection to the other member."
-    yield _Metric("etcd_network_active_peers", False, text, links)
+    peers = "etcd_network_active_peers"
+    links = [_Sample(peers, who | {"Remote": each["name"]}, float(each["connected"])) for each in others]
+    yield _Metric(peers, "gauge", "Whether there is a connection to the other member.", links)
+    yield _latency(told["latency"], **who)
+    yield gauge("etcd_debugging_mvcc_watcher_total", "Watches that the member serves.", told["watches"])
+    yield gauge("coterie_client_connections", "Open connections of clients.", told["connections"])
     yield counter("coterie_disk_syncs", "Syncs of the journal.", told["syncs"])
-    if told["disk_free"] is not None:
-        yield gauge(
-            "coterie_disk_free_bytes", "Free space on the disk with the member's data.", told["disk_free"]
-        )
+    yield gauge(
+        "coterie_disk_free_bytes", "Free space on the disk with the member's data.", told["disk_free"]
+    )
     text = "The time of the fastest of the last three syncs, or of a longer one that still runs."
     yield gauge("coterie_disk_sync_seconds", text, max(told["sync_seconds"] or 0, told["syncing_for"] or 0))
-    for name, count in told["network"].items():
-        yield counter(f"coterie_network_{name}", f"Connections, frames or bytes: {name}.", count)
+    for kind, count in told["network"].items():
+        yield counter(f"coterie_network_{kind}", f"Connections, frames or bytes: {kind}.", count)
     store = told["store"]
     yield gauge("coterie_has_majority", "Whether a majority confirms the leader.", store is not None)
-    if store is not None:
-        revision, _, keys, leases, size, alarm, _ = store
-        yield gauge("etcd_mvcc_db_total_size_in_bytes", "The size of the store.", size)
-        yield gauge("coterie_store_revision", "The revision of the store.", revision)
-        yield gauge("coterie_store_keys", "Keys, with those of locks and elections.", keys)
-        yield gauge("coterie_store_leases", "Leases.", leases)
-        yield gauge("coterie_store_alarm", "Whether the store refuses new data, because it was full.", alarm)
-    if (archive := told["archive"]) is not None:
-        yield gauge("coterie_archive_runs", "Whether a process archives the cluster.", archive.runs)
-        yield gauge(
-            "coterie_archive_has_gap", "Whether changes are missing in the archive.", bool(archive.gap)
-        )
+    revision, _, keys, leases, size, alarm, _ = store or [None] * 7
+    yield gauge("etcd_mvcc_db_total_size_in_bytes", "The size of the store.", size)
+    yield gauge("coterie_store_revision", "The revision of the store.", revision)
+    yield gauge("coterie_store_keys", "Keys, with those of locks and elections.", keys)
+    yield gauge("coterie_store_leases", "Leases.", leases)
+    yield gauge("coterie_store_alarm", "Whether the store refuses new data, because it was full.", alarm)
+    archive = told["archive"]
+    yield gauge("coterie_archive_runs", "Whether a process archives the cluster.", archive and archive.runs)
+    text = "Whether changes are missing in the archive."
+    yield gauge("coterie_archive_has_gap", text, archive and bool(archive.gap))
 
 
 def _pool(pool: Any, name: str) -> Iterator[_Metric]:
     told = pool.stats()
-    who = {"pool": name or told.name}
+    who = {"pool": name}
     yield _counter("coterie_pool_items", "Items that are done.", told.done, **who)
     yield _gauge("coterie_pool_waiting", "Items that wait.", told.waiting, **who)
     yield _gauge("coterie_pool_workers", "Workers that run.", len(told.workers), **who)
@@ -325,22 +383,27 @@ def _pool(pool: Any, name: str) -> Iterator[_Metric]:
 
 
 def _balancer(balancer: Any, name: str) -> Iterator[_Metric]:
-    told, name = balancer.stats(), name or type(balancer).__name__
-    for backend, each in told.backends.items():
-        who = {"balancer": name, "backend": str(backend)}
-        gauge, counter = partial(_gauge, **who), partial(_counter, **who)
-        yield counter("coterie_balancer_picks", "Requests that were given to the backend.", each.picks)
-        yield counter("coterie_balancer_failures", "Requests that failed.", each.failures)
-        yield gauge("coterie_balancer_in_flight", "Requests that have not ended.", each.in_flight)
-        if each.latency is not None:
-            yield gauge("coterie_balancer_latency_seconds", "Expected latency.", each.latency)
-        is_active = each.state in ("active", "warming")
-        yield gauge("coterie_balancer_is_active", "Whether the backend gets requests.", is_active)
+    backends = balancer.stats().backends.items()
+    for make, metric, text, value in (
+        (_counter, "picks", "Requests that were given to the backend.", attrgetter("picks")),
+        (_counter, "failures", "Requests that failed.", attrgetter("failures")),
+        (_gauge, "in_flight", "Requests that have not ended.", attrgetter("in_flight")),
+        (_gauge, "latency_seconds", "Expected latency.", attrgetter("latency")),
+        (_gauge, "is_active", "Whether the backend gets requests.", _is_active),
+    ):
+        # The metric is named even without a backend, because some may be added later.
+        yield make(f"coterie_balancer_{metric}", text, None)
+        for backend, each in backends:
+            yield make(f"coterie_balancer_{metric}", text, value(each), balancer=name, backend=str(backend))
+
+
+def _is_active(backend: Any) -> bool:
+    return backend.state in ("active", "warming")
 
 
 def _proxy(proxy: Proxy, name: str) -> Iterator[_Metric]:
     """Return the figures of a proxy, and those of its balancer with the same name."""
-    told, name = proxy.stats(), name or "Proxy"
+    told = proxy.stats()
     gauge, counter = partial(_gauge, proxy=name), partial(_counter, proxy=name)
     yield counter("coterie_proxy_connections", "Connections of clients.", told.connections)
     yield gauge("coterie_proxy_open_connections", "Open connections.", told.connections_open)
@@ -356,20 +419,24 @@ def _process() -> Iterator[_Metric]:
     yield _gauge(
         "process_max_fds", "Files that the process may open.", resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     )
-    files = Path("/proc/self/fd")
-    if files.exists():
-        yield _gauge("process_open_fds", "Open files and connections.", len(list(files.iterdir())))
+    own = Path("/proc/self")
+    if own.exists():
+        yield _gauge("process_open_fds", "Open files and connections.", len(list((own / "fd").iterdir())))
+        size, resident, *_ = (int(it) * resource.getpagesize() for it in (own / "statm").read_text().split())
+        yield _gauge("process_resident_memory_bytes", "Resident memory.", resident)
+        yield _gauge("process_virtual_memory_bytes", "Virtual memory.", size)
     yield _counter("process_cpu_seconds", "Processor time.", time.process_time())
 
 
-def _text(metric: _Metric) -> str:
-    """Return a metric in the text format of Prometheus."""
-    name = f"{metric.name}_total" if metric.is_counter else metric.name
-    lines = [f"# HELP {name} {metric.text}", f"# TYPE {name} {'counter' if metric.is_counter else 'gauge'}"]
-    for labels, value in metric.samples:
-        inside = ",".join(f'{label}="{_escaped(text)}"' for label, text in labels.items())
-        lines.append(f"{name}{{{inside}}} {value!r}")
-    return "\n".join(lines) + "\n"
+def _text(metric: _Metric, names: list[str] | None) -> str:
+    """Return a metric's samples with these names (None: all), in the text format of Prometheus."""
+    title = f"{metric.name}_total" if metric.kind == "counter" else metric.name
+    lines = []
+    for name, labels, value in metric.samples:
+        if names is None or name in names:
+            inside = ",".join(f'{label}="{_escaped(text)}"' for label, text in labels.items())
+            lines.append(f"{name}{{{inside}}} {value!r}\n")
+    return f"# HELP {title} {metric.text}\n# TYPE {title} {metric.kind}\n{''.join(lines)}" if lines else ""
 
 
 def _escaped(text: str) -> str:

@@ -6,12 +6,13 @@ import contextlib
 import json
 import os
 import re
+import socket
 import subprocess
 import sys
 import time
 from pathlib import Path
 from urllib.error import HTTPError
-from urllib.request import urlopen
+from urllib.request import ProxyHandler, build_opener, urlopen
 
 import pytest
 
@@ -158,3 +159,72 @@ def test_a_registry_of_prometheus_client_has_several_sources() -> None:
 def test_an_address_without_a_valid_port_is_refused(address: str) -> None:
     with pytest.raises(coterie.ConfigError, match="host:port"):
         metrics.serve(address)
+
+
+def test_metrics_are_served_at_an_ipv6_address() -> None:
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        pytest.skip("this machine has no IPv6")
+    with (
+        metrics.serve("[::1]:0") as server,
+        build_opener(ProxyHandler({})).open(f"{server.url}/metrics") as page,
+    ):
+        assert server.url.startswith("http://[::1]:")
+        assert b"process_cpu_seconds_total" in page.read()
+
+
+def test_sources_with_the_same_name_get_series_of_their_own() -> None:
+    one, other = balance.RoundRobin(["a"]), balance.RoundRobin(["a"])
+    other.done(other.pick(), 0.1)
+    with (
+        coterie.Pool(1) as first,
+        coterie.Pool(2) as second,
+        metrics.serve("127.0.0.1:0", first, second, first, one, other) as server,
+        urlopen(
+            f"{server.url}/metrics?name[]=coterie_balancer_picks_total&name%5B%5D=coterie_pool_items_total"
+        ) as page,
+    ):
+        assert [line for line in page.read().decode().splitlines() if line[0] != "#"] == [
+            'coterie_pool_items_total{pool="Pool"} 0.0',
+            'coterie_pool_items_total{pool="Pool-2"} 0.0',
+            'coterie_balancer_picks_total{balancer="RoundRobin",backend="a"} 0.0',
+            'coterie_balancer_picks_total{balancer="RoundRobin-2",backend="a"} 1.0',
+        ]
+
+
+def test_a_registry_finds_series_by_name_also_those_that_appear_later(tmp_path: Path) -> None:
+    registry = pytest.importorskip("prometheus_client").CollectorRegistry()
+    backends = balance.RoundRobin(["a"])
+    with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path) as member:
+        metrics.register(backends, registry=registry)
+        metrics.register(member, registry=registry)
+        member.kv["coterie/archive/place"] = "somewhere"
+        names = {"coterie_archive_runs", "coterie_balancer_picks_total", "coterie_disk_syncs_total"}
+        families = registry.restricted_registry(names).collect()
+        assert {sample.name for family in families for sample in family.samples} == names
+
+
+def test_a_member_has_histograms_of_latency_its_watches_and_its_memory(tmp_path: Path) -> None:
+    parser = pytest.importorskip("prometheus_client.parser")
+    with (
+        coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path, timeout=PATIENCE) as member,
+        coterie.connect(member.url, timeout=PATIENCE) as client,
+        metrics.serve("127.0.0.1:0", member) as server,
+        client.watch("key") as watch,
+    ):
+        for _ in range(5):
+            client.kv["key"] = "value"
+        assert watch.next_batch(PATIENCE)
+        series = read(server.url)
+        with urlopen(f"{server.url}/metrics") as page:
+            families = {it.name: it for it in parser.text_string_to_metric_families(page.read().decode())}
+    assert series['etcd_debugging_mvcc_watcher_total{member="a"}'] == 1
+    assert series['coterie_client_connections{member="a"}'] >= 1
+    assert sys.platform != "linux" or series["process_resident_memory_bytes{}"] > 1 << 20
+    histogram = families["coterie_request_duration_seconds"]
+    *buckets, seconds, count = (it for it in histogram.samples if it.labels["kind"] == "write")
+    assert (histogram.type, buckets[-1].labels["le"]) == ("histogram", "+Inf")
+    assert [it.value for it in buckets] == sorted(it.value for it in buckets)
+    assert buckets[-1].value == count.value >= 5
+    assert seconds.value > 0

@@ -11,6 +11,7 @@ from coterie.exceptions import CoterieError
 
 # Seconds to wait for a majority. Prometheus gives a scrape ten seconds by default.
 _TIMEOUT = 1.0
+_REPORTED = ("quota", "disk_free", "sync_seconds", "syncing_for", "watches", "connections", "latency")
 
 
 def read(member: Member) -> dict[str, Any] | None:
@@ -23,7 +24,7 @@ def read(member: Member) -> dict[str, Any] | None:
         report = reports.report(member._core, _TIMEOUT) or {}
     except CoterieError:
         return None
-    told |= {name: report.get(name) for name in ("quota", "disk_free", "sync_seconds", "syncing_for")}
+    told |= {name: report.get(name) for name in _REPORTED}
     told |= {"store": None, "archive": None}
     # These need a majority. Without one, the member's own figures are needed all the more.
     with contextlib.suppress(CoterieError):
