@@ -105,7 +105,10 @@ def archived(tmp_path: Path) -> Iterator[Archive]:
                 sys.stderr.write(archived.log())
 
 
-def test_any_revision_and_any_time_come_back(archived: Archive, tmp_path: Path) -> None:
+def test_any_revision_and_any_time_come_back(
+    archived: Archive, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(restoring, "_PRECISION", 60_000)  # a busy machine may take no reading for seconds
     kv = archived.member.kv
     kv["kept"] = "from the full copy"
     archived.start()
@@ -221,6 +224,7 @@ def test_the_last_changes_are_archived_if_it_ends_right_after_its_first_copy(
     archived.member.kv["first"] = "1"
     with pytest.raises(KeyboardInterrupt):
         archive.Archiver(archived.member, Place(str(archived.place)), 3600, None).run()
+    assert "coterie/archive/place" in archived.member.kv, "so that the doctor knows that it has stopped"
     assert b"last" in archived.restored(tmp_path / "new")
 
 

@@ -109,7 +109,8 @@ class Members:
         self.start(name, options=options)
         try:
             until = time.monotonic() + PATIENCE
-            while ("stopped", name) in faults(ask(self)):
+            # While the member starts, the proxy closes connections, or on a busy machine resets them.
+            while {("stopped", name), ("unreachable", name)} & {*faults(ask(self))}:
                 assert time.monotonic() < until
             yield
         finally:

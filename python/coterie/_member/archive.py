@@ -391,7 +391,10 @@ class Archiver:
         events: list[Event] = []
         with contextlib.suppress(CoterieError), self._watches() as (watch, roles):
             with contextlib.suppress(QuotaError):
-                self._client.kv.put(IDENTITY_KEY, self._noted.cluster, timeout=_FINISHING)
+                # With the place, in case the interruption came before it was announced.
+                place = self._place.address.encode(errors="replace")
+                keys = {PLACE_KEY: place, IDENTITY_KEY: self._noted.cluster.encode()}
+                self._client.kv.put_many(keys, timeout=_FINISHING)
             # When the event of that write has come, all earlier ones have.
             last = self._readings.take(_FINISHING)
             reached = self._noted.revision
