@@ -24,7 +24,7 @@ from coterie._client.urls import member_addresses, open_core
 from coterie._client.values import MemberInfo, members_of
 from coterie._member.chains import Certificate, certificates_in, chain_at
 from coterie._member.reports import ArchiveState, Report, archive_state, report
-from coterie.exceptions import AuthError, CoterieError, UnavailableError
+from coterie.exceptions import AuthError, CoterieError
 
 # Members that are asked at the same time.
 _THREADS = 16
@@ -54,7 +54,7 @@ class _Answer(NamedTuple):
     members: list[MemberInfo]
     # Its certificate, and the others that it sends.
     chain: list[Certificate]
-    # None if its release has no reports, or it gives this client none yet.
+    # None if its release has no reports.
     report: Report | None
 
 
@@ -228,10 +228,7 @@ def _ask(address: str, timeout: float, cluster: str, trust: dict[str, Any]) -> _
         core = open_core(f"coterie://{address}", timeout, None, cluster, **trust, waits=False, stays=True)
         try:
             _, id, name, _, term, leader, (_, committed, applied, _) = core.member_status(timeout)
-            members, told = members_of(core.members(timeout)), None
-            # Until a member has heard from a majority, it does not know the roles, and lets restricted users wait.
-            with contextlib.suppress(UnavailableError):
-                told = report(core, timeout)
+            members, told = members_of(core.members(timeout)), report(core, timeout)
         except AuthError as refusal:
             why = str(refusal)
             return Silence(next(fault for fault, (word, _) in REFUSALS.items() if word in why), why)
