@@ -1,0 +1,409 @@
+"""Record what the installed release stores, for tests/python/test_stored_releases.py.
+
+Run it once with each release, in an environment that has its wheel, NumPy and scikit-learn:
+
+    python scripts/record_release.py tests/data/release-COMMIT
+
+It fails if the release has a public class that is neither pickled here nor listed in `NOT_PICKLED`.
+"""
+
+from __future__ import annotations
+
+import base64
+import collections
+import dataclasses
+import importlib
+import inspect
+import json
+import lzma
+import pickle
+import pkgutil
+import subprocess
+import sys
+import tarfile
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+import coterie
+import coterie.array as da
+from coterie import bag, check, joblib, ml, raft, ring, sim, textbook
+from coterie.client import Client, Steps, WorkItem, reads
+
+CENTURY = 100 * 365 * 86_400
+# A shared object is saved after 256 calls, so this many leave a snapshot and calls after it.
+CALLS = 260
+SETTINGS: dict[str, Any] = {"segment_bytes": 1 << 16, "snapshot_entries": 700, "timeout": 60}
+
+
+class Bank:
+    """A class of a user's own, whose state depends on the order of the calls."""
+
+    def __init__(self) -> None:
+        self.accounts = {"ann": 1000, "bob": 0}
+        self.payments: list[int] = []
+
+    def pay(self, payer: str, payee: str, amount: int) -> None:
+        self.accounts[payer] -= amount
+        self.accounts[payee] += amount
+        self.payments.append(amount)
+
+    @reads
+    def balance(self, name: str) -> int:
+        return self.accounts[name]
+
+
+# Members
+
+
+def write_first_half(client: Client) -> None:
+    """Write what the base of the differential backup and the archive's full copy contain."""
+    client.kv.put_many({"plain/kept": "green", "plain/changed": "1", "plain/deleted": "x", "plain/empty": ""})
+    client.kv.put(b"plain/\x00\xff", bytes(range(256)))
+    client.kv.put("plain/größe", "groß")
+    client.kv.put("plain/changed", "2")
+    prices, bank = client.object("prices", dict), client.object("bank", Bank)
+    for number in range(CALLS):
+        prices[f"item {number % 3}"] = number
+        bank.pay("ann", "bob", number % 3)
+    client.object("log", list).append("first")
+    client.counter("visits").add(1000)
+    jobs = client.queue("jobs", tries=2)
+    for name in ("failed 1", "failed 2"):
+        jobs.put(name)
+        jobs.get().give_back()
+        jobs.get().give_back()
+    for name in ("done", "abandoned", "tried once", "waiting 1", "waiting 2"):
+        jobs.put(name)
+
+
+def write_second_half(client: Client) -> WorkItem:
+    """Write what the differential backup and the archive have as changes. Return an item that is left taken."""
+    client.kv.put("plain/changed", "3")
+    client.kv.delete("plain/deleted")
+    client.kv.put("plain/late", "new")
+    log, tags = client.object("log", list), client.object("tags", set)
+    words, visits = client.object("words", collections.Counter), client.counter("visits")
+    settings = client.object("settings", dict, codec="json")
+    for number in range(CALLS):
+        log.append(number)
+        tags.add(number % 4)
+        words.update(["odd" if number % 2 else "even"])
+        visits.add()
+        settings["latest"] = (number, b"\xff", {"a"})
+    tags.remove(0)
+    tags.add("text")
+    prices = client.object("prices", dict)
+    del prices["item 0"]
+    prices.update(tea=[1.5, None])
+    client.object("bank", Bank).pay("bob", "ann", 59)
+    # No snapshot, and more than ten calls, so that the order of their keys is not the order of the calls.
+    steps = client.object("steps", list)
+    for number in range(12):
+        steps.append(number)
+    client.counter("errors").add(-2)
+
+    jobs = client.queue("jobs", tries=2)
+    jobs.get().done()
+    abandoned = jobs.get()
+    jobs.get().give_back()
+    for number in range(3, 7):
+        jobs.put(f"waiting {number}")
+    jobs.put("urgent", priority=-1)
+    jobs.put("due", priority=1, delay=0.001)
+    jobs.put("delayed", priority=-2, delay=CENTURY)
+
+    cached = client.cached("results", ttl=CENTURY)(lambda *args, **named: ["recorded", args, named])
+    cached(3)
+    cached("text", (1.5, None), options={"b": {2, 1}, "a": b"x"})
+    with client.lock("printer") as lock:
+        coterie.Fence(client.kv, "fence").check(lock.token)
+    return abandoned
+
+
+def command(*arguments: object) -> str:
+    """Run a command of `coterie`, and return its output."""
+    line = [sys.executable, "-m", "coterie", *map(str, arguments)]
+    return subprocess.run(line, check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
+def wait_until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+
+
+def record_cluster(root: Path) -> None:
+    """Write the directories of three members, their audit files, backups and an archive."""
+    # A member dials the addresses that it has stored before those in `peers`. Nothing can listen on port 0, so the
+    # members of a test never reach another program.
+    cluster = coterie.Cluster(3, root / "cluster", audit=root / "audit", advertise="127.0.0.1:0", **SETTINGS)
+    with cluster, cluster.connect(timeout=60) as client:
+        secret = ["--secret-file", str(root / "cluster" / "secret")]
+        (root / "ann.secret").write_text(command("roles", "secret", "ann", *secret))
+        client.roles.grant("ann", read="plain/", write="plain/ann/", lock="ann/")
+        client.roles.enable()
+        write_first_half(client)
+        command("backup", cluster.url, root / "base.backup", *secret)
+        # A relative path, because the archiver stores it in a key.
+        line = [sys.executable, "-m", "coterie", "archive", cluster.url, "archive", *secret]
+        with subprocess.Popen(line, cwd=root) as archiver:
+            try:
+                wait_until(lambda: client.kv.get("coterie/archive/place"))
+                client.roles.grant("root", administer=True)
+                _taken = write_second_half(client)
+                command("backup", cluster.url, root / "full.backup", *secret)
+                since = ["--since", root / "base.backup"]
+                command("backup", cluster.url, root / "differential.backup", *since, *secret)
+            finally:
+                archiver.terminate()
+        client.close()
+        wait_until(lambda: len({cluster.member(name).status().applied for name in cluster.names}) == 1)
+    for name in cluster.names:
+        assert any((root / "cluster" / name / "snap").iterdir()), f"{name} has no snapshot"
+    (root / "cluster" / "addresses.json").unlink()
+
+
+def record_format_3(root: Path) -> None:
+    """Write the directory of a single member in the format before roles."""
+    settings = {"listen": "127.0.0.1:0", "secret": bytes(32), "format_version": 3, **SETTINGS}
+    with coterie.Member("n0", data_dir=root / "format-3" / "n0", **settings) as member:
+        write_first_half(member)
+        _taken = write_second_half(member)
+        with member.semaphore("seats", 2), member.rwlock("map").reading():
+            pass  # the commands that format 3 has brought
+        member.close()
+
+
+def pack(root: Path, file: Path) -> None:
+    def anonymous(entry: tarfile.TarInfo) -> tarfile.TarInfo:
+        entry.uid, entry.gid, entry.uname, entry.gname, entry.mtime = 0, 0, "", "", 0
+        return entry
+
+    with tarfile.open(file, "w:xz", preset=9) as archive:
+        for path in sorted(root.iterdir()):
+            archive.add(path, path.name, filter=anonymous)
+
+
+# Pickles
+
+#: Public classes without a pickle, by module: they refuse to be pickled, or are only bases of others.
+NOT_PICKLED = {
+    "coterie": "Cluster DatabaseTransaction Executor Fence Future Member Pool",
+    "coterie.aio": "*",
+    "coterie.balance": "Balancer Hashed Healthy Lease LeastConnections PeakEwma PowerOfTwoChoices Proxy Random "
+    "RoundRobin Trusted WeightedRandom WeightedRoundRobin",
+    "coterie.check": "Model Recorder Recording Verdict",
+    "coterie.client": "Client ClusterBarrier Election KeyLease KeyValue Lock Lost Members Mirror RLock RWLock Roles "
+    "Semaphore Service SharedObject Transaction Watch WorkItem WorkQueue",
+    "coterie.metrics": "MetricsServer",
+    "coterie.raft": "Node answers.Answer errors.Error events.Event messages.Message records.Record requests.Request",
+    "coterie.ring": "Ring",
+    "coterie.sim": "Outbox Random Shrunk World",
+    "coterie.textbook": "DistributedSystem Ledger Node Paxos PaxosAcceptor Raft RaftFollower RaftLeader",
+}
+
+_POSITION = "coterie.raft.Position(2, 7)"
+_MEMBERSHIP = "coterie.raft.Membership(((1, 1), (2, 1)), (3,))"
+_SNAPSHOT_ID = f"coterie.raft.SnapshotId({_POSITION}, 1)"
+#: An expression for a field, by its annotation without `| None`. Numbers are made so that all fields differ.
+_SAMPLES = {
+    "Any": "('any', 1)",
+    "bool": "True",
+    "bytes": "b'data'",
+    "str": "'text'",
+    "Collection[str]": "('put', 'get')",
+    "HardState": "coterie.raft.records.HardState(2, 1)",
+    "Heartbeat": "coterie.raft.messages.Beat(4, 0.5)",
+    "Links": "coterie.sim.Links(1, 2)",
+    "Membership": _MEMBERSHIP,
+    "Position": _POSITION,
+    "RoleName": "'Leader'",
+    "Snapshot": f"coterie.raft.Snapshot({_SNAPSHOT_ID}, (5, {_MEMBERSHIP}), 99)",
+    "SnapshotId": _SNAPSHOT_ID,
+    "tuple[Change, ...]": "(coterie.raft.Remove(3),)",
+    "tuple[Run, ...]": "(coterie.raft.Run(2, 8, (b'command',)),)",
+    "tuple[bytes, ...]": "(b'a', b'b')",
+    "tuple[int, ...]": "(4, 5)",
+    "tuple[int, Membership]": f"(5, {_MEMBERSHIP})",
+    "tuple[int, int]": "(1, 2)",
+    "tuple[tuple[int, int], ...]": "((1, 1), (2, 1))",
+}
+#: The modules whose dataclasses are filled from `_SAMPLES`.
+_SAMPLED = ("coterie.protocol", "coterie.raft", "coterie.sim")
+_ENTRY = "coterie.client.Entry(b'key', b'value', 2, 5, 3, 9)"
+_BACKEND = "coterie.balance.BackendStats(2.0, 9, 1, 3, 0.25, 'active', 'why')"
+#: Values of the other modules. The test evaluates the same expressions with its own build.
+VALUES = [
+    _ENTRY,
+    _BACKEND,
+    f"coterie.client.Entries([{_ENTRY}], 7)",
+    f"coterie.client.Event('put', {_ENTRY}, None)",
+    f"coterie.client.TransactionResult(True, [{_ENTRY}], 7)",
+    "coterie.client.Leader(b'host', 4, b'key')",
+    "coterie.client.MemberInfo(7, 'a', 'a.example:7433', 1, True)",
+    "coterie.client.Rights((b'r',), (b'w',), (b'l',), False)",
+    "coterie.client.Status(1, 2, 'a', 'leader', 3, 2, 4, 5, 6, 7, 8, 9, 10, 11, 12, False)",
+    "coterie.Outcome(3, 'result')",
+    "coterie.RecoveredPart('id', 1, 'committed')",
+    f"coterie.balance.Stats({{'a': {_BACKEND}}}, False, 1)",
+    f"coterie.balance.ProxyStats(1, 2, 3, 4, 5, 6, {{'a': {_BACKEND}}})",
+    "coterie.array.stats.TestResult(1.5, 0.25)",
+    "coterie.ring.Laws(False, 'last', 'minimal', True, 1.0)",
+    "coterie.check.Operation('c1', 'put', 1, 2, 0.5, 1.5, key='x')",
+    *(f"coterie.check.{model}(5)" for model in ("CasRegister", "Counter", "KeyValue", "Register")),
+    *(f"coterie.check.{model}()" for model in ("Queue", "Set", "SharedList")),
+    "coterie.check.Lock(expires=True)",
+    "coterie.check.REFUSED",
+    "coterie.check.UNHEARD",
+    "coterie.sim.Faults([coterie.sim.Crash(1, start=2.0, length=0.5), coterie.sim.Drop(0.25)])",
+    "coterie.textbook.LedgerBlock(1, 'hash', 'parent', ('entry',), {'a': 'signature'})",
+]
+
+
+def public_classes() -> dict[type, list[str]]:
+    """Return each public class with its full names, the shortest first."""
+    modules = [module.name for module in pkgutil.walk_packages(coterie.__path__, "coterie.")]
+    names = collections.defaultdict(list)
+    for module in (importlib.import_module(name) for name in ["coterie", *modules] if "._" not in name):
+        for name in getattr(module, "__all__", ()):
+            if inspect.isclass(kind := getattr(module, name)) and kind.__module__.startswith("coterie"):
+                names[kind].append(f"{module.__name__}.{name}")
+    return {kind: sorted(aliases, key=len) for kind, aliases in names.items()}
+
+
+def sample(kind: type, name: str) -> str | None:
+    """Return an expression that sets all fields of an exception, or of a dataclass of a protocol."""
+    if issubclass(kind, Warning):
+        return f"{name}('message')"
+    if issubclass(kind, BaseException):
+        _, *fields = (field for field in inspect.signature(kind).parameters if field != "fields")
+        values = {field: {"a": "why"} if field == "reasons" else at for at, field in enumerate(fields, 1)}
+        return f"{name}('message', **{values})"
+    if not name.startswith(_SAMPLED) or not dataclasses.is_dataclass(kind) or kind is sim.Shrunk:
+        return None
+    arguments = []
+    for number, field in enumerate(dataclasses.fields(kind), 1):
+        annotation = str(field.type).split(" | ")[0].replace("_", "")
+        value = (_SAMPLES | {"int": number, "float": number / 16})[annotation]
+        arguments.append(f"{field.name}={value}")
+    return f"{name}({', '.join(arguments)})"
+
+
+def rings() -> dict[str, Any]:
+    nodes = ["a", "b", "c", "d"]
+    weights = {"a": 1, "b": 2, "c": 1, "d": 3}
+    made: list[ring.Ring[str]] = [
+        ring.ConsistentHash(nodes, replicas=20, weights=weights),
+        ring.Ketama(nodes, weights=weights),
+        ring.Jump(nodes),
+        ring.Rendezvous(nodes, weights=weights),
+        ring.Maglev(nodes, table_size=251),
+        ring.Anchor(nodes, capacity=8),
+        ring.BoundedLoad(nodes, epsilon=0.5),
+    ]
+    # The owners of an Anchor depend on its past, and those of a BoundedLoad on its loads.
+    for each in made:
+        each.remove_node("d" if isinstance(each, ring.Jump) else "a")
+        if isinstance(each, ring.BoundedLoad):
+            for _ in range(6):
+                each.acquire("hot")
+    return {type(each).__name__: each for each in made}
+
+
+def models() -> dict[str, Any]:
+    samples = da.from_array(np.array([[0.0, 1], [1, 0], [1, 2], [8, 9], [9, 7], [10, 11]]), chunks=(3, 2))
+    labels = da.from_array(np.array([0, 0, 0, 1, 1, 1]), chunks=3)
+    return {
+        "LinearRegression": ml.LinearRegression().fit(samples, samples @ np.array([2.0, -1]) + 3),
+        "LogisticRegression": ml.LogisticRegression(C=0.5, tol=1e-8).fit(samples, labels),
+        "KMeans": ml.KMeans(2, init=np.array([[0.0, 0], [9, 9]]), n_init=1).fit(samples),
+        "PCA": ml.PCA(1).fit(samples),
+        "StandardScaler": ml.StandardScaler(memory_limit="64MB").fit(samples),
+    }
+
+
+def other_objects(ledger: textbook.Ledger) -> dict[str, Any]:
+    generator, state = da.random.default_rng(1), da.random.RandomState(1)
+    generator.random(3)
+    state.random_sample(3)
+    world = sim.World(raft.Node, members=3, seed=7, record=True)
+    world.run(0.3)
+    coordinator, participant = textbook.Coordinator(), textbook.Participant()
+    coordinator.send(participant, "prepare")
+    proposer, acceptor = textbook.Proposer("blue"), textbook.Acceptor()
+    textbook.paxos([proposer], [acceptor])
+    leader, follower, observer = textbook.Leader("l"), textbook.Follower("f"), textbook.Observer("o")
+    made = [
+        da.arange(12, chunks=5).reshape(3, 4).rechunk((2, 3)) * 2,
+        da.add,
+        da.gufunc(sum, signature="(i)->()", output_dtypes=int, vectorize=True),
+        generator,
+        state,
+        bag.from_sequence([-1, 0, 2, -3], npartitions=2).map(abs).filter(bool),
+        bag.from_sequence([1, 2, 3], npartitions=2).sum(),
+        check.History(
+            [
+                check.Operation("c1", "write", 1, start=0, end=1),
+                check.Operation("c2", "read", result=2, start=2, end=3),
+            ]
+        ),
+        check.MultiRegister(5),
+        Steps().put("key", "value"),
+        joblib.CoterieBackend(),
+        sim.Process(),
+        world.trace,
+        world.plot(events=8),
+        ledger.proof("Bob pays Cid 2"),
+        *(coordinator, participant, proposer, acceptor, leader, follower, observer),
+        textbook.PaxosProposer(["blue", "green"]),
+    ]
+    return {type(each).__name__: each for each in made} | {
+        "masked Array": da.ma.masked_less(da.arange(4, chunks=2), 2),
+        "grouped Bag": bag.from_sequence(["a", "bb", "cc"], npartitions=2).groupby(len),
+    }
+
+
+def record_pickles(ledger: textbook.Ledger, file: Path) -> None:
+    classes = public_classes()
+    expressions = [*VALUES, *filter(None, (sample(kind, names[0]) for kind, names in classes.items()))]
+    groups = {
+        "values": {expression: eval(expression) for expression in expressions},
+        "objects": rings() | models() | other_objects(ledger),
+    }
+    pickled = {type(value) for group in groups.values() for value in group.values()}
+    excused = {f"{module}.{name}" for module, names in NOT_PICKLED.items() for name in names.split()}
+    forgotten = [
+        names[0]
+        for kind, names in classes.items()
+        if kind not in pickled and not excused & {*names, names[0].rpartition(".")[0] + ".*"}
+    ]
+    assert not forgotten, f"add these classes to the pickles, or to NOT_PICKLED: {forgotten}"
+    encoded = {
+        title: {name: base64.b64encode(pickle.dumps(value)).decode() for name, value in group.items()}
+        for title, group in groups.items()
+    }
+    file.write_bytes(lzma.compress(json.dumps(encoded, indent=1).encode()))
+
+
+def main() -> None:
+    target = Path(sys.argv[1])
+    target.mkdir(exist_ok=True)
+    ledger = textbook.Ledger(["a", "b", "c", "d"], seed=7)
+    for entry in ("Ann pays Bob 5", "Bob pays Cid 2", "Cid pays Zoë 1"):
+        ledger.append(entry)
+    ledger.save(target / "ledger.jsonl")
+    record_pickles(ledger, target / "pickles.json.xz")
+    with tempfile.TemporaryDirectory() as root:
+        record_cluster(Path(root))
+        record_format_3(Path(root))
+        pack(Path(root), target / "members.tar.xz")
+
+
+if __name__ == "__main__":
+    main()

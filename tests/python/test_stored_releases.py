@@ -1,0 +1,451 @@
+"""What release 0.3.0 has stored opens whole, and can be used further.
+
+`scripts/record_release.py` has written the data with that release. It is never recorded again to make a test pass:
+users have such files. The expected values follow from what that script does, or are what the release has answered.
+"""
+
+from __future__ import annotations
+
+import base64
+import collections
+import contextlib
+import copy
+import dataclasses
+import json
+import lzma
+import pickle
+import queue
+import shutil
+import subprocess
+import sys
+import tarfile
+import time
+import warnings
+from importlib import import_module
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import coterie
+import coterie.array as da
+from coterie import check, sim, textbook
+from coterie.client import Rights, reads
+
+DATA = Path(__file__).parents[1] / "data" / "release-924b318"
+CENTURY = 100 * 365 * 86_400
+# Seconds; only a test that fails waits so long.
+TIMEOUT = 60
+# The revisions in which "plain/changed" was created and last set, and in which "plain/late" was set; by format.
+REVISIONS_3, REVISIONS_4 = (3, 560, 562), (5, 567, 569)
+# The token that the fence has seen last.
+TOKEN_3, TOKEN_4 = 1924, 1931
+AUDIT_SUMMARY = "line 1935 has the hash 35e2af26458c8ad7d664a631d1fd1a523afb6b499c8bf3661640ee7434610c8d"
+
+
+class Bank:
+    """The class that the recording program has shared, in another module."""
+
+    def __init__(self):
+        self.accounts = {"ann": 1000, "bob": 0}
+        self.payments = []
+
+    def pay(self, payer, payee, amount):
+        self.accounts[payer] -= amount
+        self.accounts[payee] += amount
+        self.payments.append(amount)
+
+    @reads
+    def balance(self, name):
+        return self.accounts[name]
+
+
+def command(*arguments) -> str:
+    """Run a command of `coterie`, which must succeed, and return its output."""
+    line = [sys.executable, "-m", "coterie", *map(str, arguments)]
+    process = subprocess.run(line, capture_output=True, text=True, check=False)
+    assert process.returncode == 0, process.stdout + process.stderr
+    return process.stdout
+
+
+def unpack(directory: Path) -> Path:
+    with tarfile.open(DATA / "members.tar.xz") as archive:
+        # Python 3.11.0 to 3.11.3 have no filters.
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)
+        archive.extractall(directory)
+    return directory
+
+
+@contextlib.contextmanager
+def started(members: int, directory: Path, **settings):
+    """Start the members in a directory on free ports, and yield the cluster and a client."""
+    with (
+        coterie.Cluster(members, directory, timeout=TIMEOUT, segment_bytes=1 << 20, **settings) as cluster,
+        cluster.connect(timeout=TIMEOUT) as client,
+    ):
+        yield cluster, client
+
+
+def restore(root: Path, *source) -> Path:
+    """Restore a single member, which has the secret of the recorded cluster."""
+    command("restore", *source, "--data-dir", root / "restored" / "n0", "--name", "n0")
+    shutil.copy(root / "cluster" / "secret", root / "restored")
+    return root / "restored"
+
+
+@dataclasses.dataclass
+class Opened:
+    """A running cluster with the recorded contents, and where they came from."""
+
+    source: str
+    root: Path
+    cluster: coterie.Cluster
+    client: coterie.Client
+
+
+@pytest.fixture(scope="module", params=["members", "format 3", "full backup", "differential", "archive"])
+def opened(request, tmp_path_factory):
+    """The same contents from each source. Each test changes only what no other test reads."""
+    root = unpack(tmp_path_factory.mktemp("release"))
+    match request.param:
+        case "members":
+            start = started(3, root / "cluster", audit=root / "audit")
+        case "format 3":
+            start = started(1, root / "format-3")
+        case "full backup":
+            start = started(1, restore(root, root / "full.backup"))
+        case "differential":
+            start = started(1, restore(root, root / "differential.backup", "--base", root / "base.backup"))
+        case _:
+            start = started(1, restore(root, root / "archive"))
+    with start as (cluster, client):
+        yield Opened(request.param, root, cluster, client)
+
+
+# Members, backups and archives
+
+
+def test_plain_keys_have_their_values(opened):
+    kv = opened.client.kv
+    assert {entry.key: entry.value for entry in kv.range("plain/")} == {
+        b"plain/\x00\xff": bytes(range(256)),
+        b"plain/changed": b"3",
+        b"plain/empty": b"",
+        "plain/größe".encode(): "groß".encode(),
+        b"plain/kept": b"green",
+        b"plain/late": b"new",
+    }
+    assert [key for key in kv if not key.startswith((b"plain/", b"coterie/"))] == [b"fence"]
+
+
+def test_keys_have_their_revisions_and_versions(opened):
+    kv = opened.client.kv
+    changed, late = kv.entry("plain/changed"), kv.entry("plain/late")
+    expected = REVISIONS_3 if opened.source == "format 3" else REVISIONS_4
+    assert (changed.create_revision, changed.mod_revision, late.mod_revision) == expected
+    assert (changed.version, late.version) == (3, 1)
+    assert kv.compare_and_swap("plain/changed", changed, "3")
+    assert kv.entry("plain/changed").version == 4
+
+
+@pytest.mark.parametrize(
+    ("name", "kind", "expected", "change"),
+    [
+        ("prices", dict, {"item 1": 259, "item 2": 257, "tea": [1.5, None]}, ("pop", "item 1")),
+        ("log", list, ["first", *range(260)], ("append", "last")),
+        ("steps", list, [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11], ("pop", 3)),
+        ("tags", set, {1, 2, 3, "text"}, ("remove", 2)),
+        ("words", collections.Counter, collections.Counter(even=130, odd=130), ("update", ["odd"])),
+        ("settings", dict, {"latest": (259, b"\xff", {"a"})}, ("setdefault", "next", (1, 2))),
+    ],
+    ids=["dict", "list", "list without a snapshot", "set", "Counter", "dict as JSON"],
+)
+def test_a_shared_container_has_its_elements_and_can_be_changed(opened, name, kind, expected, change):
+    codec = "json" if name == "settings" else "pickle"
+    shared = opened.client.object(name, kind, codec=codec)
+    assert copy.copy(shared) == expected
+    (method, *arguments), changed = change, copy.deepcopy(expected)
+    assert getattr(shared, method)(*arguments) == getattr(changed, method)(*arguments)
+    with opened.cluster.connect(timeout=TIMEOUT) as other:
+        assert copy.copy(other.object(name, kind, codec=codec)) == changed
+
+
+def test_an_object_of_a_users_class_has_its_state_and_can_be_changed(opened):
+    bank, payments = opened.client.object("bank", Bank), [*[0, 1, 2] * 86, 0, 1, 59]
+    assert (bank.accounts, bank.payments) == ({"ann": 800, "bob": 200}, payments)
+    # For one source, enough calls that a new snapshot replaces the recorded one.
+    count = 256 if opened.source == "format 3" else 1
+    for _ in range(count):
+        bank.pay("ann", "bob", 1)
+    with opened.cluster.connect(timeout=TIMEOUT) as other:
+        again = other.object("bank", Bank)
+        assert (again.balance("bob"), again.payments) == (200 + count, payments + [1] * count)
+
+
+def test_counters_go_on_counting(opened):
+    visits, errors = opened.client.counter("visits"), opened.client.counter("errors")
+    assert (visits.value, errors.value) == (1260, -2)
+    assert (visits.add(5), errors.add()) == (1265, -1)
+    with opened.cluster.connect(timeout=TIMEOUT) as other:
+        assert (other.counter("visits").value, other.counter("errors").value) == (1265, -1)
+
+
+def test_a_queue_has_its_items_in_order_with_their_tries_delays_and_failures(opened):
+    jobs = opened.client.queue("jobs", tries=2)
+
+    def take(count):
+        items = []
+        for _ in range(count):
+            with jobs.get(timeout=TIMEOUT) as item:
+                items.append((item.value.decode(), item.tries))
+        return items
+
+    assert (jobs.qsize(), jobs.failures()) == (11, [b"failed 1", b"failed 2"])
+    waiting = [(f"waiting {number}", 1) for number in range(1, 7)]
+    assert take(10) == [("urgent", 1), ("abandoned", 2), ("tried once", 2), *waiting, ("due", 1)]
+    # The item that is left is due in a hundred years.
+    with pytest.raises(queue.Empty):
+        jobs.get(timeout=0)
+    jobs.put("new")
+    assert jobs.retry_failures() == 2
+    assert sorted(take(3)) == [("failed 1", 1), ("failed 2", 1), ("new", 1)]
+    assert (jobs.qsize(), jobs.failures()) == (1, [])
+
+
+def test_cached_results_are_found_by_their_arguments(opened):
+    cached = opened.client.cached("results", ttl=CENTURY)(lambda *args, **named: ["new", args, named])
+    options = {"b": {2, 1}, "a": b"x"}
+    assert cached(3) == ["recorded", (3,), {}]
+    assert cached("text", (1.5, None), options=options) == [
+        "recorded",
+        ("text", (1.5, None)),
+        {"options": options},
+    ]
+    assert cached(4) == ["new", (4,), {}]
+
+
+def test_a_fence_refuses_older_tokens_and_admits_new_ones(opened):
+    fence = coterie.Fence(opened.client.kv, "fence")
+    recorded = TOKEN_3 if opened.source == "format 3" else TOKEN_4
+    assert (fence.admits(recorded - 1), fence.admits(recorded)) == (False, True)
+    with opened.client.lock("printer", timeout=TIMEOUT) as lock:
+        fence.check(lock.token)
+        assert lock.token > recorded
+
+
+def test_roles_are_in_force_for_a_recorded_secret(opened):
+    roles = opened.client.roles
+    if opened.source == "format 3":
+        assert (roles.is_enabled(), roles.rights()) == (False, {})
+        roles.grant("bob", read="")
+        assert list(roles.rights()) == ["bob"]
+        return
+    assert roles.is_enabled()
+    assert roles.rights() == {
+        "ann": Rights(read=(b"plain/",), write=(b"plain/ann/",), lock=(b"ann/",), administer=False),
+        "root": Rights(read=(), write=(), lock=(), administer=True),
+    }
+    with coterie.connect(opened.cluster.url, secret=opened.root / "ann.secret", timeout=TIMEOUT) as ann:
+        assert ann.kv["plain/kept"] == b"green"
+        with pytest.raises(coterie.AuthError):
+            ann.kv.put("plain/kept", "green")
+        roles.grant("ann", write="plain/")
+        ann.kv.put("plain/kept", "green")
+
+
+def test_members_keep_their_history_and_extend_their_audit_trail(tmp_path):
+    root = unpack(tmp_path)
+    files = sorted((root / "audit").iterdir())
+    recorded = files[0].read_bytes()
+    assert AUDIT_SUMMARY in command("audit", "verify", *files)
+    with started(3, root / "cluster", audit=root / "audit") as (_, client):
+        assert sorted(member.name for member in client.members) == ["n0", "n1", "n2"]
+        assert client.kv.entry("plain/changed", revision=REVISIONS_4[0]).value == b"1"
+        client.kv["audited"] = "yes"
+        deadline = time.monotonic() + TIMEOUT
+        while not all(b'"audited"' in file.read_bytes() for file in files):
+            assert time.monotonic() < deadline, "a member has not written the line"
+            time.sleep(0.01)
+    for file in files:
+        assert file.read_bytes().startswith(recorded)
+        assert b"missing_lines" not in file.read_bytes()
+    assert AUDIT_SUMMARY not in command("audit", "verify", *files)
+
+
+def test_an_archive_is_intact_and_has_earlier_states(tmp_path):
+    root = unpack(tmp_path)
+    command("archive", "verify", root / "archive")
+    # Just after the first change that the full copy lacks.
+    with started(1, restore(root, root / "archive", "--at", REVISIONS_4[1])) as (_, client):
+        values = [client.kv.get(f"plain/{name}") for name in ("changed", "deleted", "late")]
+        assert values == [b"3", b"x", None]
+        assert copy.copy(client.object("prices", dict)) == {"item 0": 258, "item 1": 259, "item 2": 257}
+        assert client.counter("visits").value == 1000
+
+
+def test_a_recorded_backup_is_the_base_of_a_new_differential_one(tmp_path):
+    root = unpack(tmp_path)
+    base, new = root / "base.backup", root / "new.backup"
+    # From the directory of a stopped member, which is read without being started.
+    command("backup", root / "cluster" / "n0", new, "--accept-loss", "--since", base)
+    with started(1, restore(root, new, "--base", base)) as (_, client):
+        assert [client.kv.get(f"plain/{name}") for name in ("kept", "deleted")] == [b"green", None]
+        assert copy.copy(client.object("log", list)) == ["first", *range(260)]
+
+
+# A ledger and pickles
+
+PICKLES = json.loads(lzma.decompress((DATA / "pickles.json.xz").read_bytes()))
+
+
+def unpickled(name: str, group: str = "objects"):
+    return pickle.loads(base64.b64decode(PICKLES[group][name]))
+
+
+def test_a_ledger_and_a_proof_are_verified():
+    blocks = textbook.verify_ledger(DATA / "ledger.jsonl")
+    assert [(block.height, block.entries) for block in blocks] == [
+        (1, ("Ann pays Bob 5",)),
+        (2, ("Bob pays Cid 2",)),
+        (3, ("Cid pays Zoë 1",)),
+    ]
+    assert blocks[-1].hash == "30113aa67514cdbffcec9c5b8034411e371ce1e273ef5b74e3081f71ed99cfa9"
+    proof = unpickled("LedgerProof")
+    assert (proof.entry, proof.height) == ("Bob pays Cid 2", 2)
+    assert textbook.Ledger(["a", "b", "c", "d"], seed=7).verify(proof)
+
+
+def test_values_and_exceptions_equal_those_that_the_same_expression_makes_today():
+    for module in ("array.stats", "balance", "protocol", "raft", "ring"):
+        import_module(f"coterie.{module}")
+    assert len(PICKLES["values"]) == 152
+    for expression in PICKLES["values"]:
+        old, new = unpickled(expression, "values"), eval(expression)
+        assert (type(old), repr(old)) == (type(new), repr(new)), expression
+        if isinstance(new, BaseException):
+            assert str(old) == str(new), expression
+        else:
+            assert old == new, expression
+        # What `==` leaves out, such as the fields of an exception.
+        fields = [name for name in getattr(new, "__dict__", ()) if not name.startswith("_")]
+        assert [getattr(old, name) for name in fields] == [getattr(new, name) for name in fields], expression
+
+
+WEIGHTED, EVEN = {"b": 2, "c": 1, "d": 3}, {"b": 1, "c": 1, "d": 1}
+# The weights, and the owners of thirty keys before and after the node "e" is added.
+RINGS = {
+    "ConsistentHash": (WEIGHTED, "ddcdbbbbdcbcddcdbddddbcbccbdbd", "ddcdbbbbecbceecdbddddbcbccbdbd"),
+    "Ketama": (WEIGHTED, "bbbddddcbdddcddddbbbbcdbbdcdcd", "ebbddddcbdddeddddbbbbddbedcded"),
+    "Jump": ({"a": 1, "b": 1, "c": 1}, "bbcaaaacbabaacbcacccaacbcaaaaa", "beceeaecbabeacbeacceaacbceaaaa"),
+    "Rendezvous": (WEIGHTED, "dbbbcdbcdddbdbbccbbddcdbddcddd", "dbbbcdbcdddbdebcebbddeebdecddd"),
+    "Maglev": (EVEN, "cbbbdcbdbcbbcbcbbcbbcbdcbcdbcc", "ceebdcedbcbbcbcbbcbeebdcecdbcc"),
+    "Anchor": (EVEN, "bcbddbccdddcccddbddbbdbcbbdbdc", "bebddeccdddcecddbddbbdbcbbeedc"),
+    "BoundedLoad": (EVEN, "cdcdcbdbdccdddcdbbdddbcbdcbdcc", "ddedeeddddeddeddeddeeeedddedee"),
+}
+
+
+@pytest.mark.parametrize("name", RINGS)
+def test_a_ring_has_the_same_owners_also_after_a_change(name):
+    ring, keys = unpickled(name), [f"key {number}" for number in range(30)]
+    weights, before, after = RINGS[name]
+    assert (type(ring).__name__, ring.weights, "".join(map(ring.get, keys))) == (name, weights, before)
+    ring.add_node("e")
+    assert "".join(map(ring.get, keys)) == after
+    if name == "BoundedLoad":
+        assert ring.loads == {"b": 3, "c": 3, "d": 0, "e": 0}
+
+
+SAMPLES, QUERIES = (
+    np.array([[0.0, 1], [1, 0], [1, 2], [8, 9], [9, 7], [10, 11]]),
+    np.array([[2.0, 2], [7, 8]]),
+)
+# The targets that the model has learned, a method, and its result for the queries.
+MODELS = {
+    "LinearRegression": ([2.0, 5, 3, 10, 14, 12], "predict", [5, 9]),
+    "LogisticRegression": ([0, 0, 0, 1, 1, 1], "predict_proba", [[0.91085, 0.08915], [0.096594, 0.903406]]),
+    "KMeans": (None, "transform", [[1.666667, 9.899495], [9.439868, 2.236068]]),
+    "PCA": (None, "transform", [[-4.12454], [3.652174]]),
+    "StandardScaler": (None, "transform", [[-0.67146, -0.713746], [0.513469, 0.713746]]),
+}
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_a_model_predicts_the_same_and_learns_again(name):
+    sklearn = pytest.importorskip("sklearn")
+    with warnings.catch_warnings():
+        # scikit-learn warns of each pickle of another of its versions.
+        warnings.simplefilter("ignore", import_module("sklearn.exceptions").InconsistentVersionWarning)
+        model = unpickled(name)
+    targets, method, expected = MODELS[name]
+    assert (type(model).__name__, model.memory_limit) == (name, "64MB" if name == "StandardScaler" else None)
+    assert repr(model).startswith(f"{name}(")
+    for queries in (QUERIES, da.from_array(QUERIES, chunks=1)):
+        np.testing.assert_allclose(getattr(model, method)(queries), expected, atol=1e-6)
+    if name == "LogisticRegression" and sklearn.__version__.startswith("1.7."):
+        # The pickle has the defaults of scikit-learn 1.9, which 1.7 refuses for its own class, too.
+        model.set_params(penalty="l2", l1_ratio=None)
+    # Samples that are moved give the same results for queries that are moved alike, and the recorded fit does not.
+    for learner in (sklearn.clone(model), model):
+        learner.fit(da.from_array(SAMPLES + 1, chunks=(3, 2)), targets and np.array(targets))
+        np.testing.assert_allclose(getattr(learner, method)(QUERIES + 1), expected, atol=1e-4)
+
+
+def test_arrays_and_their_functions_compute():
+    array, masked = unpickled("Array"), unpickled("masked Array")
+    assert (array.dtype, array.chunks) == (np.int64, ((2, 1), (3, 1)))
+    assert array.compute().tolist() == [[0, 2, 4, 6], [8, 10, 12, 14], [16, 18, 20, 22]]
+    assert (masked + 1).compute().tolist() == [None, None, 3, 4]
+    assert unpickled("Ufunc")(array[0], 1).compute().tolist() == [1, 3, 5, 7]
+    assert unpickled("gufunc")(array.rechunk(-1)).compute().tolist() == [12, 44, 76]
+
+
+def test_random_generators_go_on_where_they_were():
+    assert unpickled("Generator").integers(0, 1000, 4).compute().tolist() == [455, 906, 510, 201]
+    assert unpickled("RandomState").randint(0, 1000, 4).compute().tolist() == [455, 906, 510, 201]
+
+
+def test_bags_compute():
+    assert unpickled("Bag").npartitions == 2
+    with coterie.Pool(1, backend="thread") as pool:
+        assert unpickled("Bag").map(str).compute(engine=pool) == ["1", "2", "3"]
+        assert unpickled("Item").compute(engine=pool) == 6
+        assert sorted(unpickled("grouped Bag").compute(engine=pool)) == [(1, ["a"]), (2, ["bb", "cc"])]
+
+
+def test_a_history_is_checked():
+    history = unpickled("History")
+    assert list(history) == [
+        check.Operation("c1", "write", 1, start=0, end=1),
+        check.Operation("c2", "read", result=2, start=2, end=3),
+    ]
+    assert check.linearizable(history, "register").is_linearizable is False
+    assert repr(unpickled("MultiRegister")) == "MultiRegister(initial=5)"
+
+
+def test_a_trace_is_filtered_and_a_diagram_is_drawn():
+    trace, diagram = unpickled("Trace"), unpickled("Diagram")
+    elected = trace.filter(verb="become")[-1]
+    assert (len(trace), elected.step, elected.node, elected.role, elected.term) == (166, 21, 3, "Leader", 1)
+    assert (diagram.drawn, diagram.left_out) == (8, 55)
+    assert diagram.text() == trace.plot(events=8).text()
+    assert "Leader 1" in diagram.text()
+    assert diagram.svg.startswith("<svg")
+
+
+def test_the_roles_of_the_textbook_go_on():
+    participant = unpickled("Participant")
+    assert unpickled("Coordinator").receive_all() == ["ready"]
+    participant.receive("commit")
+    assert (participant.told, participant.committed) == (["prepare", "commit"], True)
+    assert (unpickled("Proposer").value, unpickled("Acceptor").value) == ("blue", "blue")
+    assert textbook.paxos([unpickled("Proposer")], [unpickled("Acceptor")]) == "blue"
+    assert unpickled("PaxosProposer").request() == ["blue", "green"]
+    roles = [unpickled(name) for name in ("Leader", "Follower", "Observer")]
+    assert [(role.name, role.log) for role in roles] == [("l", []), ("f", []), ("o", [])]
+
+
+def test_objects_without_public_state_are_unpickled():
+    assert type(unpickled("Process")) is sim.Process
+    assert type(unpickled("Steps").delete("key")) is coterie.client.Steps
+    pytest.importorskip("joblib")
+    assert unpickled("CoterieBackend").effective_n_jobs(2) == 2
