@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import functools
 from asyncio import Lock as Mutex, current_task as owner, sleep
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, cast
 
@@ -286,7 +287,7 @@ class Condition:
     """Tells waiting tasks that something has changed, like a `threading.Condition`. It needs no lock."""
 
     def __init__(self) -> None:
-        self._waiting: set[asyncio.Future[None]] = set()
+        self._waiting: OrderedDict[asyncio.Future[None], None] = OrderedDict()
 
     def __enter__(self) -> None:
         """Do nothing: no other task runs until the next ``await``."""
@@ -294,24 +295,36 @@ class Condition:
     def __exit__(self, *_: object) -> None:
         """Do nothing."""
 
+    def notify(self) -> None:
+        """Let the task that has waited longest look again."""
+        while self._waiting:
+            # A cancelled task stays here until it runs again.
+            if not (future := self._waiting.popitem(last=False)[0]).done():
+                return future.set_result(None)
+        return None
+
     def notify_all(self) -> None:
         """Let all waiting tasks look again."""
-        for future in self._waiting:
-            # A waiter stays in the set until it runs again, also after an earlier notification.
-            if not future.done():
-                future.set_result(None)
+        while self._waiting:
+            self.notify()
+
+    async def wait(self, timeout: float | None = None) -> None:
+        """Wait for a notification, for at most `timeout` seconds."""
+        future = asyncio.get_running_loop().create_future()
+        self._waiting[future] = None
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(timeout):
+                    await future
+        finally:
+            self._waiting.pop(future, None)
 
     async def wait_for(self, holds: Callable[[], bool], timeout: float | None = None) -> bool:
         """Wait until `holds` returns true, for at most `timeout` seconds, and return what it returned last."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout):
                 while not holds():
-                    future = asyncio.get_running_loop().create_future()
-                    self._waiting.add(future)
-                    try:
-                        await future
-                    finally:
-                        self._waiting.discard(future)
+                    await self.wait()
         return holds()
 
 

@@ -6,10 +6,10 @@ import builtins
 import re
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Literal, Self
 
-from coterie._client.arguments import File, request_timeout, whole_number
+from coterie._client.arguments import File, refused, request_timeout, whole_number
 from coterie._client.asynchronous.barriers import ClusterBarrier
 from coterie._client.asynchronous.caches import cached
 from coterie._client.asynchronous.elections import Election
@@ -17,17 +17,19 @@ from coterie._client.asynchronous.keyvalue import KeyValue
 from coterie._client.asynchronous.leases import KeyLease, open_lease
 from coterie._client.asynchronous.locks import Lock, Reentrance, RLock, RWLock, Semaphore
 from coterie._client.asynchronous.members import Members
-from coterie._client.asynchronous.mirrors import Mirror
+from coterie._client.asynchronous.mirrors import Mirror, flush
 from coterie._client.asynchronous.objects import open_object
 from coterie._client.asynchronous.queues import WorkQueue
 from coterie._client.asynchronous.roles import Roles
 from coterie._client.asynchronous.services import Service
 from coterie._client.asynchronous.watches import Watch
-from coterie._client.keys import watched_keys
+from coterie._client.keys import home_of, watched_keys
 from coterie._client.replicas import Tally
 from coterie._client.tasks import ClientCore, adapt_core, first_revision
 from coterie._client.urls import open_core
 from coterie._client.values import Key, Status, status_of
+
+_RECIPES = ("barrier", "cached", "counter", "object", "queue", "service")
 
 
 def connect(
@@ -130,7 +132,9 @@ class Client:
         self._reentrances_lock = threading.Lock()
         self._reentered: set[Reentrance] = set()
         self._registered: set[object] = set()
-        self._queues: dict[tuple[str, int, float], WorkQueue] = {}
+        # By name, and then by settings. Each queue keeps the inner dictionary of its name alive.
+        self._queues: weakref.WeakValueDictionary[str, weakref.WeakValueDictionary[Any, WorkQueue]]
+        self._queues = weakref.WeakValueDictionary()
         self.kv = KeyValue(self._core, timeout)
         self.members = Members(self._core, timeout)
         self.roles = Roles(self._core, self.kv, str(url))
@@ -299,7 +303,14 @@ class Client:
         service = Service(self._core, self.kv, name, ttl, self._timeout, self._registered)
         return await service._follow()
 
-    def queue(self, name: str, *, tries: int = 5, ttl: float = 10.0) -> WorkQueue:
+    def queue(
+        self,
+        name: str,
+        *,
+        tries: int = 5,
+        ttl: float = 10.0,
+        retry_delays: Iterable[float] = (0, 0, 2, 8, 30, 120, 600),
+    ) -> WorkQueue:
         """Return a queue of work for consumers in several processes.
 
         Parameters
@@ -311,12 +322,30 @@ class Client:
             consumers.
         ttl
             As for `lock`: seconds until the items of a consumer whose machine has lost its power go to others.
+        retry_delays
+            Seconds between the first try that fails and the second, the second and the third, and so on. The last
+            number also serves for all later tries.
         """
+        if not isinstance(retry_delays, Iterable):
+            raise refused("retry_delays", retry_delays, "a list of seconds, such as [1, 10, 60]")
         # One object for each name, because each is a consumer with a copy of the queue.
-        key = name, tries, ttl
-        if key not in self._queues:
-            self._queues[key] = WorkQueue(self._core, self.kv, name, tries, ttl, self._timeout)
-        return self._queues[key]
+        settings = tries, ttl, tuple(retry_delays)
+        with self._reentrances_lock:
+            same = self._queues.get(name)
+            if same is None:
+                same = self._queues[name] = weakref.WeakValueDictionary()
+            queue = same.get(settings)
+            if queue is None or queue._failure is not None:
+                queue = same[settings] = WorkQueue(
+                    self._core,
+                    self.kv,
+                    name,
+                    settings,
+                    self._timeout,
+                    siblings=same,
+                    has_leases=not str(self._url).startswith(("redis", "zookeeper")),
+                )
+        return queue
 
     def barrier(self, name: str, parties: int, *, ttl: float = 10.0) -> ClusterBarrier:
         """Return a barrier, where processes wait until `parties` of them have arrived. `ttl` is as for `lock`."""
@@ -356,6 +385,25 @@ class Client:
         9 9
         """
         return cached(self, name, ttl, stale)
+
+    async def delete(
+        self, kind: Literal["barrier", "cached", "counter", "object", "queue", "service"], name: str
+    ) -> None:
+        """Delete all that the cluster stores for a shared object, a queue or the like, without opening it.
+
+        Processes that have a deleted object or counter open get `StoppedError`. The consumers of a queue go on
+        with an empty one.
+
+        Parameters
+        ----------
+        kind
+            The name of the method that opens it.
+        name
+            The name that this method was given.
+        """
+        if kind not in _RECIPES:
+            raise refused("kind", kind, " or ".join(map(repr, _RECIPES)))
+        await self.kv.delete(prefix=home_of(kind, name))
 
     async def status(self, *, timeout: float | None = None) -> Status:
         """Return the status of the cluster, as seen from the member to which the client is connected."""
@@ -404,9 +452,16 @@ class Client:
         await self._core.disarm(request_timeout(timeout, self._timeout))
 
     async def close(self) -> None:
-        """Release all locks and close the client, in at most two seconds. Closing it twice is allowed."""
+        """Release all locks and close the client. Closing it twice is allowed.
+
+        Items of queues that are in progress go back, without counting as a try, and changed shared objects are
+        stored. If the cluster does not answer, all this takes at most two seconds, or four if there is something to store.
+        """
         if not self._core.is_closed():
-            await self._core.close()
+            try:
+                await flush(self._core)
+            finally:
+                await self._core.close()
 
     async def __aenter__(self) -> Self:
         return self

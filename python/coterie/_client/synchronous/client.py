@@ -6,11 +6,11 @@ import builtins
 import re
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Literal, Self
 
-from coterie._client.arguments import File, request_timeout, whole_number
-from coterie._client.keys import watched_keys
+from coterie._client.arguments import File, refused, request_timeout, whole_number
+from coterie._client.keys import home_of, watched_keys
 from coterie._client.mapping import KeyValue
 from coterie._client.replicas import Tally
 from coterie._client.synchronous.barriers import ClusterBarrier
@@ -19,7 +19,7 @@ from coterie._client.synchronous.elections import Election
 from coterie._client.synchronous.leases import KeyLease, open_lease
 from coterie._client.synchronous.locks import Lock, Reentrance, RLock, RWLock, Semaphore
 from coterie._client.synchronous.members import Members
-from coterie._client.synchronous.mirrors import Mirror
+from coterie._client.synchronous.mirrors import Mirror, flush
 from coterie._client.synchronous.objects import open_object
 from coterie._client.synchronous.queues import WorkQueue
 from coterie._client.synchronous.roles import Roles
@@ -28,6 +28,8 @@ from coterie._client.synchronous.watches import Watch
 from coterie._client.threads import ClientCore, adapt_core, first_revision
 from coterie._client.urls import open_core
 from coterie._client.values import Key, Status, status_of
+
+_RECIPES = ("barrier", "cached", "counter", "object", "queue", "service")
 
 
 def connect(
@@ -124,7 +126,9 @@ class Client:
         self._reentrances_lock = threading.Lock()
         self._reentered: set[Reentrance] = set()
         self._registered: set[object] = set()
-        self._queues: dict[tuple[str, int, float], WorkQueue] = {}
+        # By name, and then by settings. Each queue keeps the inner dictionary of its name alive.
+        self._queues: weakref.WeakValueDictionary[str, weakref.WeakValueDictionary[Any, WorkQueue]]
+        self._queues = weakref.WeakValueDictionary()
         self.kv = KeyValue(self._core, timeout)
         self.members = Members(self._core, timeout)
         self.roles = Roles(self._core, self.kv, str(url))
@@ -290,7 +294,14 @@ class Client:
         service = Service(self._core, self.kv, name, ttl, self._timeout, self._registered)
         return service._follow()
 
-    def queue(self, name: str, *, tries: int = 5, ttl: float = 10.0) -> WorkQueue:
+    def queue(
+        self,
+        name: str,
+        *,
+        tries: int = 5,
+        ttl: float = 10.0,
+        retry_delays: Iterable[float] = (0, 0, 2, 8, 30, 120, 600),
+    ) -> WorkQueue:
         """Return a queue of work for consumers in several processes.
 
         Parameters
@@ -302,12 +313,30 @@ class Client:
             consumers.
         ttl
             As for `lock`: seconds until the items of a consumer whose machine has lost its power go to others.
+        retry_delays
+            Seconds between the first try that fails and the second, the second and the third, and so on. The last
+            number also serves for all later tries.
         """
+        if not isinstance(retry_delays, Iterable):
+            raise refused("retry_delays", retry_delays, "a list of seconds, such as [1, 10, 60]")
         # One object for each name, because each is a consumer with a copy of the queue.
-        key = name, tries, ttl
-        if key not in self._queues:
-            self._queues[key] = WorkQueue(self._core, self.kv, name, tries, ttl, self._timeout)
-        return self._queues[key]
+        settings = tries, ttl, tuple(retry_delays)
+        with self._reentrances_lock:
+            same = self._queues.get(name)
+            if same is None:
+                same = self._queues[name] = weakref.WeakValueDictionary()
+            queue = same.get(settings)
+            if queue is None or queue._failure is not None:
+                queue = same[settings] = WorkQueue(
+                    self._core,
+                    self.kv,
+                    name,
+                    settings,
+                    self._timeout,
+                    siblings=same,
+                    has_leases=not str(self._url).startswith(("redis", "zookeeper")),
+                )
+        return queue
 
     def barrier(self, name: str, parties: int, *, ttl: float = 10.0) -> ClusterBarrier:
         """Return a barrier, where processes wait until `parties` of them have arrived. `ttl` is as for `lock`."""
@@ -344,6 +373,25 @@ class Client:
         9 9
         """
         return cached(self, name, ttl, stale)
+
+    def delete(
+        self, kind: Literal["barrier", "cached", "counter", "object", "queue", "service"], name: str
+    ) -> None:
+        """Delete all that the cluster stores for a shared object, a queue or the like, without opening it.
+
+        Processes that have a deleted object or counter open get `StoppedError`. The consumers of a queue go on
+        with an empty one.
+
+        Parameters
+        ----------
+        kind
+            The name of the method that opens it.
+        name
+            The name that this method was given.
+        """
+        if kind not in _RECIPES:
+            raise refused("kind", kind, " or ".join(map(repr, _RECIPES)))
+        self.kv.delete(prefix=home_of(kind, name))
 
     def status(self, *, timeout: float | None = None) -> Status:
         """Return the status of the cluster, as seen from the member to which the client is connected."""
@@ -392,9 +440,16 @@ class Client:
         self._core.disarm(request_timeout(timeout, self._timeout))
 
     def close(self) -> None:
-        """Release all locks and close the client, in at most two seconds. Closing it twice is allowed."""
+        """Release all locks and close the client. Closing it twice is allowed.
+
+        Items of queues that are in progress go back, without counting as a try, and changed shared objects are
+        stored. If the cluster does not answer, all this takes at most two seconds, or four if there is something to store.
+        """
         if not self._core.is_closed():
-            self._core.close()
+            try:
+                flush(self._core)
+            finally:
+                self._core.close()
 
     def __enter__(self) -> Self:
         return self

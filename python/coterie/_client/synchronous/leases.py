@@ -12,6 +12,8 @@ from coterie._client.threads import ClientCore, ClientHold
 from coterie._client.values import Key, Value
 from coterie.exceptions import RequestError, UnavailableError
 
+NO_LEASES = "keys that vanish with their owner exist only in Coterie's members and in etcd: connect to coterie:// or etcd://"
+
 
 class KeyLease:
     """Sets keys that vanish with this process, as ZooKeeper's ephemeral nodes do. Made by `coterie.Client.lease`.
@@ -66,12 +68,13 @@ class KeyLease:
         """Delete the keys, except those that somebody else has set since."""
         # Releasing the lock does not delete the keys: the cluster's lease lives on, and may serve other
         # locks.
-        while self._revisions:
-            key, revision = self._revisions.popitem()
+        for key, revision in [*self._revisions.items()]:
             if revision is None:
                 self._core.delete(key, False, self._timeout)
             else:
                 self._core.compare_and_swap(key, None, revision, None, self._timeout)
+            # Only now, so that a release that has failed can be repeated.
+            self._revisions.pop(key, None)
         self._hold.release(self._timeout)
 
     def __enter__(self) -> Self:
@@ -96,7 +99,5 @@ def open_lease(core: ClientCore, ttl: float, timeout: float) -> KeyLease:
         )
     if not hold.lease:
         hold.release(timeout)
-        raise RequestError(
-            "keys that vanish with their owner exist only in Coterie's members and in etcd: connect to coterie:// or etcd://"
-        )
+        raise RequestError(NO_LEASES)
     return KeyLease(core, name, hold, timeout)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import time
 import weakref
 from abc import abstractmethod
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import Any, NoReturn, Self
 
 from coterie._client.arguments import request_timeout, whole_number
@@ -13,16 +15,37 @@ from coterie._client.holds import shown
 from coterie._client.interrupts import Uninterrupted
 from coterie._client.mapping import KeyValue
 from coterie._client.synchronous.watches import Watch
-from coterie._client.threads import ClientCore, Condition, run_beside, sleep
-from coterie._client.values import Entries, Event, Key
-from coterie.exceptions import CompactedError, CoterieError, InternalError, StoppedError, UnavailableError
+from coterie._client.threads import ClientCore, Condition, Reply, run_beside, sleep
+from coterie._client.values import Entries, Event, Key, events_of
+from coterie.exceptions import (
+    CompactedError,
+    CoterieError,
+    InternalError,
+    OverloadedError,
+    StoppedError,
+    UnavailableError,
+    UnknownOutcomeError,
+)
 
 # Seconds after which a wait for a revision asks whether that revision has changed other keys only.
 _SOON = 0.02
 # Seconds between two attempts to read the keys anew in an outage.
 _RETRY_INTERVAL = 0.1
+# Seconds for which a queue or a counter stays open after its last use, although nothing refers to it.
+_LINGER = 2.0
+# Seconds that a client which closes waits for its copies to store what they must.
+_FLUSH_TIMEOUT = 2.0
 
-_followers: weakref.WeakSet[Follower] = weakref.WeakSet()
+_followers: weakref.WeakValueDictionary[int, Follower] = weakref.WeakValueDictionary()
+
+
+def persist(request: Callable[..., Awaitable[None]], *arguments: Any) -> None:
+    """Repeat a request until the cluster answers it, or the client is closed."""
+    while True:
+        try:
+            return request(*arguments)
+        except (OverloadedError, UnavailableError, UnknownOutcomeError):
+            sleep(_RETRY_INTERVAL)
 
 
 class Uncopied:
@@ -37,11 +60,19 @@ class Uncopied:
 class Follower(Uncopied):
     """Follows the changes of all keys with a prefix, in the background. The base class of local copies."""
 
+    # Whether programs ask the client for this copy at each use, instead of keeping it.
+    _lingers = False
+    _is_forked = False
+
     def __init__(self, core: ClientCore, kv: KeyValue, prefix: bytes, timeout: float) -> None:
         self._core, self._kv, self._prefix, self._timeout = core, kv, prefix, timeout
         self._changed = Condition()
         self._revision = 0
         self._failure: CoterieError | None = None
+        self._watch: Watch | None = None
+        # The reader of the events holds this list, and so keeps the follower alive while it is in there.
+        self._kept: list[Follower] = []
+        self._kept_until = 0.0
 
     @abstractmethod
     def _install(self, entries: Entries) -> None:
@@ -58,22 +89,44 @@ class Follower(Uncopied):
             if entries.revision > self._revision:
                 self._install(entries)
                 self._revision = entries.revision
-                self._changed.notify_all()
+                self._notify()
+
+    def _notify(self) -> None:
+        """Wake those who wait for a change of the copy."""
+        self._changed.notify_all()
+
+    def _keep(self) -> None:
+        """Stay open for a moment, even if nothing refers to this copy."""
+        if self._failure is None and self._watch is not None:
+            self._kept[:], self._kept_until = [self], time.monotonic() + _LINGER
+
+    def _close(self, name: str) -> None:
+        """Stop following, for good."""
+        self._fail(StoppedError(f"{name} is closed; open it again"))
+        if self._watch is not None:
+            self._watch.close()
+
+    def _is_dirty(self) -> bool:
+        """Return whether `_flush` has something to do."""
+        return False
+
+    def _flush(self) -> None:
+        """Store what only this process knows, because its client is about to close."""
 
     def _follow(self) -> Self:
         """Read all keys, and begin to follow their changes."""
         self._read()
         # From the revision after the read, so that no change is missed or applied twice.
-        watch = Watch(self._core.watch(self._prefix, True, self._revision + 1, False))
+        watch = self._watch = Watch(self._core.watch(self._prefix, True, self._revision + 1, False))
         # With a weak reference, so that a copy that nobody uses is collected, which closes its watch.
-        run_beside(_apply_events, weakref.ref(self), watch, end=watch.close)
+        run_beside(_apply_events, weakref.ref(self), watch, self._kept, self._lingers, end=watch.close)
         weakref.finalize(self, watch.close).atexit = False
-        _followers.add(self)
+        _followers[id(self)] = self
         return self
 
     def _follow_again(self) -> None:
         """Begin anew, because the history that the watch needs was discarded. Waits out an outage."""
-        while True:
+        while self._failure is None:
             try:
                 self._follow()
             except UnavailableError:
@@ -116,11 +169,12 @@ class Follower(Uncopied):
                 self._fail(InternalError(f"a local copy cannot follow the cluster: {error!r}"))
             else:
                 self._revision = events[-1].revision
-                self._changed.notify_all()
+                self._notify()
 
     def _fail(self, failure: CoterieError) -> None:
         with self._changed:
             self._failure = failure
+            self._kept.clear()
             self._changed.notify_all()
 
     def _check(self) -> None:
@@ -149,13 +203,20 @@ class Follower(Uncopied):
             )
 
 
-def _apply_events(follower_of: Callable[[], Follower | None], watch: Watch) -> None:
-    """Apply the events of a watch until it ends. Nothing here keeps the follower alive while it waits."""
+def _apply_events(
+    follower_of: Callable[[], Follower | None], watch: Watch, kept: list[Follower], lingers: bool
+) -> None:
+    """Apply the events of a watch until it ends. Only `kept` keeps the follower alive while it waits."""
     goes_on = True
     while goes_on:
         failure: CoterieError | None = None
+        if any(each._kept_until < time.monotonic() for each in kept):
+            kept.clear()
         try:
-            events = watch.next_batch()
+            # Unlike `next_batch`, this tells a timeout from the end of the watch.
+            if (batch := watch._core.next(_LINGER if lingers else None)) == []:
+                continue
+            events = events_of(batch or [])
         except CoterieError as error:
             events, failure = [], error
         follower = follower_of()
@@ -165,11 +226,37 @@ def _apply_events(follower_of: Callable[[], Follower | None], watch: Watch) -> N
     watch.close()
 
 
+def flush(core: ClientCore) -> None:
+    """Let the copies of a client store what only this process knows. A silent cluster delays this only briefly."""
+
+    def flush_one(follower: Follower, reply: Reply) -> None:
+        try:
+            follower._flush()
+        finally:
+            reply.give(None)
+
+    end = time.monotonic() + _FLUSH_TIMEOUT
+    dirty = [
+        each for each in _all_followers() if each._core is core and not each._is_forked and each._is_dirty()
+    ]
+    replies = [Reply() for _ in dirty]
+    with contextlib.suppress(RuntimeError, TimeoutError):  # the first, if the program ends
+        for follower, reply in zip(dirty, replies, strict=True):
+            run_beside(flush_one, follower, reply)
+        for reply in replies:
+            reply.take(max(0, end - time.monotonic()))
+
+
+def _all_followers() -> list[Follower]:
+    # From a copy of the references, because other threads may add some.
+    return [follower for reference in _followers.valuerefs() if (follower := reference()) is not None]
+
+
 def _leave_parent() -> None:
     """Stop all copies in a forked child, where nothing keeps them current."""
-    for follower in _followers:
+    for follower in _all_followers():
         # The old condition may have been locked at the moment of the fork, and nothing would ever unlock it.
-        follower._changed = Condition()
+        follower._changed, follower._is_forked = Condition(), True
         follower._fail(
             StoppedError("this object belongs to the process that this one was forked from; connect again")
         )
@@ -221,6 +308,16 @@ class Mirror(Follower, Mapping[Any, bytes]):
             If the changes did not arrive within `timeout` seconds, by default that of the client.
         """
         self._wait(whole_number("revision", revision), timeout)
+
+    def close(self) -> None:
+        """Stop following the store. Reads then raise `StoppedError`."""
+        self._close(f"the mirror of {shown(self._prefix)}")
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
 
     def copy(self) -> dict[Any, bytes]:
         """Return all keys and values as a dict, as of one revision."""

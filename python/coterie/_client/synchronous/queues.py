@@ -3,74 +3,68 @@
 An item is one key. Its value names the consumer that has taken it, and how often it was taken. A consumer announces
 itself with a key that vanishes with its process. So an item is free if nobody has taken it, or if the key of who has
 taken it is gone; all consumers see both in one watch, in the order of the changes.
+
+A full store accepts only deletions, so nobody can announce itself or write its name into an item. For that case each
+item has a second key, its ticket: the consumer that deletes the ticket works on the item.
 """
 
 from __future__ import annotations
 
-import bisect
 import contextlib
-import heapq
-import json
+import hashlib
 import operator
 import queue
 import random
 import time
 import uuid
 import warnings
+import weakref
+from collections.abc import Iterable
 from math import inf, isfinite
 from types import TracebackType
-from typing import Any, NamedTuple, Self
+from typing import Any, Self
 
-from coterie._client.arguments import refused, seconds, wait_timeout, whole_number
+from coterie._client.arguments import check_not_applying, refused, seconds, text, wait_timeout, whole_number
+from coterie._client.backlog import Backlog, StoredItem
 from coterie._client.holds import checked_ttl
 from coterie._client.keys import home_of
 from coterie._client.mapping import KeyValue
-from coterie._client.synchronous.leases import KeyLease, open_lease
-from coterie._client.synchronous.mirrors import Follower, Uncopied
+from coterie._client.synchronous.leases import NO_LEASES, KeyLease, open_lease
+from coterie._client.synchronous.mirrors import Follower, Uncopied, persist
 from coterie._client.synchronous.transactions import Transaction
 from coterie._client.threads import ClientCore, Mutex, run_beside, sleep
 from coterie._client.values import Entries, Entry, Event, Value
-from coterie.exceptions import CoterieError, LockLostError, RequestError
+from coterie.exceptions import CoterieError, LockLostError, QuotaError, RequestError, StoppedError
 
 # When several consumers wait for one item, each of them waits a random time before it tries to take the item: up to
 # this many seconds for each rival. Otherwise nearly all of their attempts would fail.
 _SPREAD = 0.0002
+# After a rival was faster, a consumer takes this many items from its own share before it tries the first one again.
+_SHARED_TAKES = 64
+# Seconds between two batches of events while there are enough free items. Few large batches cost much less.
+_BATCH_INTERVAL = 0.02
+# The longest wait without a look at the clock, which may be set; in seconds.
+_WAIT_MAX = 60.0
+# A request may have 1.5 MiB. The one that takes an item has its value, several keys, and these bytes at most.
+_REQUEST_MAX, _REQUEST_OVERHEAD = 3 << 19, 1024
 
 
-class _Stored(NamedTuple):
-    """An item as it is in the cluster. Its first three fields give its place in the queue."""
+def _delay(name: str, value: float) -> float:
+    if not isfinite(number := seconds(name, value, or_zero=True)):
+        raise refused(name, value, "a number of seconds")
+    return number
 
-    priority: int
-    created: int
-    key: bytes
-    revision: int
-    #: When the item may be taken, in seconds since 1970.
-    due: float
-    tries: int
-    consumer: str
-    value: bytes
 
-    @classmethod
-    def of(cls, entry: Entry) -> _Stored:
-        head, _, value = entry.value.partition(b"\n")
-        return cls(
-            created=entry.create_revision,
-            key=entry.key,
-            revision=entry.mod_revision,
-            value=value,
-            **json.loads(head),
-        )
-
-    def record(self, **changes: Any) -> bytes:
-        """Return the value of the item's key after some changes."""
-        head = {"priority": self.priority, "due": self.due, "tries": self.tries, "consumer": self.consumer}
-        return json.dumps(head | changes).encode() + b"\n" + self.value
+def _due(delay: float) -> float:
+    # Without a delay no time is stored, so that a consumer whose clock is behind need not wait.
+    return time.time() + delay if delay else 0.0
 
 
 class WorkItem(Uncopied):
     """An item that this process has taken from a `WorkQueue`. Use it in ``with``, or call `done`.
 
-    If the block raises an exception, or the process dies, the item goes to a consumer again.
+    If the block raises an exception, or the process dies, the item goes to a consumer again. A block that is
+    cancelled, or ends by `KeyboardInterrupt` or `SystemExit`, does not count as a try.
 
     Attributes
     ----------
@@ -92,7 +86,7 @@ class WorkItem(Uncopied):
     b'to: ann' 2
     """
 
-    def __init__(self, queue: WorkQueue, stored: _Stored) -> None:
+    def __init__(self, queue: WorkQueue, stored: StoredItem) -> None:
         self._queue, self._stored = queue, stored
         self.value, self.tries = stored.value, stored.tries
         self._is_over = False
@@ -105,16 +99,22 @@ class WorkItem(Uncopied):
         LockLostError
             If the item went to another consumer, because this process was cut off from the cluster for too long.
         """
-        self._end(is_done=True)
+        self._end(None)
 
-    def give_back(self) -> None:
-        """Return the item to the queue, where it keeps its place. After too many tries it becomes a failure."""
-        self._end(is_done=False)
+    def give_back(self, *, delay: float | None = None) -> None:
+        """Return the item to the queue, where it keeps its place. After too many tries it becomes a failure.
 
-    def _end(self, *, is_done: bool) -> None:
+        Parameters
+        ----------
+        delay
+            Seconds until the next try; None: as the queue's `retry_delays` say.
+        """
+        self._end(self._queue._failed(self._stored, delay))
+
+    def _end(self, returned: StoredItem | None) -> None:
         self._check()
         try:
-            self._queue._finish(self._stored, is_done=is_done)
+            self._queue._finish(self._stored, returned)
         except LockLostError:
             # The item is another consumer's. After other errors it is still ours, and the call may be
             # repeated.
@@ -135,16 +135,21 @@ class WorkItem(Uncopied):
     ) -> None:
         if self._is_over:
             return
-        if error is None:
-            self.done()
-            return
+        returned = None
+        if error is not None:
+            is_try = isinstance(error, Exception)
+            returned = self._queue._failed(self._stored) if is_try else _untried(self._stored)
         try:
-            self.give_back()
-        except CoterieError as problem:
+            self._end(returned)
+        except BaseException as problem:
+            # A variable of the worker's loop may refer to this object for ever, and nobody would end the item.
+            self._is_over = self._is_over or self._queue._finish_beside(self._stored, returned)
+            if error is None or not isinstance(problem, CoterieError):
+                raise
             error.add_note(f"giving the item back to the queue failed, too: {problem}")
 
     def __del__(self) -> None:
-        if not self._is_over and self._queue._drop(self._stored):
+        if not self._is_over and self._queue._finish_beside(self._stored, self._queue._failed(self._stored)):
             warnings.warn(
                 f"{self!r} was neither done nor given back, so it goes back to the queue: use it in a with statement",
                 ResourceWarning,
@@ -154,6 +159,11 @@ class WorkItem(Uncopied):
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.value!r}, tries={self.tries})"
+
+
+def _untried(item: StoredItem) -> StoredItem:
+    """Return a taken item as it was before."""
+    return item._replace(tries=item.tries - 1, consumer="")
 
 
 class WorkQueue(Follower):
@@ -175,24 +185,36 @@ class WorkQueue(Follower):
     b'to: bob' 2
     """
 
+    _lingers = True
+    _lease: KeyLease | None = None
+
     def __init__(
-        self, core: ClientCore, kv: KeyValue, name: str, tries: int, ttl: float, timeout: float
+        self,
+        core: ClientCore,
+        kv: KeyValue,
+        name: str,
+        settings: tuple[int, float, Iterable[float]],
+        timeout: float,
+        *,
+        siblings: weakref.WeakValueDictionary[Any, WorkQueue],
+        has_leases: bool,
     ) -> None:
-        self._home = home_of("queue", name)
+        self._home, (tries, ttl, delays) = home_of("queue", name), settings
         super().__init__(core, kv, f"{self._home}live/".encode(), timeout)
         self._name, self._tries, self._ttl = name, whole_number("tries", tries, 1), checked_ttl(ttl)
-        self._items: dict[bytes, _Stored] = {}
-        # The places of the items that are due, in order, and the others by when they will be.
-        self._order: list[tuple[int, int, bytes]] = []
-        self._later: list[tuple[float, bytes]] = []
-        self._consumers: set[str] = set()
-        # This consumer and its lease.
-        self._joining, self._consumer = Mutex(), ""
-        self._lease: KeyLease | None = None
-        # Items that this consumer has taken or just missed: it leaves them alone up to this revision.
-        self._passed: dict[bytes, float] = {}
+        self._retry_delays = [_delay("retry_delays", delay) for delay in delays] or [0.0]
+        # The objects for this queue in this client, which may differ in their settings.
+        self._siblings, self._has_leases = siblings, has_leases
+        self._backlog = Backlog()
+        self._joining, self._consumer, self._is_consumer = Mutex(), "", False
+        # The items that threads work on, and those whose claim was sent but not answered.
+        self._taken: set[bytes] = set()
+        self._claimed: set[bytes] = set()
+        # The time at which a waiting thread will look for items that have become due.
+        self._alarm = inf
+        self._shared_takes = 0
 
-    def put(self, value: Value, *, priority: int = 0, delay: float = 0.0) -> None:
+    def put(self, value: Value, *, priority: int = 0, delay: float = 0.0, key: str | None = None) -> None:
         """Add an item.
 
         Parameters
@@ -203,18 +225,36 @@ class WorkQueue(Follower):
             Items with a smaller number come first.
         delay
             Seconds until a consumer may take the item, by the clocks of the machines.
+        key
+            Add nothing if an item with this key is waiting. One that a consumer works on is not waiting.
         """
-        if not isfinite(seconds("delay", delay, or_zero=True)):
-            raise refused("delay", delay, "a number of seconds")
-        # Without a delay no time is stored, so that a consumer whose clock is behind need not wait.
-        due = time.time() + delay if delay else 0.0
+        self._check_usable()
+        due = _due(_delay("delay", delay))
         if not isinstance(value, (str, bytes, bytearray, memoryview)):
             raise TypeError(
                 f"an item must be bytes or str, not {type(value).__name__}; json.dumps makes text of plain data"
             )
         data = value.encode() if isinstance(value, str) else bytes(value)
-        item = _Stored(operator.index(priority), 0, b"", 0, due, 0, "", data)
-        self._kv.put(f"{self._home}live/item/{uuid.uuid4().hex}", item.record())
+        group = "" if key is None else hashlib.sha256(text("key", key).encode()).hexdigest()[:32]
+        item = StoredItem(operator.index(priority), 0, self._new_key(group), 0, due, 0, "", data)
+        record = item.record()
+        if (excess := len(record) + 6 * len(item.key) + _REQUEST_OVERHEAD - _REQUEST_MAX) > 0:
+            raise RequestError(
+                f"an item of {len(data)} bytes is too large by {excess}: store the data elsewhere, and put its address"
+            )
+        while True:
+            change = self._kv.transaction().put(item.key, record).put(self._ticket(item.key), b"")
+            if group:
+                others = self._kv.range(prefix := f"{self._home}live/item/{group}")
+                if any(not StoredItem.of(entry).consumer for entry in others):
+                    return
+                change._compares.append(("mod_revision", "<", prefix, True, others.revision + 1))
+            if result := change.commit():
+                break
+        # Ahead of the event, so that a `get` of this client that follows sees the item.
+        for reference in self._siblings.valuerefs():  # a copy, because other threads may add to it
+            if (consumer := reference()) is not None:
+                consumer._note(item._replace(created=result.revision, revision=result.revision))
 
     def qsize(self) -> int:
         """Return the number of items, including those that consumers work on and those that are not due."""
@@ -229,27 +269,30 @@ class WorkQueue(Follower):
             If there was none within `timeout` seconds.
         """
         wait = wait_timeout(timeout)
-        end = None if wait is None else time.monotonic() + wait
-        while True:
-            self._join()
-            item, pause = self._choose(end)
-            if item is None:
-                raise queue.Empty(f"there was no item in {self._name!r} for {wait:g} seconds")
+        end = inf if wait is None else time.monotonic() + wait
+        self._check_usable()
+        self._join()
+        while (chosen := self._choose(end)) is not None:
+            item, pause = chosen
             try:
                 if pause:
                     sleep(pause)
-                taken = self._claim(item)
+                # The lease may have been lost during the wait.
+                taken = self._claim(item, self._join())
             except BaseException:
-                # Or this consumer would pass over the item for ever.
-                self._unreserve(item)
+                self._release(item)
                 raise
             if taken is not None:
-                return taken
+                self._taken.add(item.key)
+                self._claimed.discard(item.key)
+                return WorkItem(self, taken)
+        self._keep()
+        raise queue.Empty(f"there was no item in {self._name!r} for {wait:g} seconds")
 
     def failures(self) -> list[bytes]:
         """Return the values of the items that were tried too often, oldest first."""
-        found = sorted(self._kv.range(f"{self._home}failed/"), key=lambda entry: entry.create_revision)
-        return [_Stored.of(entry).value for entry in found]
+        entries = sorted(self._kv.range(f"{self._home}failed/"), key=lambda entry: entry.create_revision)
+        return [StoredItem.of(entry).value for entry in entries]
 
     def retry_failures(self) -> int:
         """Put all failures back into the queue, with as many tries as at first, and return their number."""
@@ -257,21 +300,65 @@ class WorkQueue(Follower):
         for entry in self._kv.range(f"{self._home}failed/"):
             # A new key, so the item goes to the end of the queue. The condition lets only one of several
             # callers move it.
-            key = f"{self._home}live/item/{uuid.uuid4().hex}"
+            key = self._new_key(entry.key.rpartition(b"/")[2][:-32].decode())
+            item = StoredItem.of(entry)._replace(key=key, tries=0, consumer="", due=0.0)
             change = self._kv.transaction().require(entry.key, mod_revision=entry.mod_revision)
-            change.delete(entry.key).put(key, _Stored.of(entry).record(tries=0, consumer=""))
-            count += change.commit().succeeded
+            change.delete(entry.key).put(key, item.record()).put(self._ticket(key), b"")
+            if result := change.commit():
+                self._note(item._replace(created=result.revision, revision=result.revision))
+                count += 1
         return count
 
-    def _join(self) -> None:
-        """Announce this consumer, the first time and after its lease was lost."""
+    def close(self) -> None:
+        """Stop consuming: `get` raises `StoppedError`, also where it waits. Items in progress can still be ended.
+
+        The items in the queue stay, and `Client.queue` opens it again.
+        """
+        self._close(f"the queue {self._name!r}")
+        if not self._taken:
+            self._leave()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __del__(self) -> None:
+        if self._lease is not None and self._failure is None:
+            with contextlib.suppress(RuntimeError):  # the program or its event loop ends
+                run_beside(persist, self._lease.release)
+
+    def _check_usable(self) -> None:
+        check_not_applying()
+        if not self._has_leases:
+            raise RequestError(NO_LEASES)
+
+    def _new_key(self, group: str) -> bytes:
+        return self._prefix + f"item/{group}{uuid.uuid4().hex}".encode()
+
+    def _ticket(self, key: bytes) -> bytes:
+        return f"{self._home}ticket/".encode() + key.rpartition(b"/")[2]
+
+    def _consumer_key(self, consumer: str) -> bytes:
+        return self._prefix + f"consumer/{consumer}".encode()
+
+    def _join(self) -> str:
+        """Announce this consumer, the first time and after its lease was lost. Return its id; "" in a full store."""
         with self._joining:
-            if not self._revision:
-                self._follow()
             self._check()
-            if self._lease is None or self._lease.lost.is_set():
-                # A new id, so that the items which were taken under the old one are free for everybody.
-                consumer, lease = uuid.uuid4().hex, open_lease(self._core, self._ttl, self._timeout)
+            if self._watch is None:
+                self._is_consumer = True
+                self._follow()
+            if self._lease is not None and self._consumer and not self._lease.lost.is_set():
+                return self._consumer
+            # A new id, so that the items which were taken under the old one are free for everybody.
+            consumer, lease, self._consumer = uuid.uuid4().hex, self._lease, ""
+            if lease is not None:
+                self._lease = None
+                run_beside(persist, lease.release)
+            with contextlib.suppress(QuotaError):
+                lease = open_lease(self._core, self._ttl, self._timeout)
                 try:
                     lease._put_unique(self._consumer_key(consumer), b"")
                 except BaseException:
@@ -280,54 +367,72 @@ class WorkQueue(Follower):
                         run_beside(lease.release)
                     raise
                 self._consumer, self._lease = consumer, lease
+            return self._consumer
 
-    def _consumer_key(self, consumer: str) -> bytes:
-        return self._prefix + f"consumer/{consumer}".encode()
+    def _leave(self) -> None:
+        """Give back what this consumer still has, without counting a try, and delete its key."""
+        with self._joining:
+            for key in self._taken | self._claimed:
+                entry = self._kv.entry(key)
+                if entry is not None and self._consumer == (item := StoredItem.of(entry)).consumer != "":
+                    with contextlib.suppress(QuotaError):
+                        self._kv.compare_and_swap(key, entry, _untried(item).record())
+            if self._lease is not None:
+                lease, self._lease = self._lease, None
+                lease.release()
 
-    def _choose(self, end: float | None) -> tuple[_Stored | None, float]:
+    def _is_dirty(self) -> bool:
+        return self._lease is not None and bool(self._taken or self._claimed)
+
+    def _flush(self) -> None:
+        self._fail(StoppedError("the client is closed"))
+        self._leave()
+
+    def _choose(self, end: float) -> tuple[StoredItem, float] | None:
         """Reserve a free item, and return it with the time to wait before taking it; None at the instant `end`."""
+        backlog = self._backlog
         with self._changed:
-            while not (free := self._free_items())[0]:
-                self._check()
-                left = None if end is None else end - time.monotonic()
-                if left is not None and left <= 0:
-                    return None, 0.0
-                waits = [] if left is None else [left]
-                if self._later:
-                    waits.append(max(0.0, self._later[0][0] - time.time()))
-                self._changed.wait_for(
-                    lambda: bool(self._free_items()[0]) or self._failure is not None, min(waits, default=None)
-                )
-            items, rivals = free
-            # A few consumers that take different items do not disturb each other.
-            item = random.choice(items)  # noqa: S311 - no secret
-            # Reserved, so that other threads that use this object do not choose the same item.
-            self._passed[item.key] = inf
-            return item, random.random() * _SPREAD * (rivals if rivals > len(items) else 0)  # noqa: S311 - no secret
+            try:
+                while True:
+                    self._check()
+                    due = backlog.next_due()
+                    if backlog.free:
+                        break
+                    if (left := end - time.monotonic()) <= 0:
+                        return None
+                    self._sleep(left, due)
+                consumers, is_mine = sorted(backlog.consumers), None
+                if self._shared_takes and self._consumer in consumers:
+                    self._shared_takes -= 1
+                    is_mine = lambda number: consumers[number % len(consumers)] == self._consumer  # noqa: E731 - optional
+                item = backlog.choose(is_mine)
+                idle = sum(not held for held in backlog.consumers.values())
+                pause = random.random() * _SPREAD * idle if idle > len(backlog.free) else 0  # noqa: S311 - no secret
+                backlog.reserve(item.key)
+                return item, pause
+            finally:
+                # Each thread wakes the next one if there is more to do, also if it leaves with an exception.
+                self._notify()
 
-    def _free_items(self) -> tuple[list[_Stored], int]:
-        """Return the first free items, at most one for each idle consumer, and the number of idle consumers."""
-        while self._later and self._later[0][0] <= time.time():
-            key = heapq.heappop(self._later)[1]
-            if key in self._items:
-                bisect.insort(self._order, self._items[key][:3])
-        free, busy = list[_Stored](), set[str]()
-        for *_, key in self._order:
-            item = self._items[key]
-            # An item that names a vanished consumer is free. `_passed` tells which of our own are in use.
-            if item.consumer in self._consumers and item.consumer != self._consumer:
-                busy.add(item.consumer)
-            elif item.revision > self._passed.get(key, 0):
-                free.append(item)
-            idle = max(1, len(self._consumers) - len(busy))
-            if len(free) >= idle:
-                return free, idle
-        return free, max(1, len(self._consumers) - len(busy))
+    def _sleep(self, timeout: float, due: float) -> None:
+        """Wait for a change. Only one of the waiting threads also waits for the next item to become due."""
+        if is_alarm := due < self._alarm:
+            self._alarm, timeout = due, min(timeout, due - time.time())
+        try:
+            self._changed.wait(min(timeout, _WAIT_MAX))
+        finally:
+            if is_alarm and self._alarm == due:
+                self._alarm = inf
 
-    def _claim(self, item: _Stored) -> WorkItem | None:
+    def _notify(self) -> None:
+        if self._backlog.next_due() < self._alarm or self._backlog.free:
+            self._changed.notify()
+
+    def _claim(self, item: StoredItem, consumer: str) -> StoredItem | None:
         """Take a reserved item, and return it; None if another consumer was faster, or if it is a failure now."""
-        taken = item._replace(tries=item.tries + 1, consumer=self._consumer)
-        session = self._consumer_key(self._consumer)
+        if not consumer:
+            return self._claim_ticket(item)
+        taken, session = item._replace(tries=item.tries + 1, consumer=consumer), self._consumer_key(consumer)
         change = self._kv.transaction().require(item.key, mod_revision=item.revision)
         # The consumer of its last try has died, so nobody has moved the item to the failures.
         if item.tries >= self._tries:
@@ -337,102 +442,150 @@ class WorkQueue(Follower):
             change.require(session, exists=True).put(item.key, taken.record())
         # To tell which condition has failed.
         change.otherwise.get(session)
-        result = change.commit()
+        self._claimed.add(item.key)
+        try:
+            result = change.commit()
+        except RequestError as error:
+            # The store is full, or an earlier release has accepted an item that is too large to be written again.
+            if isinstance(error, QuotaError) or len(item.value) > _REQUEST_MAX - _REQUEST_OVERHEAD:
+                return self._claim_ticket(item)
+            raise
         if result.succeeded and item.tries < self._tries:
-            return WorkItem(self, taken._replace(revision=result.revision))
-        if not result.succeeded and result.results == [None]:
-            # The key of this consumer is gone, so it has to announce itself again.
-            self._lease = None
-            self._passed.pop(item.key, None)
-        else:
-            # The copy is behind: leave the item alone until an event tells what has become of it.
-            self._passed[item.key] = item.revision
+            return taken._replace(revision=result.revision)
+        self._claimed.discard(item.key)
+        is_gone = not result.succeeded and result.results == [None]
+        if is_gone and self._consumer == consumer:
+            self._consumer = ""  # it has to announce itself again
+        self._shared_takes = _SHARED_TAKES if not (result.succeeded or is_gone) else 0
+        self._release(item, is_outdated=not is_gone)
         return None
 
-    def _finish(self, item: _Stored, *, is_done: bool) -> None:
-        """Remove an item that this consumer has taken, or return it to the queue."""
+    def _claim_ticket(self, item: StoredItem) -> StoredItem | None:
+        """Take a reserved item without writing anything."""
         change = self._kv.transaction().require(item.key, mod_revision=item.revision)
-        if is_done:
-            change.delete(item.key)
-        elif item.tries >= self._tries:
-            self._add_failure(change, item)
+        if not (result := change.delete(self._ticket(item.key)).commit()):
+            self._release(item, is_outdated=True)
+        elif item.tries < self._tries and (result.results[0] or not item.needs_ticket):
+            return item._replace(tries=item.tries + 1, needs_ticket=False)
         else:
-            change.put(item.key, item.record(consumer=""))
-        result = change.commit()
-        with self._changed:
-            if not result.succeeded:
-                self._passed.pop(item.key, None)
-                raise LockLostError(
-                    f"the item went to another consumer of {self._name!r}, because this one was cut off for too long",
-                    token=item.revision,
-                )
-            if not is_done and item.tries < self._tries and item.key in self._items:
-                # At once, and not when the event comes: until then the next items would be taken before this one.
-                self._items[item.key] = item._replace(revision=result.revision, consumer="")
-                self._passed[item.key] = 0
-                self._changed.notify_all()
+            # Nothing tells whether the consumer with the ticket lives. The random part keeps rivals apart.
+            self._release(item._replace(due=_due(self._ttl * (1 + random.random())), needs_ticket=False))  # noqa: S311 - no secret
+        return None
 
-    def _drop(self, item: _Stored) -> bool:
-        """Give back an item that nobody refers to any more; return False if the client is closed."""
-        if self._failure is not None or self._core.is_closed():
+    def _failed(self, item: StoredItem, delay: float | None = None) -> StoredItem:
+        """Return a taken item as it is after a try that has failed."""
+        if delay is None:
+            delay = self._retry_delays[min(item.tries, len(self._retry_delays)) - 1]
+        return item._replace(consumer="", due=_due(_delay("delay", delay)))
+
+    def _finish(self, item: StoredItem, returned: StoredItem | None) -> None:
+        """Remove an item that this consumer has taken, or replace it by `returned`."""
+        self._keep()
+        change = self._kv.transaction().require(item.key, mod_revision=item.revision)
+        if returned is None:
+            change.delete(item.key).delete(self._ticket(item.key))
+        elif returned.tries >= self._tries:
+            self._add_failure(change, returned)
+        else:
+            change.put(item.key, returned.record())
+        try:
+            result = change.commit()
+        except RequestError as error:
+            is_unwritable = (
+                isinstance(error, QuotaError) or len(item.value) > _REQUEST_MAX - _REQUEST_OVERHEAD
+            )
+            if returned is None or not is_unwritable:
+                raise
+            # Only this consumer knows of the try.
+            self._taken.discard(item.key)
+            self._release(returned)
+            return
+        self._taken.discard(item.key)
+        if not result.succeeded:
+            self._release(item, is_outdated=True)
+        elif returned is not None and returned.tries < self._tries:
+            # At once, and not when the event comes: until then the next items would be taken before this one.
+            self._release(returned._replace(revision=result.revision))
+        if self._failure is not None and not self._taken:
+            with contextlib.suppress(
+                CoterieError
+            ):  # the item has ended, whatever becomes of the consumer's key
+                self._leave()
+        if not result.succeeded:
+            raise LockLostError(
+                f"the item went to another consumer of {self._name!r}, because this one was cut off for too long",
+                token=item.revision,
+            )
+
+    def _finish_beside(self, item: StoredItem, returned: StoredItem | None) -> bool:
+        """End an item in the background, as soon as the cluster answers; return False if the client is closed."""
+        if self._core.is_closed() or self._is_forked:
             return False
         try:
-            run_beside(self._give_back, item)
+            run_beside(persist, self._finish, item, returned)
         except RuntimeError:  # the program or its event loop ends
             return False
         return True
 
-    def _give_back(self, item: _Stored) -> None:
-        try:
-            self._finish(item, is_done=False)
-        except CoterieError:
-            self._unreserve(item)
-
-    def _unreserve(self, item: _Stored) -> None:
-        """Let this consumer take an item again."""
-        with self._changed:
-            self._passed.pop(item.key, None)
-            self._changed.notify_all()
-
-    def _add_failure(self, change: Transaction, item: _Stored) -> None:
+    def _add_failure(self, change: Transaction, item: StoredItem) -> None:
         name = item.key.rpartition(b"/")[2].decode()
-        change.delete(item.key).put(f"{self._home}failed/{name}", item.record(consumer=""))
+        change.delete(item.key).delete(self._ticket(item.key))
+        change.put(f"{self._home}failed/{name}", item.record(consumer=""))
+
+    def _release(self, item: StoredItem, *, is_outdated: bool = False) -> None:
+        """End the reservation of an item."""
+        with self._changed:
+            self._backlog.release(item, is_outdated=is_outdated)
+            self._return_unwanted()
+            self._notify()
+
+    def _note(self, item: StoredItem) -> None:
+        """Take note of an item that this client has added."""
+        with self._changed:
+            if item.revision > self._revision and self._is_consumer and self._failure is None:
+                self._backlog.store(item)
+                self._notify()
+
+    def _return_unwanted(self) -> None:
+        """Give back what this consumer holds but has not reserved: the `get` was cancelled, or got no answer."""
+        for key in [*self._backlog.consumers.get(self._consumer, ())]:
+            self._backlog.reserve(key)
+            self._finish_beside(item := self._backlog.items[key], _untried(item))
+
+    def _goes_on(self, events: list[Event], failure: CoterieError | None) -> bool:
+        goes_on = super()._goes_on(events, failure)
+        if goes_on and len(self._backlog.free) > 2 * len(self._backlog.consumers):
+            sleep(_BATCH_INTERVAL)
+        return goes_on
 
     def _install(self, entries: Entries) -> None:
-        self._items, self._order, self._later, self._consumers = {}, [], [], set()
+        keys = {entry.key for entry in entries}
+        known = [key for key, item in self._backlog.items.items() if item.revision <= entries.revision]
+        for key in {*known, *map(self._consumer_key, self._backlog.consumers)} - keys:
+            self._remove(key)
+        # The consumers come first, because their keys sort before those of the items.
         for entry in entries:
             self._store(entry)
+        self._return_unwanted()
 
     def _apply(self, events: list[Event]) -> None:
-        for event in events:
+        # Only the latest state of a key matters. A consumer's key stays ahead of the items that name it.
+        latest = {event.entry.key: event for event in events}
+        for event in sorted(latest.values(), key=lambda event: event.entry.key):
             if event.kind == "put":
                 self._store(event.entry)
             else:
-                self._remove(event.key)
+                self._remove(event.entry.key)
+        self._return_unwanted()
 
     def _store(self, entry: Entry) -> None:
         kind, _, name = entry.key[len(self._prefix) :].partition(b"/")
         if kind == b"consumer":
-            self._consumers.add(name.decode())
-            return
-        item = _Stored.of(entry)
-        before = self._items.get(item.key)
-        if before is not None:  # it keeps its place
-            # `_finish` has put a newer state here, ahead of the events.
-            if before.revision > item.revision:
-                return
-        elif item.due > time.time():
-            heapq.heappush(self._later, (item.due, item.key))
+            self._backlog.consumers.setdefault(name.decode(), set())
         else:
-            bisect.insort(self._order, item[:3])
-        self._items[item.key] = item
+            self._backlog.store(StoredItem.of(entry))
 
     def _remove(self, key: bytes) -> None:
-        self._consumers.discard(key.rpartition(b"/")[2].decode())
-        self._passed.pop(key, None)
-        item = self._items.pop(key, None)
-        if item is not None:
-            place = bisect.bisect_left(self._order, item[:3])
-            # An item that is not due yet is in `_later`, where `_free_items` skips it.
-            if self._order[place : place + 1] == [item[:3]]:
-                del self._order[place]
+        self._backlog.remove_consumer(key.rpartition(b"/")[2].decode())
+        self._backlog.remove(key)
+        self._claimed.discard(key)

@@ -1,0 +1,126 @@
+"""A consumer's copy of a queue of work: which items are free, and in which order. Without I/O or threads."""
+
+from __future__ import annotations
+
+import bisect
+import heapq
+import json
+import random
+import time
+from collections.abc import Callable
+from math import inf
+from typing import Any, NamedTuple
+
+from coterie._client.values import Entry
+
+# Rivals divide the first items among them: about this many for each.
+_SHARE = 8
+
+
+class StoredItem(NamedTuple):
+    """An item as it is in the cluster. Its first three fields give its position in the queue."""
+
+    priority: int
+    created: int
+    key: bytes
+    revision: int
+    #: When the item may be taken, in seconds since 1970.
+    due: float
+    tries: int
+    consumer: str
+    value: bytes
+    #: Not stored: whether this consumer needs the item's ticket to take it from a full store.
+    needs_ticket: bool = True
+
+    @classmethod
+    def of(cls, entry: Entry) -> StoredItem:
+        """Return the item that a key holds."""
+        head, _, value = entry.value.partition(b"\n")
+        fields = json.loads(head.decode())
+        return cls(
+            created=entry.create_revision, key=entry.key, revision=entry.mod_revision, value=value, **fields
+        )
+
+    def record(self, **changes: Any) -> bytes:
+        """Return the value of the item's key after some changes."""
+        # Consumers of earlier releases accept exactly these fields.
+        head = {"priority": self.priority, "due": self.due, "tries": self.tries, "consumer": self.consumer}
+        return json.dumps(head | changes).encode() + b"\n" + self.value
+
+
+class Backlog:
+    """The items of a queue. Each is free, not due, held by a living consumer, or reserved by this one."""
+
+    def __init__(self) -> None:
+        self.items: dict[bytes, StoredItem] = {}
+        self.free: list[tuple[int, int, bytes]] = []
+        #: The living consumers, each with the keys of the items that it holds.
+        self.consumers: dict[str, set[bytes]] = {}
+        self._later: list[tuple[float, bytes]] = []
+        self._reserved: set[bytes] = set()
+
+    def store(self, item: StoredItem) -> None:
+        """Note the state of an item, unless a newer one is known: answers can come before their events."""
+        known = self.items.get(item.key)
+        if known is None or known.revision < item.revision:
+            self._unindex(item.key)
+            self.items[item.key] = item
+            self._index(item.key)
+
+    def remove(self, key: bytes) -> None:
+        """Forget an item that was deleted."""
+        self._unindex(key)
+        self._reserved.discard(key)
+        self.items.pop(key, None)
+
+    def remove_consumer(self, consumer: str) -> None:
+        """Free the items of a consumer that is gone."""
+        for key in self.consumers.pop(consumer, ()):
+            self._index(key)
+
+    def next_due(self) -> float:
+        """Free the items that are due, and return when the next one will be."""
+        while self._later and self._later[0][0] <= time.time():
+            self._index(heapq.heappop(self._later)[1])
+        return self._later[0][0] if self._later else inf
+
+    def choose(self, is_mine: Callable[[int], bool] | None) -> StoredItem:
+        """Return the first free item; with `is_mine`, one of the first ones that rivals probably leave alone."""
+        if is_mine is None:
+            return self.items[self.free[0][2]]
+        end = min(_SHARE * max(1, len(self.consumers)), bisect.bisect_left(self.free, (self.free[0][0] + 1,)))
+        # By the last digits of the key, which are random. Revisions may come in steps that favour one consumer.
+        mine = (key for *_, key in self.free[:end] if is_mine(int.from_bytes(key[-6:])))
+        return self.items[next(mine, None) or self.free[random.randrange(end)][2]]  # noqa: S311 - no secret
+
+    def reserve(self, key: bytes) -> None:
+        """Keep an item from the other tasks of this consumer, until `release` or its deletion."""
+        self._unindex(key)
+        self._reserved.add(key)
+
+    def release(self, item: StoredItem, *, is_outdated: bool = False) -> None:
+        """End a reservation. An item that is outdated stays out of use until its new state is known."""
+        self._reserved.discard(item.key)
+        known = self.items.get(item.key)
+        if known is not None and (known.revision > item.revision or not is_outdated):
+            self._unindex(item.key)
+            self.items[item.key] = known if known.revision > item.revision else item
+            self._index(item.key)
+
+    def _index(self, key: bytes) -> None:
+        item = self.items.get(key)
+        if item is None or key in self._reserved:
+            return
+        if item.consumer in self.consumers:
+            self.consumers[item.consumer].add(key)
+        elif item.due and item.due > time.time():
+            heapq.heappush(self._later, (item.due, key))
+        elif self.free[(at := bisect.bisect_left(self.free, item[:3])) : at + 1] != [item[:3]]:
+            self.free.insert(at, item[:3])
+
+    def _unindex(self, key: bytes) -> None:
+        # Its row in `_later` stays: `_index` looks at the item's present state.
+        if (item := self.items.get(key)) is not None:
+            self.consumers.get(item.consumer, set()).discard(key)
+            if self.free[(at := bisect.bisect_left(self.free, item[:3])) : at + 1] == [item[:3]]:
+                del self.free[at]
