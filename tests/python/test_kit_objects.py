@@ -16,6 +16,7 @@ import time
 import uuid
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -537,8 +538,10 @@ def test_when_one_process_is_killed_another_goes_on_with_the_object(cluster: cot
 
 
 BANK = """
+from __future__ import annotations
 import random, sys
 import coterie
+from coterie.client import reads
 {bank}
 with coterie.connect({url!r}, secret={secret!r}, timeout=20) as client:
     bank = client.object("bank", Bank)
@@ -550,21 +553,14 @@ with coterie.connect({url!r}, secret={secret!r}, timeout=20) as client:
         except ValueError:
             pass
 """
-CLASS = """
-class Bank:
-    def __init__(self):
-        self.accounts = {"ann": 100, "bob": 100, "eve": 100}
-    def pay(self, payer, payee, amount):
-        if self.accounts[payer] < amount:
-            raise ValueError(f"{payer} has only {self.accounts[payer]}")
-        self.accounts[payer] -= amount
-        self.accounts[payee] += amount
-"""
 
 
 def test_a_bank_on_three_processes_survives_kills_with_its_sum_intact() -> None:
     with coterie.Cluster(3) as cluster, cluster.connect(timeout=20) as client:
-        program = BANK.format(bank=CLASS, url=cluster.url, secret=cluster.secret)
+        # The same code everywhere: other code could not go on after the last of these processes is killed.
+        text = Path(__file__).read_text(encoding="utf-8")
+        source = text[text.index("class Bank:") : text.index("class Walker:")]
+        program = BANK.format(bank=source, url=cluster.url, secret=cluster.secret)
 
         def start() -> subprocess.Popen[str]:
             process = subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True)
@@ -613,7 +609,11 @@ def test_a_forked_child_does_not_read_a_copy_that_stands_still() -> None:
             print(prices["tea"])
     """)
     done = subprocess.run(
-        [sys.executable, "-uc", program], capture_output=True, text=True, check=False, timeout=60
+        [sys.executable, "-Wignore::DeprecationWarning", "-uc", program],
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=60,
     )
     assert (done.stdout, done.stderr) == ("stopped\nstopped\nstopped\n1\n", "")
 

@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
-import copy
+import copyreg
 import functools
-import hashlib
 import inspect
-import io
 import json
+import logging
 import math
 import operator
-import pickle
-import sys
+import re
 from collections import Counter
 from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, ValuesView
 from types import MemberDescriptorType
 from typing import Any, Final, NamedTuple, TypeVar
 
-from coterie._client import plain
-from coterie._client.arguments import applying, refused
+from coterie._client import pickles, plain
+from coterie._client.arguments import applying, refused, whole_number
+from coterie._client.fingerprints import fingerprint_of
+from coterie._client.pickles import IMMUTABLE, copy_of, digest_of as digest_of, state_digest  # noqa: PLC0414 - exported
 from coterie.exceptions import ConfigError, StoppedError
+
+log = logging.getLogger("coterie.client")
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 
@@ -36,8 +38,13 @@ OPERATORS: Final = [
     *sorted(_IN_PLACE),
 ]
 
-# Values that nobody can change, so that they need no copy.
-_IMMUTABLE = frozenset({bool, bytes, complex, float, int, str, type(None), type(NotImplemented)})
+_CODECS: dict[str, tuple[Callable[[Any, type], bytes], Callable[[bytes, type], Any]]] = {
+    "pickle": (pickles.dumps, pickles.loads),
+    "json": (plain.dumps, plain.loads),
+}
+
+#: Exceptions that depend on the process more often than on the object and the arguments.
+LOCAL_ERRORS: Final = (ImportError, MemoryError, NameError, OSError, RecursionError)
 
 # The methods of built-in containers that go through their argument in its order.
 _ITERATING = frozenset({"extend", "extendleft", "update", "subtract", "__iadd__", "__ior__"})
@@ -46,6 +53,8 @@ _ITERATING = frozenset({"extend", "extendleft", "update", "subtract", "__iadd__"
 #: since the last snapshot are about as large as the state itself.
 COMMANDS_MIN = 256
 _BYTES_PER_COMMAND = 256
+# Large commands are replaced by a snapshot earlier: when they have this many bytes, and twice as many as the state.
+_LOG_BYTES_MIN = 1 << 20
 
 
 @functools.cache
@@ -202,34 +211,80 @@ class Snapshot(NamedTuple):
         """Return the snapshot that a stored header describes."""
         return cls(**json.loads(header))
 
+    @property
+    def errors(self) -> int:
+        """The number of commands that have raised an exception. Earlier releases accept no further field."""
+        match = re.search(r"-e(\d+)\.", self.folder)
+        return int(match[1]) if match else 0
+
     def header(self) -> str:
         """Return the header as it is stored."""
         return json.dumps(self._asdict())
 
 
+def tag_of(name: str) -> str:
+    """Return the tag at the end of a call's key or a snapshot's folder; "" if a release before tags wrote it."""
+    return name.rstrip("/").rpartition("/")[2].partition(".")[2]
+
+
+class CannotFollowError(Exception):
+    """A call cannot be applied here, or a snapshot cannot be read. A later snapshot may help."""
+
+
 class Replica:
     """The copy of a shared object in one process."""
 
-    def __init__(self, name: str, factory: Callable[[], Any], codec: str = "pickle") -> None:
+    def __init__(
+        self,
+        name: str,
+        factory: Callable[[], Any],
+        codec: str = "pickle",
+        version: int = 0,
+        migrate: Callable[[Any, int], Any] | None = None,
+    ) -> None:
         if codec not in _CODECS:
             raise refused("codec", codec, " or ".join(map(repr, _CODECS)))
         if not callable(factory) or inspect.iscoroutinefunction(factory):
             raise refused(
                 "factory", factory, "a class, or a function that returns the object as it is at first"
             )
-        self.name, self.state = name, factory()
+        self._version, self._migrate = whole_number("version", version), migrate
+        if migrate is not None and not (callable(migrate) and version):
+            raise refused(
+                "migrate",
+                migrate,
+                "a function of the object and its stored version, beside version=1 or more",
+            )
+        self.name, self._factory, self.state = name, factory, factory()
         self._codec, (self._dumps, self._loads) = codec, _CODECS[codec]
         self.kind: Any = type(self.state)
-        if self.kind in (*_IMMUTABLE, tuple, frozenset):
+        if self.kind is Tally:
+            self._loads = pickles.loads_number
+        if self.kind in (*IMMUTABLE, tuple, frozenset):
             raise ConfigError(
                 f"{name!r} would be of the type {self.kind.__name__}, which cannot change: share a dict or a class of your own"
             )
+        #: Names the code that this process runs. Calls and snapshots carry it.
+        self.tag = f"{self._version}.{fingerprint_of(self.kind)}"
+        #: False for built-in classes, whose methods are the same in all releases of a program.
+        self.has_code = self.tag != "0."
+        #: Whether the calls of any code are applied, as well as this code can.
+        self.is_forced = False
+        # Whether the state may contain values that this process cannot read.
+        self._is_partial = False
         self.commands, self.interval = 0, COMMANDS_MIN
+        # The size of the latest snapshot, and that of the calls since.
+        self.state_bytes = self._log_bytes = 0
+        # The number of commands that had raised an exception at that snapshot, and which ones have since.
+        self._errors, self._failed = 0, list[int]()
+        #: The latest command of another process that has raised an exception here, perhaps unlike there.
+        self.doubted = 0
+        # By the number of commands.
         self._digests: dict[int, str] = {}
         # The methods that were called since the last snapshot, each with the latest revision.
         self._called: dict[str, int] = {}
         # An object that cannot be stored is refused here, and not at the first snapshot.
-        if digest_of(self._loads(self.saved(), self.kind)) != digest_of(self.state):
+        if state_digest(self.checked(self.saved()), self.kind.__module__) != self._digest():
             raise ConfigError(
                 f"a {self.kind.__name__} cannot be shared with codec={codec!r}, which does not store all of it"
             )
@@ -252,40 +307,85 @@ class Replica:
         _check_method(self.kind, method)
         if args and isinstance(args[-1], (set, frozenset)) and _iterates(self.kind, method, args[0]):
             args = (*args[:-1], list(args[-1]))  # a set has another order in each process
+        if self.kind is Tally and method == "add":
+            args, named = (
+                tuple(map(operator.index, args)),
+                {key: operator.index(each) for key, each in named.items()},
+            )
         try:
-            return self._dumps((method, args, named), self.kind)
+            command = self._dumps((method, args, named), self.kind)
+            self._loads(command, self.kind)  # some values can be pickled, but not unpickled
         except Exception as error:
             raise ConfigError(
                 f"the arguments of {method} cannot be sent to other processes: {error}"
             ) from error
+        return command
 
-    def apply(self, revision: int, batch: bytes, *, is_ours: bool) -> list[Outcome]:
+    def is_foreign(self, tag: str) -> bool:
+        """Return whether other code has made a call or a snapshot. Without a tag, nothing but the version tells."""
+        return tag != self.tag if tag else self._version > 0
+
+    def apply(self, revision: int, batch: bytes, *, is_ours: bool, tag: str = "") -> list[Outcome]:
         """Apply commands that take effect in one revision, and return their outcomes if this process needs them.
 
-        All processes apply the same commands in the same order.
+        Raises
+        ------
+        CannotFollowError
+            If this process cannot be sure to give them the effect that they had for their caller.
         """
+        if self.is_foreign(tag) and not self.is_forced:
+            raise CannotFollowError("its latest calls were made with other code of its class")
         before, outcomes = self.commands // self.interval, []
-        for command in unpacked(batch):
-            outcome = self._apply(revision, command)
+        for call in [self._decoded(command) for command in unpacked(batch)]:
+            outcome = self._apply(revision, *call)
+            if outcome.error is not None and tag and self.has_code:
+                self._failed.append(self.commands)
+                self.doubted = self.doubted if is_ours else self.commands
             if is_ours:
                 outcomes.append(self._outside(outcome))
+            elif tag and isinstance(outcome.error, LOCAL_ERRORS) and not self.is_forced:
+                raise CannotFollowError(
+                    f"{call[0]} has raised {outcome.error!r}, perhaps only in this process"
+                )
+        self._log_bytes += len(batch)
         # Every process computes the digest, and not only the one that saves the state: `adopt` compares them.
-        if self.commands // self.interval > before:
-            self._digests[revision] = digest_of(self.state, self.kind.__module__)
+        if self.commands // self.interval > before or self._log_bytes > max(
+            _LOG_BYTES_MIN, 2 * self.state_bytes
+        ):
+            self._log_bytes = 0
+            self._digests[self.commands] = self._digest()
         return outcomes
 
-    def _apply(self, revision: int, command: bytes) -> Outcome:
+    def _decoded(self, command: bytes) -> tuple[str, tuple[Any, ...], dict[str, Any]]:
         try:
-            # Skipping a command would let this copy differ from all others, so a failure here stops it.
-            method, args, named = self._loads(command, self.kind)
+            method, args, named = self._load(command, is_call=True)
+            _check_method(self.kind, method)
         except Exception as error:
-            raise StoppedError(
-                f"{self.name!r} has changed in a way that this process cannot follow, because it cannot read the arguments: {error}"
-            ) from error
-        if class_attribute(self.kind, method) is None:
-            raise StoppedError(
-                f"{self.name!r} has changed in a way that this process cannot follow: its {self.kind.__name__} has no method {method!r}; run the same version of the class everywhere"
-            )
+            # Skipping a command would let this copy differ from all others.
+            if not self.is_forced:
+                raise CannotFollowError(
+                    f"this process cannot read or make one of its calls ({error})"
+                ) from error
+            log.warning("replay=True skips a call of %r: %s", self.name, error)
+            return "__getattribute__", ("__class__",), {}
+        return method, args, named
+
+    def _load(self, data: bytes, *, is_call: bool) -> Any:
+        try:
+            return self._loads(data, self.kind)
+        except Exception:
+            # A dict never looks into its values, so only the entry with such a value needs to fail.
+            if self.kind is not dict or self._codec != "pickle":
+                raise
+            value = pickles.loads_partly(data, self.kind)
+            if is_call and value[0] in ("__setitem__", "setdefault"):
+                hash(value[1][0])
+            elif is_call and (value[0] not in ("update", "__ior__") or {*map(type, value[1])} - {dict}):
+                raise
+            self._is_partial = True
+            return value
+
+    def _apply(self, revision: int, method: str, args: tuple[Any, ...], named: dict[str, Any]) -> Outcome:
         self._called[method] = revision
         self.commands += 1
         # While the name is set, this thread's requests to the cluster are refused.
@@ -300,43 +400,62 @@ class Replica:
             applying.name = ""
 
     def _outside(self, outcome: Outcome) -> Outcome:
-        if type(outcome.value) in _IMMUTABLE:
+        if type(outcome.value) in IMMUTABLE:
             return outcome
         try:
             return Outcome(self.outside(outcome.value), outcome.error)
         except BaseException as error:  # noqa: BLE001 - it concerns only the caller
             return Outcome(None, error)
 
-    def is_at_snapshot(self, revision: int) -> bool:
-        """Return whether the state after this revision is to be saved. All processes agree on that."""
-        return revision in self._digests
+    def _digest(self) -> str:
+        return self._digests.get(self.commands) or state_digest(self.state, self.kind.__module__)
 
-    def snapshot(self, revision: int) -> tuple[Snapshot, bytes]:
-        """Return the present state as bytes, and its description."""
+    def is_at_snapshot(self) -> bool:
+        """Return whether enough has happened since the last snapshot to save the present state."""
+        return self.commands in self._digests
+
+    def snapshot(self, revision: int, unique: str) -> tuple[Snapshot, bytes]:
+        """Return the present state as bytes, and its description with a folder that has `unique` in its name."""
         data = self.saved()
+        self.state_bytes, self._digests[self.commands] = len(data), self._digest()
         interval = max(COMMANDS_MIN, len(data) // _BYTES_PER_COMMAND)
-        return Snapshot(revision, self.commands, interval, self._digests[revision]), data
+        # With leading zeros, the order of the folders is that of the revisions, on which their deletion relies.
+        folder = f"state/{revision:020}-{unique}-e{self._errors + len(self._failed)}.{self.tag}/"
+        return Snapshot(revision, self.commands, interval, self._digests[self.commands], folder), data
 
-    def adopt(self, snapshot: Snapshot) -> None:
-        """Note that some process has saved a state, and compare that state with the one here at that moment.
+    def adopt(self, snapshot: Snapshot) -> bool:
+        """Note that some process has saved a state, and return whether the state here was the same at that moment.
+
+        If not, the snapshot has to be restored: other code or another factory has made it, or a call has
+        raised an exception in only one of the two processes.
 
         Raises
         ------
         StoppedError
             If they differ, so that some command does not do the same in all processes.
         """
-        # A process that has joined after that revision has no digest for it, and so nothing to compare.
-        digest, called = self._digests.get(snapshot.revision, snapshot.digest), sorted(self._called)
-        if digest != snapshot.digest:
+        is_present, called = snapshot.commands == self.commands, sorted(self._called)
+        self.interval = snapshot.interval
+        later = [number for number in self._failed if number > snapshot.commands]
+        errors, tag = self._errors + len(self._failed) - len(later), tag_of(snapshot.folder)
+        self._errors, self._failed = snapshot.errors, later
+        if self.is_foreign(tag) or (tag and errors != snapshot.errors):
+            return False
+        # A process that has gone on since has a digest only if it expected the snapshot.
+        digest = self._digest() if is_present else self._digests.get(snapshot.commands)
+        if digest and snapshot.digest and digest != snapshot.digest and not self._is_partial:
+            if not self.commands:
+                return False
             raise StoppedError(
                 f"{self.name!r} differs between processes, because a method (or what creates the object) does not do the same in all of them: {' or '.join(called)}; it must not use the time, random numbers, files or other things of one process: pass them as arguments"
             )
-        # All processes take the interval from the header, at the same revision, so they agree on the next
-        # snapshot.
-        self.interval = snapshot.interval
-        saved = snapshot.revision
-        self._digests = {revision: digest for revision, digest in self._digests.items() if revision > saved}
-        self._called = {method: latest for method, latest in self._called.items() if latest > saved}
+        self._digests = {
+            count: digest for count, digest in self._digests.items() if count > snapshot.commands
+        }
+        self._called = {
+            method: latest for method, latest in self._called.items() if latest > snapshot.revision
+        }
+        return True
 
     def saved(self) -> bytes:
         """Return the present state as bytes."""
@@ -347,14 +466,60 @@ class Replica:
                 f"a {self.kind.__name__} cannot be shared, because it cannot be stored: {error}"
             ) from error
 
+    def checked(self, data: bytes) -> Any:
+        """Return the state for the bytes of `saved`. What cannot be read again must not replace the calls."""
+        try:
+            return self._loads(data, self.kind)
+        except Exception as error:
+            raise ConfigError(
+                f"a {self.kind.__name__} cannot be shared, because it cannot be read again: {error}"
+            ) from error
+
     def restore(self, snapshot: Snapshot, data: bytes) -> None:
         """Replace the state with that of a snapshot."""
+        tag = tag_of(snapshot.folder)
+        version = int(tag.partition(".")[0] or 0)
+        if version > self._version:
+            raise StoppedError(
+                f"{self.name!r} is stored in version {version}, and this process has version={self._version}: deploy the newer code"
+            )
+        self._is_partial = False
         try:
-            self.state = self._loads(data, self.kind)
+            state = self._load(data, is_call=False)
         except Exception as error:
-            raise StoppedError(f"the stored state of {self.name!r} cannot be read here: {error}") from error
+            raise CannotFollowError(f"its stored state cannot be read here ({error})") from error
+        self.state = state if tag == self.tag else self._upgraded(state, version)
         self.commands, self.interval = snapshot.commands, snapshot.interval
-        self._digests, self._called = {}, {}
+        self.state_bytes, self._log_bytes, self._digests, self._called = len(data), 0, {}, {}
+        self._errors, self._failed, self.doubted = snapshot.errors, [], 0
+
+    def _upgraded(self, state: Any, version: int) -> Any:
+        """Return the state that other code has stored, migrated and with the attributes that are new in this code."""
+        if version < self._version and self._migrate is not None:
+            try:
+                migrated = self._migrate(state, version)
+            except Exception as error:
+                raise StoppedError(
+                    f"migrate has failed for version {version} of {self.name!r}, which is unchanged: {error!r}"
+                ) from error
+            state = state if migrated is None else migrated
+        if type(state) is not self.kind:
+            raise StoppedError(
+                f"{self.name!r} would be a {type(state).__name__}, and not a {self.kind.__name__}"
+            )
+        stored, initial = _attributes(state), _attributes(self._factory())
+        added, removed = (
+            [name for name in initial if name not in stored],
+            sorted(stored.keys() - initial.keys()),
+        )
+        # Probably an attribute has another name, and its initial value would take the place of the stored one.
+        if added and removed and version == self._version:
+            raise StoppedError(
+                f"{self.name!r} is stored with the attributes {removed}, and this {self.kind.__name__} has {added} instead: open it with version={version + 1} and a migrate function"
+            )
+        for name in added:
+            object.__setattr__(state, name, initial[name])
+        return state
 
     def read(self, name: str, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
         """Return what a method returns that changes nothing, or the value of an attribute."""
@@ -372,111 +537,32 @@ class Replica:
 
         Returns `WHOLE` instead of the whole state, for which the caller has a shared object.
         """
-        if type(value) in _IMMUTABLE:
+        if type(value) in IMMUTABLE or value is NotImplemented:
             return value
         if value is self.state:
             return WHOLE
         if isinstance(value, Iterator):
             # An iterator would read the state later, while other commands change it.
-            return iter(copy.deepcopy(list(value)))
+            return iter(copy_of(list(value)))
         if isinstance(value, (KeysView, ItemsView, ValuesView)):
             return _view_of(value)
-        return copy.deepcopy(value)
+        return copy_of(value)
+
+
+def _attributes(value: Any) -> dict[str, Any]:
+    slots = copyreg._slotnames(type(value))  # type: ignore[attr-defined]
+    return getattr(value, "__dict__", {}) | {
+        name: getattr(value, name) for name in slots if hasattr(value, name)
+    }
 
 
 def _view_of(view: KeysView[Any] | ItemsView[Any, Any] | ValuesView[Any]) -> Any:
     """Return the same view of a copy."""
     # The views of a dict cannot be copied, and a list would lack their set operations.
-    parts = copy.deepcopy(list(view))
+    parts = copy_of(list(view))
     if isinstance(view, KeysView):
         return dict.fromkeys(parts).keys()
     return dict(parts).items() if isinstance(view, ItemsView) else dict(enumerate(parts)).values()
-
-
-class _Pickler(pickle.Pickler):
-    """Leaves out the module of the object's class, which may be `__main__` in one process and not in others."""
-
-    def __init__(self, stream: io.BytesIO, kind: type) -> None:
-        super().__init__(stream, 4)
-        self._kind = kind
-
-    def persistent_id(self, value: Any) -> Any:
-        if not isinstance(value, type) or value.__module__ != self._kind.__module__:
-            return None
-        return "" if value is self._kind else value.__qualname__
-
-
-class _Unpickler(pickle.Unpickler):
-    def __init__(self, stream: io.BytesIO, kind: type) -> None:
-        super().__init__(stream)
-        self._kind = kind
-
-    def persistent_load(self, name: str) -> Any:
-        return operator.attrgetter(name)(sys.modules[self._kind.__module__]) if name else self._kind
-
-
-# What a digest does not take as it is pickled.
-_SPECIAL: Final = (type, set, frozenset)
-
-
-class _DigestPickler(pickle.Pickler):
-    """Writes equal bytes for equal objects: without references between parts, and without the order of sets."""
-
-    def __init__(self, stream: io.BytesIO, home: str | None) -> None:
-        super().__init__(stream, 4)
-        # Fast mode turns off the memo, with which the bytes would depend on which equal parts are the same
-        # object.
-        self.fast, self._home = True, home
-
-    def persistent_id(self, value: Any) -> Any:
-        if not isinstance(value, _SPECIAL):
-            return None
-        if isinstance(value, type):
-            name = value.__qualname__
-            return name if value.__module__ == self._home else (value.__module__, name)
-        # Digests can always be sorted, unlike the elements themselves.
-        kind, elements = type(value), sorted(digest_of(each, self._home) for each in value)
-        return (
-            (kind.__name__, elements) if kind in (set, frozenset) else (kind, elements, value.__getstate__())
-        )
-
-
-def dumps(value: Any, kind: type) -> bytes:
-    """Return a value as bytes, for processes that have a class like `kind`."""
-    if type(value) is tuple and _IMMUTABLE.issuperset(map(type, (*value[1], *value[2].values()))):
-        return pickle.dumps(value)  # a call with plain arguments: the same, and much faster
-    stream = io.BytesIO()
-    _Pickler(stream, kind).dump(value)
-    return stream.getvalue()
-
-
-def loads(data: bytes, kind: type) -> Any:
-    """Return the value for its bytes, which a client of the same cluster has written."""
-    try:
-        return pickle.loads(data)  # noqa: S301 - as above
-    except pickle.UnpicklingError:  # it refers to a class of the module of `kind`
-        return _Unpickler(io.BytesIO(data), kind).load()
-
-
-_CODECS: dict[str, tuple[Callable[[Any, type], bytes], Callable[[bytes, type], Any]]] = {
-    "pickle": (dumps, loads),
-    "json": (plain.dumps, plain.loads),
-}
-
-
-def digest_of(value: Any, home: str | None = None) -> str:
-    """Return a digest that is equal for equal objects in all processes.
-
-    It is empty for an object that contains itself or cannot be pickled.
-
-    `home` is the name of a module that may be `__main__` in one process and not in others.
-    """
-    stream = io.BytesIO()
-    try:
-        _DigestPickler(stream, home).dump(value)
-    except BaseException:  # noqa: BLE001 - pickling raises exceptions of many types
-        return ""
-    return hashlib.blake2b(stream.getbuffer(), digest_size=16).hexdigest()
 
 
 def _comparing(compare: Callable[[Any, Any], Any]) -> Any:

@@ -27,6 +27,7 @@ __all__ = [
     "first_revision",
     "owner",
     "run_beside",
+    "run_later",
     "sleep",
 ]
 
@@ -378,3 +379,16 @@ def run_beside(
     if end is not None:
         # A callback and not a `finally` in `run`, which is skipped if the task is cancelled before it begins.
         task.add_done_callback(lambda _: end())
+
+
+def run_later(delay: float, function: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], None]:
+    """Run a function in a task after `delay` seconds, or earlier if the loop ends. Return what ends the delay."""
+    reply = Reply()
+
+    async def run() -> None:
+        with contextlib.suppress(TimeoutError, asyncio.CancelledError):
+            await reply.take(delay)
+        await function()
+
+    run_beside(run)
+    return lambda: reply.give(None)

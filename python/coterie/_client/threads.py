@@ -29,6 +29,7 @@ __all__ = [
     "first_revision",
     "owner",
     "run_beside",
+    "run_later",
     "sleep",
 ]
 
@@ -87,6 +88,8 @@ class Reply:
 _beside: dict[Thread, Callable[[], None] | None] = {}
 
 
+# Seconds that the end of the program waits for each of them.
+_JOIN_TIMEOUT = 1.0
 # Whether the program ends.
 _ends = [False]
 
@@ -112,14 +115,28 @@ def run_beside(function: Callable[..., None], *arguments: Any, end: Callable[[],
     thread.start()
 
 
+def run_later(delay: float, function: Callable[[], None]) -> Callable[[], None]:
+    """Run a function in a thread after `delay` seconds, or earlier if the program ends. Return what ends the delay."""
+    reply = Reply()
+
+    def run() -> None:
+        with contextlib.suppress(TimeoutError):
+            reply.take(delay)
+        function()
+
+    run_beside(run, end=lambda: reply.give(None))
+    return lambda: reply.give(None)
+
+
 def _end_beside() -> None:
     _ends[0] = True
     # Python would end these threads inside compiled code, which aborts the process.
-    for thread, end in [*_beside.items()]:
+    # The latest first, because it may need the events that an earlier one reads.
+    for thread, end in reversed([*_beside.items()]):
         if end is not None:
             end()
         # With a limit, because a request to a cluster that does not answer must not delay the exit for long.
-        thread.join(1)
+        thread.join(_JOIN_TIMEOUT)
 
 
 atexit.register(_end_beside)

@@ -3,28 +3,30 @@
 from __future__ import annotations
 
 import builtins
+import functools
 import re
 import threading
 import weakref
 from collections.abc import Callable, Iterable
 from typing import Any, Literal, Self
 
-from coterie._client.arguments import File, refused, request_timeout, whole_number
+from coterie._client.arguments import File, refused, request_timeout, text, whole_number
 from coterie._client.asynchronous.barriers import ClusterBarrier
 from coterie._client.asynchronous.caches import cached
+from coterie._client.asynchronous.calls import ObjectFollower
 from coterie._client.asynchronous.elections import Election
 from coterie._client.asynchronous.keyvalue import KeyValue
 from coterie._client.asynchronous.leases import KeyLease, open_lease
 from coterie._client.asynchronous.locks import Lock, Reentrance, RLock, RWLock, Semaphore
 from coterie._client.asynchronous.members import Members
 from coterie._client.asynchronous.mirrors import Mirror, flush
-from coterie._client.asynchronous.objects import open_object
+from coterie._client.asynchronous.objects import open_object, shared_object
 from coterie._client.asynchronous.queues import WorkQueue
 from coterie._client.asynchronous.roles import Roles
 from coterie._client.asynchronous.services import Service
 from coterie._client.asynchronous.watches import Watch
 from coterie._client.keys import home_of, watched_keys
-from coterie._client.replicas import Tally
+from coterie._client.replicas import Replica, Tally
 from coterie._client.tasks import ClientCore, adapt_core, first_revision
 from coterie._client.urls import open_core
 from coterie._client.values import Key, Status, status_of
@@ -135,6 +137,7 @@ class Client:
         # By name, and then by settings. Each queue keeps the inner dictionary of its name alive.
         self._queues: weakref.WeakValueDictionary[str, weakref.WeakValueDictionary[Any, WorkQueue]]
         self._queues = weakref.WeakValueDictionary()
+        self._counters: weakref.WeakValueDictionary[str, ObjectFollower] = weakref.WeakValueDictionary()
         self.kv = KeyValue(self._core, timeout)
         self.members = Members(self._core, timeout)
         self.roles = Roles(self._core, self.kv, str(url))
@@ -241,6 +244,9 @@ class Client:
         *,
         linearizable: bool = False,
         codec: Literal["pickle", "json"] = "pickle",
+        version: int = 0,
+        migrate: Callable[[Any, int], Any] | None = None,
+        replay: bool = False,
     ) -> Any:
         """Open an object that several processes share, such as a dict or one of a class of your own.
 
@@ -249,8 +255,8 @@ class Client:
         name
             The name of the object: all processes that use it share the object.
         factory
-            Returns the object as it is before the first change, such as a class. It must return the same in all
-            processes.
+            Returns the object as it is before the first change, such as a class. The first change stores what it has
+            returned.
         linearizable
             Whether calls that only read see all changes that any process has completed before. They then take as
             long as a change. By default each process reads its own copy, which contains at least the changes that
@@ -258,6 +264,16 @@ class Client:
         codec
             How calls and the object are stored; the same in all processes. ``"json"`` allows only plain data (numbers,
             text, bytes, lists, tuples, sets, dicts, and the object's own class), but reading it can run no code.
+        version
+            Raise it when the stored attributes need a migration. With the first change by this version, processes
+            with a lower one stop.
+        migrate
+            Called with the object and the lower version in which it is stored. It changes the object or returns a new
+            one, and must do the same in all processes.
+        replay
+            What to do if the latest calls were made with other code, and no process has stored their result within the
+            client's `timeout`: raise `StoppedError`, or repeat them with this code. That may change their effect, and
+            skips those that cannot be read or whose method is gone.
 
         Returns
         -------
@@ -266,8 +282,9 @@ class Client:
             read; all others are called in every process that has opened the object, in the same order. So what
             they do may depend on nothing but the object and their arguments.
         """
+        replica = functools.partial(Replica, text("name", name), factory, codec, version, migrate)
         return await open_object(
-            self._core, self.kv, name, factory, self._timeout, linearizable=linearizable, codec=codec
+            self._core, self.kv, replica, self._timeout, linearizable=linearizable, replay=replay
         )
 
     async def counter(self, name: str) -> Any:
@@ -287,9 +304,11 @@ class Client:
         >>> asyncio.run(main())
         3 3
         """
-        return await open_object(
-            self._core, self.kv, name, Tally, self._timeout, linearizable=False, home="counter"
-        )
+        follower = self._counters.get(text("name", name))
+        if follower is None or not await follower.is_current():
+            follower = ObjectFollower(self._core, self.kv, "counter", Replica(name, Tally), self._timeout)
+            self._counters[name] = await follower.open()
+        return shared_object(follower)
 
     async def lease(self, ttl: float = 10.0) -> KeyLease:
         """Return a lease, which sets keys that vanish with this process. `ttl` is as for `lock`."""

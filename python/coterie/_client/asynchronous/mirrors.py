@@ -7,7 +7,7 @@ import os
 import time
 import weakref
 from abc import abstractmethod
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NoReturn, Self
 
 from coterie._client.arguments import request_timeout, whole_number
@@ -39,13 +39,15 @@ _FLUSH_TIMEOUT = 2.0
 _followers: weakref.WeakValueDictionary[int, Follower] = weakref.WeakValueDictionary()
 
 
-async def persist(request: Callable[..., Awaitable[None]], *arguments: Any) -> None:
+async def persist(request: Callable[..., Any], *arguments: Any) -> None:
     """Repeat a request until the cluster answers it, or the client is closed."""
     while True:
         try:
-            return await request(*arguments)
+            await request(*arguments)
         except (OverloadedError, UnavailableError, UnknownOutcomeError):
             await sleep(_RETRY_INTERVAL)
+        else:
+            return
 
 
 class Uncopied:

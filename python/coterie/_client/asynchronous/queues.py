@@ -287,6 +287,7 @@ class WorkQueue(Follower):
                     await sleep(pause)
                 # The lease may have been lost during the wait.
                 taken = await self._claim(item, await self._join())
+                self._check()
             except BaseException:
                 self._release(item)
                 raise

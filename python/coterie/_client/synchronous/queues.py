@@ -279,6 +279,7 @@ class WorkQueue(Follower):
                     sleep(pause)
                 # The lease may have been lost during the wait.
                 taken = self._claim(item, self._join())
+                self._check()
             except BaseException:
                 self._release(item)
                 raise

@@ -1,0 +1,239 @@
+"""Pickles, digests and copies of the values of shared objects."""
+
+from __future__ import annotations
+
+import copy
+import functools
+import hashlib
+import io
+import marshal
+import operator
+import pickle
+import sys
+from collections.abc import Callable
+from typing import Any, Final, NoReturn
+
+from coterie.exceptions import StoppedError
+
+#: Values that nobody can change, so that they need no copy.
+IMMUTABLE: Final = frozenset({bool, bytes, complex, float, int, str, type(None)})
+
+
+class _Pickler(pickle.Pickler):
+    """Leaves out the module of the object's class, which may be `__main__` in one process and not in others."""
+
+    def __init__(self, stream: io.BytesIO, kind: type) -> None:
+        super().__init__(stream, 4)
+        self._kind = kind
+
+    def persistent_id(self, value: Any) -> Any:
+        if not isinstance(value, type) or value.__module__ != self._kind.__module__:
+            return None
+        return "" if value is self._kind else value.__qualname__
+
+
+class Unreadable:
+    """Stands for a value whose class is not used here. It runs no code, and cannot be copied, compared or stored."""
+
+    name = ""
+    arguments: tuple[Any, ...]
+    state: Any = None
+
+    def __new__(cls, *arguments: Any, **_named: Any) -> Any:
+        value = super().__new__(cls)
+        value.arguments = arguments
+        return value
+
+    def __setstate__(self, state: Any) -> None:
+        self.state = state
+
+    def _ignore(self, *_: Any) -> None:
+        pass
+
+    def _refuse(self, *_: Any) -> NoReturn:
+        raise StoppedError(
+            f"this process cannot unpickle a stored {self.name}: make its class importable, or replace or delete the entry"
+        )
+
+    __setitem__ = append = extend = _ignore
+    __reduce_ex__ = __eq__ = __hash__ = _refuse
+
+
+class _Unpickler(pickle.Unpickler):
+    """Makes an `Unreadable` of each class whose module `imports` refuses. With `imports`, also of missing ones."""
+
+    def __init__(self, data: bytes, kind: type, imports: Callable[[str], bool] | None = None) -> None:
+        super().__init__(io.BytesIO(data))
+        self._kind, self._imports = kind, imports
+
+    def persistent_load(self, name: str) -> Any:
+        module = self._kind.__module__
+        if self._imports is not None and (name or not self._imports(module)):
+            return self.find_class(module, name)
+        return operator.attrgetter(name)(sys.modules[module]) if name else self._kind
+
+    def find_class(self, module: str, name: str) -> Any:
+        try:
+            if self._imports is None or self._imports(module):
+                return super().find_class(module, name)
+        except Exception:
+            if self._imports is None:
+                raise
+        return type(Unreadable.__name__, (Unreadable,), {"name": f"{module}.{name}"})
+
+
+# What a digest does not take as it is pickled.
+_SPECIAL: Final = (type, set, frozenset)
+
+
+class _DigestPickler(pickle.Pickler):
+    """Writes equal bytes for equal objects: without references between parts, and without the order of sets."""
+
+    def __init__(self, stream: io.BytesIO, home: str | None) -> None:
+        super().__init__(stream, 4)
+        # Fast mode turns off the memo, with which the bytes would depend on which equal parts are the same
+        # object.
+        self.fast, self._home = True, home
+
+    def persistent_id(self, value: Any) -> Any:
+        if not isinstance(value, _SPECIAL):
+            return None
+        if isinstance(value, type):
+            name = value.__qualname__
+            return name if value.__module__ == self._home else (value.__module__, name)
+        # Digests can always be sorted, unlike the elements themselves.
+        kind, elements = type(value), sorted(self._element(each) for each in value)
+        return (
+            (kind.__name__, elements) if kind in (set, frozenset) else (kind, elements, value.__getstate__())
+        )
+
+    def _element(self, value: Any) -> str:
+        return _digest(type(self), value, self._home)
+
+
+class _CyclePickler(_DigestPickler):
+    """For objects that contain themselves. It refers back to parts that can change, and repeats all others."""
+
+    def __init__(self, stream: io.BytesIO, home: str | None) -> None:
+        super().__init__(stream, home)
+        self.fast = False
+
+    def persistent_id(self, value: Any) -> Any:
+        # Numbers and new lists, because the memo never has those.
+        if type(value) in (str, bytes):
+            return int.from_bytes(ascii(value).encode())
+        if isinstance(value, _SPECIAL):
+            name = super().persistent_id(value)
+            return [name] if isinstance(name, str) else [*name]
+        if isinstance(value, tuple):
+            return [*value]
+        hash_of: Any = type(value).__hash__
+        if type(value) in IMMUTABLE or callable(value) or hash_of in (None, object.__hash__):
+            return None
+        return [value.__reduce_ex__(4)]
+
+    def _element(self, value: Any) -> str:
+        # An element may lead back to its set.
+        return digest_of(value, self._home) if type(value) in IMMUTABLE else type(value).__name__
+
+
+def dumps(value: Any, kind: type) -> bytes:
+    """Return a value as bytes, for processes that have a class like `kind`."""
+    if type(value) is tuple and IMMUTABLE.issuperset(map(type, (*value[1], *value[2].values()))):
+        return pickle.dumps(value)  # a call with plain arguments: the same, and much faster
+    stream = io.BytesIO()
+    _Pickler(stream, kind).dump(value)
+    return stream.getvalue()
+
+
+def loads(data: bytes, kind: type) -> Any:
+    """Return the value for its bytes, which a client of the same cluster has written."""
+    try:
+        return pickle.loads(data)  # noqa: S301 - as above
+    except pickle.UnpicklingError:  # it refers to a class of the module of `kind`
+        return _Unpickler(data, kind).load()
+
+
+def loads_partly(data: bytes, kind: type) -> Any:
+    """Return a value in which an `Unreadable` stands for each part that cannot be unpickled."""
+    try:
+        return _Unpickler(data, kind, lambda _: True).load()
+    except Exception:  # noqa: BLE001 - a class is there, but refuses what was stored
+        return _Unpickler(
+            data, kind, lambda module: module.partition(".")[0] in sys.stdlib_module_names
+        ).load()
+
+
+def loads_number(data: bytes, kind: type) -> Any:
+    """Return the state or a call of a counter. It imports and calls nothing that the bytes name."""
+    value = _Unpickler(data, kind, lambda _: False).load()
+    if type(value) is tuple:
+        return (
+            value[0],
+            tuple(map(_number, value[1])),
+            {name: _number(each) for name, each in value[2].items()},
+        )
+    tally = kind()
+    tally.value = operator.index(value.state["value"])
+    return tally
+
+
+def _number(value: Any) -> Any:
+    """Return the int for a member of an `IntEnum` or an integer of NumPy's, which earlier releases stored as they were."""
+    match value:
+        case Unreadable(arguments=(int(number),)):
+            return number
+        case Unreadable(arguments=(Unreadable(arguments=(str(code), *_)), bytes(data))) if code[:1] in "iu":
+            return int.from_bytes(data, "little", signed=code[:1] == "i")
+    return value
+
+
+def digest_of(value: Any, home: str | None = None) -> str:
+    """Return a digest that is equal for equal objects in all processes.
+
+    It is empty for an object that contains itself or cannot be pickled.
+
+    `home` is the name of a module that may be `__main__` in one process and not in others.
+    """
+    try:
+        return _digest(_DigestPickler, value, home)
+    except Exception:  # noqa: BLE001 - pickling raises exceptions of many types
+        return ""
+
+
+def state_digest(value: Any, home: str) -> str:
+    """Return `digest_of`, also for an object that contains itself."""
+    try:
+        return digest_of(value, home) or _digest(_CyclePickler, value, home)
+    except Exception:  # noqa: BLE001 - as above
+        return ""
+
+
+def _digest(pickler: type[_DigestPickler], value: Any, home: str | None) -> str:
+    stream = io.BytesIO()
+    pickler(stream, home).dump(value)
+    return hashlib.blake2b(stream.getbuffer(), digest_size=16).hexdigest()
+
+
+def copier_of(value: Any) -> Callable[[], Any] | None:
+    """Return a fast function that returns copies of plain data as it is now; None for other values."""
+    if type(value) in (list, set, dict) and IMMUTABLE.issuperset(map(type, _parts(value))):
+        return value.copy().copy  # type: ignore[no-any-return]
+    waiting, seen = [value], set[int]()
+    while waiting:
+        if type(part := waiting.pop()) not in (list, set, dict, tuple, frozenset):
+            return None  # marshal would take a bytearray for bytes
+        if id(part) not in seen:
+            seen.add(id(part))
+            waiting += [each for each in _parts(part) if type(each) not in IMMUTABLE]
+    return functools.partial(marshal.loads, marshal.dumps(value))
+
+
+def copy_of(value: Any) -> Any:
+    """Return a deep copy."""
+    copier = copier_of(value)
+    return copy.deepcopy(value) if copier is None else copier()
+
+
+def _parts(container: Any) -> Any:
+    return [*container, *container.values()] if type(container) is dict else container

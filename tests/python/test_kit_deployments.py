@@ -1,0 +1,458 @@
+"""Shared objects keep the effect of their calls when their code changes, and nothing ruins them."""
+
+from __future__ import annotations
+
+import base64
+import copy
+import json
+import os
+import pickle
+import subprocess
+import sys
+import threading
+import time
+import types
+import uuid
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import coterie
+from coterie._client import replicas
+from coterie._client.fingerprints import fingerprint_of
+from coterie._client.pickles import state_digest
+from coterie._client.synchronous import calls
+from coterie.client import Client
+
+Connect = Callable[[], Client]
+
+ACCOUNT = """
+FEE = 0
+RATES = {"euro": {"buy": 1}}
+def rounded(amount):
+    return amount * RATES["euro"]["buy"]
+class Account:
+    def __init__(self):
+        self.balance = 1000
+    def withdraw(self, amount, tip=0):
+        self.balance -= rounded(amount) + tip + FEE
+        return self.balance
+"""
+NEW_FEE = "FEE = 0", "FEE = 2"
+
+
+def release(*changes: tuple[str, str], **names: Any) -> Any:
+    """Return the class of a release in which some text of the program is replaced."""
+    source = ACCOUNT
+    for old, new in changes:
+        assert old in source
+        source = source.replace(old, new)
+    scope = {"__name__": "bank", **names}
+    exec(source, scope)
+    return scope["Account"]
+
+
+@pytest.fixture
+def connect() -> Iterator[Connect]:
+    """A function that connects clients to one cluster in memory."""
+    url, clients = f"memory:{uuid.uuid4()}", list[Client]()
+
+    def connect() -> Client:
+        clients.append(coterie.connect(url, timeout=30))
+        return clients[-1]
+
+    connect()
+    yield connect
+    for client in clients:
+        client.close()
+
+
+@pytest.fixture
+def no_timer(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let no snapshot come just because time passes."""
+    monkeypatch.setattr(calls.ObjectFollower, "_delay", lambda _: 3600.0)
+
+
+@pytest.fixture
+def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give up at once on a snapshot that will not come."""
+    patience = calls.ObjectFollower._patience
+    monkeypatch.setattr(calls.ObjectFollower, "_patience", lambda self: 0 if self._behind else patience(self))
+
+
+def until(holds: Callable[[], bool]) -> None:
+    end = time.monotonic() + 30
+    while not holds():
+        assert time.monotonic() < end
+        time.sleep(0.002)
+
+
+def kill(client: Client) -> None:
+    """End a client as the death of its process does: nothing more is stored."""
+    client._core.close()
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        NEW_FEE,
+        ('"buy": 1', '"buy": 2'),
+        ("amount * RATES", "amount + RATES"),
+        ("tip=0", "tip=1"),
+        ("withdraw", "take"),
+        ("= 1000", "= 5000"),
+    ],
+)
+@pytest.mark.usefixtures("no_timer")
+def test_a_deployment_changes_no_acknowledged_call(connect: Connect, change: tuple[str, str]) -> None:
+    with connect() as client:
+        account = client.object("account", release())
+        for _ in range(3):
+            account.withdraw(200)
+    assert fingerprint_of(release(change)) != fingerprint_of(release())
+    assert connect().object("account", release(change)).balance == 400
+
+
+def test_comments_modules_and_hashes_do_not_change_the_fingerprint() -> None:
+    source = ACCOUNT.replace("+ FEE", '+ FEE + (amount in {"a", "b", "c"})')
+    show = "\nfrom coterie._client.fingerprints import *; print(fingerprint_of(Account), end='')"
+    other = subprocess.check_output([sys.executable, "-c", f"# a comment\n{source}{show}"], text=True)
+    assert other == fingerprint_of(release((ACCOUNT, source)))
+
+
+def test_a_changed_factory_changes_no_stored_object(connect: Connect) -> None:
+    early = connect().object("flags", lambda: {"dark": 0, "beta": 0})
+    connect().object("flags", lambda: {"dark": 1}).setdefault("beta", 2)
+    assert connect().object("flags", dict) == {"dark": 1, "beta": 2}
+    until(lambda: bool(early == {"dark": 1, "beta": 2}))
+
+
+def test_two_releases_change_an_object_at_the_same_time(connect: Connect) -> None:
+    fees = [0, 0, 2, 2]
+    accounts = [connect().object("account", release(*[NEW_FEE] * bool(fee))) for fee in fees]
+    with ThreadPoolExecutor(4) as threads:
+        results = list(threads.map(lambda account: [account.withdraw(1) for _ in range(25)], accounts))
+    steps = sorted(
+        ((balance, fee) for fee, its in zip(fees, results, strict=True) for balance in its), reverse=True
+    )
+    balance = 1000
+    for after, fee in steps:
+        assert after == (balance := balance - 1 - fee)
+    until(lambda: all(account.balance == 800 for account in accounts))
+
+
+@pytest.mark.usefixtures("no_timer")
+def test_while_two_releases_run_a_killed_process_leaves_no_calls(connect: Connect) -> None:
+    client = connect()
+    old = client.object("account", release())
+    old.withdraw(100)
+    new = connect().object("account", release(NEW_FEE))
+    old.withdraw(100)
+    kill(client)
+    assert new.withdraw(8) == 790
+
+
+def test_an_object_is_stored_soon_after_a_change(connect: Connect) -> None:
+    client = connect()
+    client.object("account", release()).withdraw(100)
+    until(lambda: json.loads(client.kv["coterie/object/account/log/snapshot"])["commands"] == 1)
+    kill(client)
+    assert connect().object("account", release(NEW_FEE)).balance == 900
+
+
+def test_an_object_is_stored_when_its_program_ends_without_closing(cluster: coterie.Cluster) -> None:
+    name = str(uuid.uuid4())
+    program = f"""{ACCOUNT}
+import coterie
+from coterie._client.synchronous import calls
+calls._SAVE_DELAY = 3600
+coterie._client.threads._JOIN_TIMEOUT = 60
+coterie.connect({cluster.url!r}, secret={cluster.secret!r}, timeout=30).object({name!r}, Account).withdraw(100)
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=90)
+    with cluster.connect(timeout=30) as client:
+        assert client.object(name, release(NEW_FEE)).balance == 900
+
+
+@pytest.mark.usefixtures("no_timer", "impatient")
+@pytest.mark.parametrize("remedy", ["old code", "replay"])
+def test_calls_that_outlive_their_code_stop_the_new_code_until_somebody_decides(
+    connect: Connect, remedy: str
+) -> None:
+    client = connect()
+    client.object("account", release()).withdraw(100)
+    kill(client)
+    with pytest.raises(coterie.StoppedError, match=r"is intact.*other code.*replay=True"):
+        connect().object("account", release(NEW_FEE))
+    if remedy == "replay":
+        connect().object("account", release(NEW_FEE), replay=True).close()
+    else:
+        connect().object("account", release()).close()
+    assert connect().object("account", release(NEW_FEE)).balance == {"old code": 900, "replay": 898}[remedy]
+
+
+def test_added_attributes_get_their_initial_values_and_survive_the_old_release(connect: Connect) -> None:
+    counted = ("= 1000", "= 1000; self.count = 0"), ("return self.balance", "self.count += 1")
+    old = connect().object("account", release())
+    old.withdraw(100)
+    new = connect().object("account", release(*counted))
+    for account in (new, old, new):
+        account.withdraw(100)
+    assert (new.balance, new.count) == (600, 2)
+
+
+def test_a_renamed_attribute_needs_a_migration_which_stops_the_old_release(connect: Connect) -> None:
+    def migrate(account: Any, version: int) -> None:
+        assert version == 0
+        account.cents = 100 * vars(account).pop("balance")
+
+    old, renamed = connect().object("account", release()), release(("balance", "cents"))
+    old.withdraw(100)
+    with pytest.raises(coterie.StoppedError, match=r"\['balance'\].*\['cents'\].*version=1 and a migrate"):
+        connect().object("account", renamed)
+    with pytest.raises(coterie.StoppedError, match=r"migrate has failed.*ZeroDivisionError"):
+        connect().object("account", renamed, version=1, migrate=lambda *_: 1 / 0)
+    new = connect().object("account", renamed, version=1, migrate=migrate)
+    old.withdraw(100)
+    assert new.withdraw(5) == 79_995
+    with pytest.raises(coterie.StoppedError, match="stored in version 1"):
+        old.withdraw(100)
+    assert new.withdraw(5) == connect().object("account", renamed, version=1, migrate=migrate).cents == 79_990
+    with pytest.raises(coterie.ConfigError, match="migrate"):
+        connect().object("account", renamed, migrate=migrate)
+
+
+@pytest.mark.parametrize("error", [MemoryError, RuntimeError])
+def test_an_exception_that_only_one_copy_raises_is_not_stored(
+    connect: Connect, error: type[Exception], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(calls, "_DOUBT", 30)
+    check = "        self.balance -=", "        if amount in broken: raise error\n        self.balance -="
+    sound = connect().object("account", release(check, broken=[], error=error))
+    faulty = connect().object("account", release(check, broken=[100], error=error))
+    assert sound._follower._replica.tag == faulty._follower._replica.tag
+    sound.withdraw(100)
+    until(lambda: faulty._follower._replica.commands == 1)
+    faulty.withdraw(1)
+    faulty.close()
+    assert sound.withdraw(0) == connect().object("account", release(NEW_FEE)).balance == 899
+
+
+def test_a_value_that_one_process_cannot_unpickle_fails_alone(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(replicas, "COMMANDS_MIN", 4)
+    module = sys.modules["receipts"] = types.ModuleType("receipts")
+    exec("class Receipt: pass", vars(module))
+    with connect() as client:
+        results = client.object("results", dict)
+        for number in range(5):  # in the snapshot, and in a call
+            results[number] = [module.Receipt()] if number in (1, 4) else "paid"
+    del sys.modules["receipts"]
+    results = connect().object("results", dict)
+    with pytest.raises(coterie.StoppedError, match=r"cannot unpickle a stored receipts\.Receipt"):
+        results[1]
+    for number in range(5, 10):
+        results[number] = "paid"
+    with monkeypatch.context() as patch:
+        patch.setitem(sys.modules, "receipts", module)
+        assert type(connect().object("results", dict)[4][0]) is module.Receipt
+    del results[1], results[4]
+    assert connect().object("results", dict) == dict.fromkeys({*range(10)} - {1, 4}, "paid")
+
+
+class PaymentError(Exception):
+    """Can be pickled, but not unpickled."""
+
+    def __init__(self, order: int, reason: str) -> None:
+        super().__init__(f"order {order}: {reason}")
+
+
+def test_a_value_that_nobody_can_unpickle_is_refused(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(
+        sys.modules, __name__, sys.modules.get(__name__) or types.SimpleNamespace(**globals())
+    )
+    results = connect().object("results", list)
+    with pytest.raises(coterie.ConfigError, match=r"cannot be sent.*reason"):
+        results.append(PaymentError(2, "card expired"))
+    assert connect().object("results", list) == []
+
+
+def test_another_kind_is_refused_after_a_snapshot_too(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(replicas, "COMMANDS_MIN", 4)
+    names = connect().object("names", list)
+    for number in range(5):
+        names.append(number)
+    with pytest.raises(coterie.ConfigError, match="another kind"):
+        connect().object("names", dict)
+    assert connect().object("names", list) == [*range(5)]
+
+
+def test_the_right_to_read_is_enough_at_any_age(tmp_path: Path) -> None:
+    with coterie.Cluster(1) as cluster, cluster.connect(timeout=30) as admin:
+        (tmp_path / "secret").write_bytes(cluster.secret)
+        command = [sys.executable, "-m", "coterie", "roles", "secret", "web", "--secret-file", "secret"]
+        (tmp_path / "web").write_bytes(subprocess.check_output(command, cwd=tmp_path))
+        admin.roles.grant("web", read="coterie/object/shop%3Aaccount/")
+        admin.roles.enable()
+        with coterie.connect(cluster.url, secret=tmp_path / "web", timeout=30) as web:
+            early = web.object("shop:account", release())
+            admin.object("shop:account", release()).withdraw(100)
+            with web.object("shop:account", release(NEW_FEE)) as late:
+                assert late.balance == 900
+            until(lambda: bool(early.balance == 900))
+            with pytest.raises(coterie.AuthError):
+                early.withdraw(1)
+
+
+def test_states_with_cycles_have_digests_that_tell_them_apart() -> None:
+    def ring(last: str) -> Any:
+        first: dict[str, Any] = {"name": "ann", "tags": {"a", ("b", 1)}, "span": range(3)}
+        first["next"] = [{"name": last, "next": first}, (1, "ann")]
+        return first
+
+    same = [
+        ring("ann"),
+        ring("".join("ann")),
+        copy.deepcopy(ring("ann")),
+        pickle.loads(pickle.dumps(ring("ann"))),
+    ]
+    [digest] = {state_digest(each, "") for each in same}
+    assert digest not in ("", state_digest(ring("bob"), ""))
+
+
+def test_copies_with_cycles_are_compared(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replicas, "COMMANDS_MIN", 1)
+    changes = ("= 1000", "= 1000; self.me = self"), ("+ FEE", "+ luck[0]")
+    one, other = (connect().object("account", release(*changes, luck=[luck])) for luck in (0, 1))
+    one.withdraw(1)
+    until(lambda: other._follower.is_troubled)
+    with pytest.raises(coterie.StoppedError, match="differs between processes"):
+        other.balance  # noqa: B018 - it raises
+
+
+def test_large_calls_are_soon_replaced_by_a_snapshot(connect: Connect) -> None:
+    client = connect()
+    files = client.object("files", dict)
+    for _ in range(30):
+        files["one"] = os.urandom(1_000_000)
+    until(lambda: sum(len(entry.value) for entry in client.kv.range("coterie/")) < 8_000_000)
+
+
+class Marker:
+    """Makes a directory when it is unpickled."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    def __reduce__(self) -> Any:
+        return os.mkdir, (str(self.path),)
+
+
+@pytest.mark.usefixtures("impatient")
+def test_reading_a_counter_runs_no_code(connect: Connect, tmp_path: Path) -> None:
+    client, marker = connect(), Marker(tmp_path / "unpickled")
+    client.counter("hits").add()
+    client.kv["coterie/counter/hits/log/mine"] = replicas.packed([pickle.dumps(("add", (marker,), {}))])
+    assert connect().counter("hits").value == 1
+    [part] = client.kv.range("coterie/counter/hits/state/")
+    client.kv[part.key] = pickle.dumps(marker)
+    with pytest.raises(coterie.StoppedError, match="cannot be read"):
+        connect().counter("hits")
+    assert not marker.path.exists()
+
+
+def test_asking_for_a_counter_again_reuses_its_copy_and_sees_all_changes(connect: Connect) -> None:
+    client, other = connect(), connect().counter("hits")
+    other.add()
+    kept = client.counter("hits")
+    for number in range(2, 50):
+        other.add()
+        assert client.counter("hits").value == number
+    assert client.counter("hits")._follower is kept._follower
+    client.delete("counter", "hits")
+    assert client.counter("hits").add() == 1
+
+
+def test_remembered_reads_follow_changes_and_stay_copies(connect: Connect) -> None:
+    client = connect()
+    things, account = client.object("things", dict), client.object("account", release())
+    for number in range(3):
+        values = {"plain": number, "flat": [number], "deep": {"a": [number]}, "other": [bytearray(number)]}
+        things.update(values)
+        account.withdraw(1)
+        for _ in range(2):
+            assert {key: things[key] for key in values} == values
+            assert (things.get("plain"), things.get("none", 7), account.balance) == (number, 7, 999 - number)
+            things["flat"].clear()
+            things["deep"]["a"].clear()
+            things["other"][0].append(1)
+
+
+def test_closed_objects_and_mirrors_leave_no_threads(connect: Connect) -> None:
+    client, before = connect(), set(threading.enumerate())
+    with client.object("account", release()) as account, client.mirror("") as mirror:
+        assert account.withdraw(1) == account.balance
+    prices = client.object("prices", dict)
+    prices.close()
+    until(lambda: set(threading.enumerate()) <= before)
+    for use in (
+        lambda: account.balance,
+        lambda: account.withdraw(1),
+        lambda: prices["a"],
+        lambda: len(mirror),
+    ):
+        with pytest.raises(coterie.StoppedError, match="is closed"):
+            use()
+    assert client.object("candle", release(("balance", "close"))).close == 1000
+
+
+def test_each_recipe_can_be_deleted(connect: Connect) -> None:
+    client, name = connect(), "shop:prices/ä"
+    client.object(name, dict)["tea"] = client.counter(name).add()
+    client.queue(name).put("job")
+    client.barrier(name, 1).wait()
+    client.service(name).register("a:80")
+    client.cached(name, ttl=60)(abs)(-1)
+    for kind in ("object", "counter", "queue", "barrier", "service", "cached"):
+        assert client.kv.count(f"coterie/{kind}/shop%3Aprices%2F%C3%A4/")
+        client.delete(kind, name)
+        assert not client.kv.count(f"coterie/{kind}/")
+    with pytest.raises(coterie.ConfigError, match="kind is 'lock'"):
+        client.delete("lock", name)  # type: ignore[arg-type]
+
+
+def test_what_924b318_has_stored_opens_whole(connect: Connect) -> None:
+    client = connect()
+    for revision, key, value in json.loads(
+        (Path(__file__).parents[1] / "data/recipes-924b318.json").read_text()
+    ):
+        # In the same revisions, because the header of a snapshot names one.
+        while client.status().revision < revision - 1:
+            client.kv["filler"] = ""
+        assert client.kv.put(key, base64.b64decode(value)) == revision
+    guarded = (
+        "        self.balance -=",
+        "        if amount > self.balance: raise ValueError\n        self.balance -=",
+    )
+    for name, count in {"young": 3, "old": 260}.items():
+        with client.object(name, release(guarded)) as account:
+            assert account.balance == 1000 - count
+        assert client.object(name, release(NEW_FEE)).withdraw(1) == 997 - count
+        assert client.counter(name).add() == count + 16
+        prices = client.object(f"{name}:prices", dict, codec="json")
+        assert prices == {number % 2: (number,) for number in range(count)}
+    assert client.object("results", dict)["order 1"] == "paid"
+    jobs, values = client.queue("jobs"), []
+    assert jobs.retry_failures() == 1
+    for _ in range(4):
+        with jobs.get(timeout=0) as job:
+            values.append((job.value, job.tries))
+    assert values == [(b"first", 1), (b"taken", 2), (b"second", 1), (b"failed", 1)]
