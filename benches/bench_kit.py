@@ -1,10 +1,14 @@
-"""Measures shared objects, mirrors and transactions beside what people use otherwise.
+"""Measures shared objects, mirrors, queues and transactions beside what people use otherwise.
 
-    python benches/bench_kit.py [--seconds 1] [--rounds 3] [--only object,mirror,transaction]
+    python benches/bench_kit.py [--seconds 1] [--rounds 3] [--only object,read,mirror,queue,transaction]
 
 - object: one change of a shared dict after the other, and 256 in flight, beside `kv.put` and beside a dict of
   PySyncObj on three processes (which does not sync its disk). All clusters have three processes on loopback.
   The limit is a put whose key this process watches, because a shared object has to hear of all changes.
+- read: looking up a number, a list and a nested dict in a shared dict, which returns copies, beside a dict and
+  PySyncObj's `ReplDict`, which do not.
+- queue: `put`, and taking and finishing items in 1 and 16 processes, beside a Redis stream with a consumer group and
+  `appendfsync always`. One member is the same promise as that Redis; three members survive the loss of a machine.
 - mirror: looking up a key in a mirror, in a dict, and with a client of a Redis server.
 - transaction: a change of two PostgreSQL databases, all or nothing, beside two plain commits, with one client and
   with 16 threads. The limit is the driver's two-phase methods without a cluster, which nobody could recover: called
@@ -24,13 +28,15 @@ import contextlib
 import functools
 import itertools
 import math
+import multiprocessing
 import os
 import shutil
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Awaitable, Callable
+import timeit
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from statistics import median
@@ -47,6 +53,7 @@ Contest = dict[str, Callable[[], float]]
 Work = Callable[[int, list[Any]], None]
 
 CHANGE = "UPDATE sums SET amount = amount + 1 WHERE worker = %s"
+ITEM = b"x" * 256
 NAMES = map(str, itertools.count())
 
 
@@ -54,12 +61,17 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--seconds", type=float, default=1.0, help="for each measurement")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--only", default="object,mirror,transaction")
+    parser.add_argument("--only", default="object,read,mirror,queue,transaction")
     chosen = parser.parse_args()
     for name in chosen.only.split(","):
-        {"object": objects, "mirror": mirrors, "transaction": transactions}[name](
-            chosen.seconds, chosen.rounds
-        )
+        parts = {
+            "object": objects,
+            "read": reads,
+            "mirror": mirrors,
+            "queue": queues,
+            "transaction": transactions,
+        }
+        parts[name](chosen.seconds, chosen.rounds)
 
 
 def contest(title: str, contest: Contest, rounds: int, *, with_costs: bool = False) -> None:
@@ -154,9 +166,143 @@ async def in_flight(cluster: coterie.Cluster, window: int, seconds: float) -> fl
         return count / (time.perf_counter() - begun)
 
 
-def mirrors(seconds: float, rounds: int) -> None:
-    import redis  # noqa: PLC0415 - only this part needs it
+def reads(seconds: float, rounds: int) -> None:
+    from pysyncobj.batteries import ReplDict  # noqa: PLC0415 - only this part needs it
 
+    values = {"number": 1, "list": [1, 2, 3], "nested": {"name": "ann", "tags": ["a", "b"]}}
+
+    def look_up(mapping: Any, key: str) -> float:
+        timer = timeit.Timer("mapping[key]", globals={"mapping": mapping, "key": key})
+        return 10_000 * rate(lambda: timer.timeit(10_000), seconds)
+
+    with coterie.connect("memory:") as client:
+        shared, other = client.object("values", dict), ReplDict()
+        shared.update(values)
+        other.rawData().update(values)
+        for key in values:
+            mappings = {"dict": values, "PySyncObj": other, "shared dict": shared}
+            runs: Contest = {name: functools.partial(look_up, each, key) for name, each in mappings.items()}
+            contest(f"reading a {key} value", runs, rounds)
+
+
+class Stream:
+    """A Redis stream as a queue whose items survive their consumer."""
+
+    def __init__(self, port: int, name: str) -> None:
+        import redis  # noqa: PLC0415 - only some parts need it
+
+        self.redis, self.name, self.consumer = redis.Redis("127.0.0.1", port), name, str(os.getpid())
+        with contextlib.suppress(redis.ResponseError):  # another process has made it
+            self.redis.xgroup_create(name, "workers", "0", mkstream=True)
+
+    def put(self) -> None:
+        self.redis.xadd(self.name, {"value": ITEM})
+
+    def work(self, seconds: float) -> None:
+        [(_, [(item, _)])] = self.redis.xreadgroup(
+            "workers", self.consumer, {self.name: ">"}, count=1, block=0
+        )
+        if seconds:
+            time.sleep(seconds)
+        self.redis.pipeline(transaction=False).xack(self.name, "workers", item).xdel(
+            self.name, item
+        ).execute()
+
+
+class Jobs:
+    """The same with Coterie."""
+
+    def __init__(self, url: str, secret: bytes, name: str) -> None:
+        self.jobs = coterie.connect(url, secret=secret, timeout=60).queue(name)
+
+    def put(self) -> None:
+        self.jobs.put(ITEM)
+
+    def work(self, seconds: float) -> None:
+        with self.jobs.get():
+            if seconds:
+                time.sleep(seconds)
+
+
+def queues(seconds: float, rounds: int) -> None:
+    with contextlib.ExitStack() as stack:
+        _, port = stack.enter_context(redis_server("--appendonly", "yes", "--appendfsync", "always"))
+        kinds: dict[str, Callable[[str], Any]] = {"Redis stream": functools.partial(Stream, port)}
+        for name, size in {"one member": 1, "three members": 3}.items():
+            cluster = stack.enter_context(coterie.Cluster(size, processes=True))
+            kinds[name] = functools.partial(Jobs, cluster.url, cluster.secret)
+        puts: Contest = {
+            name: functools.partial(rate, kind("puts").put, seconds) for name, kind in kinds.items()
+        }
+        contest("put, one after the other", puts, rounds)
+        for consumers, job in ((1, 0.0), (16, 0.0), (1, 0.01), (16, 0.01)):
+            count = max(5, round(seconds * (100 if job else 1000 / consumers**0.5)))
+            runs: Contest = {
+                name: functools.partial(consume, kind, consumers, count, job) for name, kind in kinds.items()
+            }
+            contest(f"take and finish, {consumers} consumers, jobs of {job * 1000:g} ms", runs, rounds)
+
+
+def consume(kind: Callable[[str], Any], consumers: int, count: int, job: float) -> float:
+    """Return the rate at which processes work off a backlog, `count` items each."""
+    name, context = next(NAMES), multiprocessing.get_context("spawn")
+    producer, barrier = kind(name), context.Barrier(consumers + 1, timeout=300)
+    with ThreadPoolExecutor(16) as threads:
+        list(threads.map(lambda _: producer.put(), range(consumers * (count + 1))))
+    processes = [
+        context.Process(target=consumer, args=(kind, name, count, job, barrier)) for _ in range(consumers)
+    ]
+    for process in processes:
+        process.start()
+    barrier.wait()
+    begun = time.perf_counter()
+    barrier.wait()
+    took = time.perf_counter() - begun
+    for process in processes:
+        process.join()
+    return consumers * count / took
+
+
+def consumer(kind: Callable[[str], Any], name: str, count: int, job: float, barrier: Any) -> None:
+    queue = kind(name)
+    queue.work(0)  # connects, and reads the backlog
+    barrier.wait()
+    for _ in range(count):
+        queue.work(job)
+    barrier.wait()
+
+
+@contextlib.contextmanager
+def redis_server(*options: str) -> Iterator[tuple[Any, int]]:
+    """Run a Redis server, and give a client of it and its port."""
+    import redis  # noqa: PLC0415 - only some parts need it
+
+    program, port = shutil.which("redis-server") or ".venv/engines/bin/redis-server", free_ports(1)[0]
+    with tempfile.TemporaryDirectory() as folder:
+        command = [
+            program,
+            "--bind",
+            "127.0.0.1",
+            "--port",
+            str(port),
+            "--save",
+            "",
+            "--dir",
+            folder,
+            *options,
+        ]
+        server = subprocess.Popen(command, stdout=subprocess.DEVNULL)
+        try:
+            remote = redis.Redis("127.0.0.1", port)
+            while rate(lambda: None, 0.1) and not answers(remote):
+                pass
+            yield remote, port
+        finally:
+            server.kill()
+            server.wait()
+
+
+def mirrors(seconds: float, rounds: int) -> None:
     keys = [str(number) for number in range(1000)]
 
     def look_up(mapping: Any) -> float:
@@ -166,30 +312,19 @@ def mirrors(seconds: float, rounds: int) -> None:
 
         return 1000 * rate(look, seconds)
 
-    with coterie.connect("memory:") as client, tempfile.TemporaryDirectory() as folder:
+    with coterie.connect("memory:") as client, redis_server() as (remote, _):
         client.kv.put_many({f"prices/{key}": key for key in keys})
-        prices, port = client.mirror("prices/"), free_ports(1)[0]
-        program = shutil.which("redis-server") or ".venv/engines/bin/redis-server"
-        server = subprocess.Popen(
-            [program, "--port", str(port), "--save", "", "--dir", folder], stdout=subprocess.DEVNULL
+        prices = client.mirror("prices/")
+        remote.mset({key: key for key in keys})
+        contest(
+            "looking up a key",
+            {
+                "dict": lambda: look_up(dict(prices)),
+                "mirror": lambda: look_up(prices),
+                "Redis": lambda: rate(lambda: remote.get("7"), seconds),
+            },
+            rounds,
         )
-        try:
-            remote = redis.Redis(port=port)
-            while rate(lambda: None, 0.1) and not answers(remote):
-                pass
-            remote.mset({key: key for key in keys})
-            contest(
-                "looking up a key",
-                {
-                    "dict": lambda: look_up(dict(prices)),
-                    "mirror": lambda: look_up(prices),
-                    "Redis": lambda: rate(lambda: remote.get("7"), seconds),
-                },
-                rounds,
-            )
-        finally:
-            server.kill()
-            server.wait()
 
 
 def answers(remote: Any) -> bool:

@@ -72,12 +72,29 @@ def test_clients_share_objects_and_results(server: Server, connect: Connect) -> 
     assert computed == [4]
 
 
+def test_two_releases_of_a_class_share_an_object(connect: Connect) -> None:
+    def release(fee: int) -> type:
+        class Account:
+            def __init__(self) -> None:
+                self.balance = 100
+
+            def withdraw(self) -> int:
+                self.balance -= fee
+                return self.balance
+
+        return Account
+
+    old, new = (connect().object("account", release(fee)) for fee in (1, 10))
+    assert [account.withdraw() for account in (old, new, old, new)] == [99, 89, 88, 78]
+
+
 def test_what_vanishes_with_its_process_works_or_is_refused(server: Server, connect: Connect) -> None:
     one, other = connect(), connect()
     if not is_promised(server, "leases, services, queues, barriers"):
         for call in (
             one.lease,
             lambda: one.service("web").register("a:80"),
+            lambda: one.queue("jobs").put("job"),
             lambda: one.queue("jobs").get(timeout=1),
             lambda: one.barrier("start", 1).wait(timeout=1),
         ):
@@ -95,7 +112,9 @@ with coterie.connect({server.url!r}) as client:
     time.sleep(60)
 """
     jobs = one.queue("jobs", ttl=2)
-    jobs.put("job")
+    for value in ("job", "the same again"):
+        jobs.put(value, key="once")
+    assert jobs.qsize() == 1
     with subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == b"ready\n"

@@ -669,3 +669,21 @@ def test_a_task_that_is_cancelled_while_it_sets_its_key_leaves_none(
                     await asyncio.sleep(0.001)
 
     asyncio.run(main())
+
+
+def test_a_lock_that_is_granted_to_a_cancelled_task_is_released() -> None:
+    async def main() -> None:
+        async with coterie.aio.connect("memory:", timeout=30) as client:
+            async with client.lock("door"):
+                pass
+            for _ in range(5):
+                task = asyncio.create_task(client.lock("door").acquire(timeout=30))
+                await asyncio.sleep(0)
+                time.sleep(0.02)  # noqa: ASYNC251 - the lock is granted, but the loop does not hear of it
+                task.cancel()
+                # The exception refers to the frames of the call.
+                [error] = await asyncio.gather(task, return_exceptions=True)
+                async with client.lock("door", timeout=10):
+                    assert isinstance(error, asyncio.CancelledError)
+
+    asyncio.run(main())

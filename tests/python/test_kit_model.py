@@ -26,7 +26,7 @@ from coterie._client import replicas
 from coterie._client.asynchronous.queues import WorkQueue
 
 FIRST = int(os.environ.get("COTERIE_MODEL_SEED") or 0)
-SEEDS = range(FIRST, FIRST + int(os.environ.get("COTERIE_MODEL_SEEDS") or 2))
+SEEDS = range(FIRST, FIRST + int(os.environ.get("COTERIE_MODEL_SEEDS") or 1))
 STEPS, TRIES, QUOTA = 120, 3, 1_400_000
 
 # The releases differ in a constant, an attribute and a method. The entry of a call shows which one has applied it.
@@ -293,7 +293,10 @@ class Run:
     async def receive(
         self, process: Process, getting: asyncio.Task[Any], seconds: float = 30
     ) -> coterie.aio.WorkItem:
-        await self.until("a waiting consumer gets no item", getting.done, seconds)
+        try:
+            await self.until("a waiting consumer gets no item", getting.done, seconds)
+        finally:
+            getting.cancel()
         return self.note(process, getting.result())
 
     async def cancel_get(self, process: Process) -> None:

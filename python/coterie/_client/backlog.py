@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from coterie._client.values import Entry
 
 # Rivals divide the first items among them: about this many for each.
-_SHARE = 8
+_SHARE = 16
 
 
 class StoredItem(NamedTuple):

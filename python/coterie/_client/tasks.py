@@ -123,6 +123,7 @@ class ClientCore:
             hold: _coterie.ClientHold | None = await future
         except asyncio.CancelledError:
             queueing.cancel()
+            future.cancel()  # or it would keep a lock that is on its way, as long as the exception lives
             if future.done() and not future.cancelled() and future.exception() is None:
                 # The lock was granted just before the cancellation.
                 hold = future.result()

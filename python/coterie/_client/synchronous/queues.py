@@ -42,7 +42,7 @@ _SPREAD = 0.0002
 # After a rival was faster, a consumer takes this many items from its own share before it tries the first one again.
 _SHARED_TAKES = 64
 # Seconds between two batches of events while there are enough free items. Few large batches cost much less.
-_BATCH_INTERVAL = 0.02
+_BATCH_INTERVAL = 0.04
 # The longest wait without a look at the clock, which may be set; in seconds.
 _WAIT_MAX = 60.0
 # A request may have 1.5 MiB. The one that takes an item has its value, several keys, and these bytes at most.
