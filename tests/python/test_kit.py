@@ -676,14 +676,21 @@ def test_a_lock_that_is_granted_to_a_cancelled_task_is_released() -> None:
         async with coterie.aio.connect("memory:", timeout=30) as client:
             async with client.lock("door"):
                 pass
+            errors = []
+
+            async def acquire() -> None:
+                try:
+                    await client.lock("door").acquire(timeout=30)
+                except asyncio.CancelledError as error:
+                    errors.append(error)  # it refers to the frames of the call
+
             for _ in range(5):
-                task = asyncio.create_task(client.lock("door").acquire(timeout=30))
+                task = asyncio.create_task(acquire())
                 await asyncio.sleep(0)
                 time.sleep(0.02)  # noqa: ASYNC251 - the lock is granted, but the loop does not hear of it
                 task.cancel()
-                # The exception refers to the frames of the call.
-                [error] = await asyncio.gather(task, return_exceptions=True)
+                await task
                 async with client.lock("door", timeout=10):
-                    assert isinstance(error, asyncio.CancelledError)
+                    assert errors
 
     asyncio.run(main())

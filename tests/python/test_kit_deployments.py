@@ -163,18 +163,18 @@ def test_an_object_is_stored_soon_after_a_change(connect: Connect) -> None:
     assert connect().object("account", release(NEW_FEE)).balance == 900
 
 
-def test_an_object_is_stored_when_its_program_ends_without_closing(cluster: coterie.Cluster) -> None:
-    name = str(uuid.uuid4())
+def test_an_object_is_stored_when_its_program_ends_without_closing(tmp_path: Path) -> None:
     program = f"""{ACCOUNT}
 import coterie
 from coterie._client.synchronous import calls
 calls._SAVE_DELAY = 3600
 coterie._client.threads._JOIN_TIMEOUT = 60
-coterie.connect({cluster.url!r}, secret={cluster.secret!r}, timeout=30).object({name!r}, Account).withdraw(100)
+member = coterie.Member("a", listen="127.0.0.1:0", data_dir={str(tmp_path)!r}, timeout=30)
+member.object("account", Account).withdraw(100)
 """
     subprocess.run([sys.executable, "-c", program], check=True, timeout=90)
-    with cluster.connect(timeout=30) as client:
-        assert client.object(name, release(NEW_FEE)).balance == 900
+    with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path, timeout=30) as member:
+        assert member.object("account", release(NEW_FEE)).balance == 900
 
 
 @pytest.mark.usefixtures("no_timer", "impatient")
@@ -262,6 +262,21 @@ def test_a_value_that_one_process_cannot_unpickle_fails_alone(
         assert type(connect().object("results", dict)[4][0]) is module.Receipt
     del results[1], results[4]
     assert connect().object("results", dict) == dict.fromkeys({*range(10)} - {1, 4}, "paid")
+
+
+@pytest.mark.usefixtures("impatient")
+def test_a_list_opens_again_when_its_unreadable_value_is_removed(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    module, receipts = types.ModuleType("receipts"), connect().object("receipts", list)
+    exec("class Receipt: pass", vars(module))
+    with monkeypatch.context() as patch:
+        patch.setitem(sys.modules, "receipts", module)
+        receipts.extend(["paid", module.Receipt()])
+    with pytest.raises(coterie.StoppedError, match=r"is intact.*No module named 'receipts'"):
+        connect().object("receipts", list)
+    del receipts[1]
+    assert connect().object("receipts", list) == ["paid"]
 
 
 class PaymentError(Exception):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import functools
 import os
 from collections.abc import Callable
 from queue import Empty, SimpleQueue
@@ -124,8 +125,26 @@ def run_later(delay: float, function: Callable[[], None]) -> Callable[[], None]:
             reply.take(delay)
         function()
 
-    run_beside(run, end=lambda: reply.give(None))
-    return lambda: reply.give(None)
+    _register_end_of_delays()
+    run_beside(run, end=(end := _EndOfDelay(reply.give, None)))
+    return end
+
+
+class _EndOfDelay(functools.partial[None]):
+    """Marks the threads of `run_later`."""
+
+
+@functools.cache
+def _register_end_of_delays() -> None:
+    # At the first use, so that it runs before the function that closes the members of this process.
+    atexit.register(_end_delays)
+
+
+def _end_delays() -> None:
+    for thread, end in [*_beside.items()]:
+        if isinstance(end, _EndOfDelay):
+            end()
+            thread.join(_JOIN_TIMEOUT)
 
 
 def _end_beside() -> None:

@@ -280,22 +280,12 @@ class WorkQueue(Follower):
         end = inf if wait is None else time.monotonic() + wait
         self._check_usable()
         await self._join()
-        while (chosen := await self._choose(end)) is not None:
-            item, pause = chosen
-            try:
-                if pause:
-                    await sleep(pause)
-                # The lease may have been lost during the wait.
-                taken = await self._claim(item, await self._join())
-                self._check()
-            except BaseException:
-                self._release(item)
-                raise
-            if taken is not None:
-                self._taken.add(item.key)
-                self._claimed.discard(item.key)
-                return WorkItem(self, taken)
-        self._keep()
+        try:
+            while (chosen := await self._choose(end)) is not None:
+                if (taken := await self._take(*chosen)) is not None:
+                    return WorkItem(self, taken)
+        finally:
+            self._keep()
         raise queue.Empty(f"there was no item in {self._name!r} for {wait:g} seconds")
 
     async def failures(self) -> list[bytes]:
@@ -438,6 +428,22 @@ class WorkQueue(Follower):
     def _notify(self) -> None:
         if self._backlog.next_due() < self._alarm or self._backlog.free:
             self._changed.notify()
+
+    async def _take(self, item: StoredItem, pause: float) -> StoredItem | None:
+        """Do what `_claim` does, after a pause. After an exception the item is free again."""
+        try:
+            if pause:
+                await sleep(pause)
+            # The lease may have been lost during the wait.
+            taken = await self._claim(item, await self._join())
+            self._check()
+        except BaseException:
+            self._release(item)
+            raise
+        if taken is not None:
+            self._taken.add(item.key)
+            self._claimed.discard(item.key)
+        return taken
 
     async def _claim(self, item: StoredItem, consumer: str) -> StoredItem | None:
         """Take a reserved item, and return it; None if another consumer was faster, or if it is a failure now."""

@@ -272,22 +272,12 @@ class WorkQueue(Follower):
         end = inf if wait is None else time.monotonic() + wait
         self._check_usable()
         self._join()
-        while (chosen := self._choose(end)) is not None:
-            item, pause = chosen
-            try:
-                if pause:
-                    sleep(pause)
-                # The lease may have been lost during the wait.
-                taken = self._claim(item, self._join())
-                self._check()
-            except BaseException:
-                self._release(item)
-                raise
-            if taken is not None:
-                self._taken.add(item.key)
-                self._claimed.discard(item.key)
-                return WorkItem(self, taken)
-        self._keep()
+        try:
+            while (chosen := self._choose(end)) is not None:
+                if (taken := self._take(*chosen)) is not None:
+                    return WorkItem(self, taken)
+        finally:
+            self._keep()
         raise queue.Empty(f"there was no item in {self._name!r} for {wait:g} seconds")
 
     def failures(self) -> list[bytes]:
@@ -428,6 +418,22 @@ class WorkQueue(Follower):
     def _notify(self) -> None:
         if self._backlog.next_due() < self._alarm or self._backlog.free:
             self._changed.notify()
+
+    def _take(self, item: StoredItem, pause: float) -> StoredItem | None:
+        """Do what `_claim` does, after a pause. After an exception the item is free again."""
+        try:
+            if pause:
+                sleep(pause)
+            # The lease may have been lost during the wait.
+            taken = self._claim(item, self._join())
+            self._check()
+        except BaseException:
+            self._release(item)
+            raise
+        if taken is not None:
+            self._taken.add(item.key)
+            self._claimed.discard(item.key)
+        return taken
 
     def _claim(self, item: StoredItem, consumer: str) -> StoredItem | None:
         """Take a reserved item, and return it; None if another consumer was faster, or if it is a failure now."""
