@@ -674,23 +674,23 @@ def test_a_task_that_is_cancelled_while_it_sets_its_key_leaves_none(
 def test_a_lock_that_is_granted_to_a_cancelled_task_is_released() -> None:
     async def main() -> None:
         async with coterie.aio.connect("memory:", timeout=30) as client:
-            async with client.lock("door"):
-                pass
             errors = []
 
-            async def acquire() -> None:
+            async def use() -> None:
                 try:
-                    await client.lock("door").acquire(timeout=30)
+                    hold = await client._core.acquire("door", b"", 60, 30, 30)
+                    assert hold is not None
+                    await hold.release(30)
                 except asyncio.CancelledError as error:
                     errors.append(error)  # it refers to the frames of the call
 
-            for _ in range(5):
-                task = asyncio.create_task(acquire())
+            # In some rounds the lock is granted, and the loop has not heard of it when the task is cancelled.
+            for _ in range(200):
+                task = asyncio.create_task(use())
                 await asyncio.sleep(0)
-                time.sleep(0.02)  # noqa: ASYNC251 - the lock is granted, but the loop does not hear of it
                 task.cancel()
                 await task
-                async with client.lock("door", timeout=10):
+                async with client.lock("door", ttl=60, timeout=10):
                     assert errors
 
     asyncio.run(main())
