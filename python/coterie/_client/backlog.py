@@ -7,6 +7,7 @@ import heapq
 import json
 import random
 import time
+import zlib
 from collections.abc import Callable
 from math import inf
 from typing import Any, NamedTuple
@@ -89,8 +90,8 @@ class Backlog:
         if is_mine is None:
             return self.items[self.free[0][2]]
         end = min(_SHARE * max(1, len(self.consumers)), bisect.bisect_left(self.free, (self.free[0][0] + 1,)))
-        # By the last digits of the key, which are random. Revisions may come in steps that favour one consumer.
-        mine = (key for *_, key in self.free[:end] if is_mine(int.from_bytes(key[-6:])))
+        # By a hash of the key. Revisions may come in steps that favour one consumer.
+        mine = (key for _, _, key in self.free[:end] if is_mine(zlib.crc32(key)))
         return self.items[next(mine, None) or self.free[random.randrange(end)][2]]  # noqa: S311 - no secret
 
     def reserve(self, key: bytes) -> None:
