@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import functools
 import os
 from collections.abc import Callable
 from queue import Empty, SimpleQueue
@@ -29,6 +30,7 @@ __all__ = [
     "first_revision",
     "owner",
     "run_beside",
+    "run_later",
     "sleep",
 ]
 
@@ -87,6 +89,8 @@ class Reply:
 _beside: dict[Thread, Callable[[], None] | None] = {}
 
 
+# Seconds that the end of the program waits for each of them.
+_JOIN_TIMEOUT = 1.0
 # Whether the program ends.
 _ends = [False]
 
@@ -112,14 +116,46 @@ def run_beside(function: Callable[..., None], *arguments: Any, end: Callable[[],
     thread.start()
 
 
+def run_later(delay: float, function: Callable[[], None]) -> Callable[[], None]:
+    """Run a function in a thread after `delay` seconds, or earlier if the program ends. Return what ends the delay."""
+    reply = Reply()
+
+    def run() -> None:
+        with contextlib.suppress(TimeoutError):
+            reply.take(delay)
+        function()
+
+    _register_end_of_delays()
+    run_beside(run, end=(end := _EndOfDelay(reply.give, None)))
+    return end
+
+
+class _EndOfDelay(functools.partial[None]):
+    """Marks the threads of `run_later`."""
+
+
+@functools.cache
+def _register_end_of_delays() -> None:
+    # At the first use, so that it runs before the function that closes the members of this process.
+    atexit.register(_end_delays)
+
+
+def _end_delays() -> None:
+    for thread, end in [*_beside.items()]:
+        if isinstance(end, _EndOfDelay):
+            end()
+            thread.join(_JOIN_TIMEOUT)
+
+
 def _end_beside() -> None:
     _ends[0] = True
     # Python would end these threads inside compiled code, which aborts the process.
-    for thread, end in [*_beside.items()]:
+    # The latest first, because it may need the events that an earlier one reads.
+    for thread, end in reversed([*_beside.items()]):
         if end is not None:
             end()
         # With a limit, because a request to a cluster that does not answer must not delay the exit for long.
-        thread.join(1)
+        thread.join(_JOIN_TIMEOUT)
 
 
 atexit.register(_end_beside)

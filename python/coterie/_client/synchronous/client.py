@@ -3,24 +3,26 @@
 from __future__ import annotations
 
 import builtins
+import functools
 import re
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Literal, Self
 
-from coterie._client.arguments import File, request_timeout, whole_number
-from coterie._client.keys import watched_keys
+from coterie._client.arguments import File, refused, request_timeout, text, whole_number
+from coterie._client.keys import home_of, watched_keys
 from coterie._client.mapping import KeyValue
-from coterie._client.replicas import Tally
+from coterie._client.replicas import Replica, Tally
 from coterie._client.synchronous.barriers import ClusterBarrier
 from coterie._client.synchronous.caches import cached
+from coterie._client.synchronous.calls import ObjectFollower
 from coterie._client.synchronous.elections import Election
 from coterie._client.synchronous.leases import KeyLease, open_lease
 from coterie._client.synchronous.locks import Lock, Reentrance, RLock, RWLock, Semaphore
 from coterie._client.synchronous.members import Members
-from coterie._client.synchronous.mirrors import Mirror
-from coterie._client.synchronous.objects import open_object
+from coterie._client.synchronous.mirrors import Mirror, flush
+from coterie._client.synchronous.objects import open_object, shared_object
 from coterie._client.synchronous.queues import WorkQueue
 from coterie._client.synchronous.roles import Roles
 from coterie._client.synchronous.services import Service
@@ -28,6 +30,8 @@ from coterie._client.synchronous.watches import Watch
 from coterie._client.threads import ClientCore, adapt_core, first_revision
 from coterie._client.urls import open_core
 from coterie._client.values import Key, Status, status_of
+
+_RECIPES = ("barrier", "cached", "counter", "object", "queue", "service")
 
 
 def connect(
@@ -124,7 +128,10 @@ class Client:
         self._reentrances_lock = threading.Lock()
         self._reentered: set[Reentrance] = set()
         self._registered: set[object] = set()
-        self._queues: dict[tuple[str, int, float], WorkQueue] = {}
+        # By name, and then by settings. Each queue keeps the inner dictionary of its name alive.
+        self._queues: weakref.WeakValueDictionary[str, weakref.WeakValueDictionary[Any, WorkQueue]]
+        self._queues = weakref.WeakValueDictionary()
+        self._counters: weakref.WeakValueDictionary[str, ObjectFollower] = weakref.WeakValueDictionary()
         self.kv = KeyValue(self._core, timeout)
         self.members = Members(self._core, timeout)
         self.roles = Roles(self._core, self.kv, str(url))
@@ -231,6 +238,9 @@ class Client:
         *,
         linearizable: bool = False,
         codec: Literal["pickle", "json"] = "pickle",
+        version: int = 0,
+        migrate: Callable[[Any, int], Any] | None = None,
+        replay: bool = False,
     ) -> Any:
         """Open an object that several processes share, such as a dict or one of a class of your own.
 
@@ -239,8 +249,8 @@ class Client:
         name
             The name of the object: all processes that use it share the object.
         factory
-            Returns the object as it is before the first change, such as a class. It must return the same in all
-            processes.
+            Returns the object as it is before the first change, such as a class. The first change stores what it has
+            returned.
         linearizable
             Whether calls that only read see all changes that any process has completed before. They then take as
             long as a change. By default each process reads its own copy, which contains at least the changes that
@@ -248,6 +258,16 @@ class Client:
         codec
             How calls and the object are stored; the same in all processes. ``"json"`` allows only plain data (numbers,
             text, bytes, lists, tuples, sets, dicts, and the object's own class), but reading it can run no code.
+        version
+            Raise it when the stored attributes need a migration. With the first change by this version, processes
+            with a lower one stop.
+        migrate
+            Called with the object and the lower version in which it is stored. It changes the object or returns a new
+            one, and must do the same in all processes.
+        replay
+            What to do if the latest calls were made with other code, and no process has stored their result within the
+            client's `timeout`: raise `StoppedError`, or repeat them with this code. That may change their effect, and
+            skips those that cannot be read or whose method is gone.
 
         Returns
         -------
@@ -256,8 +276,9 @@ class Client:
             read; all others are called in every process that has opened the object, in the same order. So what
             they do may depend on nothing but the object and their arguments.
         """
+        replica = functools.partial(Replica, text("name", name), factory, codec, version, migrate)
         return open_object(
-            self._core, self.kv, name, factory, self._timeout, linearizable=linearizable, codec=codec
+            self._core, self.kv, replica, self._timeout, linearizable=linearizable, replay=replay
         )
 
     def counter(self, name: str) -> Any:
@@ -274,9 +295,11 @@ class Client:
         ...     print(visits.add(), visits.value)
         3 3
         """
-        return open_object(
-            self._core, self.kv, name, Tally, self._timeout, linearizable=False, home="counter"
-        )
+        follower = self._counters.get(text("name", name))
+        if follower is None or not follower.is_current():
+            follower = ObjectFollower(self._core, self.kv, "counter", Replica(name, Tally), self._timeout)
+            self._counters[name] = follower.open()
+        return shared_object(follower)
 
     def lease(self, ttl: float = 10.0) -> KeyLease:
         """Return a lease, which sets keys that vanish with this process. `ttl` is as for `lock`."""
@@ -290,7 +313,14 @@ class Client:
         service = Service(self._core, self.kv, name, ttl, self._timeout, self._registered)
         return service._follow()
 
-    def queue(self, name: str, *, tries: int = 5, ttl: float = 10.0) -> WorkQueue:
+    def queue(
+        self,
+        name: str,
+        *,
+        tries: int = 5,
+        ttl: float = 10.0,
+        retry_delays: Iterable[float] = (0, 0, 2, 8, 30, 120, 600),
+    ) -> WorkQueue:
         """Return a queue of work for consumers in several processes.
 
         Parameters
@@ -302,12 +332,30 @@ class Client:
             consumers.
         ttl
             As for `lock`: seconds until the items of a consumer whose machine has lost its power go to others.
+        retry_delays
+            Seconds between the first try that fails and the second, the second and the third, and so on. The last
+            number also serves for all later tries.
         """
+        if not isinstance(retry_delays, Iterable):
+            raise refused("retry_delays", retry_delays, "a list of seconds, such as [1, 10, 60]")
         # One object for each name, because each is a consumer with a copy of the queue.
-        key = name, tries, ttl
-        if key not in self._queues:
-            self._queues[key] = WorkQueue(self._core, self.kv, name, tries, ttl, self._timeout)
-        return self._queues[key]
+        settings = tries, ttl, tuple(retry_delays)
+        with self._reentrances_lock:
+            same = self._queues.get(name)
+            if same is None:
+                same = self._queues[name] = weakref.WeakValueDictionary()
+            queue = same.get(settings)
+            if queue is None or queue._failure is not None:
+                queue = same[settings] = WorkQueue(
+                    self._core,
+                    self.kv,
+                    name,
+                    settings,
+                    self._timeout,
+                    siblings=same,
+                    has_leases=not str(self._url).startswith(("redis", "zookeeper")),
+                )
+        return queue
 
     def barrier(self, name: str, parties: int, *, ttl: float = 10.0) -> ClusterBarrier:
         """Return a barrier, where processes wait until `parties` of them have arrived. `ttl` is as for `lock`."""
@@ -344,6 +392,25 @@ class Client:
         9 9
         """
         return cached(self, name, ttl, stale)
+
+    def delete(
+        self, kind: Literal["barrier", "cached", "counter", "object", "queue", "service"], name: str
+    ) -> None:
+        """Delete all that the cluster stores for a shared object, a queue or the like, without opening it.
+
+        Processes that have a deleted object or counter open get `StoppedError`. The consumers of a queue go on
+        with an empty one.
+
+        Parameters
+        ----------
+        kind
+            The name of the method that opens it.
+        name
+            The name that this method was given.
+        """
+        if kind not in _RECIPES:
+            raise refused("kind", kind, " or ".join(map(repr, _RECIPES)))
+        self.kv.delete(prefix=home_of(kind, name))
 
     def status(self, *, timeout: float | None = None) -> Status:
         """Return the status of the cluster, as seen from the member to which the client is connected."""
@@ -392,9 +459,16 @@ class Client:
         self._core.disarm(request_timeout(timeout, self._timeout))
 
     def close(self) -> None:
-        """Release all locks and close the client, in at most two seconds. Closing it twice is allowed."""
+        """Release all locks and close the client. Closing it twice is allowed.
+
+        Items of queues that are in progress go back, without counting as a try, and changed shared objects are
+        stored. If the cluster does not answer, all this takes at most two seconds, or four if there is something to store.
+        """
         if not self._core.is_closed():
-            self._core.close()
+            try:
+                flush(self._core)
+            finally:
+                self._core.close()
 
     def __enter__(self) -> Self:
         return self
