@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Installs the servers that tests/engines needs into .venv/engines, unless the machine has them. If a server
-# cannot be installed, its tests are skipped.
+# scripts/engines.sh [PYTHON]: installs the servers that tests/engines needs into .venv/engines, unless the machine has them.
+# If a server cannot be installed, its tests are skipped. PYTHON runs the tests, and has pip; by default that of .venv.
 set -euo pipefail
 
 cd "$(dirname "$0")/.."
@@ -17,6 +17,23 @@ elif command -v micromamba > /dev/null; then
     micromamba create --yes --quiet --prefix .venv/engines/postgres --channel conda-forge postgresql
 else
     echo "there is no postgres: install Debian's postgresql and put its folder bin on PATH, or micromamba"
+fi
+unpacked=$PWD/.venv/engines/unpacked
+if [ -x "$unpacked/usr/sbin/mariadbd" ] && [ -x "$unpacked/usr/sbin/pgbouncer" ]; then
+    :
+elif ! scripts/unpack.sh .venv/engines bookworm mariadb-server-core libaio1 libnuma1 liburing2 libmariadb3 libmariadb-dev \
+    pgbouncer libc-ares2 libevent-2.1-7; then
+    echo "there are no MariaDB and pgbouncer: install Debian's mariadb-server, libmariadb-dev and pgbouncer"
+fi
+# MariaDB's driver has no wheels for Linux, so it is built here, with the unpacked client library.
+python=${1:-.venv/bin/python}
+packages=$PWD/.venv/engines/$("$python" -c 'import sys; print(sys.implementation.cache_tag)')
+if [ -d "$packages/mariadb" ]; then
+    :
+elif libraries=$(dirname "$unpacked"/usr/lib/*/libmariadb.so.3) && ! MARIADB_CONFIG=$unpacked/usr/bin/mariadb_config \
+    CFLAGS="-O0 -I$unpacked/usr/include/mariadb" LDFLAGS="-L$libraries -Wl,-rpath,$libraries" \
+    "$python" -m pip install --quiet --no-cache-dir --no-deps --target "$packages" 'mariadb>=1.1.14,<2'; then
+    echo "there is no driver of MariaDB: install Debian's libmariadb-dev, and the package mariadb"
 fi
 scripts/etcd.sh .venv/engines || echo "there is no etcd: install Debian's etcd-server, or Homebrew's etcd"
 if [ -e /usr/share/java/zookeeper.jar ] || [ -e .venv/engines/unpacked/usr/share/java/zookeeper.jar ]; then

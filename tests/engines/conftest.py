@@ -22,6 +22,7 @@ from kazoo.handlers.threading import KazooTimeoutError
 
 from coterie._member.ports import free_ports
 
+sys.path.insert(0, str(Path(__file__).parent))
 sys.path.insert(0, str(Path(__file__).parents[1] / "chaos"))
 from proxy import Proxy
 

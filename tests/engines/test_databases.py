@@ -4,98 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
-import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 from collections.abc import AsyncIterator, Iterator
-from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
 import pytest
+from database_servers import Postgres
 
 import coterie
 import coterie.aio
-from coterie._member.ports import free_ports
 
 psycopg = pytest.importorskip("psycopg", reason="`make engines` installs it")
-PROGRAMS = Path(__file__).parents[2] / ".venv/engines/postgres/bin"
-
-
-class Postgres:
-    """A PostgreSQL server, which does not run as root."""
-
-    def __init__(self) -> None:
-        program = shutil.which("postgres", path=os.pathsep.join([str(PROGRAMS), os.environ["PATH"]]))
-        if program is None:
-            pytest.skip("there is no postgres: `make engines` installs it")
-        self._programs, self._port = Path(program).resolve().parent, free_ports(1)[0]
-        self._folder = Path(tempfile.mkdtemp(prefix="coterie-postgres-"))
-        self._owner: dict[str, Any] = {}
-        if os.geteuid() == 0:
-            self._owner = {"user": "nobody", "group": "nogroup", "extra_groups": []}
-            shutil.chown(self._folder, "nobody")
-        initdb = [self._programs / "initdb", "-D", self._folder / "data", "-U", "test", "-A", "trust", "-N"]
-        subprocess.run(initdb, check=True, stdout=subprocess.DEVNULL, cwd="/", **self._owner)
-        self.address = f"host=127.0.0.1 port={self._port} user=test dbname=postgres"
-        self.start()
-        with self.connect() as connection:
-            connection.execute(
-                "CREATE TABLE accounts (name text PRIMARY KEY, amount int CHECK (amount >= 0))"
-            )
-            connection.execute("CREATE TABLE checked (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
-
-    def start(self) -> None:
-        settings = {
-            "port": self._port,
-            "listen_addresses": "127.0.0.1",
-            "unix_socket_directories": "",
-            "max_prepared_transactions": 50,
-        }
-        options = [part for name, value in settings.items() for part in ("-c", f"{name}={value}")]
-        self._process = subprocess.Popen(
-            [self._programs / "postgres", "-D", self._folder / "data", *options],
-            stderr=subprocess.DEVNULL,
-            cwd="/",
-            **self._owner,
-        )
-        end = time.monotonic() + 60
-        while True:
-            try:
-                self.connect().close()
-            except psycopg.OperationalError:
-                assert time.monotonic() < end
-                time.sleep(0.02)
-            else:
-                return
-
-    def connect(self) -> Any:
-        return psycopg.connect(self.address)
-
-    def amount(self) -> int:
-        with self.connect() as connection:
-            found: int = connection.execute("SELECT amount FROM accounts").fetchone()[0]
-            return found
-
-    def prepared(self) -> int:
-        with self.connect() as connection:
-            count: int = connection.execute("SELECT count(*) FROM pg_prepared_xacts").fetchone()[0]
-            return count
-
-    def kill(self) -> None:
-        self._process.send_signal(signal.SIGQUIT)  # an immediate shutdown, as a crash
-        self._process.wait()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.kill()
-        shutil.rmtree(self._folder)
 
 
 @pytest.fixture(scope="module")

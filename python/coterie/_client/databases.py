@@ -16,7 +16,7 @@ from queue import SimpleQueue
 from typing import Any, Literal, NamedTuple
 
 # The states of a connection in libpq. In the last one, a statement of its transaction has failed.
-_IDLE, _IN_TRANSACTION, FAILED = 0, 2, 3
+IDLE, _IN_TRANSACTION, FAILED = 0, 2, 3
 # Seconds for which a cancelled task goes on as usual. With what follows, it waits at most five: one more call of
 # the databases, a write of the cluster, the release of a lock, and twice the end of calls that were cancelled.
 _GRACE = 3.0
@@ -68,9 +68,9 @@ def watch_part(connection: Any) -> Callable[[], bool]:
     # After such a statement psycopg silently begins another transaction. Then it fills its cache of BEGIN again.
     attributes = getattr(connection, "__dict__", {})
     if type(attributes.get("_begin_statement")) is not bytes:
-        return lambda: status_of(connection) == _IDLE
+        return lambda: status_of(connection) == IDLE
     attributes["_begin_statement"] = b""
-    return lambda: status_of(connection) == _IDLE or bool(attributes["_begin_statement"])
+    return lambda: status_of(connection) == IDLE or bool(attributes["_begin_statement"])
 
 
 def status_of(connection: Any) -> int | None:

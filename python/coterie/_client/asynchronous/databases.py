@@ -14,31 +14,23 @@ that lock, so a process that was merely paused cannot decide any more.
 from __future__ import annotations
 
 import contextlib
-import inspect
 import itertools
 import threading
 import time
 import uuid
 import weakref
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
 from coterie._client.arguments import refused, seconds
+from coterie._client.asynchronous.drivers import Part, part_of
 from coterie._client.asynchronous.keyvalue import KeyValue
-from coterie._client.databases import (
-    FAILED,
-    LAST_STEP,
-    Grace,
-    RecoveredPart,
-    Tasks,
-    other_kind,
-    status_of,
-    watch_part,
-)
-from coterie._client.tasks import OPERATORS_WAIT, Mutex, run_beside, sleep
-from coterie.exceptions import ConfigError, LockLostError, RequestError, UnavailableError, UnknownOutcomeError
+from coterie._client.databases import LAST_STEP, Grace, RecoveredPart, Tasks
+from coterie._client.tasks import Mutex, run_beside, sleep
+from coterie.exceptions import LockLostError, RequestError, UnavailableError, UnknownOutcomeError
 
 if TYPE_CHECKING:
     from coterie._client.asynchronous import Client, Lock, Transaction
@@ -46,8 +38,6 @@ if TYPE_CHECKING:
 # The decisions. The last one also says that its process has given up, although it lives.
 _COMMIT, _ROLL_BACK, _LEFT = b"commit", b"roll back", b"commit, left to others"
 
-# Marks our transactions among those of other programs.
-_FORMAT = 0x636F74
 _HOME = "coterie/transaction/"
 # How many old decisions a write deletes. A transaction of the cluster may have 128 steps.
 _DELETIONS = 100
@@ -147,8 +137,9 @@ def transaction(client: Client, *connections: Any, timeout: float = 30.0) -> Dat
     client
         A client of the cluster that keeps the decision.
     connections
-        Connections with the two-phase methods of PEP 249, such as those of psycopg. None may be in a transaction.
-        PostgreSQL needs ``max_prepared_transactions`` greater than 0.
+        Connections of psycopg, psycopg2 or mariadb, connections or sessions of SQLAlchemy on these, or others with
+        the two-phase methods of PEP 249; pg8000 is refused. None may be in a transaction. PostgreSQL needs
+        ``max_prepared_transactions`` greater than 0.
     timeout
         Seconds to store the decision, or to find out whether it was stored. Giving up takes half a second more.
 
@@ -190,7 +181,7 @@ async def recover(client: Client, *connections: Any, timeout: float = 60.0) -> l
     client
         A client of the cluster that keeps the decisions.
     connections
-        Connections to the databases, which are not in a transaction.
+        Connections to the databases as for `transaction`, which are not in a transaction.
     timeout
         Seconds to wait for another process that recovers, before `LockTimeoutError` is raised.
 
@@ -206,44 +197,33 @@ async def recover(client: Client, *connections: Any, timeout: float = 60.0) -> l
     ...     for part in await coterie.aio.recover(client, stock, sales):
     ...         print(part.transaction, part.outcome)
     """
-    _check(client, connections)
+    parts, outcomes = _parts_of(client, connections), []
     # One process at a time: then a part that has vanished was ended by somebody else.
     async with client.lock("coterie/recovery", timeout=timeout):
-        return [
-            RecoveredPart(xid[1], number, await _end(client, connection, xid))
-            for number, connection in enumerate(connections)
-            for xid in await _prepared_in(connection)
-        ]
+        for number, part in enumerate(parts):
+            try:
+                await part.open()
+                for name, xid in await part.prepared():
+                    outcomes.append(RecoveredPart(name, number, await _end(client, part, name, xid)))
+            finally:
+                await part.finish()
+    return outcomes
 
 
-def _check(client: Client, connections: tuple[Any, ...]) -> None:
+def _parts_of(client: Client, connections: tuple[Any, ...]) -> list[Part]:
     if not isinstance(getattr(client, "kv", None), KeyValue):
         raise refused("client", client, "a client that coterie.aio.connect has returned")
     if not connections or len({*map(id, connections)}) < len(connections):
         raise refused("connections", connections, "one connection for each database")
-    for connection in connections:
-        if not callable(getattr(connection, "tpc_begin", None)):
-            raise ConfigError(f"{connection!r} has no two-phase methods (PEP 249: tpc_begin and others)")
-        if inspect.iscoroutinefunction(connection.tpc_begin) is OPERATORS_WAIT:
-            raise ConfigError(other_kind(connection))
+    return [part_of(connection) for connection in connections]
 
 
-async def _prepared_in(connection: Any) -> list[Any]:
-    """Return the ids of our prepared parts. PostgreSQL lists those of all databases of a server."""
-    here = getattr(getattr(connection, "info", None), "dbname", None)
-    return [
-        xid
-        for xid in await connection.tpc_recover()
-        if xid[0] == _FORMAT and (here is None or getattr(xid, "database", here) == here)
-    ]
-
-
-async def _end(client: Client, connection: Any, xid: Any) -> Any:
+async def _end(client: Client, part: Part, name: str, xid: Any) -> Any:
     """End a prepared part as it was decided, and return the outcome."""
-    cluster, coordinator, _ = xid[1].split(".")
+    cluster, coordinator, _ = name.split(".")
     if cluster != await _cluster_of(client):
         return "of another cluster"
-    key = _HOME + xid[1]
+    key = _HOME + name
     decision = await client.kv.get(key)
     # With these two decisions, the coordinator has given the part up. Otherwise it may still be at work.
     if decision not in (_LEFT, _ROLL_BACK):
@@ -255,13 +235,22 @@ async def _end(client: Client, connection: Any, xid: Any) -> Any:
         # Read again: the coordinator may have decided after the first read, just before it died.
         decision = await client.kv.get(key)
     is_committed = decision in (_COMMIT, _LEFT)
+
+    async def is_listed() -> bool:
+        return any(tuple(each) == tuple(xid) for _, each in await part.prepared())
+
     try:
-        await (connection.tpc_commit if is_committed else connection.tpc_rollback)(xid)
+        if not await part.end(xid, commit=is_committed):
+            return "in progress"
     except Exception:
         # Drivers report a missing part in different ways, so look whether it is still there.
-        if tuple(xid) in map(tuple, await _prepared_in(connection)):
+        if await is_listed():
             raise
         return "ended by hand"
+    if not part.is_tested and await is_listed():
+        raise UnknownOutcomeError(
+            f"the driver has reported the end of {name}, but tpc_recover still lists it: recover with another driver"
+        )
     return "committed" if is_committed else "rolled back"
 
 
@@ -287,13 +276,11 @@ class DatabaseTransaction:
     """
 
     def __init__(self, client: Client, connections: tuple[Any, ...], timeout: float) -> None:
-        _check(client, connections)
-        self._client, self._connections, self._timeout = client, connections, seconds("timeout", timeout)
+        self._parts = _parts_of(client, connections)
+        self._client, self._timeout = client, seconds("timeout", timeout)
         self.name = ""
         self._request_timeout = min(self._timeout, client._timeout)
         self._grace = Grace()
-        # For each part, the function that tells whether a statement has ended it.
-        self._watches: list[Callable[[], bool]] = []
         self._may_be_prepared = [False] * len(connections)
 
     async def __aenter__(self) -> Self:
@@ -301,20 +288,46 @@ class DatabaseTransaction:
             raise RequestError("this transaction has ended or is in progress; begin another one")
         self._coordinator = await _coordinator_of(self._client)
         self.name = self._coordinator.next_name()
-        for number, connection in enumerate(self._connections):
+        try:
+            for number, part in enumerate(self._parts):
+                await part.open()
+                await part.begin(self.name, number)
+        except BaseException as error:
             try:
-                # The number keeps the ids of the parts apart if two databases are on one server.
-                await connection.tpc_begin(connection.xid(_FORMAT, self.name, str(number)))
-            except BaseException as error:
-                # A connection that has refused may be in a transaction of the program's; one that was interrupted is in ours.
-                await self._roll_back(error, number if isinstance(error, Exception) else number + 1)
-                raise
-            self._watches.append(watch_part(connection))
+                await self._roll_back(error)
+            finally:
+                await self._finish(error)
+            raise
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        try:
+            await self._conclude(error)
+        except BaseException as failure:
+            error = failure
+            raise
+        finally:
+            await self._finish(error)
+
+    async def _finish(self, error: BaseException | None) -> None:
+        """Finish all parts. `error` is on its way to the caller, and says more than a failure here would."""
+        failures = []
+        for part in self._parts:
+            try:
+                await part.finish()
+            except BaseException as failure:  # noqa: BLE001 - as from a session's hook; raised below
+                failures.append(failure)
+        for raised in failures:
+            if error is None:
+                raised.add_note("Everything was committed.")
+                raise raised
+            if not isinstance(raised, Exception):
+                raise raised from error
+
+    async def _conclude(self, error: BaseException | None) -> None:
+        """Commit all parts, or roll them back."""
         if error is not None:
             if ended := self._ended_early():
                 error.add_note(ended)
@@ -351,28 +364,30 @@ class DatabaseTransaction:
 
     def _ended_early(self) -> str:
         """Say which parts a statement in the block has ended, if any."""
-        ended = [str(number) for number, has_ended in enumerate(self._watches) if has_ended()]
+        ended = [str(number) for number, part in enumerate(self._parts) if part.has_ended()]
         if not ended:
             return ""
         return f"a COMMIT or ROLLBACK in the block has ended the transaction of database {' and '.join(ended)}: what is committed there stays, and everything else is rolled back; remove the statement, or use a savepoint"
 
     async def _prepare(self) -> None:
+        for part in self._parts:
+            await part.flush()
         # PostgreSQL reports no error when it is to prepare a transaction that has ended or failed.
         if ended := self._ended_early():
             raise RequestError(ended)
-        for number, connection in enumerate(self._connections):
-            if status_of(connection) == FAILED:
+        for number, part in enumerate(self._parts):
+            if part.has_failed():
                 raise RequestError(
-                    f"everything was rolled back, because a statement has failed in database {number}"
+                    f"everything was rolled back, because a statement has failed in database {number}, or its transaction was given up"
                 )
         # Before the calls, because a database may prepare its part although the answer is lost.
-        self._may_be_prepared = [True] * len(self._connections)
-        failures = await self._together("tpc_prepare", self._connections)
+        self._may_be_prepared = [True] * len(self._parts)
+        failures = await self._together([part.prepare for part in self._parts])
         if self._grace.interruption is not None:
             raise self._grace.interruption
-        for number, (connection, failure) in enumerate(zip(self._connections, failures, strict=True)):
+        for number, (part, failure) in enumerate(zip(self._parts, failures, strict=True)):
             if failure is not None:  # over a connection that is still open, the database has refused
-                self._may_be_prepared[number] = bool(getattr(connection, "closed", True))
+                self._may_be_prepared[number] = bool(getattr(part.driver, "closed", True))
         for failure in failures:
             if failure is not None:
                 raise failure
@@ -407,8 +422,8 @@ class DatabaseTransaction:
                     cause = error
                     break
         # Neither a commit nor a rollback is safe. The prepared parts outlive their connections.
-        for connection in self._connections:
-            await _close(connection)
+        for part in self._parts:
+            await part.close()
         await self._release()
         raise self._unknown(
             "the cluster does not answer, so it is unknown whether the databases will commit or roll back; do not repeat the changes: coterie.aio.recover does what was decided",
@@ -417,7 +432,10 @@ class DatabaseTransaction:
 
     async def _commit(self) -> None:
         try:
-            failures = await self._together("tpc_commit", self._connections)
+            failures = await self._together([part.commit for part in self._parts])
+            if not any(failures) and not all(part.is_tested for part in self._parts):
+                # Only after all commits, because a server lists the parts of all its databases.
+                failures = await self._together([partial(part.confirm, self.name) for part in self._parts])
         except BaseException as error:  # Ctrl-C, while a helper still uses its connection
             self._grace.notice(error)
             await self._hand_over(_LEFT)
@@ -431,9 +449,9 @@ class DatabaseTransaction:
             self._coordinator.forget(self._client.kv, self.name)
             return
         await self._hand_over(_LEFT)
-        for connection, failure in zip(self._connections, failures, strict=True):
+        for part, failure in zip(self._parts, failures, strict=True):
             if failure is not None:
-                await _close(connection)
+                await part.close()
         raise self._unknown(
             f"everything is committed, but {len(left)} of {len(failures)} databases did not confirm it ({str(left[0]) or 'interrupted'}); do not repeat the changes: coterie.aio.recover completes them",
             left[0],
@@ -448,15 +466,15 @@ class DatabaseTransaction:
         error.__cause__ = cause
         return error
 
-    async def _roll_back(self, cause: BaseException, count: int | None = None) -> None:
-        """Roll back the first `count` parts, or all. The caller raises `cause`, unless this raises an interruption."""
+    async def _roll_back(self, cause: BaseException) -> None:
+        """Roll back the parts that were begun. The caller raises `cause`, unless this raises an interruption."""
         self._grace.notice(cause)
-        connections, is_left = self._connections[:count], False
-        for number, failure in enumerate(await self._together("tpc_rollback", connections)):
+        is_left = False
+        for number, failure in enumerate(await self._together([part.roll_back for part in self._parts])):
             if failure is not None:
                 is_left |= self._may_be_prepared[number]
                 # psycopg cannot use a connection again after its database has refused to prepare.
-                await _close(connections[number])
+                await self._parts[number].close()
         if is_left:
             await self._hand_over(_ROLL_BACK)
         raised = self._grace.interruption or cause
@@ -469,10 +487,9 @@ class DatabaseTransaction:
         if raised is not cause:
             raise raised
 
-    async def _together(self, method: str, connections: tuple[Any, ...]) -> list[BaseException | None]:
-        """Call a method of connections at the same time, and return what each has raised."""
-        calls = [getattr(connection, method) for connection in connections]
-        return await self._coordinator.helpers.together(calls, self._grace) if calls else []
+    async def _together(self, calls: Sequence[Callable[[], Any]]) -> list[BaseException | None]:
+        """Make calls at the same time, and return what each has raised."""
+        return await self._coordinator.helpers.together(calls, self._grace)
 
     async def _hand_over(self, decision: bytes) -> None:
         """Let `recover` end the parts that are left, although this process lives."""
@@ -492,8 +509,3 @@ class DatabaseTransaction:
             await lock.release()
         except BaseException as error:  # noqa: BLE001 - the caller raises an interruption
             self._grace.notice(error)
-
-
-async def _close(connection: Any) -> None:
-    with contextlib.suppress(Exception):
-        await connection.close()

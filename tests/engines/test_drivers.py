@@ -1,0 +1,450 @@
+"""Transactions and their recovery with each driver that the docs name, against real servers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from database_servers import Mariadb, Pgbouncer, Postgres, psycopg
+
+import coterie
+import coterie.aio
+from coterie.client import Client
+
+sqlalchemy = pytest.importorskip("sqlalchemy", reason="`make engines` installs it")
+psycopg2 = pytest.importorskip("psycopg2", reason="`make engines` installs it")
+orm = pytest.importorskip("sqlalchemy.orm")
+
+DRIVERS = ["psycopg", "psycopg2", "mariadb"]
+# A driver's own connection, or one of SQLAlchemy's objects on top of it.
+LAYERS = ["plain", "raw", "connection", "session"]
+ALL = [f"{driver} {layer}" for driver in DRIVERS for layer in LAYERS]
+ON_POSTGRES = [kind for kind in ALL if kind.startswith("psycopg")]
+SESSIONS = [f"{driver} session" for driver in DRIVERS]
+
+
+class Base(orm.DeclarativeBase):  # type: ignore[name-defined]
+    pass
+
+
+class Sold(Base):
+    __tablename__ = "sold"
+    id = sqlalchemy.Column(sqlalchemy.Integer, primary_key=True, autoincrement=False)
+
+
+@pytest.fixture(scope="module")
+def postgres() -> Iterator[Postgres]:
+    with Postgres() as server:
+        with psycopg.connect(server.address, autocommit=True) as connection:
+            connection.execute("CREATE DATABASE other")
+        yield server
+
+
+@pytest.fixture(scope="module")
+def mariadb(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mariadb]:
+    with contextlib.closing(Mariadb(tmp_path_factory.mktemp("mariadb"))) as server:
+        yield server
+
+
+@pytest.fixture
+def client() -> Iterator[Client]:
+    with coterie.connect("memory:", timeout=30) as client:
+        yield client
+
+
+def run(connection: Any, statement: str) -> Any:
+    if hasattr(connection, "in_transaction"):
+        return connection.execute(sqlalchemy.text(statement))
+    cursor = connection.cursor()
+    cursor.execute(statement)
+    return cursor
+
+
+class Database:
+    """A database with an empty table `sold`, and connections of one kind to it."""
+
+    def __init__(self, server: Any, kind: str, closing: contextlib.ExitStack, name: str = "postgres") -> None:
+        driver, self._layer = kind.split()
+        self._closing, self._is_mariadb = closing, driver == "mariadb"
+        if self._is_mariadb:
+            self.plain, dialect = server.connect, "mariadb+mariadbconnector"
+        else:
+            address = f"{server.address} dbname={name}"
+            module = psycopg if driver == "psycopg" else psycopg2
+            self.plain, dialect = lambda: module.connect(address), f"postgresql+{driver}"
+        self.engine = sqlalchemy.create_engine(f"{dialect}://", creator=self.plain)
+        closing.callback(self.engine.dispose)
+        with contextlib.closing(self.plain()) as connection:
+            run(connection, "CREATE TABLE IF NOT EXISTS sold (id int PRIMARY KEY)")
+            run(connection, "DELETE FROM sold")
+            connection.commit()
+
+    def connect(self) -> Any:
+        connection = {
+            "plain": self.plain,
+            "raw": self.engine.raw_connection,
+            "connection": self.engine.connect,
+            "session": lambda: orm.Session(self.engine),
+        }[self._layer]()
+        self._closing.callback(close, connection)
+        return connection
+
+    def _column(self, query: str) -> list[Any]:
+        with contextlib.closing(self.plain()) as connection:
+            return [row[0] for row in run(connection, query).fetchall()]
+
+    def sold(self) -> list[int]:
+        """The committed rows. Nothing may be left prepared."""
+        assert not self.prepared()
+        return self._column("SELECT id FROM sold ORDER BY id")
+
+    def prepared(self) -> int:
+        return len(self._column("XA RECOVER" if self._is_mariadb else "SELECT gid FROM pg_prepared_xacts"))
+
+
+def close(connection: Any) -> None:
+    with contextlib.suppress(Exception):  # mariadb refuses to close a connection twice
+        connection.close()
+
+
+@pytest.fixture
+def closing() -> Iterator[contextlib.ExitStack]:
+    with contextlib.ExitStack() as stack:
+        yield stack
+
+
+@pytest.fixture
+def stock(postgres: Postgres, closing: contextlib.ExitStack) -> Database:
+    """The other side of each transaction."""
+    return Database(postgres, "psycopg plain", closing, "other")
+
+
+@pytest.fixture
+def sales(request: pytest.FixtureRequest, closing: contextlib.ExitStack) -> Database:
+    server = request.getfixturevalue("mariadb" if request.param.startswith("mariadb") else "postgres")
+    return Database(server, request.param, closing)
+
+
+def sell(
+    client: Client, number: int, *connections: Any, then: Callable[[], object] = bool, writes: bool = True
+) -> None:
+    with coterie.transaction(client, *connections):
+        for connection in connections:
+            run(connection, f"INSERT INTO sold VALUES ({number})" if writes else "SELECT * FROM sold").close()
+        then()
+
+
+def lose_the_connections(
+    client: Client, number: int, *connections: Any, step: str = "commit", writes: bool = True
+) -> None:
+    """Let all connections break when their parts are prepared, before the commit or before a rollback."""
+
+    def broken(*_: object) -> None:
+        raise ConnectionError("the connection broke")
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(f"coterie._client.synchronous.drivers.Part.{step}", broken)
+        if step == "roll_back":
+            patch.setattr(coterie.DatabaseTransaction, "_decide", lambda _: False)
+        with pytest.raises(coterie.CoterieError, match="recover"):
+            sell(client, number, *connections, writes=writes)
+
+
+def recover(client: Client, *connections: Any) -> list[str]:
+    """Return the outcomes. MariaDB takes a moment to notice that a connection has ended."""
+    outcomes, end = [], time.monotonic() + 30
+    while parts := coterie.recover(client, *connections):
+        assert time.monotonic() < end
+        outcomes += [part.outcome for part in parts if part.outcome != "in progress"]
+    return outcomes
+
+
+@pytest.mark.parametrize("sales", ALL, indirect=True)
+def test_both_sides_change_or_none_and_the_connections_go_on(
+    client: Client, stock: Database, sales: Database
+) -> None:
+    one, other = stock.connect(), sales.connect()
+    sell(client, 1, one, other)
+    with pytest.raises(ZeroDivisionError):
+        sell(client, 2, one, other, then=lambda: 1 / 0)
+    with pytest.raises(Exception, match=r"(?i)duplicate"):
+        sell(client, 3, one, other, then=lambda: run(other, "INSERT INTO sold VALUES (1)"))
+    run(other, "INSERT INTO sold VALUES (4)")
+    other.commit()
+    with pytest.raises(Exception, match="commit"):
+        sell(client, 5, one, other, then=other.commit)
+    sell(client, 6, one, other)
+    with coterie.transaction(client, one, other):
+        run(one, "INSERT INTO sold VALUES (7)")  # the other side stays read-only
+    assert (stock.sold(), sales.sold()) == ([1, 6, 7], [1, 4, 6])
+
+
+@pytest.mark.parametrize("sales", ALL, indirect=True)
+def test_recovery_does_what_was_decided(client: Client, stock: Database, sales: Database) -> None:
+    lose_the_connections(client, 1, stock.connect(), sales.connect())
+    lose_the_connections(client, 2, stock.connect(), sales.connect(), step="roll_back")
+    one, other = stock.connect(), sales.connect()
+    assert sorted(recover(client, other)) == ["committed", "rolled back"]
+    assert stock.prepared() == 2, "the parts of another database are left to a connection to it"
+    assert sorted(recover(client, one, other)) == ["committed", "rolled back"]
+    sell(client, 3, one, other)
+    assert stock.sold() == sales.sold() == [1, 3]
+
+
+@pytest.mark.parametrize("sales", ON_POSTGRES, indirect=True)
+@pytest.mark.parametrize("statement", ["INSERT INTO sold VALUES (1)", "ROLLBACK"])
+def test_a_part_that_postgres_has_given_up_rolls_everything_back(
+    client: Client, stock: Database, sales: Database, statement: str
+) -> None:
+    def give_up() -> None:
+        with contextlib.suppress(Exception):
+            run(other, statement)
+
+    one, other = stock.connect(), sales.connect()
+    with pytest.raises(coterie.RequestError, match="database 1"):
+        sell(client, 1, one, other, then=give_up)
+    sell(client, 2, one, other)
+    assert stock.sold() == sales.sold() == [2]
+
+
+@pytest.mark.parametrize("sales", ALL, indirect=True)
+def test_a_transaction_of_the_program_is_refused_and_stays(
+    client: Client, stock: Database, sales: Database
+) -> None:
+    one, other = stock.connect(), sales.connect()
+    run(other, "INSERT INTO sold VALUES (1)")
+    with pytest.raises(Exception, match="transaction"):
+        sell(client, 2, one, other)
+    other.commit()
+    assert (stock.sold(), sales.sold()) == ([], [1])
+
+
+@pytest.mark.parametrize("sales", SESSIONS, indirect=True)
+def test_a_session_is_flushed_and_runs_its_hooks_as_in_a_commit(
+    client: Client, stock: Database, sales: Database
+) -> None:
+    sessions = orm.scoped_session(orm.sessionmaker(sales.engine))
+    one, committed, row = stock.connect(), [], Sold(id=1)
+    sqlalchemy.event.listen(sessions(), "before_commit", lambda session: session.add(Sold(id=2)))
+    sqlalchemy.event.listen(sessions(), "after_commit", lambda _: committed.append(sales.sold()))
+    with coterie.transaction(client, one, sessions):
+        sessions.add(row)
+    assert committed == [[1, 2]]
+    assert sqlalchemy.inspect(row).expired
+    assert sales.engine.pool.checkedout() == 0
+
+
+@pytest.mark.parametrize("sales", SESSIONS, indirect=True)
+def test_a_failed_flush_rolls_everything_back_unless_a_savepoint_limits_it(
+    client: Client, stock: Database, sales: Database
+) -> None:
+    def flush_a_duplicate(scope: Callable[[], Any]) -> None:
+        with contextlib.suppress(sqlalchemy.exc.IntegrityError), scope():
+            session.add(Sold(id=1))
+            session.flush()
+
+    one, session = stock.connect(), sales.connect()
+    with pytest.raises(sqlalchemy.exc.IntegrityError):
+        sell(client, 1, one, session, then=lambda: session.add(Sold(id=1)))
+    with pytest.raises(coterie.RequestError, match="failed in database 1"):
+        sell(client, 1, one, session, then=lambda: flush_a_duplicate(contextlib.nullcontext))
+    for give_up in session.rollback, session.close:
+        with pytest.raises(coterie.RequestError, match="given up"):
+            sell(client, 1, one, session, then=give_up)
+    assert stock.sold() == sales.sold() == []
+    sell(client, 1, one, session, then=lambda: flush_a_duplicate(session.begin_nested))
+    assert stock.sold() == sales.sold() == [1]
+
+
+@pytest.mark.parametrize("sales", SESSIONS[:1], indirect=True)
+def test_a_session_cannot_write_to_a_second_database(
+    client: Client, stock: Database, sales: Database
+) -> None:
+    with (
+        orm.Session(sales.engine, binds={Sold: stock.engine}) as session,
+        pytest.raises(coterie.RequestError, match="a session for each database"),
+    ):
+        sell(client, 1, session, then=lambda: session.add(Sold(id=1)))
+    assert stock.sold() == sales.sold() == []
+
+
+@pytest.mark.parametrize("sales", SESSIONS[:1], indirect=True)
+def test_a_hook_that_fails_after_the_commit_says_so(client: Client, sales: Database) -> None:
+    session = sales.connect()
+    sqlalchemy.event.listen(session, "after_commit", lambda _: 1 / 0)
+    with pytest.raises(ZeroDivisionError, match="Everything was committed"):
+        sell(client, 1, session)
+    assert sales.sold() == [1]
+
+
+@pytest.mark.parametrize("sales", ["psycopg plain"], indirect=True)
+def test_event_loops_use_connections_and_sessions_of_sqlalchemy(
+    client: Client, postgres: Postgres, stock: Database, sales: Database
+) -> None:
+    awaited = pytest.importorskip("sqlalchemy.ext.asyncio")
+    engines = [
+        awaited.create_async_engine(f"postgresql+psycopg://test@127.0.0.1:{postgres.port}/{name}")
+        for name in ("other", "postgres")
+    ]
+
+    async def main() -> None:
+        async with (
+            coterie.aio.connect("memory:", timeout=30) as mine,
+            engines[0].connect() as one,
+            awaited.AsyncSession(engines[1]) as session,
+        ):
+
+            async def sell(number: int, other: int) -> None:
+                async with coterie.aio.transaction(mine, one, session):
+                    await one.execute(sqlalchemy.insert(Sold).values(id=number))
+                    session.add(Sold(id=other))
+
+            await sell(1, 1)
+            with pytest.raises(sqlalchemy.exc.IntegrityError):
+                await sell(2, 1)
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(psycopg.AsyncConnection, "tpc_commit", lambda *_: 1 / 0)
+                with pytest.raises(coterie.UnknownOutcomeError):
+                    await sell(3, 3)
+            assert [part.outcome for part in await coterie.aio.recover(mine, one, session)] == [
+                "committed"
+            ] * 2
+            await sell(4, 4)
+            with pytest.raises(coterie.ConfigError, match="does not fit"):
+                coterie.transaction(client, session)
+        for engine in engines:
+            await engine.dispose()
+
+    asyncio.run(main())
+    assert stock.sold() == sales.sold() == [1, 3, 4]
+
+
+@pytest.mark.parametrize("sales", ["psycopg plain", "psycopg2 plain"], indirect=True)
+@pytest.mark.parametrize("mode", ["session", "transaction"])
+def test_recovery_finds_parts_behind_an_alias_of_pgbouncer(
+    client: Client, postgres: Postgres, sales: Database, tmp_path: Path, mode: str
+) -> None:
+    with contextlib.closing(Pgbouncer(postgres, tmp_path)) as bouncer:
+        # With rows as dicts, as many programs have them.
+        if isinstance(sales.connect(), psycopg.Connection):
+            options = {"row_factory": psycopg.rows.dict_row, "prepare_threshold": None}
+            sales.plain, direct = lambda: psycopg.connect(bouncer.address(mode), **options), sales.plain
+        else:
+            options = {"cursor_factory": pytest.importorskip("psycopg2.extras").RealDictCursor}
+            sales.plain, direct = lambda: psycopg2.connect(bouncer.address(mode), **options), sales.plain
+        sell(client, 1, sales.connect())
+        lose_the_connections(client, 2, sales.connect())
+        assert recover(client, sales.connect()) == ["committed"]
+    sales.plain = direct
+    assert sales.sold() == [1, 2]
+
+
+@pytest.mark.parametrize("sales", ["mariadb plain"], indirect=True)
+def test_mariadb_completes_a_part_after_its_crash(client: Client, mariadb: Mariadb, sales: Database) -> None:
+    lose_the_connections(client, 1, sales.connect())
+    mariadb.close()
+    mariadb.start()
+    busy = sales.connect()
+    run(busy, "INSERT INTO sold VALUES (2)")
+    with pytest.raises(coterie.RequestError, match="not in a transaction"):
+        coterie.recover(client, busy)
+    busy.rollback()
+    assert recover(client, busy) == ["committed"]
+    assert not busy.autocommit
+    assert sales.sold() == [1]
+
+
+@pytest.mark.parametrize("sales", ["mariadb plain"], indirect=True)
+def test_mariadb_keeps_a_part_for_its_connection_and_drops_a_read_only_one(
+    client: Client, sales: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coterie._client.synchronous.drivers.Part.close", lambda _: None)
+    lose_the_connections(client, 1, owner := sales.connect(), writes=False)
+    assert [part.outcome for part in coterie.recover(client, sales.connect())] == ["in progress"]
+    owner.close()
+    assert recover(client, sales.connect()) == ["committed"]
+    assert sales.sold() == []
+
+
+@pytest.mark.parametrize("sales", ["mariadb plain"], indirect=True)
+def test_mariadb_undoes_only_the_statement_that_fails(
+    client: Client, stock: Database, sales: Database
+) -> None:
+    def fail() -> None:
+        for statement in "INSERT INTO sold VALUES (1)", "COMMIT", "ROLLBACK":
+            with pytest.raises(other.Error):
+                run(other, statement)
+
+    sell(client, 1, stock.connect(), other := sales.connect(), then=fail)
+    assert stock.sold() == sales.sold() == [1]
+
+
+def test_pg8000_and_engines_are_refused(client: Client, postgres: Postgres, stock: Database) -> None:
+    pg8000 = pytest.importorskip("pg8000", reason="`make engines` installs it")
+    engine = sqlalchemy.create_engine(f"postgresql+pg8000://test@127.0.0.1:{postgres.port}/postgres")
+    with (
+        pg8000.connect("test", host="127.0.0.1", port=postgres.port, database="postgres") as plain,
+        orm.Session(engine) as session,
+    ):
+        for wrong, message in (plain, "pg8000 cannot"), (session, "pg8000 cannot"), (engine, "neither"):
+            with pytest.raises(coterie.ConfigError, match=message):
+                sell(client, 1, stock.connect(), wrong)
+            with pytest.raises(coterie.ConfigError, match=message):
+                coterie.recover(client, wrong)
+    engine.dispose()
+    assert stock.sold() == []
+
+
+class OtherDriver:
+    """A driver that Coterie does not know, with some methods replaced."""
+
+    def __init__(self, connection: Any, **methods: Callable[..., object]) -> None:
+        self._connection = connection
+        vars(self).update(methods)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._connection, name)
+
+
+@pytest.mark.parametrize("sales", ["psycopg plain"], indirect=True)
+def test_another_driver_is_believed_only_when_nothing_is_left_prepared(
+    client: Client, stock: Database, sales: Database
+) -> None:
+    sell(client, 1, OtherDriver(stock.connect()), OtherDriver(sales.connect()))
+    with pytest.raises(coterie.UnknownOutcomeError, match="tpc_recover still lists"):
+        sell(
+            client,
+            2,
+            stock.connect(),
+            OtherDriver(sales.connect(), tpc_commit=bool, tpc_recover=sales.connect().tpc_recover),
+        )
+    with pytest.raises(coterie.UnknownOutcomeError, match="tpc_recover still lists"):
+        coterie.recover(client, OtherDriver(sales.connect(), tpc_commit=bool))
+    assert recover(client, OtherDriver(sales.connect())) == ["committed"]
+    assert stock.sold() == sales.sold() == [1, 2]
+
+
+@pytest.mark.parametrize("sales", ["psycopg plain"], indirect=True)
+def test_a_part_that_prepares_as_read_only_is_neither_committed_nor_rolled_back(
+    client: Client, stock: Database, sales: Database
+) -> None:
+    def prepare_as_oracledb() -> bool:
+        inner.tpc_rollback()
+        return False
+
+    inner, one = sales.connect(), stock.connect()
+    reader = OtherDriver(inner, tpc_prepare=prepare_as_oracledb)
+    with coterie.transaction(client, one, reader):
+        run(one, "INSERT INTO sold VALUES (1)")
+    with (
+        pytest.raises(ZeroDivisionError),
+        coterie.transaction(client, OtherDriver(one, tpc_prepare=lambda: 1 / 0), reader),
+    ):
+        run(one, "INSERT INTO sold VALUES (2)")
+    assert not inner.closed
+    assert stock.sold() == [1]
