@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import gc
 import os
 import random
 import threading
@@ -157,8 +156,7 @@ def test_a_closed_service_leaves_no_threads_or_keys(client: Client) -> None:
     assert (client.status().keys, balancer.backends) == (0, [])
     with pytest.raises(coterie.StoppedError, match="'web' is closed"):
         web.register("a:80")
-    del web, balancer
-    until(lambda: gc.collect() >= 0 and followers() <= before)
+    until(lambda: followers() <= before)
 
 
 # ── Cached functions ──────────────────────────────

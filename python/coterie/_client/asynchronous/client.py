@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import builtins
 import functools
+import os
 import re
 import threading
 import weakref
@@ -12,7 +13,7 @@ from typing import Any, Literal, Self
 
 from coterie._client.arguments import File, refused, request_timeout, text, whole_number
 from coterie._client.asynchronous.barriers import ClusterBarrier
-from coterie._client.asynchronous.caches import cached
+from coterie._client.asynchronous.caches import cached, origins
 from coterie._client.asynchronous.calls import ObjectFollower
 from coterie._client.asynchronous.elections import Election
 from coterie._client.asynchronous.keyvalue import KeyValue
@@ -99,7 +100,12 @@ def connect(
     >>> asyncio.run(main())
     b'red' 3
     """
-    return Client(url, adapt_core(open_core(url, timeout, grace, cluster, secret, tls), timeout), timeout)
+
+    def new_client() -> Client:
+        return Client(url, adapt_core(open_core(url, timeout, grace, cluster, secret, tls), timeout), timeout)
+
+    origins[client := new_client()] = os.getpid(), new_client
+    return client
 
 
 class Client:
@@ -374,7 +380,8 @@ class Client:
         """Return a decorator: one process calls the function, and the results serve all for `ttl` seconds.
 
         While one process computes, the others wait for that result. If it fails, the exception is raised there,
-        and another one computes.
+        and another one computes. While the cluster is away, each process computes for itself. The decorated function
+        works in forked children, and has the methods ``invalidate(*args, **kwargs)``, ``delete()`` and ``close()``.
 
         Parameters
         ----------

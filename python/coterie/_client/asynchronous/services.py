@@ -19,7 +19,7 @@ from coterie._client.holds import checked_ttl
 from coterie._client.keys import home_of
 from coterie._client.tasks import OPERATORS_WAIT, ClientCore, Mutex, run_beside, sleep
 from coterie._client.values import Entries, Event
-from coterie.exceptions import ConfigError, CoterieError, RequestError, StoppedError, UnknownNodeError
+from coterie.exceptions import ConfigError, CoterieError, RequestError, UnknownNodeError
 
 if TYPE_CHECKING:
     from coterie.balance import Balancer
@@ -130,7 +130,7 @@ class Service(Follower):
                 with contextlib.suppress(CoterieError):  # `_maintain` goes on trying
                     await self._withdraw([*self._own])
             finally:
-                self._fail(StoppedError(f"the service {self._name!r} is closed; open it again"))
+                self._close(f"the service {self._name!r}")
 
     async def __aenter__(self) -> Self:
         return self

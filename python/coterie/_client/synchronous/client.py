@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import builtins
 import functools
+import os
 import re
 import threading
 import weakref
@@ -15,7 +16,7 @@ from coterie._client.keys import home_of, watched_keys
 from coterie._client.mapping import KeyValue
 from coterie._client.replicas import Replica, Tally
 from coterie._client.synchronous.barriers import ClusterBarrier
-from coterie._client.synchronous.caches import cached
+from coterie._client.synchronous.caches import cached, origins
 from coterie._client.synchronous.calls import ObjectFollower
 from coterie._client.synchronous.elections import Election
 from coterie._client.synchronous.leases import KeyLease, open_lease
@@ -96,7 +97,12 @@ def connect(
     ...         print(client.kv.get("color"), lock.token)
     b'red' 3
     """
-    return Client(url, adapt_core(open_core(url, timeout, grace, cluster, secret, tls), timeout), timeout)
+
+    def new_client() -> Client:
+        return Client(url, adapt_core(open_core(url, timeout, grace, cluster, secret, tls), timeout), timeout)
+
+    origins[client := new_client()] = os.getpid(), new_client
+    return client
 
 
 class Client:
@@ -365,7 +371,8 @@ class Client:
         """Return a decorator: one process calls the function, and the results serve all for `ttl` seconds.
 
         While one process computes, the others wait for that result. If it fails, the exception is raised there,
-        and another one computes.
+        and another one computes. While the cluster is away, each process computes for itself. The decorated function
+        works in forked children, and has the methods ``invalidate(*args, **kwargs)``, ``delete()`` and ``close()``.
 
         Parameters
         ----------

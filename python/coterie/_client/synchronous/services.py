@@ -19,7 +19,7 @@ from coterie._client.synchronous.leases import KeyLease, open_lease
 from coterie._client.synchronous.mirrors import Follower
 from coterie._client.threads import OPERATORS_WAIT, ClientCore, Mutex, run_beside, sleep
 from coterie._client.values import Entries, Event
-from coterie.exceptions import ConfigError, CoterieError, RequestError, StoppedError, UnknownNodeError
+from coterie.exceptions import ConfigError, CoterieError, RequestError, UnknownNodeError
 
 if TYPE_CHECKING:
     from coterie.balance import Balancer
@@ -127,7 +127,7 @@ class Service(Follower):
                 with contextlib.suppress(CoterieError):  # `_maintain` goes on trying
                     self._withdraw([*self._own])
             finally:
-                self._fail(StoppedError(f"the service {self._name!r} is closed; open it again"))
+                self._close(f"the service {self._name!r}")
 
     def __enter__(self) -> Self:
         return self
