@@ -110,6 +110,17 @@ class Etcd:
         gap: float = json.loads(told)["gap_ms"]
         return gap
 
+    def endpoints(self) -> list[str]:
+        """``host:port`` of each member, for clients."""
+        return [f"127.0.0.1:{port}" for port in self._clients]
+
+    def restart_leader(self, stop: signal.Signals) -> None:
+        """End the leader with this signal, and start it again."""
+        leader = self.leader()
+        self._processes[leader].send_signal(stop)
+        self._processes[leader].wait()
+        self._processes[leader] = self._start(leader, "existing")
+
     def close(self) -> None:
         """End all three processes."""
         for process in self._processes:

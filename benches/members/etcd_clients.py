@@ -1,0 +1,157 @@
+"""Clients of etcd over gRPC, for `bench_restart.py`. Field numbers are those of `etcd-io/etcd: api/etcdserverpb/rpc.proto`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import Any
+
+import grpc
+
+# Otherwise all channels of a process would share one connection.
+OWN_CONNECTION = [("grpc.use_local_subchannel_pool", 1)]
+RETRY_AFTER = 0.05
+
+
+def _varint(number: int) -> bytes:
+    return bytes([number]) if number < 0x80 else bytes([number & 0x7F | 0x80]) + _varint(number >> 7)
+
+
+def encode(fields: dict[int, int | bytes]) -> bytes:
+    """Return a message of Protocol Buffers."""
+    return b"".join(
+        _varint(tag << 3) + _varint(value)
+        if isinstance(value, int)
+        else _varint(tag << 3 | 2) + _varint(len(value)) + value
+        for tag, value in fields.items()
+    )
+
+
+def decode(message: bytes) -> dict[int, list[Any]]:
+    """Return the values of each field of a message, which has only numbers and bytes."""
+
+    def varint(rest: Iterator[int]) -> int:
+        byte = next(rest, 0)
+        return byte if byte < 0x80 else byte & 0x7F | varint(rest) << 7
+
+    rest, fields = iter(message), defaultdict(list)
+    while key := varint(rest):
+        number = varint(rest)
+        fields[key >> 3].append(bytes(itertools.islice(rest, number)) if key & 7 else number)
+    return fields
+
+
+class EtcdWriter:
+    """One client that goes to the next member when a call fails."""
+
+    def __init__(self, endpoints: list[str], patience: float) -> None:
+        self._channels = itertools.cycle([grpc.insecure_channel(endpoint) for endpoint in endpoints])
+        self._channel, self._patience = next(self._channels), patience
+
+    def _call(self, method: str, request: bytes, timeout: float) -> dict[int, list[Any]]:
+        deadline = time.monotonic() + self._patience
+        while time.monotonic() < deadline:
+            try:
+                return decode(self._channel.unary_unary(f"/etcdserverpb.{method}")(request, timeout=timeout))
+            except grpc.RpcError:
+                self._channel = next(self._channels)
+                time.sleep(0.001)
+        raise TimeoutError(f"etcd has not answered {method}")
+
+    def put_many(self, keys: list[str]) -> None:
+        """Put each key in a revision of its own."""
+        requests = [encode({1: key.encode(), 2: b"x"}) for key in keys]
+        if len(requests) == 1:
+            # A put that went to a leader that has ended is answered only after 7 s, so it is repeated before.
+            self._call("KV/Put", requests[0], 0.25)
+            return
+        put = self._channel.unary_unary("/etcdserverpb.KV/Put")
+        for first in range(0, len(requests), 256):
+            for future in [
+                put.future(request, timeout=self._patience) for request in requests[first : first + 256]
+            ]:
+                future.result()
+
+    def leases(self) -> int:
+        """Return the number of leases."""
+        return len(self._call("Lease/LeaseLeases", b"", 10)[2])
+
+
+class EtcdCrowd:
+    """The connections of one process, each with a stream for its watches and one for its leases."""
+
+    def __init__(self, address: tuple[list[str], int, float], numbers: range, each: int) -> None:
+        self._endpoints, self._ttl, self._patience = address
+        self._each, self._watches = each, len(numbers) * each
+        self._lost: set[int] = set()
+        self._notified: set[bytes] = set()
+        self._tasks: list[asyncio.Task[None]] = []
+        loop = asyncio.new_event_loop()
+        threading.Thread(target=loop.run_forever, daemon=True).start()
+        for number in numbers:
+            asyncio.run_coroutine_threadsafe(self._open(number), loop).result()
+
+    def losses(self) -> tuple[int, int]:
+        """Return the number of lost leases, and of watches that do not get their event."""
+        deadline = time.monotonic() + self._patience
+        while len(self._notified) < self._watches and time.monotonic() < deadline:
+            time.sleep(0.1)
+        return len(self._lost), self._watches - len(self._notified)
+
+    async def _open(self, number: int) -> None:
+        endpoints = itertools.islice(itertools.cycle(self._endpoints), number % 3, None)
+        channel = grpc.aio.insecure_channel(next(endpoints), OWN_CONNECTION)
+
+        async def lock(index: int) -> tuple[int, int]:
+            lease = decode(
+                await channel.unary_unary("/etcdserverpb.Lease/LeaseGrant")(encode({1: self._ttl}))
+            )[2][0]
+            reply = await channel.unary_unary("/etcdserverpb.KV/Put")(
+                encode({1: b"jobs/%d/%d" % (number, index), 3: lease})
+            )
+            return lease, decode(decode(reply)[1][0])[3][0]
+
+        leases, revisions = zip(*await asyncio.gather(*map(lock, range(self._each))), strict=True)
+
+        async def run(channel: grpc.aio.Channel) -> None:
+            while True:
+                streams = [
+                    asyncio.create_task(self._watch(channel, number, max(revisions) + 1)),
+                    asyncio.create_task(self._keep_alive(channel, leases)),
+                ]
+                await asyncio.wait(streams, return_when=asyncio.FIRST_COMPLETED)
+                for stream in streams:
+                    stream.cancel()
+                await channel.close()
+                await asyncio.sleep(RETRY_AFTER)
+                channel = grpc.aio.insecure_channel(next(endpoints), OWN_CONNECTION)
+
+        self._tasks.append(asyncio.create_task(run(channel)))
+
+    async def _watch(self, channel: grpc.aio.Channel, number: int, first: int) -> None:
+        prefixes = [b"devices/%d/%d/" % (number, index) for index in range(self._each)]
+        with contextlib.suppress(grpc.RpcError, asyncio.InvalidStateError):
+            stream = channel.stream_stream("/etcdserverpb.Watch/Watch")()
+            for prefix in prefixes:
+                await stream.write(encode({1: encode({1: prefix, 2: prefix[:-1] + b"0", 3: first})}))
+            async for reply in stream:
+                self._notified.update(decode(decode(event)[2][0])[1][0] for event in decode(reply)[11])
+
+    async def _keep_alive(self, channel: grpc.aio.Channel, leases: tuple[int, ...]) -> None:
+        with contextlib.suppress(grpc.RpcError, asyncio.InvalidStateError):
+            stream = channel.stream_stream("/etcdserverpb.Lease/LeaseKeepAlive")()
+            while True:
+                for lease in leases:
+                    await stream.write(encode({1: lease}))
+                for lease in leases:
+                    reply = await stream.read()
+                    if reply is grpc.aio.EOF:
+                        return
+                    if not decode(reply)[3]:
+                        self._lost.add(lease)
+                await asyncio.sleep(self._ttl / 3)
