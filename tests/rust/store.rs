@@ -323,7 +323,14 @@ impl Twins {
         let mut woken = self.store.take_woken();
         woken.sort_by_key(|(ticket, _)| *ticket);
         assert_eq!(woken, self.plain.take_woken());
-        for (token, answer) in self.store.take_watched() {
+        let mut answers = self.store.take_watched();
+        // Only a store that paces its watches has woken ones, and then any quiet one may be told to advance.
+        for token in self.store.take_woken_watches() {
+            answers.extend(self.store.answer_watch(token).map(|answer| (token, answer)));
+            let lagging = self.store.lagging_watches().first().copied();
+            answers.extend(lagging.and_then(|token| Some((token, self.store.advance_watch(token)?))));
+        }
+        for (token, answer) in answers {
             let at = self.watches.iter().position(|(waits, _)| *waits == token).expect("it waits");
             let (_, watch) = self.watches.remove(at);
             let is_quiet = matches!(&answer.reply, CommandAnswer::Events { events, .. } if events.is_empty());
@@ -345,8 +352,11 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, cases: 1_500, ..ProptestConfig::default() })]
 
     #[test]
-    fn it_is_as_the_plain_one(limits in limits(), steps in vec(step(), 1..90)) {
+    fn it_is_as_the_plain_one(limits in limits(), steps in vec(step(), 1..90), is_paced in any::<bool>()) {
         let mut twins = Twins::new(limits);
+        if is_paced {
+            twins.store.pace_watches();
+        }
         for step in steps {
             twins.take(step);
         }

@@ -55,10 +55,12 @@ class Member(Client):
     secret : bytes, path-like or False, optional
         The shared secret with which members and clients authenticate, or the path of a file that contains it;
         False: no secret. By default, on loopback, the secret comes from a file of this user below
-        ``~/.local/state/coterie``, which is created if it does not exist.
+        ``~/.local/state/coterie``, which is created if it does not exist. A given file is read again for each
+        connection, and a line ``also-accept: SECRET`` in it names a further secret to accept.
     tls : tuple of three path-likes or bytes, optional
         Certificate, private key, and certificate of the authority that signed all certificates, in PEM; see
-        ``coterie certs``. Required to listen on anything but loopback, unless `insecure` is set.
+        ``coterie certs``. Required to listen on anything but loopback, unless `insecure` is set. The
+        authority's certificate may be followed by its revocation list.
     insecure : bool, default False
         Allow the member to listen on other addresses than loopback without TLS.
     role : {"voter", "observer"}, default "voter"
@@ -95,6 +97,14 @@ class Member(Client):
     audit : path-like, optional
         A file to which the member appends who has changed what, or was refused it. Each member needs its own, and
         all write the same lines of JSON; ``coterie audit verify`` checks them.
+    clients_max : int, default 4,096
+        The greatest number of clients that are connected to this member. The member raises the soft limit of open
+        files of its process to make room for them.
+    watches_max : int, default 65,536
+        The greatest number of watches of one connected client.
+    leases_max : int, default 65,536
+        The greatest number of leases of one connected client. Locks with different names and the same time to live
+        share a lease.
 
     Attributes
     ----------
@@ -157,6 +167,9 @@ class Member(Client):
         snapshot_entries: int = 100_000,
         format_version: int | None = None,
         audit: str | os.PathLike[str] | None = None,
+        clients_max: int = 4096,
+        watches_max: int = 65_536,
+        leases_max: int = 65_536,
     ) -> None:
         if role not in ("voter", "observer"):
             raise ConfigError(f"role is 'voter' or 'observer', not {role!r}")
@@ -176,6 +189,9 @@ class Member(Client):
             "segment_bytes": segment_bytes,
             "snapshot_entries": snapshot_entries,
             "format_version": format_version,
+            "clients_max": clients_max,
+            "watches_max": watches_max,
+            "leases_max": leases_max,
         }
         # The names are those of the fields of `Config` in src/cluster/node/config.rs.
         self._member = MemberCore(

@@ -87,6 +87,21 @@ pub fn write_in(version: u16, kind: u8, flags: u8, out: &mut Vec<u8>, payload: i
     head[4..].copy_from_slice(&crc32c::crc32c(summed).to_le_bytes());
 }
 
+/// As [`write_in`], for a payload that goes on with `tail`. The tail is not copied: the caller sends it behind `out`.
+pub fn write_head(
+    version: u16,
+    kind: u8,
+    out: &mut Vec<u8>,
+    payload: impl FnOnce(&mut Vec<u8>),
+    tail: &[u8],
+) {
+    let start = out.len();
+    write_in(version, kind, 0, out, payload);
+    let (head, summed) = out[start..].split_at_mut(SUMMED_AT);
+    head[..4].copy_from_slice(&((summed.len() + tail.len()) as u32).to_le_bytes());
+    head[4..].copy_from_slice(&crc32c::crc32c_append(crc32c::crc32c(summed), tail).to_le_bytes());
+}
+
 /// Removes the first frame from `buffer` and returns it. Returns `None` if the frame is not complete yet.
 /// Payloads share the buffer's memory.
 pub fn take(buffer: &mut BytesMut, payload_max: usize) -> Result<Option<Frame>, BadFrame> {

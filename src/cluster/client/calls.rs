@@ -319,7 +319,7 @@ impl ClientInner {
         let ask = MemberRequest::Query { query: query.clone(), consistency };
         let inner = Arc::clone(self);
         let respond = move |reply: MemberResult| match reply {
-            Err(ReplicaError::Overloaded { .. }) if inner.may_rest(refusals, deadline) => {
+            Err(ReplicaError::Overloaded { limit }) if inner.may_rest(&limit, refusals, deadline) => {
                 inner.leases.run_later(&inner, backoff(refusals), move |inner| {
                     inner.send_query(query, consistency, deadline, refusals + 1, done);
                 });
@@ -422,10 +422,10 @@ impl ClientInner {
             Err(ReplicaError::Unknown | ReplicaError::TimedOut) => self.failure(ReplicaError::TimedOut),
             Err(error) => self.failure(error),
         };
-        if matches!(error, ClientFailure::Overloaded { .. }) {
+        if let ClientFailure::Overloaded { limit } = &error {
             drop(sessions);
             for waiting in all {
-                if self.may_rest(waiting.refusals, waiting.deadline) {
+                if self.may_rest(limit, waiting.refusals, waiting.deadline) {
                     self.send_later(waiting);
                 } else {
                     (waiting.done)(Err(error.clone()));
@@ -494,7 +494,9 @@ impl ClientInner {
                 return;
             }
             // The command was certainly not applied, and the member may have room for it in a moment.
-            Err(ReplicaError::Overloaded { .. }) if self.may_rest(waiting.refusals, waiting.deadline) => {
+            Err(ReplicaError::Overloaded { limit })
+                if self.may_rest(&limit, waiting.refusals, waiting.deadline) =>
+            {
                 self.send_later(waiting);
                 return;
             }
@@ -515,9 +517,9 @@ impl ClientInner {
         });
     }
 
-    /// Whether there is time to retry after the back-off.
-    fn may_rest(&self, refusals: u32, deadline: Instant) -> bool {
-        deadline > now() + backoff(refusals) && !self.is_closed()
+    /// Whether a retry after the back-off may succeed, and there is time for it.
+    fn may_rest(&self, limit: &str, refusals: u32, deadline: Instant) -> bool {
+        asks::is_transient(limit) && deadline > now() + backoff(refusals) && !self.is_closed()
     }
 
     /// Converts an error into a failure for the caller, with what this client knows of the reasons.

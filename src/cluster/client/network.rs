@@ -34,13 +34,12 @@ use crate::base::wire::frame;
 use crate::base::wire::{Decode, Encode, VERSION, WireReader};
 use crate::cluster::net::{
     self, Agreement, CLIENT_PAYLOAD_MAX, ConnectionParty, Counters, FrameReader, HandshakeError,
-    HandshakeRefusal, Hello, MarkedDescriptor, OutgoingBytes, PEER_PAYLOAD_MAX, Priority, Receiving, Secret,
-    Sending, Tls,
+    HandshakeRefusal, Hello, MarkedDescriptor, OutgoingBytes, Priority, Receiving, Secret, Sending, Tls,
 };
 use crate::cluster::replica::Consistency;
 use crate::cluster::replica::asks::{
-    ASKS, AnswerEnvelope, MEMBERS_REQUEST_ID, MemberAnswer, MemberRequest, MemberResult, REPLIES,
-    ReplicaError, RequestEnvelope,
+    ASKS, AnswerEnvelope, CLIENTS_LIMIT, MEMBERS_REQUEST_ID, MemberAnswer, MemberRequest, MemberResult,
+    REPLIES, ReplicaError, RequestEnvelope,
 };
 use crate::cluster::store::{self, RangeQuery, StoreQuery, WatchQuery};
 
@@ -430,7 +429,7 @@ impl NetworkTask {
         for number in 1.. {
             let mut line = match next.take() {
                 Some(line) => line,
-                None => match self.find_member().await {
+                None => match self.find_member(number == 1).await {
                     Some(line) => line,
                     None => break,
                 },
@@ -477,10 +476,10 @@ impl NetworkTask {
     }
 
     /// Dials all endpoints until one answers. Returns `None` if the client is closed.
-    async fn find_member(&mut self) -> Option<OpenConnection> {
+    async fn find_member(&mut self, is_first: bool) -> Option<OpenConnection> {
         let mut pause = PAUSE_MIN;
         loop {
-            let mut refusals = 0;
+            let (mut refusals, mut full) = (0, 0);
             let mut why = String::new();
             let mut dialling = self.dial_all_but(None);
             loop {
@@ -492,6 +491,7 @@ impl NetworkTask {
                         Some(Ok(Err((address, error)))) => {
                             self.note_slow_dial(&error);
                             locked(&self.shared.trouble).unreached.insert(address, error.to_string());
+                            full += usize::from(matches!(error, HandshakeError::ByPeer(HandshakeRefusal::Full)));
                             if is_for_good(&error) {
                                 refusals += 1;
                                 why = error.to_string();
@@ -511,6 +511,9 @@ impl NetworkTask {
             // One member may be set up wrongly. Only if all refuse the client is it useless to wait.
             if refusals == self.addresses.len() {
                 self.give_up_all(&ReplicaError::Unauthorized(why));
+            } else if is_first && self.waits && full == self.addresses.len() {
+                // A client that had a connection waits for room instead, so that its watches go on.
+                self.give_up_all(&ReplicaError::Overloaded { limit: CLIENTS_LIMIT.into() });
             } else if self.waits {
                 let first = self.waiting.first_key_value();
                 if first.is_some_and(|(_, pending)| now() - pending.asked > LOGGED_AFTER) {
@@ -594,7 +597,7 @@ impl NetworkTask {
         let shared = Arc::clone(&self.shared);
         let writing = out.out.run(sending, *parts, &shared.counters);
         tokio::pin!(writing);
-        let mut frames = FrameReader::new(receiving, PEER_PAYLOAD_MAX, version);
+        let mut frames = FrameReader::new(receiving, net::REPLY_PAYLOAD_MAX, version);
         // A client that has seen no revision yet has no history that could differ.
         self.is_known |= shared.observer().is_none_or(|heard| heard.seen() == 0);
         if self.is_known {
@@ -885,7 +888,11 @@ impl NetworkTask {
         let time = now();
         // Commands keep their order, and everything else passes them: a lease is renewed between two large
         // values.
-        let (mut asks, mut commands) = (Vec::new(), Vec::new());
+        let mut commands = Vec::new();
+        // Watches end first, so that they make room for new ones.
+        let unwatch =
+            |id| RequestEnvelope { id: UNWATCH, timeout: Duration::MAX, ask: MemberRequest::Unwatch(id) };
+        let mut asks: Vec<_> = self.unwanted.drain(..).map(unwatch).collect();
         let (mut ask_bytes, mut command_bytes) = (0, 0);
         for id in ids {
             let Some(pending) = self.waiting.get_mut(&id) else { continue };
@@ -915,12 +922,6 @@ impl NetworkTask {
                 *bytes = 0;
             }
         }
-        let timeout = Duration::MAX;
-        asks.extend(self.unwanted.drain(..).map(|id| RequestEnvelope {
-            id: UNWATCH,
-            timeout,
-            ask: MemberRequest::Unwatch(id),
-        }));
         out.write(Priority::Urgent, &asks);
         out.write(Priority::Bulk, &commands);
     }
@@ -1133,7 +1134,11 @@ async fn dial(
     address: &str,
     timeout: Duration,
 ) -> Result<OpenConnection, HandshakeError> {
-    let reach = async {
+    if let Some(secret) = &endpoints.secret {
+        // After an error the earlier secret is tried. If that is out of date, the members refuse it.
+        let _ = secret.reload(ConnectionParty::Client);
+    }
+    let reach = |secret: Option<Secret>| async move {
         let mut stream = net::connect(address, endpoints.tls.as_ref()).await?;
         // A forked child's copy of the socket would keep the connection, and so the locks, after this process
         // has died.
@@ -1148,13 +1153,14 @@ async fn dial(
             observes: false,
             members: Vec::new(),
         };
-        let agreement = net::dial_in(&mut stream, &own, VERSION, endpoints.secret.as_ref()).await?;
+        let agreement = net::dial_in(&mut stream, &own, VERSION, secret.as_ref()).await?;
         let parts = agreement.parts();
         let Agreement { hello, version, .. } = agreement;
         let (address, socket) = (address.to_owned(), stream.tcp().as_raw_fd());
         let (receiving, sending) = stream.split();
         Ok(OpenConnection { address, hello, socket, version, parts, receiving, sending, _mark: mark })
     };
+    let reach = net::with_each_secret(endpoints.secret.as_ref(), reach);
     tokio::time::timeout(timeout, reach).await.unwrap_or(Err(HandshakeError::TooSlow))
 }
 

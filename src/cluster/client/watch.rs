@@ -12,7 +12,7 @@ use super::calls::{ClientInner, locked};
 use super::{Client, ClientFailure, now};
 use crate::base::time::Instant;
 use crate::cluster::replica::Consistency;
-use crate::cluster::replica::asks::MemberResult;
+use crate::cluster::replica::asks::{self, MemberResult};
 use crate::cluster::store::{
     CommandAnswer, KeyEvent, KeyRange, Revision, StoreAnswer, StoreQuery, StoreRefusal, WatchQuery,
 };
@@ -246,15 +246,26 @@ impl Watcher {
     /// does not support subscriptions.
     fn subscribe(self: &Arc<Self>, watch: &WatchQuery) -> bool {
         let this: Weak<Self> = Arc::downgrade(self);
+        // The events of the pieces of a large answer. They end with the connection, and are then asked for again.
+        let mut pieces = Vec::new();
         let hear = move |reply: MemberResult| {
             let Some(this) = this.upgrade() else { return false };
-            let answer = this.inner.queried(reply);
+            let mut answer = this.inner.queried(reply);
+            if let Ok(StoreAnswer { reply: CommandAnswer::Events { events, next }, .. }) = &mut answer
+                && (*next == 0 || !pieces.is_empty())
+            {
+                pieces.append(events);
+                if *next == 0 {
+                    return true;
+                }
+                *events = std::mem::take(&mut pieces);
+            }
             if is_unknown(&answer) {
                 this.inner.take_for_first_release();
                 this.ask(true);
                 return false;
             }
-            if matches!(answer, Err(ClientFailure::Overloaded { .. })) {
+            if matches!(&answer, Err(ClientFailure::Overloaded { limit }) if asks::is_transient(limit)) {
                 // The member may have room in a moment. Plain requests back off and retry; subscriptions do
                 // not.
                 this.ask_or_subscribe(true, false);
@@ -345,7 +356,7 @@ impl WatchState {
     fn has_room(&self) -> bool {
         let has_room = match &self.ready {
             None => true,
-            Some(Ok(batch)) => batch.events.iter().map(weight).sum::<usize>() < READY_BYTES_MAX,
+            Some(Ok(batch)) => batch.events.iter().map(KeyEvent::weight).sum::<usize>() < READY_BYTES_MAX,
             Some(Err(_)) => false,
         };
         has_room && !self.is_closed
@@ -364,9 +375,4 @@ impl WatchState {
             (ready, result) => *ready = Some(result),
         }
     }
-}
-
-fn weight(event: &KeyEvent) -> usize {
-    let entries = std::iter::once(&event.entry).chain(&event.previous);
-    entries.map(|entry| size_of::<KeyEvent>() + entry.key.len() + entry.value.len()).sum()
 }

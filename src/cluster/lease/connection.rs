@@ -18,9 +18,19 @@ impl ConnectionLeases {
         self.attachments.insert(lease, attachment);
         // Only when their number has doubled, so that each lease pays for two checks on average.
         if self.attachments.len() > 2 * self.kept {
-            self.attachments.retain(|lease, attachment| !is_outdated(*lease, *attachment));
-            self.kept = self.attachments.len();
+            self.drop_outdated(is_outdated);
         }
+    }
+
+    /// Drops the leases that have ended, or have a later attachment.
+    pub fn drop_outdated(&mut self, is_outdated: impl Fn(LeaseId, u64) -> bool) {
+        self.attachments.retain(|lease, attachment| !is_outdated(*lease, *attachment));
+        self.kept = self.attachments.len();
+    }
+
+    /// Returns the number of leases. Some may be outdated.
+    pub fn count(&self) -> usize {
+        self.attachments.len()
     }
 
     /// Returns the leases with their attachments. Some may be outdated.

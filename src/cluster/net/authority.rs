@@ -70,7 +70,7 @@ impl Authority {
         }
         let key = KeyPair::generate().map_err(complain)?;
         let mut params = CertificateParams::new(names.to_vec()).map_err(complain)?;
-        // By this, `name_in` tells these certificates from those of earlier releases, whose name means
+        // By this, `owner_of` tells these certificates from those of earlier releases, whose name means
         // nothing.
         params.distinguished_name.push(DnType::OrganizationName, ORGANIZATION);
         params.distinguished_name.push(DnType::CommonName, name);

@@ -53,6 +53,9 @@ pub struct Agreement {
     pub version: u16,
     /// Whether the other end can read large frames in parts. Members and clients of earlier releases cannot.
     pub reads_parts: bool,
+    /// Whether the other end, as a client, reads replies of up to [`REPLY_PAYLOAD_MAX`](super::REPLY_PAYLOAD_MAX) bytes,
+    /// and the events of a watch in pieces. Clients of earlier releases do not.
+    pub reads_large_replies: bool,
 }
 
 impl Agreement {
@@ -109,7 +112,9 @@ pub enum HandshakeRefusal {
         id: NodeId,
     },
     /// The end that refuses has too many connections.
-    #[error("the refusing end has no room for another connection")]
+    #[error(
+        "the refusing end has no room for another connection: clients_max, or its limit of open files, is reached"
+    )]
     #[tag(5)]
     Full,
     /// The end that refuses is about to stop.
@@ -173,6 +178,7 @@ struct WireHello {
     challenge: Bytes,
     hello: Hello,
     reads_parts: LaterField,
+    reads_large_replies: LaterField,
 }
 
 /// A field that releases before this one do not send: then it is false.
@@ -243,6 +249,20 @@ pub async fn dial_in<S: AsyncRead + AsyncWrite + Unpin>(
     in_time(HANDSHAKE_TIMEOUT, handshake).await
 }
 
+/// Calls `dial` with the secret and, while the other end refuses it, with each of those that are accepted, too.
+pub async fn with_each_secret<T, F: Future<Output = Result<T, HandshakeError>>>(
+    secret: Option<&Secret>,
+    dial: impl Fn(Option<Secret>) -> F,
+) -> Result<T, HandshakeError> {
+    let mut secrets = secret.map(Secret::accepted).unwrap_or_default().into_iter();
+    loop {
+        match dial(secrets.next()).await {
+            Err(HandshakeError::ByPeer(HandshakeRefusal::Secret)) if secrets.len() > 0 => {}
+            outcome => return outcome,
+        }
+    }
+}
+
 /// Performs the handshake of the end that was dialled, within `timeout`. `judge` is called once the other end
 /// has proved the secret, with its hello and the newest version that both ends know, and may return a reason
 /// to refuse it.
@@ -258,9 +278,10 @@ pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
         let theirs = receive(stream).await?;
         let opening: WireHello = decode(theirs.clone())?;
         // A client with a named secret proves that one, which this end derives from its own.
-        let named =
-            secret.zip(opening.hello.user()).map(|(secret, user)| Secret::new(secret.named(user).as_bytes()));
-        let secret = named.as_ref().or(secret);
+        let mut accepted = secret.map(Secret::accepted).unwrap_or_default();
+        if let Some(user) = opening.hello.user() {
+            accepted = accepted.iter().map(|secret| Secret::new(secret.named(user).as_bytes())).collect();
+        }
         let stranger = opening.refusal(&hello.cluster, version, secret);
         // An end that its hello alone rules out does not learn the members and their addresses. Its proof
         // comes only later, so an end with a wrong secret does.
@@ -269,14 +290,15 @@ pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
         send(stream, &ours).await?;
         let said: &[&[u8]] = &[&theirs, &ours];
         let word: HandshakeVerdict = decode(receive(stream).await?)?;
-        let unproved = secret.filter(|secret| !secret.verify(DIALS, said, &word.proof));
+        let proved = accepted.iter().find(|secret| secret.verify(DIALS, said, &word.proof));
+        let unproved = secret.filter(|_| proved.is_none());
         // The judge comes last: its reasons, such as a name that is taken, are only for ends that know the
         // secret.
         let refusal = stranger
             .or_else(|| unproved.map(|_| HandshakeRefusal::Secret))
             .or_else(|| judge(&opening.hello, version.min(opening.version_max)));
         // An end that is refused gets no proof, against which it could test guesses of the secret.
-        let proof = match secret {
+        let proof = match proved {
             Some(secret) if refusal.is_none() => secret.prove(ACCEPTS, said),
             _ => Bytes::new(),
         };
@@ -299,6 +321,7 @@ impl WireHello {
             challenge: Bytes::copy_from_slice(&random_bytes::<CHALLENGE>()?),
             hello: hello.clone(),
             reads_parts: LaterField(true),
+            reads_large_replies: LaterField(true),
         })
     }
 
@@ -316,8 +339,13 @@ impl WireHello {
     }
 
     fn agree(self, version: u16) -> Agreement {
-        let LaterField(reads_parts) = self.reads_parts;
-        Agreement { hello: self.hello, version: version.min(self.version_max), reads_parts }
+        let (reads_parts, reads_large_replies) = (self.reads_parts.0, self.reads_large_replies.0);
+        Agreement {
+            hello: self.hello,
+            version: version.min(self.version_max),
+            reads_parts,
+            reads_large_replies,
+        }
     }
 }
 
@@ -415,7 +443,7 @@ mod tests {
     }
 
     fn agreement(name: &str) -> Agreement {
-        Agreement { hello: hello(name), version: VERSION, reads_parts: true }
+        Agreement { hello: hello(name), version: VERSION, reads_parts: true, reads_large_replies: true }
     }
 
     /// The results of a handshake at the dialling and at the accepting end.
@@ -541,6 +569,8 @@ mod tests {
         let mut sent = WireHello::new(&hello("a"), VERSION, None).expect("random bytes").to_bytes();
         let read = |part| decode::<WireHello>(part).expect("a hello").agree(VERSION);
         assert!(read(sent.clone()).reads_parts);
+        sent.truncate(sent.len() - 1);
+        assert!(read(sent.clone()).reads_parts && !read(sent.clone()).reads_large_replies);
         sent.truncate(sent.len() - 1);
         assert_eq!(read(sent).parts(), None);
     }

@@ -31,9 +31,11 @@ pub use authority::{Authority, AuthorityError, IssuedCertificate};
 pub use counters::{Counters, Statistics};
 pub use handshake::{
     Agreement, ConnectionParty, HandshakeError, HandshakeRefusal, Hello, KnownMember, accept, dial_in,
+    with_each_secret,
 };
+pub use names::{CertificateOwner, PresentedCertificate};
 pub use outgoing::{OutgoingBytes, Priority};
-pub use secret::{Secret, random_bytes};
+pub use secret::{Secret, SecretFileError, random_bytes};
 pub use stream::{
     FrameReader, NetworkStream, Receiving, Sending, StreamEnd, connect, prepare, reset_on_close,
 };
@@ -47,9 +49,10 @@ use crate::base::wire::{Encode, frame};
 /// The greatest payload of a frame from a peer, in bytes. It may hold a batch of log entries, or of messages
 /// about forwarded commands.
 pub const PEER_PAYLOAD_MAX: usize = 64 << 20;
-/// The greatest payload of a frame from a client, in bytes. For frames to a client the limit is
-/// [`PEER_PAYLOAD_MAX`].
+/// The greatest payload of a frame from a client, in bytes.
 pub const CLIENT_PAYLOAD_MAX: usize = 8 << 20;
+/// The greatest payload of a frame to a client, in bytes. For clients of earlier releases it is [`PEER_PAYLOAD_MAX`].
+pub const REPLY_PAYLOAD_MAX: usize = 2 << 30;
 /// The time within which a handshake must be complete.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The greatest number of handshakes at once.

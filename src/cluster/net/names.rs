@@ -1,4 +1,7 @@
-//! The name in a certificate.
+//! What a certificate says about its owner.
+
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
 
 /// The organization in the certificates whose name [`Authority`](super::Authority) has written.
 pub(super) const ORGANIZATION: &str = "Coterie";
@@ -11,23 +14,110 @@ const ORGANIZATION_NAME: &[u8] = &[0x55, 4, 10];
 const VERSION_TAG: u8 = 0xa0;
 /// The end of the certificates that this package issues.
 const FAR_FUTURE: &[u8] = b"40960101000000Z";
+/// The tag of a certificate's extensions.
+const EXTENSIONS_TAG: u8 = 0xa3;
+const SEQUENCE_TAG: u8 = 0x30;
+const ALTERNATIVE_NAMES: &[u8] = &[0x55, 0x1d, 17];
+const EXTENDED_KEY_USAGE: &[u8] = &[0x55, 0x1d, 37];
+const CLIENT_AUTHENTICATION: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 3, 2];
 
-/// Returns the common name of a certificate's subject (RFC 5280, section 4.1); an empty text if there is none.
-pub(super) fn name_in(certificate: &[u8]) -> String {
-    let name = || {
-        // A certificate is a sequence whose first element is the signed part.
-        let (_, signed) = elements(elements(certificate).next()?.1).next()?;
-        // The serial number and the algorithm come first.
-        let mut fields =
-            elements(signed).filter(|(tag, _)| *tag != VERSION_TAG).skip(2).map(|(_, field)| field);
-        let (issuer, validity, subject) = (fields.next()?, fields.next()?, fields.next()?);
-        // Earlier releases have written the first host there, which is the same for many certificates.
-        let is_of_earlier_release = attribute(issuer, COMMON_NAME) == Some(AUTHORITY.as_bytes())
-            && validity.ends_with(FAR_FUTURE)
-            && attribute(subject, ORGANIZATION_NAME).is_none();
-        attribute(subject, COMMON_NAME).filter(|_| !is_of_earlier_release)
-    };
-    String::from_utf8_lossy(name().unwrap_or_default()).into_owned()
+/// Whom a certificate was issued to. It stays the same when the certificate is renewed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CertificateOwner {
+    /// The common name. It is empty for all certificates that earlier releases have issued.
+    Named(String),
+    /// The encoded subject and alternative names of a certificate without a common name.
+    Unnamed(Vec<u8>),
+}
+
+/// The certificate that the other end of a connection has presented.
+#[derive(Clone, Debug)]
+pub struct PresentedCertificate {
+    /// Whom it was issued to.
+    pub owner: CertificateOwner,
+    pub(super) leaf: CertificateDer<'static>,
+    pub(super) intermediates: Vec<CertificateDer<'static>>,
+    pub(super) verified_at: UnixTime,
+}
+
+impl PresentedCertificate {
+    pub(super) fn new(chain: &[CertificateDer<'static>]) -> Self {
+        let mut chain = chain.iter().cloned();
+        let leaf = chain.next().unwrap_or_else(|| Vec::new().into());
+        Self { owner: owner_of(&leaf), leaf, intermediates: chain.collect(), verified_at: UnixTime::now() }
+    }
+
+    /// Returns the common name, by which roles know a client; empty if there is none.
+    pub fn name(&self) -> &str {
+        match &self.owner {
+            CertificateOwner::Named(name) => name,
+            CertificateOwner::Unnamed(_) => "",
+        }
+    }
+
+    /// Returns whether a server at `host:port` may use this certificate.
+    pub fn is_valid_at(&self, address: &str) -> bool {
+        let parsed =
+            ParsedCertificate::try_from(&self.leaf).ok().zip(ServerName::try_from(host_of(address)).ok());
+        parsed.is_some_and(|(certificate, host)| {
+            rustls::client::verify_server_name(&certificate, &host).is_ok()
+        })
+    }
+}
+
+/// Returns the host of `host:port`, as a certificate names it: an IPv6 address has no brackets there.
+pub(super) fn host_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host).trim_start_matches('[').trim_end_matches(']')
+}
+
+/// Returns whom a certificate was issued to (RFC 5280, section 4.1).
+pub(super) fn owner_of(certificate: &[u8]) -> CertificateOwner {
+    // The serial number and the algorithm come first.
+    let mut fields = signed_fields(certificate).filter(|(tag, _)| *tag != VERSION_TAG).skip(2);
+    let [issuer, validity, subject] = [(); 3].map(|()| fields.next().unwrap_or_default().1);
+    // Earlier releases have written the first host there, which is the same for many certificates.
+    let is_of_earlier_release = attribute(issuer, COMMON_NAME) == Some(AUTHORITY.as_bytes())
+        && validity.ends_with(FAR_FUTURE)
+        && attribute(subject, ORGANIZATION_NAME).is_none();
+    match attribute(subject, COMMON_NAME) {
+        _ if is_of_earlier_release => CertificateOwner::Named(String::new()),
+        Some(name) if !name.is_empty() => CertificateOwner::Named(String::from_utf8_lossy(name).into_owned()),
+        _ => CertificateOwner::Unnamed(
+            [subject, extension(certificate, ALTERNATIVE_NAMES).unwrap_or_default()].concat(),
+        ),
+    }
+}
+
+/// Returns whether a certificate is of version 1 of X.509, which names no version.
+pub(super) fn is_version_1(certificate: &[u8]) -> bool {
+    signed_fields(certificate).next().is_some_and(|(tag, _)| tag != VERSION_TAG)
+}
+
+/// Returns whether a certificate may be used by the end that dials. One that names no usages may.
+pub(super) fn allows_clients(certificate: &[u8]) -> bool {
+    let usages = extension(certificate, EXTENDED_KEY_USAGE).and_then(|value| elements(value).next());
+    usages.is_none_or(|(_, usages)| elements(usages).any(|(_, usage)| usage == CLIENT_AUTHENTICATION))
+}
+
+/// Returns the encoded issuer of a revocation list, which follows its algorithm (RFC 5280, section 5.1).
+pub(super) fn issuer_of_list(list: &[u8]) -> Option<&[u8]> {
+    signed_fields(list).filter(|(tag, _)| *tag == SEQUENCE_TAG).nth(1).map(|(_, issuer)| issuer)
+}
+
+/// Returns the fields of a certificate or a revocation list: a sequence whose first element is the signed part.
+fn signed_fields(der: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
+    let signed = elements(der).next().and_then(|(_, whole)| elements(whole).next());
+    elements(signed.unwrap_or_default().1)
+}
+
+/// Returns the value of an extension of a certificate.
+fn extension<'a>(certificate: &'a [u8], wanted: &[u8]) -> Option<&'a [u8]> {
+    let (_, tagged) = signed_fields(certificate).find(|(tag, _)| *tag == EXTENSIONS_TAG)?;
+    elements(elements(tagged).next()?.1).find_map(|(_, extension)| {
+        let mut parts = elements(extension);
+        // Whether it is critical may stand between the id and the value.
+        parts.next().filter(|(_, id)| *id == wanted).and(parts.last()).map(|(_, value)| value)
+    })
 }
 
 /// Returns the last value of an attribute of a distinguished name.
@@ -62,8 +152,11 @@ mod tests {
     use super::*;
     use crate::cluster::net::Authority;
     use rcgen::{CertificateParams, DnType, KeyPair};
-    use rustls::pki_types::CertificateDer;
     use rustls::pki_types::pem::PemObject;
+
+    fn name_in(certificate: &[u8]) -> String {
+        PresentedCertificate::new(&[certificate.to_vec().into()]).name().to_owned()
+    }
 
     #[test]
     fn an_issued_certificate_has_its_name_and_no_part_of_it_has_another() {

@@ -1,5 +1,6 @@
 //! The queue of the bytes that wait to be sent on a connection.
 
+use bytes::Bytes;
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
@@ -29,8 +30,10 @@ pub struct OutgoingBytes {
 struct OutgoingQueue {
     urgent: Vec<u8>,
     /// Blocks of whole messages. Urgent messages are sent between two blocks.
-    bulk: VecDeque<Vec<u8>>,
+    bulk: VecDeque<BulkBlock>,
     bulk_bytes: usize,
+    /// What is left of the block that is being sent in parts, in bytes.
+    large_bytes: usize,
     /// An empty buffer for the next block.
     spare: Vec<u8>,
     closed: bool,
@@ -61,12 +64,12 @@ impl OutgoingBytes {
             Priority::Bulk => {
                 let OutgoingQueue { bulk, bulk_bytes, spare, .. } = &mut *queue;
                 // Small messages share a block, and with that a system call.
-                if bulk.back().is_none_or(|block| block.len() >= BLOCK_BYTES) {
-                    bulk.push_back(std::mem::take(spare));
+                if bulk.back().is_none_or(|block| block.len() >= BLOCK_BYTES || !block.tail.is_empty()) {
+                    bulk.push_back(BulkBlock { bytes: std::mem::take(spare), tail: Bytes::new() });
                 }
                 if let Some(block) = bulk.back_mut() {
                     let before = block.len();
-                    write(block);
+                    write(&mut block.bytes);
                     *bulk_bytes += block.len() - before;
                 }
             }
@@ -76,9 +79,24 @@ impl OutgoingBytes {
         true
     }
 
+    /// As [`OutgoingBytes::push`], for a bulk message whose `tail` is not copied, because other queues may have it, too.
+    pub fn push_shared(&self, head: Vec<u8>, tail: Bytes) -> bool {
+        let mut queue = self.lock();
+        if queue.closed || queue.len() > self.bytes_max {
+            return false;
+        }
+        let block = BulkBlock { bytes: head, tail };
+        queue.bulk_bytes += block.len();
+        queue.bulk.push_back(block);
+        drop(queue);
+        self.news.notify_one();
+        true
+    }
+
     /// Returns the number of queued bytes.
     pub fn bytes(&self) -> usize {
-        self.lock().len()
+        let queue = self.lock();
+        queue.len() + queue.large_bytes
     }
 
     /// Closes the queue: what it holds is still sent, and then the connection ends.
@@ -92,7 +110,7 @@ impl OutgoingBytes {
         let mut queue = self.lock();
         queue.urgent.clear();
         queue.bulk.clear();
-        queue.bulk_bytes = 0;
+        (queue.bulk_bytes, queue.large_bytes) = (0, 0);
     }
 
     /// Writes queued bytes to `out` until the queue is closed or the connection fails. If `parts` is given, large
@@ -140,15 +158,18 @@ impl OutgoingBytes {
             queue.bulk_bytes -= block.len();
             // A block is full at `BLOCK_BYTES`, so only a message of more than a part can make it this long.
             if parts.is_some() && block.len() >= BLOCK_BYTES + PART_BYTES {
-                *large = LargeBlock { bytes: block, sent: 0 };
-                block = Vec::new();
-            } else if into.is_empty() {
-                std::mem::swap(into, &mut block);
+                *large = LargeBlock { block, sent: 0 };
             } else {
-                into.append(&mut block);
+                if into.is_empty() {
+                    std::mem::swap(into, &mut block.bytes);
+                } else {
+                    into.append(&mut block.bytes);
+                }
+                into.extend_from_slice(&block.tail);
+                queue.spare = block.bytes;
             }
-            queue.spare = block;
         }
+        queue.large_bytes = (large.block.len() - large.sent).saturating_sub(PART_BYTES);
         let closed = queue.closed;
         drop(queue);
         // The part is copied and summed outside the lock, so that `push` does not wait for that.
@@ -168,24 +189,41 @@ impl OutgoingBytes {
     }
 }
 
+/// Whole messages. The last one may end with shared bytes.
+#[derive(Debug, Default)]
+struct BulkBlock {
+    bytes: Vec<u8>,
+    tail: Bytes,
+}
+
+impl BulkBlock {
+    const fn len(&self) -> usize {
+        self.bytes.len() + self.tail.len()
+    }
+}
+
 /// A block of bulk data that is sent in parts.
 #[derive(Default)]
 struct LargeBlock {
-    bytes: Vec<u8>,
+    block: BulkBlock,
     /// The number of bytes that were sent.
     sent: usize,
 }
 
 impl LargeBlock {
     const fn is_sent(&self) -> bool {
-        self.sent == self.bytes.len()
+        self.sent == self.block.len()
     }
 
     /// Appends the next part to `into`, as a frame.
     fn write_part(&mut self, version: u16, into: &mut Vec<u8>) {
-        let end = self.bytes.len().min(self.sent + PART_BYTES);
+        let end = self.block.len().min(self.sent + PART_BYTES);
+        let BulkBlock { bytes, tail } = &self.block;
         frame::write_in(version, PART, 0, into, |payload| {
-            payload.extend_from_slice(&self.bytes[self.sent..end]);
+            payload.extend_from_slice(&bytes[self.sent.min(bytes.len())..end.min(bytes.len())]);
+            payload.extend_from_slice(
+                &tail[self.sent.saturating_sub(bytes.len())..end.saturating_sub(bytes.len())],
+            );
         });
         self.sent = end;
         if self.is_sent() {

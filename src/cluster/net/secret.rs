@@ -3,7 +3,11 @@
 use bytes::Bytes;
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
-use std::{fmt, io};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::{fmt, fs, io};
+
+use super::ConnectionParty;
 
 /// The secret that the members and clients of a cluster share, or a named secret: that of one user, which members derive
 /// from theirs and the name.
@@ -11,7 +15,19 @@ use std::{fmt, io};
 pub struct Secret {
     key: hmac::Key,
     user: Option<String>,
+    /// The secrets that are accepted, too, while the cluster's secret is being changed.
+    others: Vec<Self>,
+    /// The file that is read again for each connection, with the last valid secret that it had.
+    file: Option<Arc<(PathBuf, Mutex<Self>)>>,
 }
+
+/// Why the file of a secret cannot be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct SecretFileError(String);
+
+/// What precedes each further secret in a file. A line break alone would not do: a secret may have several lines.
+const ALSO: &[u8] = b"\nalso-accept:";
 
 /// The beginning of a named secret, `coterie-user:NAME:DIGITS`, and of the name in the hello of its client.
 pub(super) const USER: &str = "coterie-user:";
@@ -26,7 +42,68 @@ impl Secret {
         let named =
             std::str::from_utf8(bytes).ok().and_then(|text| text.strip_prefix(USER)?.rsplit_once(':'));
         let user = named.filter(|(_, digits)| digits.len() == 2 * PROOF).map(|(user, _)| user.to_owned());
-        Self { key: hmac::Key::new(hmac::HMAC_SHA256, bytes), user }
+        Self { key: hmac::Key::new(hmac::HMAC_SHA256, bytes), user, others: Vec::new(), file: None }
+    }
+
+    /// The least length of a secret, in bytes.
+    pub const BYTES_MIN: usize = 16;
+
+    /// Reads a file with a secret, and perhaps further lines `also-accept: SECRET`.
+    pub fn from_file(path: &Path) -> Result<Self, SecretFileError> {
+        let secret = Self::read(path)?;
+        // A pipe can be read only once. The path is made absolute, because the working directory may change.
+        let path = std::path::absolute(path).ok().filter(|path| path.is_file());
+        Ok(Self { file: path.map(|path| Arc::new((path, Mutex::new(secret.clone())))), ..secret })
+    }
+
+    /// Reads the secret's file again, if it has one. After an error the earlier secret stays in use.
+    pub fn reload(&self, party: ConnectionParty) -> Result<(), SecretFileError> {
+        let Some((path, latest)) = self.file.as_deref() else { return Ok(()) };
+        let secret = Self::read(path)?;
+        // The user who has that secret could act as a member.
+        if party == ConnectionParty::Peer && secret.user.is_some() {
+            return Err(SecretFileError(format!(
+                "{} has a named secret; members need the cluster's own",
+                path.display()
+            )));
+        }
+        *latest.lock().unwrap_or_else(PoisonError::into_inner) = secret;
+        Ok(())
+    }
+
+    /// Returns the secret as it was read last, followed by those that are accepted, too.
+    pub fn accepted(&self) -> Vec<Self> {
+        let latest =
+            self.file.as_ref().map(|file| file.1.lock().unwrap_or_else(PoisonError::into_inner).clone());
+        let mut first = latest.unwrap_or_else(|| self.clone());
+        let others = std::mem::take(&mut first.others);
+        std::iter::once(first).chain(others).collect()
+    }
+
+    fn read(path: &Path) -> Result<Self, SecretFileError> {
+        let complain = |why: &dyn fmt::Display| SecretFileError(format!("{}: {why}", path.display()));
+        let contents = fs::read(path).map_err(|error| complain(&error))?;
+        if contents.trim_ascii_start().starts_with(&ALSO[1..]) {
+            return Err(complain(&"the secret to use must come before `also-accept:`"));
+        }
+        let (mut rest, mut secrets) = (Some(&contents[..]), Vec::new());
+        while let Some(text) = rest {
+            let end = text.windows(ALSO.len()).position(|window| window == ALSO);
+            // Editors and `echo` end a file with a line break.
+            let bytes = text[..end.unwrap_or(text.len())].trim_ascii();
+            if bytes.len() < Self::BYTES_MIN {
+                return Err(complain(&format!("a secret must have at least {} bytes", Self::BYTES_MIN)));
+            }
+            secrets.push(Self::new(bytes));
+            rest = end.map(|end| &text[end + ALSO.len()..]);
+        }
+        let first = secrets.remove(0);
+        if secrets.iter().any(|other| other.user != first.user) {
+            return Err(complain(
+                &"its secrets must all be the cluster's own, or all be named secrets of one user",
+            ));
+        }
+        Ok(Self { others: secrets, ..first })
     }
 
     /// Returns the name in a named secret.

@@ -10,7 +10,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
 use super::tls::TlsStream;
-use super::{Counters, PART, PROGRESS_EVERY, Tls};
+use super::{Counters, PART, PROGRESS_EVERY, PresentedCertificate, Tls};
 use crate::base::time::Instant;
 use crate::base::wire::Malformed;
 use crate::base::wire::frame::{self, BadFrame, Frame};
@@ -85,11 +85,10 @@ impl NetworkStream {
         }
     }
 
-    /// Returns the name in the certificate of the other end, which may be empty; `None` without TLS.
-    pub fn certified_name(&self) -> Option<String> {
+    /// Returns the certificate of the other end; `None` without TLS.
+    pub fn certificate(&self) -> Option<PresentedCertificate> {
         let Self::Tls(stream) = self else { return None };
-        let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        Some(certificate.map(|certificate| super::names::name_in(certificate)).unwrap_or_default())
+        Some(PresentedCertificate::new(stream.get_ref().1.peer_certificates().unwrap_or_default()))
     }
 
     /// Returns the underlying TCP connection.

@@ -1,16 +1,20 @@
 //! Mutual TLS 1.3: both ends need a certificate from the cluster's authority.
 
-use rustls::CertificateError::{Expired, ExpiredContext};
+use rustls::client::WebPkiServerVerifier;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName};
 use rustls::server::WebPkiClientVerifier;
-use rustls::{AlertDescription, ClientConfig, RootCertStore, ServerConfig};
+use rustls::server::danger::ClientCertVerifier;
+use rustls::{AlertDescription, CertificateError, ClientConfig, RootCertStore, ServerConfig};
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+use super::names::{self, CertificateOwner, PresentedCertificate};
 
 /// An encrypted connection.
 pub(super) type TlsStream = tokio_rustls::TlsStream<TcpStream>;
@@ -24,8 +28,8 @@ pub enum Pem {
     Bytes(Vec<u8>),
 }
 
-/// The certificates of this end, and the authority that it trusts. Their files are read again for each new connection, so
-/// that they can be replaced without a restart.
+/// The certificates of this end, and the authority that it trusts, with its revocation lists. Their files are read again for
+/// each new connection, so that they can be replaced without a restart.
 #[derive(Clone)]
 pub struct Tls {
     sources: Arc<[Pem; 3]>,
@@ -38,10 +42,16 @@ struct LoadedTls {
     contents: Arc<[Vec<u8>; 3]>,
     client: TlsConnector,
     server: TlsAcceptor,
-    name: String,
+    verifier: Arc<dyn ClientCertVerifier>,
+    owner: CertificateOwner,
+    allows_clients: bool,
+    /// The number of times that the files have changed.
+    generation: u64,
 }
 
 const PARTS: [&str; 3] = ["the certificate", "the key", "the authority"];
+const VERSION_1: &str =
+    "is of X.509 version 1: issue it with extensions, such as subjectAltName, which make it version 3";
 
 /// Why certificates cannot be used: a file cannot be read or does not contain what it should, the certificate
 /// and the key do not match, or the other end's certificate was refused.
@@ -63,20 +73,48 @@ impl Tls {
         Ok(Self { sources: Arc::new(sources), loaded: Arc::new(Mutex::new(loaded)) })
     }
 
-    /// Returns the name in this end's certificate, which may be empty.
-    pub fn name(&self) -> String {
-        self.loaded.lock().unwrap_or_else(PoisonError::into_inner).name.clone()
+    /// Returns whom this end's certificate was issued to.
+    pub fn owner(&self) -> CertificateOwner {
+        self.loaded().owner.clone()
+    }
+
+    /// Returns a number that grows whenever changed files are loaded.
+    pub fn generation(&self) -> u64 {
+        self.loaded().generation
+    }
+
+    /// Returns an error if this end's certificate is for servers only, so that it cannot dial.
+    pub fn check_dialling(&self) -> Result<(), TlsError> {
+        if self.loaded().allows_clients { Ok(()) } else { Err(self.server_only()) }
+    }
+
+    /// Returns whether the revocation lists name the certificate of an open connection, or one in its chain.
+    pub fn is_revoked(&self, certificate: &PresentedCertificate) -> bool {
+        let PresentedCertificate { leaf, intermediates, verified_at, .. } = certificate;
+        // At the time of the handshake, because the expiry of a certificate would hide its revocation.
+        let verified = self.loaded().verifier.verify_client_cert(leaf, intermediates, *verified_at);
+        matches!(verified, Err(rustls::Error::InvalidCertificate(CertificateError::Revoked)))
+    }
+
+    fn server_only(&self) -> TlsError {
+        let why =
+            "is for servers only: issue it with the extended key usage clientAuth, which members need, too";
+        self.sources[0].unreadable(PARTS[0], &why)
+    }
+
+    fn loaded(&self) -> MutexGuard<'_, LoadedTls> {
+        self.loaded.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Loads the files if they have changed, and returns whether they have. After an error, such as for a new certificate
     /// whose key is not there yet, the earlier ones stay in use.
     pub fn reload(&self) -> Result<bool, TlsError> {
         let contents = Self::read(&self.sources)?;
-        let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut loaded = self.loaded();
         // The contents are compared, not the times of the files, which a copy may preserve.
         let has_changed = *loaded.contents != contents;
         if has_changed {
-            *loaded = Self::load(&self.sources, contents)?;
+            *loaded = LoadedTls { generation: loaded.generation + 1, ..Self::load(&self.sources, contents)? };
         }
         Ok(has_changed)
     }
@@ -84,45 +122,83 @@ impl Tls {
     fn current(&self) -> LoadedTls {
         // Members report the error, and clients learn of it when the earlier certificate is refused.
         let _ = self.reload();
-        self.loaded.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.loaded().clone()
     }
 
     fn read([certificate, key, authority]: &[Pem; 3]) -> Result<[Vec<u8>; 3], TlsError> {
         Ok([certificate.bytes(PARTS[0])?, key.bytes(PARTS[1])?, authority.bytes(PARTS[2])?])
     }
 
-    fn load([certificate, key, authority]: &[Pem; 3], contents: [Vec<u8>; 3]) -> Result<LoadedTls, TlsError> {
+    fn load(sources: &[Pem; 3], contents: [Vec<u8>; 3]) -> Result<LoadedTls, TlsError> {
+        (0..3).try_for_each(|part| sources[part].check_encoding(PARTS[part], &contents[part]))?;
+        let [certificate, key, authority] = sources;
         let chain = certificate.certificates(PARTS[0], &contents[0])?;
-        let name = super::names::name_in(&chain[0]);
-        let key =
-            PrivateKeyDer::from_pem_slice(&contents[1]).map_err(|error| key.unreadable(PARTS[1], &error))?;
+        if names::is_version_1(&chain[0]) {
+            return Err(certificate.unreadable(PARTS[0], &VERSION_1));
+        }
+        let (owner, allows_clients) = (names::owner_of(&chain[0]), names::allows_clients(&chain[0]));
+        let private = PrivateKeyDer::from_pem_slice(&contents[1]).map_err(|error| match error {
+            rustls::pki_types::pem::Error::NoItemsFound => {
+                key.unreadable(PARTS[1], &"the file contains no private key")
+            }
+            error => key.unreadable(PARTS[1], &error),
+        })?;
         let mut roots = RootCertStore::empty();
         for root in authority.certificates(PARTS[2], &contents[2])? {
-            roots.add(root).map_err(|error| authority.unreadable(PARTS[2], &error))?;
+            roots.add(root).map_err(|_| authority.unreadable(PARTS[2], &"has a damaged certificate"))?;
         }
-        let roots = Arc::new(roots);
+        let (roots, lists) = (Arc::new(roots), authority.revocation_lists(&contents[2])?);
         let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let bad_list = |_| {
+            let why = "has a revocation list that cannot be used: it must be complete (no delta), of version 2, and name its next update";
+            authority.unreadable(PARTS[2], &why)
+        };
+        // An authority without a list has revoked nothing.
+        let of_servers =
+            WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
+        let of_servers = of_servers
+            .with_crls(lists.clone())
+            .allow_unknown_revocation_status()
+            .build()
+            .map_err(bad_list)?;
+        let verifier = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider));
+        let verifier =
+            verifier.with_crls(lists).allow_unknown_revocation_status().build().map_err(bad_list)?;
+        let unfit = |error| match error {
+            rustls::Error::InvalidCertificate(error) => certificate.unreadable(PARTS[0], &defect(&error)),
+            rustls::Error::InconsistentKeys(_) => key.unreadable(
+                PARTS[1],
+                &"does not belong to the certificate, which must be the first in its file",
+            ),
+            error => key.unreadable(
+                PARTS[1],
+                &format!("must be RSA of 2048 to 4096 bits, P-256, P-384 or Ed25519 ({error})"),
+            ),
+        };
         // Both ends are of this package, so no earlier version of TLS is needed.
         let versions = &[&rustls::version::TLS13];
         let client = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(versions)
             .and_then(|builder| {
-                let builder = builder.with_root_certificates(Arc::clone(&roots));
-                builder.with_client_auth_cert(chain.clone(), key.clone_key())
+                builder
+                    .with_webpki_verifier(of_servers)
+                    .with_client_auth_cert(chain.clone(), private.clone_key())
             })
-            .map_err(unfit)?;
-        let verifier = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider))
-            .build()
             .map_err(unfit)?;
         let server = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(versions)
-            .and_then(|builder| builder.with_client_cert_verifier(verifier).with_single_cert(chain, key))
+            .and_then(|builder| {
+                builder.with_client_cert_verifier(Arc::clone(&verifier)).with_single_cert(chain, private)
+            })
             .map_err(unfit)?;
         Ok(LoadedTls {
             contents: Arc::new(contents),
             client: Arc::new(client).into(),
             server: Arc::new(server).into(),
-            name,
+            verifier,
+            owner,
+            allows_clients,
+            generation: 0,
         })
     }
 
@@ -130,12 +206,15 @@ impl Tls {
     /// the dialled host. A failure of TLS itself gives [`io::ErrorKind::PermissionDenied`], because another
     /// attempt would fail as well; errors of the network are returned as they are.
     pub(super) async fn connect(&self, address: &str, stream: TcpStream) -> io::Result<TlsStream> {
-        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-        // An IPv6 address has brackets before a port, but not in a certificate.
-        let host = host.trim_start_matches('[').trim_end_matches(']');
+        let host = names::host_of(address);
         let refused = |why: String| io::Error::new(io::ErrorKind::PermissionDenied, TlsError(why));
         let name = ServerName::try_from(host.to_owned()).map_err(|error| refused(error.to_string()))?;
-        let connected = self.current().client.connect(name, stream).await;
+        let loaded = self.current();
+        // The other end would refuse it without saying why.
+        if !loaded.allows_clients {
+            return Err(refused(self.server_only().0));
+        }
+        let connected = loaded.client.connect(name, stream).await;
         connected.map(Into::into).map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData => refused(explained(&error)),
             _ => error,
@@ -159,6 +238,37 @@ impl Pem {
         }
     }
 
+    fn revocation_lists(&self, bytes: &[u8]) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
+        let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(bytes).collect();
+        let lists = lists.map_err(|error| self.unreadable(PARTS[2], &error))?;
+        // The verifier would go by the first list of an issuer, and silently ignore the newer one.
+        let issuers: BTreeSet<_> = lists.iter().map(|list| names::issuer_of_list(list)).collect();
+        if issuers.len() < lists.len() {
+            return Err(
+                self.unreadable(PARTS[2], &"has two revocation lists of one issuer: keep only the newest")
+            );
+        }
+        Ok(lists)
+    }
+
+    /// Refuses what the parser of PEM would skip, or report only as "no items found".
+    fn check_encoding(&self, what: &str, bytes: &[u8]) -> Result<(), TlsError> {
+        let contains = |part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
+        let why =
+            if contains(b"\xef\xbb\xbf-----BEGIN") || matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
+                "has a byte-order mark: save it as ASCII, or as UTF-8 without the mark"
+            } else if what == PARTS[1]
+                && (contains(b"BEGIN ENCRYPTED PRIVATE KEY") || contains(b"Proc-Type: 4,ENCRYPTED"))
+            {
+                "is encrypted with a password: decrypt it with `openssl pkey -in OLD -out NEW`"
+            } else if matches!(bytes, [0x30, ..]) && !contains(b"-----BEGIN") {
+                "is binary (DER or PKCS #12): convert it to PEM with openssl"
+            } else {
+                return Ok(());
+            };
+        Err(self.unreadable(what, &why))
+    }
+
     fn bytes(&self, what: &str) -> Result<Vec<u8>, TlsError> {
         match self {
             Self::File(path) => std::fs::read(path).map_err(|error| self.unreadable(what, &error)),
@@ -177,16 +287,16 @@ impl Pem {
 /// Says what to do if one end has refused the other's certificate.
 pub(super) fn explained(error: &io::Error) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-        Some(rustls::Error::InvalidCertificate(Expired | ExpiredContext { .. })) => {
-            "the other end's certificate has expired: renew it, or set the clock of this machine".to_owned()
+        Some(rustls::Error::InvalidCertificate(why)) => format!("the other end's certificate {}", defect(why)),
+        Some(rustls::Error::InvalidCertRevocationList(_)) => {
+            "the revocation list in the authority's file is not signed by the issuer that it names".to_owned()
+        }
+        Some(rustls::Error::AlertReceived(AlertDescription::CertificateRevoked)) => {
+            "the certificate of this end is revoked: ask for a new one".to_owned()
         }
         Some(rustls::Error::AlertReceived(AlertDescription::CertificateExpired)) => {
             "the certificate of this end has expired or is not valid yet: renew it, or set the clock of the other machine".to_owned()
         }
-        Some(rustls::Error::InvalidCertificate(why)) => format!(
-            "the other end's certificate was refused ({why:?}): it must name its host, and be signed by the authority in \
-             `tls`"
-        ),
         Some(rustls::Error::AlertReceived(why)) => format!(
             "the other end refused the certificate of this end ({why:?}): it must be signed by the members' authority"
         ),
@@ -194,8 +304,36 @@ pub(super) fn explained(error: &io::Error) -> String {
     }
 }
 
-fn unfit(error: impl Display) -> TlsError {
-    TlsError(error.to_string())
+/// Says what is wrong with a certificate.
+fn defect(error: &CertificateError) -> String {
+    use CertificateError as Error;
+    let words = match error {
+        Error::Expired | Error::ExpiredContext { .. } => {
+            "has expired: renew it, or set the clock of this machine"
+        }
+        Error::NotValidYet | Error::NotValidYetContext { .. } => {
+            "is not valid yet: set the clock of this machine"
+        }
+        Error::Revoked => "is revoked: give it a new one",
+        Error::UnknownIssuer | Error::BadSignature => "must be signed by the authority in `tls`",
+        Error::BadEncoding => "is damaged",
+        Error::InvalidPurpose | Error::InvalidPurposeContext { .. } => {
+            "lacks an extended key usage: clients need clientAuth, and members both serverAuth and clientAuth"
+        }
+        Error::NotValidForName | Error::NotValidForNameContext { .. } => {
+            return format!("must name its host among its alternative names ({error})");
+        }
+        // rustls passes these errors of webpki on without a type of its own.
+        Error::Other(other) => match other.to_string().as_str() {
+            "UnsupportedCertVersion" => VERSION_1,
+            "CaUsedAsEndEntity" => "is that of an authority (CA:TRUE): use one that the authority has signed",
+            "EndEntityUsedAsCa" => "is signed by a certificate that is not that of an authority (CA:TRUE)",
+            "UnsupportedCriticalExtension" => "has an unknown critical extension: issue it without that",
+            code => return format!("is not valid ({code})"),
+        },
+        _ => return format!("is not valid ({error})"),
+    };
+    words.to_owned()
 }
 
 impl std::fmt::Debug for Tls {

@@ -1,23 +1,25 @@
 //! The connections of clients and their requests.
 
+use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use super::inbox::{Inbox, MemberInput, RequestSource};
+use super::lease_count::LeaseCount;
 use crate::base::id::RequestId;
 use crate::base::wire::frame::{self, Frame};
 use crate::base::wire::{Decode, Encode, Malformed};
 use crate::cluster::net::{
-    Agreement, CLIENT_PAYLOAD_MAX, Counters, FrameReader, OutgoingBytes, PING, Priority, Receiving,
-    SILENCE_MAX, Sending, StreamEnd, ping,
+    Agreement, CLIENT_PAYLOAD_MAX, Counters, FrameReader, OutgoingBytes, PEER_PAYLOAD_MAX, PING, Priority,
+    REPLY_PAYLOAD_MAX, Receiving, SILENCE_MAX, Sending, StreamEnd, ping,
 };
 use crate::cluster::replica::asks::{
-    ASKS, AnswerEnvelope, MemberAnswer, MemberResult, REPLIES, RequestEnvelope,
+    ASKS, AnswerEnvelope, MemberAnswer, MemberResult, REPLIES, ReplicaError, RequestEnvelope,
 };
 use crate::cluster::replica::{ConnectionLeases, Replica};
 use crate::cluster::store::{Caller, LeaseId};
@@ -31,7 +33,10 @@ pub(super) struct ServedConnection {
     /// The version of the frames in which large replies are sent in parts, if the client can read parts.
     parts: Option<u16>,
     /// The replies from the present batch of inputs.
-    replies: Mutex<Vec<AnswerEnvelope>>,
+    replies: Mutex<BatchReplies>,
+    /// See [`Agreement::reads_large_replies`].
+    pub(super) reads_large_replies: bool,
+    lease_count: Mutex<LeaseCount>,
     /// The number of requests that wait for their reply.
     waiting: AtomicUsize,
     /// Signals that replies were sent, so that [`ServedConnection::has_room`] may be true again.
@@ -46,6 +51,13 @@ pub(super) struct ServedConnection {
     grace: AtomicU64,
 }
 
+#[derive(Default)]
+struct BatchReplies {
+    urgent: Vec<AnswerEnvelope>,
+    bulk: Vec<AnswerEnvelope>,
+    bytes: usize,
+}
+
 /// The greatest number of waiting requests on a connection. Beyond it, the member stops reading from the
 /// client.
 const ASKS_MAX: usize = 16_384;
@@ -54,10 +66,10 @@ const REPLY_BYTES_MAX: usize = 16 << 20;
 /// How often a connection without room looks again. Nothing signals that queued bytes have left, because that
 /// would cost every write something.
 const ROOM_EVERY: Duration = Duration::from_millis(10);
-/// The greatest number of bytes of replies in a frame. A single larger reply has a frame of its own.
+/// The greatest number of bytes of replies in a frame. A reply of [`LARGE`] bytes has a frame of its own.
 const FRAME_BYTES_MAX: usize = 8 << 20;
 /// The size from which on a reply is sent after the others, in bytes.
-const LARGE: usize = 64 << 10;
+pub(super) const LARGE: usize = 64 << 10;
 /// The number of bytes of queued replies at which the connection is closed, because the client does not read
 /// them.
 const OUT_BYTES_MAX: usize = 256 << 20;
@@ -70,6 +82,8 @@ impl ServedConnection {
             parts: agreed.parts(),
             out: OutgoingBytes::new(OUT_BYTES_MAX),
             replies: Mutex::default(),
+            reads_large_replies: agreed.reads_large_replies,
+            lease_count: Mutex::default(),
             waiting: AtomicUsize::new(0),
             room: Notify::new(),
             holds: Mutex::default(),
@@ -80,19 +94,50 @@ impl ServedConnection {
     }
 
     /// Queues a reply until [`ServedConnection::send_replies`] is called. Returns whether it is the first in
-    /// the queue.
+    /// the queue. Small replies pass large ones.
     pub(super) fn reply(&self, id: u64, reply: MemberResult) -> bool {
         self.waiting.fetch_sub(1, Relaxed);
-        let mut replies = self.replies.lock().unwrap_or_else(PoisonError::into_inner);
-        replies.push(AnswerEnvelope { id, reply });
-        replies.len() == 1
+        let priority = if size(&reply) < LARGE { Priority::Urgent } else { Priority::Bulk };
+        self.tell(priority, id, reply)
     }
 
-    /// As [`ServedConnection::reply`], for a request that may have more replies.
-    pub(super) fn tell(&self, id: u64, reply: MemberResult) -> bool {
-        // Makes up for the subtraction in `reply`: no request was counted for this reply.
-        self.waiting.fetch_add(1, Relaxed);
-        self.reply(id, reply)
+    /// As [`ServedConnection::reply`], for a reply that ends no request. Those of one priority keep their order.
+    pub(super) fn tell(&self, priority: Priority, id: u64, reply: MemberResult) -> bool {
+        let mut replies = self.replies.lock().unwrap_or_else(PoisonError::into_inner);
+        replies.bytes += size(&reply);
+        let queue = if priority == Priority::Urgent { &mut replies.urgent } else { &mut replies.bulk };
+        queue.push(AnswerEnvelope { id, reply });
+        replies.urgent.len() + replies.bulk.len() == 1
+    }
+
+    /// Returns the size of the replies that wait to be sent, in bytes; 0 once the connection is closed.
+    pub(super) fn backlog(&self) -> usize {
+        let queued = || self.replies.lock().unwrap_or_else(PoisonError::into_inner).bytes + self.out.bytes();
+        if self.open.load(Relaxed) { queued() } else { 0 }
+    }
+
+    /// Replaces a reply that the client cannot read, and would take for a broken connection, by an error.
+    pub(super) fn fit(&self, reply: MemberResult) -> MemberResult {
+        // The rest of the frame takes a few bytes, too.
+        let limit = if self.reads_large_replies { REPLY_PAYLOAD_MAX } else { PEER_PAYLOAD_MAX } - 64;
+        match reply {
+            Ok(MemberAnswer::Queried(answer)) if answer.len() > limit => {
+                Err(ReplicaError::TooLarge { bytes: answer.len() as u64, limit: limit as u64 })
+            }
+            // Any other error would say that the command had no effect.
+            Ok(MemberAnswer::Result { result, .. }) if result.len() > limit => Err(ReplicaError::Unknown),
+            reply => reply,
+        }
+    }
+
+    /// Returns the number of the client's subscriptions.
+    pub(super) fn watch_count(&self) -> usize {
+        self.watches.lock().unwrap_or_else(PoisonError::into_inner).len()
+    }
+
+    /// Returns the leases that count towards the client's limit.
+    pub(super) fn lease_count(&self) -> MutexGuard<'_, LeaseCount> {
+        self.lease_count.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Notes that a request has become a watch. A watch may wait for ever, so it does not count towards the
@@ -111,19 +156,11 @@ impl ServedConnection {
         }
     }
 
-    /// Sends all queued replies, in as few frames as their size allows. Small replies pass large ones, but the
-    /// events of a watch keep their order.
+    /// Sends all queued replies, in as few frames as their size allows.
     pub(super) fn send_replies(&self) {
-        let mut replies = std::mem::take(&mut *self.replies.lock().unwrap_or_else(PoisonError::into_inner));
-        let watches = self.watches.lock().unwrap_or_else(PoisonError::into_inner);
-        // The replies of a watch share one id, so they must all use the same queue.
-        let is_bulk = |replied: &mut AnswerEnvelope| {
-            size(&replied.reply) >= LARGE && !watches.contains_key(&replied.id)
-        };
-        let large: Vec<AnswerEnvelope> = replies.extract_if(.., is_bulk).collect();
-        drop(watches);
-        self.send(Priority::Urgent, &replies);
-        self.send(Priority::Bulk, &large);
+        let replies = std::mem::take(&mut *self.replies.lock().unwrap_or_else(PoisonError::into_inner));
+        self.send(Priority::Urgent, &replies.urgent);
+        self.send(Priority::Bulk, &replies.bulk);
         self.room.notify_one();
     }
 
@@ -131,9 +168,16 @@ impl ServedConnection {
         let mut rest = replies;
         while !rest.is_empty() && self.open.load(Relaxed) {
             let (now, later) = rest.split_at(fitting(rest));
-            let sent = self.out.push(priority, |out| {
-                frame::write_in(self.version, REPLIES, 0, out, |payload| now.encode(payload));
-            });
+            let sent = match now {
+                [AnswerEnvelope { id, reply: Ok(MemberAnswer::Queried(answer)) }]
+                    if answer.len() >= LARGE =>
+                {
+                    self.out.push_shared(self.head_of(*id, answer), answer.clone())
+                }
+                _ => self.out.push(priority, |out| {
+                    frame::write_in(self.version, REPLIES, 0, out, |payload| now.encode(payload));
+                }),
+            };
             // A reply must not be skipped silently. The end of the connection tells the client that outcomes
             // are unknown.
             if !sent {
@@ -143,10 +187,24 @@ impl ServedConnection {
         }
     }
 
+    /// Returns the bytes that precede the answer to a query in a frame of its own.
+    fn head_of(&self, id: u64, answer: &Bytes) -> Vec<u8> {
+        let envelope = |payload: &mut Vec<u8>| {
+            vec![AnswerEnvelope { id, reply: Ok(MemberAnswer::Queried(Bytes::new())) }].encode(payload);
+            // The envelope ends with the length of the answer.
+            payload.truncate(payload.len() - size_of::<u32>());
+            (answer.len() as u32).encode(payload);
+        };
+        let mut head = Vec::new();
+        frame::write_head(self.version, REPLIES, &mut head, envelope, answer);
+        head
+    }
+
     /// Records that the holder of a lease uses this connection.
     pub(super) fn hold(&self, lease: LeaseId, attachment: u64, replica: &Replica) {
         let mut holds = self.holds.lock().unwrap_or_else(PoisonError::into_inner);
         holds.insert(lease, attachment, |lease, attachment| replica.is_outdated(lease, attachment));
+        self.lease_count().add(lease, attachment, replica);
     }
 
     /// Whether the client holds a lease by this connection for which `is_attached` is true.
@@ -195,24 +253,31 @@ const fn size(reply: &MemberResult) -> usize {
 fn fitting(replies: &[AnswerEnvelope]) -> usize {
     let mut bytes = 0;
     let fits = replies.iter().take_while(|replied| {
-        let before = bytes;
         bytes += size(&replied.reply);
-        // The first reply is taken whatever its size; otherwise `send` would never get past it.
-        before == 0 || bytes <= FRAME_BYTES_MAX
+        size(&replied.reply) < LARGE && bytes <= FRAME_BYTES_MAX
     });
-    fits.count()
+    fits.count().max(1)
 }
 
-/// Serves a client until its connection ends.
+/// Serves a client until its connection ends, or `dismissal` is ready.
 pub(super) async fn serve(
     connection: Arc<ServedConnection>,
     (receiving, sending): (&mut Receiving, &mut Sending),
+    dismissal: impl Future<Output = ()>,
     inbox: &Inbox,
     counters: &Counters,
 ) {
+    let exchange = async {
+        tokio::select! {
+            _ = connection.out.run(sending, connection.parts, counters) => {}
+            Err(end) = hear(&connection, receiving, inbox, counters) => end.count(counters),
+        }
+    };
     tokio::select! {
-        _ = connection.out.run(sending, connection.parts, counters) => {}
-        Err(end) = hear(&connection, receiving, inbox, counters) => end.count(counters),
+        // First, so that no further request is read with rights that the client has lost.
+        biased;
+        () = dismissal => {}
+        () = exchange => {}
     }
     connection.close();
     // However the connection has ended, the driver must learn which leases have lost their holder.

@@ -69,6 +69,10 @@ pub struct Config {
     pub log_bytes_max: usize,
     /// The greatest number of connections from clients. Default 4,096.
     pub clients_max: usize,
+    /// The greatest number of watches of one client. Default 65,536.
+    pub watches_max: usize,
+    /// The greatest number of leases of one client. Default 65,536.
+    pub leases_max: usize,
     /// The newest version of the formats that this member sends and writes ([`crate::base::wire::VERSION`]).
     /// Default: the version of this build. During an upgrade of the members, set the previous version to be
     /// able to go back: the previous build can then read all data.
@@ -85,7 +89,8 @@ pub enum SecretSource {
     Automatic,
     /// The secret itself, at least 16 bytes.
     Bytes(Vec<u8>),
-    /// The contents of this file, without white space at both ends.
+    /// The contents of this file, without white space at both ends. It is read again for each connection, and may
+    /// name further secrets to accept ([`Secret::from_file`]).
     File(PathBuf),
     /// No secret: everyone who can reach the port has access, unless certificates are required.
     None,
@@ -98,7 +103,8 @@ pub struct Certificates {
     pub certificate: Pem,
     /// The private key of the certificate.
     pub key: Pem,
-    /// The certificate of the authority that must have signed the certificates of the other ends.
+    /// The certificate of the authority that must have signed the certificates of the other ends, and perhaps
+    /// its revocation list.
     pub authority: Pem,
 }
 
@@ -129,7 +135,6 @@ pub(super) struct Checked {
 }
 
 const NAME_BYTES_MAX: usize = 64;
-const SECRET_BYTES_MIN: usize = 16;
 
 impl Config {
     /// Returns the default settings for a member with this name and data folder.
@@ -158,6 +163,8 @@ impl Config {
             snapshot_bytes: raft.snapshot_log_bytes,
             log_bytes_max: raft.log_bytes_max,
             clients_max: 4096,
+            watches_max: 1 << 16,
+            leases_max: 1 << 16,
             format_version: VERSION,
         }
     }
@@ -179,8 +186,13 @@ impl Config {
         if self.data_dir.as_os_str().is_empty() {
             return complain("data_dir", "must name a folder");
         }
-        if self.clients_max == 0 {
-            return complain("clients_max", "must be positive");
+        let limits = [
+            ("clients_max", self.clients_max),
+            ("watches_max", self.watches_max),
+            ("leases_max", self.leases_max),
+        ];
+        if let Some((setting, _)) = limits.into_iter().find(|(_, limit)| *limit == 0) {
+            return complain(setting, "must be positive");
         }
         if !(1 << 16..=1 << 32).contains(&self.segment_bytes) {
             return complain("segment_bytes", "must be from 64 KiB to 4 GiB");
@@ -203,6 +215,10 @@ impl Config {
             );
         }
         let tls = self.tls.as_ref().map(Certificates::load).transpose()?;
+        // A member that is alone dials nobody.
+        if let Some(Err(error)) = tls.as_ref().filter(|_| self.peers.len() > 1).map(Tls::check_dialling) {
+            return complain("tls", error.to_string());
+        }
         let secret = self.secret.load(&self.cluster, loopback && tls.is_none())?;
         // Members derive the named secrets of users from their own, which therefore cannot be one of them.
         if let Some(user) = secret.as_ref().and_then(Secret::user) {
@@ -276,14 +292,14 @@ impl SecretSource {
             Self::Automatic => super::secrets::of_this_user(cluster)
                 .map_err(|error| ConfigError { setting: "secret", complaint: error.to_string() })?,
             Self::Bytes(bytes) => bytes.clone(),
-            Self::File(path) => match std::fs::read(path) {
-                // Editors and `echo` end a file with a line break.
-                Ok(bytes) => bytes.trim_ascii().to_vec(),
-                Err(error) => return complain("secret", format!("{}: {error}", path.display())),
-            },
+            Self::File(path) => {
+                return Secret::from_file(path)
+                    .map(Some)
+                    .or_else(|error| complain("secret", error.to_string()));
+            }
         };
-        if bytes.len() < SECRET_BYTES_MIN {
-            return complain("secret", format!("must have at least {SECRET_BYTES_MIN} bytes"));
+        if bytes.len() < Secret::BYTES_MIN {
+            return complain("secret", format!("must have at least {} bytes", Secret::BYTES_MIN));
         }
         Ok(Some(Secret::new(&bytes)))
     }

@@ -4,6 +4,7 @@ mod asks;
 mod callers;
 mod closing;
 mod forming;
+mod reads;
 mod report;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,6 +17,7 @@ use tokio::task::{spawn_local, yield_now};
 
 use self::callers::HeldRequests;
 use self::closing::ClosingStage;
+use self::reads::ReadLanes;
 use self::report::Observations;
 use super::clients::ServedConnection;
 use super::clock::{self, ThreadAlarm};
@@ -23,7 +25,7 @@ use super::folder::{DataFolder, MemberIdentity};
 use super::inbox::{Inbox, MemberInput, RequestSource};
 use super::log::LogLevel;
 use super::network::MemberNetwork;
-use super::requests::RequestTable;
+use super::requests::{RequestKind, RequestTable};
 use super::shared::{MemberPart, PublishedStatus};
 use super::snapshots::{self, SnapshotJob};
 use super::subscriptions::Subscription;
@@ -62,9 +64,10 @@ pub(super) struct Driver {
 #[derive(Default)]
 pub(super) struct MemberWork {
     requests: RequestTable,
-    /// The requests of the watches that this batch of inputs has ended. They are abandoned together, because
-    /// the search for one takes as long as the search for all.
-    unwatched: Vec<RequestId>,
+    reads: ReadLanes,
+    /// The requests of the watches and the connections that this batch of inputs has ended. They are abandoned
+    /// together, because the search for one takes as long as the search for all.
+    abandoned: Vec<RequestId>,
     /// The messages to other members from this batch of inputs.
     messages: Vec<(NodeId, ReplicaMessage)>,
     /// The connections of clients that have replies from this batch of inputs.
@@ -90,7 +93,12 @@ pub(super) struct MemberWork {
     semantics: u16,
     /// Who the callers in this process are.
     own_caller: Caller,
+    /// The commands that wait until the member knows whether commands name their caller.
     held: HeldRequests,
+    /// The requests of restricted users that wait until the member knows the roles.
+    awaiting_roles: HeldRequests,
+    /// The read by which the member learns that it has caught up since its start, while it is pending.
+    roles_probe: Option<RequestId>,
     observations: Observations,
     /// When the new lines of the audit trail are written.
     audit_at: Option<Instant>,
@@ -121,6 +129,7 @@ impl Driver {
         records: Vec<RaftRecord>,
     ) -> Result<(), MemberFailure> {
         let listening = spawn_local(Rc::clone(&self.network).listen(listener));
+        spawn_local(Rc::clone(&self.network).keep_reloading());
         let mut alarm = ThreadAlarm::new();
         let mut batch = Vec::new();
         self.begin(random, records);
@@ -129,10 +138,12 @@ impl Driver {
             self.fail(failure);
         }
         while !self.has_ended() {
-            let next = self.executor.next_alarm();
+            let next = self.executor.next_alarm().min(self.work.reads.next_alarm());
             let next = self.work.closing.as_ref().map_or(next, |closing| closing.next().min(next));
-            let next =
-                [self.work.held.until, self.work.audit_at].into_iter().flatten().fold(next, Instant::min);
+            let next = [self.work.held.until, self.work.awaiting_roles.until, self.work.audit_at]
+                .into_iter()
+                .flatten()
+                .fold(next, Instant::min);
             alarm.wait(next, &self.inbox).await;
             self.inbox.take(&mut batch);
             // Read the clock after taking the inputs, so that `now` is not earlier than any of them.
@@ -143,9 +154,11 @@ impl Driver {
             // Timers come after the inputs: after a pause of this thread, the leader's heartbeat may be among
             // them, and makes the election unnecessary.
             self.executor.expire(now);
+            self.probe_roles(now);
+            self.advance_watches(now);
             self.run_effects(now);
-            // The entries that were just applied may have settled the semantics for which requests wait.
-            if self.release_held(now) {
+            // The entries that were just applied may have settled the roles or the semantics for which requests wait.
+            if self.release_awaiting_roles(now) | self.release_held(now) {
                 self.run_effects(now);
             }
             if self.work.audit_at.is_some_and(|at| at <= now) {
@@ -187,6 +200,9 @@ impl Driver {
         }
         match input {
             MemberInput::Message(from, _) if self.work.foreign.contains(&from) => {}
+            // The commands name their callers, and only a member is believed.
+            MemberInput::Message(from, ReplicaMessage::Forward { .. })
+                if self.network.has_roles() && self.network.is_removed(from) => {}
             MemberInput::Message(from, message) => self.executor.receive(now, from, message),
             MemberInput::Link(peer, link) => {
                 self.executor.link(now, peer, link);
@@ -216,16 +232,21 @@ impl Driver {
     /// Performs all effects that the replica asks for. The journal is synced at once, unless there are messages to send
     /// first.
     fn run_effects(&mut self, now: Instant) {
-        if !self.work.unwatched.is_empty() {
-            let ended = std::mem::take(&mut self.work.unwatched);
+        if !self.work.abandoned.is_empty() {
+            let ended = std::mem::take(&mut self.work.abandoned);
             self.ask([ReplicaRequest::Abandon(ended)]);
         }
-        while self.work.failure.is_none() {
-            match self.executor.next(now) {
-                Ok(Some(task)) => self.perform(task),
-                Ok(None) => break,
-                Err(error) => self.fail(MemberFailure::journal(&self.folder.wal(), &error)),
+        self.perform_all(now);
+        let until = ReadLanes::end_of_slice(now);
+        while self.work.failure.is_none() && self.serve_reads(until) {
+            self.perform_all(now);
+            if until <= clock::now() {
+                break;
             }
+        }
+        if self.work.reads.has_work() {
+            // The rest follows in the next round, also if no input comes.
+            self.inbox.wake();
         }
         // Each message takes a system call. So clients come first, because they wait for their replies; then the other
         // members, which have yet to sync what they receive; and the own journal last.
@@ -240,6 +261,17 @@ impl Driver {
             let priority = if message.may_pass() { Priority::Urgent } else { Priority::Bulk };
             self.network.send(to, priority, &message);
         }
+    }
+
+    fn perform_all(&mut self, now: Instant) {
+        while self.work.failure.is_none() {
+            match self.executor.next(now) {
+                Ok(Some(task)) => self.perform(task),
+                Ok(None) => break,
+                Err(error) => self.fail(MemberFailure::journal(&self.folder.wal(), &error)),
+            }
+        }
+        self.queue_woken_watches();
     }
 
     /// Starts a sync of the journal, if it holds new records and no other sync is running.
@@ -258,7 +290,13 @@ impl Driver {
             ExecutorTask::Answer(RequestId(INTERNAL_REQUEST), _) => {}
             ExecutorTask::Answer(id, answer) => {
                 self.closing_hears(id);
-                if let Some((_, kind, began)) = self.work.requests.get(id) {
+                if self.work.roles_probe.take_if(|probe| *probe == id).is_some() && answer.is_ok() {
+                    self.network.confirm_roles();
+                }
+                if let Some((asker, kind, began)) = self.work.requests.get(id) {
+                    if kind == RequestKind::Grant {
+                        self.count_lease(asker, &answer);
+                    }
                     self.work.observations.note_answer(kind, began);
                 }
                 if let Some(asker) = self.work.requests.take(id) {
@@ -298,7 +336,10 @@ impl Driver {
     }
 
     fn reply(&mut self, asker: RequestSource, reply: MemberResult) {
-        let reply = self.report_denial(&asker, reply);
+        let mut reply = self.report_denial(&asker, reply);
+        if let Some(connection) = asker.connection() {
+            reply = connection.fit(reply);
+        }
         match asker {
             RequestSource::Local(respond) => respond(reply),
             RequestSource::Client(connection, id) => {
@@ -314,7 +355,8 @@ impl Driver {
                 // That request is answered, so an `Unwatch` has nothing to abandon until `watch` makes the
                 // next.
                 connection.watches(number, None);
-                if connection.tell(number, reply) {
+                // Whatever their size, because the replies of a watch must keep their order.
+                if connection.tell(Priority::Bulk, number, reply) {
                     self.work.replied.push(Arc::clone(&connection));
                 }
                 if goes_on && !self.has_ended() {
@@ -370,6 +412,7 @@ impl Driver {
         }
         // The replica has never seen the held and the queued requests, so they certainly had no effect.
         let held = std::mem::take(&mut self.work.held).requests.into_iter();
+        let held = held.chain(std::mem::take(&mut self.work.awaiting_roles).requests);
         let held = held.map(|(asker, _, ask)| MemberInput::Ask(asker, Duration::ZERO, ask));
         for input in held.chain(self.inbox.close()) {
             if let MemberInput::Ask(asker, ..) | MemberInput::Change(asker, ..) = input {
@@ -387,7 +430,11 @@ impl Driver {
 /// The application: the store and its snapshots.
 impl Driver {
     fn notify(&mut self, event: ReplicaEvent) {
-        let ReplicaEvent::Raft(event) = event else { return self.pass_to_store(event) };
+        let event = match event {
+            ReplicaEvent::Raft(event) => event,
+            ReplicaEvent::Query { token, query } => return self.take_query(token, query),
+            event => return self.pass_to_store(event),
+        };
         match event {
             RaftEvent::Restore(snapshot) => {
                 // The journal names one snapshot. All other files are left over from earlier runs.
@@ -465,9 +512,7 @@ impl Driver {
             let store = machine.state();
             (store.bytes(), store.has_roles(), store.has_audit_lines())
         });
-        if self.network.has_roles.replace(has_roles) != has_roles {
-            self.log(LogLevel::Info, format!("roles are {}", if has_roles { "on" } else { "off" }));
-        }
+        self.network.set_roles(has_roles);
         if has_lines && self.work.audit_at.is_none() {
             self.work.audit_at = Some(clock::now() + AUDIT_EVERY);
         }

@@ -31,6 +31,16 @@ pub(super) enum RequestSource {
     Nobody,
 }
 
+impl RequestSource {
+    /// Returns the connection of a client.
+    pub(super) const fn connection(&self) -> Option<&Arc<ServedConnection>> {
+        match self {
+            Self::Client(connection, _) | Self::Watcher(connection, ..) => Some(connection),
+            Self::Local(_) | Self::Nobody => None,
+        }
+    }
+}
+
 /// The inputs to the member's thread.
 pub(super) enum MemberInput {
     /// A message from another member.

@@ -1,6 +1,7 @@
 //! The handle of a running member.
 
 use std::net::{SocketAddr, TcpListener as StdListener};
+use std::os::fd::AsRawFd;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
@@ -17,7 +18,7 @@ use super::inbox::{Inbox, MemberInput, RequestSource};
 use super::network::MemberNetwork;
 use super::shared::{NodeStatus, PublishedStatus};
 use super::threads::{panicked, run_journal, run_tasks, spawn};
-use super::{Config, ConfigError, MemberFailure, snapshots};
+use super::{Config, ConfigError, MemberFailure, open_files, snapshots};
 use crate::base::executor::Executor;
 use crate::base::id::NodeId;
 use crate::base::random::Random;
@@ -76,6 +77,7 @@ impl Member {
     /// cluster that is not formed yet waits for the others.
     pub fn start(config: &Config) -> Result<Self, StartError> {
         let checked = config.check()?;
+        open_files::raise_limit(config.clients_max);
         // The folder is locked before anything in it is read, and before the port is taken.
         let folder = DataFolder::open(&config.data_dir, config.segment_bytes)?;
         let mut opened = OpenedFolder::open(&folder, &checked)?;
@@ -101,6 +103,7 @@ impl Member {
         let executor = Executor::new(id, Replica::new(id, replica).map_err(ConfigError::from)?, wal);
         let limits = StoreLimits { quota: config.quota, ..StoreLimits::default() };
         let mut store = Store::new(limits);
+        store.pace_watches();
         if audit.is_some() {
             store.keep_audit_lines();
         }
@@ -374,6 +377,9 @@ impl OpenedFolder {
             _ => config.listen.clone(),
         };
         let listener = StdListener::bind(&address).map_err(|error| unusable(&address, &error))?;
+        // All clients of a leader that ends come at once, and one that finds the backlog full waits for a second.
+        // SAFETY: the call takes no memory. On a socket that listens already, it only changes the backlog.
+        unsafe { libc::listen(listener.as_raw_fd(), config.clients_max.clamp(128, 65_535) as libc::c_int) };
         // Tokio requires this of a listener that it takes over.
         listener.set_nonblocking(true).map_err(|error| unusable(&address, &error))?;
         Ok(listener)

@@ -3,6 +3,8 @@
 //!
 //! All of it runs on the member's thread.
 
+mod trust;
+
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -18,10 +20,12 @@ use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
+use self::trust::MemberTrust;
 use super::Config;
 use super::clients::{self, ServedConnection};
 use super::inbox::{Inbox, MemberInput};
 use super::log::{LogLevel, MemberLog};
+use super::open_files::{ConnectionRoom, room_for};
 use super::shared::PublishedStatus;
 use crate::base::id::NodeId;
 use crate::base::protocol::PeerLink;
@@ -32,20 +36,17 @@ use crate::base::wire::{Encode, Malformed, VERSION_MIN};
 use crate::cluster::net::{
     Agreement, ConnectionParty, Counters, DIRECTORY, FrameReader, HANDSHAKE_TIMEOUT, HANDSHAKES_MAX,
     HandshakeError, HandshakeRefusal, Hello, KnownMember, MESSAGE, MarkedDescriptor, NetworkStream,
-    OutgoingBytes, PEER_PAYLOAD_MAX, PING, PING_EVERY, Priority, Receiving, SILENCE_MAX, Secret, Sending,
-    StreamEnd, Tls, accept, connect, dial_in, ping, prepare, reset_on_close,
+    OutgoingBytes, PEER_PAYLOAD_MAX, PING, PING_EVERY, PresentedCertificate, Priority, Receiving,
+    SILENCE_MAX, Secret, Sending, StreamEnd, Tls, accept, connect, dial_in, ping, prepare, reset_on_close,
+    with_each_secret,
 };
 use crate::cluster::raft::Membership;
 use crate::cluster::replica::ReplicaMessage;
-use crate::cluster::store::Caller;
 
 /// All connections of a member.
 pub(super) struct MemberNetwork {
     pub(super) log: MemberLog,
-    /// Whether roles are on, as far as this member has applied its log.
-    pub(super) has_roles: Cell<bool>,
-    /// The names in the certificates of the members that this one has dialled.
-    certified: RefCell<BTreeMap<NodeId, String>>,
+    trust: MemberTrust,
     own: RefCell<Hello>,
     /// The newest protocol version that this member speaks.
     version: u16,
@@ -105,15 +106,15 @@ pub(super) struct AgreedConnection {
     receiving: Receiving,
     sending: Sending,
     pub(super) agreement: Agreement,
-    /// The name in the certificate of the other end; `None` without TLS.
-    pub(super) certified: Option<String>,
+    /// The certificate of the other end; `None` without TLS.
+    pub(super) certificate: Option<PresentedCertificate>,
 }
 
 impl AgreedConnection {
     fn new(socket: KnownSocket, stream: NetworkStream, agreement: Agreement) -> Self {
-        let certified = stream.certified_name();
+        let certificate = stream.certificate();
         let (receiving, sending) = stream.split();
-        Self { _socket: socket, receiving, sending, agreement, certified }
+        Self { _socket: socket, receiving, sending, agreement, certificate }
     }
 }
 
@@ -148,8 +149,7 @@ impl MemberNetwork {
         let directory = own.members.iter().map(|known| (known.id, known.clone())).collect();
         Rc::new(Self {
             log: MemberLog::new(own.name.clone()),
-            has_roles: Cell::new(false),
-            certified: RefCell::default(),
+            trust: MemberTrust::default(),
             own: RefCell::new(own),
             version: config.format_version,
             versions: RefCell::default(),
@@ -219,19 +219,6 @@ impl MemberNetwork {
         (self.versions.borrow().get(&id).copied(), peer.and_then(|peer| peer.trouble.borrow().clone()))
     }
 
-    /// Loads the files of the certificates if they have changed. Returns why they cannot be used.
-    pub(super) fn certificate_trouble(&self) -> Option<String> {
-        let reloaded = self.tls.as_ref()?.reload();
-        match &reloaded {
-            Ok(true) => self.log.write(LogLevel::Info, "uses new certificates".to_owned()),
-            Ok(false) => {}
-            Err(error) => {
-                self.log.once(LogLevel::Warning, format!("keeps its earlier certificates: {error}"));
-            }
-        }
-        reloaded.err().map(|error| error.to_string())
-    }
-
     /// Returns the peers to which this member has a connection.
     pub(super) fn connected(&self) -> Vec<NodeId> {
         let by_id = self.by_id.borrow();
@@ -267,7 +254,9 @@ impl MemberNetwork {
     /// Sets the members that the log determines, and connects to them.
     pub(super) fn set_members(self: &Rc<Self>, members: &Arc<Membership>) {
         self.own.borrow_mut().formed = true;
-        *self.members.borrow_mut() = Arc::clone(members);
+        let before = self.members.replace(Arc::clone(members));
+        self.trust.removed.borrow_mut().extend(before.each().filter(|id| !members.contains(*id)));
+        self.trust.changed.notify_waiters();
         self.dial_members();
     }
 
@@ -427,13 +416,21 @@ impl MemberNetwork {
     /// Connects to a peer's address and completes the handshake.
     pub(super) async fn introduce(&self, address: &str) -> Result<AgreedConnection, HandshakeError> {
         // Loads changed certificates here, where the outcome is logged; `Tls` would do it silently.
-        self.certificate_trouble();
+        self.reload_credentials();
+        with_each_secret(self.secret.as_ref(), |secret| self.introduce_with(address, secret)).await
+    }
+
+    async fn introduce_with(
+        &self,
+        address: &str,
+        secret: Option<Secret>,
+    ) -> Result<AgreedConnection, HandshakeError> {
         let connected = timeout(HANDSHAKE_TIMEOUT, connect(address, self.tls.as_ref())).await;
         let mut stream = connected.map_err(|_| HandshakeError::TooSlow)??;
         let socket = self.register(stream.tcp());
         // A copy, because other tasks change the hello while this one waits.
         let own = self.own.borrow().clone();
-        let agreement = dial_in(&mut stream, &own, self.version, self.secret.as_ref()).await?;
+        let agreement = dial_in(&mut stream, &own, self.version, secret.as_ref()).await?;
         self.note_version(&agreement);
         if agreement.version < self.version_min.get() {
             // The peer would execute commands differently. `refusal_for` does the same for the other
@@ -447,7 +444,11 @@ impl MemberNetwork {
     async fn send_to_peer(&self, peer: &Rc<DialledPeer>, mut connection: AgreedConnection) {
         let agreement = connection.agreement;
         let (id, version, parts) = (agreement.hello.id, agreement.version, agreement.parts());
-        self.certified.borrow_mut().extend(connection.certified.map(|name| (id, name)));
+        let certificate = connection.certificate.as_ref();
+        self.trust
+            .dialled
+            .borrow_mut()
+            .extend(certificate.map(|certificate| (id, certificate.owner.clone())));
         peer.id.set(Some(id));
         // The queued messages belong to the last connection, and may be encoded in another version.
         peer.out.clear();
@@ -463,6 +464,7 @@ impl MemberNetwork {
             _ = peer.out.run(&mut connection.sending, parts, &self.shared.counters) => {}
             () = self.await_end(&mut connection.receiving, version) => {}
             () = self.keep_pinging(&peer.out, version) => {}
+            () = self.dismissal(certificate, || false) => {}
         }
         peer.up.set(false);
         if !peer.out.is_closed() {
@@ -507,7 +509,10 @@ impl MemberNetwork {
         loop {
             match listener.accept().await {
                 // Anybody can begin a handshake, so their number is bounded, as is the time of each.
-                Ok((stream, _)) if self.handshakes.get() >= HANDSHAKES_MAX => {
+                Ok((stream, _))
+                    if self.handshakes.get() >= HANDSHAKES_MAX
+                        || room_for(&stream) == ConnectionRoom::Nobody =>
+                {
                     Counters::count(&self.shared.counters.too_many);
                     drop(stream);
                 }
@@ -560,10 +565,10 @@ impl MemberNetwork {
     }
 
     async fn shake_hands(&self, stream: TcpStream) -> Result<AgreedConnection, HandshakeError> {
-        let socket = self.register(&stream);
+        let (socket, room) = (self.register(&stream), room_for(&stream));
         prepare(&stream)?;
         // As in `introduce`, for the log.
-        self.certificate_trouble();
+        self.reload_credentials();
         let mut stream = match &self.tls {
             None => NetworkStream::Plain(stream),
             Some(tls) => {
@@ -576,41 +581,15 @@ impl MemberNetwork {
         let socket = socket;
         let own = self.own.borrow().clone();
         let secret = self.secret.as_ref();
-        let certified = stream.certified_name();
-        // The leader may have been added while this member was away, which then knows it only from the other members.
-        let is_known = self.directory.borrow().values().any(|known| Some(&known.name) == certified.as_ref());
-        let may_be_member = !self.has_roles.get() || is_known || self.is_of_a_member(certified.as_ref());
+        let may_be_member = self.may_be_peer(stream.certificate().as_ref());
         let judge = |hello: &Hello, version| {
             let is_impostor = hello.party == ConnectionParty::Peer && !may_be_member;
-            is_impostor.then_some(HandshakeRefusal::NoMember).or_else(|| self.refusal_for(hello, version))
+            is_impostor
+                .then_some(HandshakeRefusal::NoMember)
+                .or_else(|| self.refusal_for(hello, version, room))
         };
         let agreement = accept(HANDSHAKE_TIMEOUT, &mut stream, &own, self.version, secret, judge).await?;
         Ok(AgreedConnection::new(socket, stream, agreement))
-    }
-
-    /// Returns whether the name in a certificate is one that members have; true without TLS. A member's certificate need not
-    /// have the member's name, and members may share one.
-    pub(super) fn is_of_a_member(&self, certified: Option<&String>) -> bool {
-        let (dialled, directory) = (self.certified.borrow(), self.directory.borrow());
-        certified.zip(self.tls.as_ref()).is_none_or(|(name, tls)| {
-            let has_it = |id| {
-                dialled.get(&id) == Some(name) || directory.get(&id).is_some_and(|known| known.name == *name)
-            };
-            *name == tls.name() || self.members.borrow().each().any(has_it)
-        })
-    }
-
-    /// Returns who a client is.
-    fn identify(&self, certified: Option<String>, hello: &Hello) -> Caller {
-        let is_of_a_member = self.is_of_a_member(certified.as_ref());
-        let certified = certified.unwrap_or_default();
-        match hello.user().filter(|_| self.secret.is_some()) {
-            // A client's own certificate comes first: with the cluster's secret, it could make any named one.
-            Some(user) if is_of_a_member || certified.is_empty() => {
-                Caller { name: user.to_owned(), is_trusted: false }
-            }
-            _ => Caller { name: certified, is_trusted: is_of_a_member },
-        }
     }
 
     /// Returns the refusal for a peer of an earlier release, which would execute commands differently.
@@ -624,13 +603,15 @@ impl MemberNetwork {
     }
 
     /// Returns why a connection that has passed authentication is refused, or `None` if it is accepted.
-    fn refusal_for(&self, hello: &Hello, version: u16) -> Option<HandshakeRefusal> {
+    fn refusal_for(&self, hello: &Hello, version: u16, room: ConnectionRoom) -> Option<HandshakeRefusal> {
         if self.shared.stopping.load(SeqCst) {
             return Some(HandshakeRefusal::Stopping);
         }
         match hello.party {
             ConnectionParty::Client => {
-                (self.clients.borrow().len() >= self.clients_max).then_some(HandshakeRefusal::Full)
+                let is_full =
+                    self.clients.borrow().len() >= self.clients_max || room != ConnectionRoom::Anybody;
+                is_full.then_some(HandshakeRefusal::Full)
             }
             ConnectionParty::Peer if version < self.version_min.get() => Some(self.too_old()),
             ConnectionParty::Peer => {
@@ -684,6 +665,7 @@ impl MemberNetwork {
         let frames = FrameReader::new(&mut connection.receiving, PEER_PAYLOAD_MAX, version);
         tokio::select! {
             () = replaced.notified() => {}
+            () = self.dismissal_of_peer(connection.certificate.as_ref()) => {}
             Err(end) = self.take_frames(id, frames) => end.count(&self.shared.counters),
         }
         let mut latest = self.incoming.borrow_mut();
@@ -741,14 +723,15 @@ impl MemberNetwork {
     }
 
     async fn serve_client(&self, mut connection: AgreedConnection, from: SocketAddr) {
-        let caller = self.identify(connection.certified, &connection.agreement.hello);
+        let caller = self.identify(connection.certificate.as_ref(), &connection.agreement.hello);
         let client = format!("{} at {from}", caller.described());
         self.log.write(LogLevel::Debug, format!("{client} has connected"));
         let served = Arc::new(ServedConnection::new(&connection.agreement, caller));
         let number = self.next_client.replace(self.next_client.get() + 1);
         self.clients.borrow_mut().insert(number, Arc::clone(&served));
         let halves = (&mut connection.receiving, &mut connection.sending);
-        clients::serve(served, halves, &self.inbox, &self.shared.counters).await;
+        let dismissal = self.dismissal_of_client(connection.certificate.as_ref(), &served.caller);
+        clients::serve(Arc::clone(&served), halves, dismissal, &self.inbox, &self.shared.counters).await;
         self.clients.borrow_mut().remove(&number);
         self.log.write(LogLevel::Debug, format!("{client} has left"));
     }

@@ -321,6 +321,18 @@ pub enum ReplicaError {
     Unknown,
 }
 
+/// The `limit` of [`ReplicaError::Overloaded`] for a client that has too many watches.
+pub const WATCHES_LIMIT: &str = "watches_max";
+/// The same for a client that has too many leases.
+pub const LEASES_LIMIT: &str = "leases_max";
+/// The same for a client for which no member has room.
+pub const CLIENTS_LIMIT: &str = "clients_max, or the members' limit of open files,";
+
+/// Returns whether a limit that was reached may have room again in a moment, so that the request is worth repeating.
+pub fn is_transient(limit: &str) -> bool {
+    ![WATCHES_LIMIT, LEASES_LIMIT, CLIENTS_LIMIT].contains(&limit)
+}
+
 /// The id under which a client asks for the members ([`MemberRequest::Members`]) for itself. A member that closes sends
 /// the answer without being asked, so that its clients move to the leader.
 pub const MEMBERS_REQUEST_ID: u64 = 0;

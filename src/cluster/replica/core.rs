@@ -167,6 +167,11 @@ impl Replica {
         self.answers.pending
     }
 
+    /// Returns the request of a query that was handed to the application, if its caller still waits.
+    pub fn request_of(&self, token: RequestToken) -> Option<RequestId> {
+        self.queries.request_of(token)
+    }
+
     /// Returns the status that the member of this name reports.
     pub fn status(&self, name: &str) -> MemberStatus {
         let raft = &self.raft;
@@ -459,7 +464,7 @@ impl Replica {
         if deadline <= now {
             return Err(ReplicaError::TimedOut);
         }
-        if self.answers.pending >= self.settings.pending_max {
+        if self.answers.pending - self.queries.held >= self.settings.pending_max {
             return Err(ReplicaError::Overloaded { limit: "pending_max".into() });
         }
         // Proposed commands do not count: they are in the log, for which Raft has limits of its own.
@@ -681,7 +686,7 @@ impl Replica {
             self.answers.pending += 1;
             if !leads {
                 self.answers.answer_caller(&mut waiter, Err(self.not_leader()), out);
-            } else if self.answers.pending > self.settings.pending_max {
+            } else if self.answers.pending - self.queries.held > self.settings.pending_max {
                 let error = ReplicaError::Overloaded { limit: "pending_max".into() };
                 self.answers.answer_caller(&mut waiter, Err(error), out);
             } else {

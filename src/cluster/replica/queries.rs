@@ -38,6 +38,8 @@ pub(super) struct PendingQueries {
     barriers: BTreeMap<Index, Vec<PendingQuery>>,
     /// Queries that were handed to the application, by token.
     handed: BTreeMap<RequestToken, HandedQuery>,
+    /// How many of them the application holds.
+    pub(super) held: usize,
     token: RequestToken,
     /// Whether Raft knew no leader. The queries wait until something changes or the retry timer fires.
     pub(super) blocked: bool,
@@ -91,6 +93,7 @@ impl PendingQueries {
     /// Notes that the application will answer later. Returns whether a caller still waits.
     pub(super) fn hold(&mut self, token: RequestToken) -> bool {
         let Some(handed) = self.handed.get_mut(&token) else { return false };
+        self.held += usize::from(!handed.held);
         handed.held = true;
         true
     }
@@ -98,7 +101,14 @@ impl PendingQueries {
     /// Ends the wait for an answered query. Returns the client's request, or `None` if no caller waits or the
     /// token is unknown.
     pub(super) fn answered(&mut self, token: RequestToken) -> Option<RequestId> {
-        self.handed.remove(&token).map(|handed| handed.id)
+        let handed = self.handed.remove(&token)?;
+        self.held -= usize::from(handed.held);
+        Some(handed.id)
+    }
+
+    /// Returns the request of a query that the application has yet to answer.
+    pub(super) fn request_of(&self, token: RequestToken) -> Option<RequestId> {
+        self.handed.get(&token).map(|handed| handed.id)
     }
 
     /// Moves the deadlines of these requests into the past.
@@ -150,6 +160,7 @@ impl PendingQueries {
             }
             waits
         });
+        self.held -= forgotten.len();
         (next, forgotten)
     }
 }

@@ -15,7 +15,7 @@ pub struct ReplicaSettings {
     /// four, and so on.
     pub raft: raft::RaftSettings,
     /// The greatest number of pending requests, including those of other members; beyond it, requests are
-    /// refused. Default 65,536.
+    /// refused. Queries that the application holds, such as watches, do not count. Default 65,536.
     pub pending_max: usize,
     /// The greatest size of the commands that wait for a leader or for its reply, in bytes; beyond it,
     /// commands are refused. Default 64 MiB.

@@ -20,6 +20,10 @@ use super::order::{KeyOrder, KeyPlace};
 use super::versions::{KeyBytes, KeyHistory, KeyOrigin, KeyVersion};
 use super::{KeyEvent, KeyRange, LeaseId, Revision};
 
+/// A search by keys is given up when it has taken this fraction of the steps of a search in the log. That bounds the
+/// work that is wasted on a range with many keys.
+const LOG_STEPS_PER_KEY: usize = 4;
+
 /// There may be one for each key, so it is packed: 12 bytes instead of 16.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(Rust, packed(4))]
@@ -315,17 +319,38 @@ impl StoreHistory {
         if let KeyRange::One(key) = keys {
             // A single key has a list of its own versions, which is shorter than the log.
             let slot = self.find(key).map(|place| self.slot(place));
-            let revisions = slot.into_iter().flat_map(move |slot| {
-                slot.versions()
-                    .map(|version| version.mod_revision)
-                    .filter(move |at| *at >= from)
-                    .map(move |at| (at, slot))
-            });
-            return Box::new(revisions);
+            return Box::new(
+                slot.into_iter().flat_map(move |slot| slot.revisions_from(from).map(move |at| (at, slot))),
+            );
         }
         let start = self.log.partition_point(|change| change.revision < from);
+        if let Some(changes) = self.changes_by_key(keys, from, (self.log.len() - start) / LOG_STEPS_PER_KEY) {
+            return Box::new(changes.into_iter());
+        }
         let changes = self.log.range(start..).map(|change| (change.revision, self.slot(change.place)));
         Box::new(changes.filter(|(_, slot)| keys.contains(&slot.key)))
+    }
+
+    /// Finds the changes among the versions of the keys, so that a watch of few keys does not search all writes since its
+    /// revision. Returns `None` if there are more than `steps_max` keys and changes.
+    fn changes_by_key(
+        &self,
+        keys: &KeyRange,
+        from: Revision,
+        steps_max: usize,
+    ) -> Option<Vec<(Revision, &KeyHistory)>> {
+        let mut steps_left = steps_max.checked_sub(1)?;
+        let mut changes = Vec::new();
+        for slot in self.keys.range(&self.slots, keys).map(|place| self.slot(place)) {
+            steps_left = steps_left.checked_sub(1)?;
+            for revision in slot.revisions_from(from) {
+                steps_left = steps_left.checked_sub(1)?;
+                changes.push((revision, slot));
+            }
+        }
+        // A stable sort keeps the order of the keys within a revision, as the log has it.
+        changes.sort_by_key(|(revision, _)| *revision);
+        Some(changes)
     }
 
     /// Returns the slots of all keys that sort after `key` and have a history, in order.

@@ -326,6 +326,11 @@ impl Store {
             // would skip the events in between.
             watch.from = self.revision() + 1;
         }
+        if watch.wait && watch.from <= self.revision() && self.watches.is_paced() {
+            let from = watch.from;
+            self.watches.add_ready(token, watch, self.served, from);
+            return Response::Later;
+        }
         let answer = self.query(&StoreQuery::Watch(watch.clone()));
         if watch.wait && matches!(&answer.reply, CommandAnswer::Events { events, .. } if events.is_empty()) {
             self.watches.add(token, watch, self.served);
@@ -373,19 +378,13 @@ impl Store {
     /// Replaces the state with that of a snapshot. A waiting watch is answered if the new state has events
     /// for it, and waits on otherwise.
     pub(super) fn adopt(&mut self, mut other: Self) {
-        let watches = self.watches.take_all();
+        self.watches.wake_all(self.revision());
         // Watches, their answers and the wish for audit lines belong to this member, and are in no snapshot.
+        other.watches = std::mem::take(&mut self.watches);
         other.watched = std::mem::take(&mut self.watched);
         // The next lines follow the snapshot's head. From that, their reader sees that lines are missing.
         (other.audit.keeps, other.audit.lines.after) = (self.audit.keeps, other.audit.head);
         *self = other;
-        for (token, (watch, user)) in watches {
-            self.served = user;
-            if let Response::Now(answer) = self.watch(token, watch) {
-                self.watched.push((token, answer));
-            }
-        }
-        self.served = ServedUser::default();
     }
 
     /// Keeps the lines of the audit trail until they are taken. Otherwise only the hash of the last one is kept.

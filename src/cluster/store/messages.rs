@@ -592,7 +592,8 @@ pub enum CommandAnswer {
     Events {
         /// The events.
         events: Vec<KeyEvent>,
-        /// The revision from which to ask for more events.
+        /// The revision from which to ask for more events. 0, only in a subscription: this is a piece of a large answer,
+        /// and the next reply continues it.
         next: Revision,
     },
     /// The out-of-space alarm is cleared.
@@ -711,6 +712,14 @@ pub enum StoreRefusal {
         /// The earliest revision from which the client can watch.
         revision: Revision,
     },
+}
+
+impl KeyEvent {
+    /// Returns about how many bytes the event takes, in memory or encoded.
+    pub fn weight(&self) -> usize {
+        let entries = std::iter::once(&self.entry).chain(&self.previous);
+        entries.map(|entry| size_of::<Self>() + entry.key.len() + entry.value.len()).sum()
+    }
 }
 
 impl StoreCommand {

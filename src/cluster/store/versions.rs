@@ -237,6 +237,13 @@ impl KeyHistory {
         self.earlier.iter().chain([&self.latest])
     }
 
+    /// Returns the revisions of the versions from revision `from` on, in order.
+    pub(super) fn revisions_from(&self, from: Revision) -> impl Iterator<Item = Revision> {
+        let first = self.earlier.partition_point(|version| version.mod_revision < from);
+        let revisions = self.earlier.range(first..).chain([&self.latest]).map(|version| version.mod_revision);
+        revisions.filter(move |revision| *revision >= from)
+    }
+
     /// Returns the version before the latest one.
     pub(super) fn before(&self) -> Option<&KeyVersion> {
         self.earlier.back()

@@ -8,6 +8,8 @@ use tokio::time::timeout;
 use super::Driver;
 use crate::base::id::NodeId;
 use crate::base::time::Instant;
+use crate::base::wire::Decode;
+use crate::cluster::net::CertificateOwner;
 use crate::cluster::node::clients::ServedConnection;
 use crate::cluster::node::inbox::{MemberInput, RequestSource};
 use crate::cluster::node::log::LogLevel;
@@ -16,8 +18,11 @@ use crate::cluster::node::requests::RequestKind;
 use crate::cluster::node::subscriptions::Subscription;
 use crate::cluster::raft::{MembershipChange, RaftRequest, RaftRole};
 use crate::cluster::replica::ReplicaRequest;
-use crate::cluster::replica::asks::{MemberAnswer, MemberChange, MemberInfo, MemberRequest, ReplicaError};
-use crate::cluster::store::LeaseId;
+use crate::cluster::replica::asks::{
+    LEASES_LIMIT, MemberAnswer, MemberChange, MemberInfo, MemberRequest, MemberResult, ReplicaError,
+    WATCHES_LIMIT,
+};
+use crate::cluster::store::{self, CommandAnswer, LeaseId, StoreAnswer};
 
 /// The longest time that a client is given to connect again.
 const GRACE_MAX: Duration = Duration::from_secs(3);
@@ -34,7 +39,10 @@ impl Driver {
         if let MemberRequest::Unwatch(watch) = ask
             && let RequestSource::Client(connection, _) = &asker
         {
-            self.work.unwatched.extend(connection.watches(watch, None));
+            self.work.abandoned.extend(connection.watches(watch, None));
+        }
+        if self.must_await_roles(&asker, &ask) {
+            return self.await_roles(asker, deadline, ask);
         }
         if let Some(denial) = self.deny(&asker, &ask) {
             return self.reply(asker, Err(denial));
@@ -50,9 +58,20 @@ impl Driver {
             return self.hold(asker, deadline, ask);
         }
         let kind = RequestKind::of(&ask);
+        if let Some(limit) = self.limit_reached(&asker, kind) {
+            let text = format!(
+                "refused a request of {}, which has reached {limit}",
+                self.caller_of(&asker).described()
+            );
+            self.network.log.once(LogLevel::Warning, text);
+            return self.reply(asker, Err(ReplicaError::Overloaded { limit: limit.into() }));
+        }
         match ask.into_request(deadline) {
             Ok(mut request) => match self.sign(&asker, &mut request) {
                 Ok(()) => {
+                    if let Some(connection) = asker.connection().filter(|_| kind == RequestKind::Grant) {
+                        connection.lease_count().requested += 1;
+                    }
                     let id = self.work.requests.add_timed(asker, kind, now);
                     self.executor.request(now, id, request);
                 }
@@ -73,6 +92,33 @@ impl Driver {
     pub(super) fn request(&mut self, now: Instant, asker: RequestSource, request: ReplicaRequest) {
         let id = self.work.requests.add(asker);
         self.executor.request(now, id, request);
+    }
+
+    /// Returns the limit of a client that a request would exceed.
+    fn limit_reached(&self, asker: &RequestSource, kind: RequestKind) -> Option<&'static str> {
+        let connection = asker.connection()?;
+        match kind {
+            RequestKind::Watch if connection.watch_count() >= self.config.watches_max => Some(WATCHES_LIMIT),
+            RequestKind::Grant
+                if !connection.lease_count().is_below(self.config.leases_max, self.replica()) =>
+            {
+                Some(LEASES_LIMIT)
+            }
+            _ => None,
+        }
+    }
+
+    /// Notes the reply to a command that asks for a new lease.
+    pub(super) fn count_lease(&self, asker: &RequestSource, reply: &MemberResult) {
+        let Some(connection) = asker.connection() else { return };
+        let mut count = connection.lease_count();
+        count.requested -= 1;
+        if let Ok(MemberAnswer::Result { result, .. }) = reply
+            && let Ok(answer) = StoreAnswer::from_bytes(result.clone(), store::VERSION)
+            && let CommandAnswer::Granted { lease, attachment } = answer.reply
+        {
+            count.add(lease, attachment, self.replica());
+        }
     }
 
     /// Returns the answer to a request that does not need the replica.
@@ -153,12 +199,12 @@ impl Driver {
         connection: &Arc<ServedConnection>,
         leases: Vec<(LeaseId, u64)>,
     ) {
-        let theirs = |asker: &RequestSource| matches!(asker, RequestSource::Client(whose, _) | RequestSource::Watcher(whose, ..) if Arc::ptr_eq(whose, connection));
-        self.work.held.requests.retain(|(asker, ..)| !theirs(asker));
-        let asked = self.work.requests.of(theirs);
-        if !asked.is_empty() {
-            self.request(now, RequestSource::Nobody, ReplicaRequest::Abandon(asked));
+        let theirs =
+            |asker: &RequestSource| asker.connection().is_some_and(|whose| Arc::ptr_eq(whose, connection));
+        for held in [&mut self.work.held, &mut self.work.awaiting_roles] {
+            held.requests.retain(|(asker, ..)| !theirs(asker));
         }
+        self.work.abandoned.extend(self.work.requests.of(theirs));
         // The leader waits for the usual grace after the report, so only the rest of this client's grace is
         // spent here. `take_grace` forgets it, so the second `Gone` reports the leases at once.
         let wait = connection.take_grace().saturating_sub(self.config.grace.unwrap_or_default());
@@ -205,18 +251,19 @@ async fn find_all(
 
 /// Returns the id of the member that listens at `address`, if it has the expected name.
 async fn find(network: &Rc<MemberNetwork>, name: &str, address: &str) -> Result<NodeId, String> {
-    let AgreedConnection { agreement, certified, .. } =
+    let AgreedConnection { agreement, certificate, .. } =
         network.introduce(address).await.map_err(|error| format!("{address}: {error}"))?;
     let hello = agreement.hello;
     if hello.name != name {
         return Err(format!("{address} is {:?} and not {name:?}", hello.name));
     }
     // Roles would no longer limit the clients that have this certificate.
-    if network.has_roles.get()
-        && certified.as_deref() != Some(name)
-        && !network.is_of_a_member(certified.as_ref())
+    if let Some(CertificateOwner::Named(certified)) =
+        certificate.as_ref().map(|certificate| &certificate.owner)
+        && network.has_roles()
+        && certified != name
+        && !network.is_of_a_member(certificate.as_ref())
     {
-        let certified = certified.unwrap_or_default();
         return Err(format!(
             "roles are on, and the certificate of {name:?} has the name {certified:?}: give it one with its own name, or \
              that of the other members"

@@ -1,6 +1,7 @@
 //! Names the caller of each request to the store, checks the requests that the store does not see, and reports what the
 //! roles deny.
 
+use bytes::Bytes;
 use std::collections::VecDeque;
 
 use super::Driver;
@@ -10,10 +11,10 @@ use crate::cluster::node::inbox::RequestSource;
 use crate::cluster::node::log::LogLevel;
 use crate::cluster::raft::RaftSettings;
 use crate::cluster::replica::asks::{MemberAnswer, MemberRequest, MemberResult, ReplicaError};
-use crate::cluster::replica::{HEADER_BYTES, ReplicaRequest};
+use crate::cluster::replica::{Consistency, HEADER_BYTES, ReplicaRequest};
 use crate::cluster::store::{CALLERS_FROM, Caller, Right, StoreAnswer};
 
-/// Requests that wait until the member knows whether commands name their caller, each with its deadline.
+/// Requests that wait until the member knows enough to handle them, each with its deadline.
 #[derive(Default)]
 pub(super) struct HeldRequests {
     pub(super) requests: VecDeque<(RequestSource, Instant, MemberRequest)>,
@@ -25,6 +26,20 @@ pub(super) struct HeldRequests {
 const HELD_BYTES_MAX: usize = 64 << 20;
 /// The greatest number of bytes of a key that an error shows.
 const SHOWN_MAX: usize = 200;
+
+impl HeldRequests {
+    /// Adds a request. Returns its source if there is no room.
+    fn push(&mut self, asker: RequestSource, deadline: Instant, ask: MemberRequest) -> Option<RequestSource> {
+        if self.bytes > HELD_BYTES_MAX {
+            return Some(asker);
+        }
+        // Each request counts a little, so that the number of requests without a command is bounded, too.
+        self.bytes += 64 + if let MemberRequest::Command { command, .. } = &ask { command.len() } else { 0 };
+        self.until = Some(self.until.map_or(deadline, |until| until.min(deadline)));
+        self.requests.push_back((asker, deadline, ask));
+        None
+    }
+}
 
 impl Driver {
     pub(super) fn caller_of<'a>(&'a self, asker: &'a RequestSource) -> &'a Caller {
@@ -112,7 +127,13 @@ impl Driver {
             }
             // A query is not written to the log, so only the limits of the roles need its caller, and no
             // time.
-            ReplicaRequest::Query { query, .. } if !caller.is_trusted => *query = caller.sign(query, 0),
+            ReplicaRequest::Query { query, consistency, .. } if !caller.is_trusted => {
+                *query = caller.sign(query, 0);
+                // A stale store has stale roles.
+                if *consistency == Consistency::Stale {
+                    *consistency = Consistency::Lease;
+                }
+            }
             _ => {}
         }
         Ok(())
@@ -142,14 +163,9 @@ impl Driver {
     }
 
     pub(super) fn hold(&mut self, asker: RequestSource, deadline: Instant, ask: MemberRequest) {
-        let held = &mut self.work.held;
-        if held.bytes > HELD_BYTES_MAX {
-            return self.reply(asker, Err(ReplicaError::Overloaded { limit: "pending_bytes_max".into() }));
+        if let Some(asker) = self.work.held.push(asker, deadline, ask) {
+            self.reply(asker, Err(ReplicaError::Overloaded { limit: "pending_bytes_max".into() }));
         }
-        // Each request counts a little, so that the number of requests without a command is bounded, too.
-        held.bytes += 64 + if let MemberRequest::Command { command, .. } = &ask { command.len() } else { 0 };
-        held.until = Some(held.until.map_or(deadline, |until| until.min(deadline)));
-        held.requests.push_back((asker, deadline, ask));
     }
 
     /// Goes on with the requests that were held, or ends those whose time is over. Returns whether there is anything to do.
@@ -159,15 +175,75 @@ impl Driver {
         if !is_known && now < until {
             return false;
         }
-        for (asker, deadline, ask) in std::mem::take(&mut self.work.held).requests {
-            if is_known {
+        let held = std::mem::take(&mut self.work.held);
+        self.retake(now, held, is_known);
+        true
+    }
+
+    /// Returns whether a request must wait until the member knows the roles: it may have started from a snapshot that
+    /// is older than they are. Commands are checked in the order of the log, and queries wait for a majority anyway.
+    #[inline]
+    pub(super) fn must_await_roles(&self, asker: &RequestSource, ask: &MemberRequest) -> bool {
+        if self.network.knows_roles() || self.caller_of(asker).is_trusted {
+            return false;
+        }
+        match ask {
+            // Without the log, a report is open to all users whatever the roles say, and the doctor needs it most
+            // when there is no majority. A member that belongs to no cluster yet has logged no keys.
+            MemberRequest::Report(first_record) => {
+                *first_record < u64::MAX && !self.work.membership.is_empty()
+            }
+            MemberRequest::Lease { .. }
+            | MemberRequest::Hold { .. }
+            | MemberRequest::Detached { .. }
+            | MemberRequest::Change(_)
+            | MemberRequest::Transfer(_) => true,
+            _ => false,
+        }
+    }
+
+    pub(super) fn await_roles(&mut self, asker: RequestSource, deadline: Instant, ask: MemberRequest) {
+        if let Some(asker) = self.work.awaiting_roles.push(asker, deadline, ask) {
+            self.reply(asker, Err(ReplicaError::Overloaded { limit: "pending_bytes_max".into() }));
+        }
+    }
+
+    /// As [`Driver::release_held`], for the requests that wait for the roles.
+    pub(super) fn release_awaiting_roles(&mut self, now: Instant) -> bool {
+        let is_known = self.network.knows_roles();
+        if self.work.awaiting_roles.until.is_none_or(|until| !is_known && now < until) {
+            return false;
+        }
+        let held = std::mem::take(&mut self.work.awaiting_roles);
+        self.retake(now, held, is_known);
+        true
+    }
+
+    /// Takes requests that have waited once more. Those that still cannot be handled wait on, until their deadline.
+    fn retake(&mut self, now: Instant, held: HeldRequests, is_known: bool) {
+        for (asker, deadline, ask) in held.requests {
+            if is_known || now < deadline {
                 self.take_ask(now, asker, deadline.since(now), ask);
-            } else if deadline <= now {
-                self.reply(asker, Err(ReplicaError::TimedOut));
             } else {
-                self.hold(asker, deadline, ask);
+                self.reply(asker, Err(ReplicaError::TimedOut));
             }
         }
-        true
+    }
+
+    /// Begins a linearizable read, unless the roles are known. Whatever it returns, the store is current after it.
+    pub(super) fn probe_roles(&mut self, now: Instant) {
+        if !self.network.knows_roles()
+            && self.work.roles_probe.is_none()
+            && self.replica().raft().leader().is_some()
+        {
+            let id = self.work.requests.add(RequestSource::Nobody);
+            let (query, consistency) = (Bytes::new(), Consistency::Linearizable);
+            self.executor.request(
+                now,
+                id,
+                ReplicaRequest::Query { query, consistency, deadline: Instant::NEVER },
+            );
+            self.work.roles_probe = Some(id);
+        }
     }
 }

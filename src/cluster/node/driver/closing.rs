@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::Driver;
 use crate::base::id::RequestId;
 use crate::base::time::Instant;
+use crate::cluster::net::Priority;
 use crate::cluster::node::MemberFailure;
 use crate::cluster::node::clients::ServedConnection;
 use crate::cluster::node::inbox::RequestSource;
@@ -150,7 +151,7 @@ impl Driver {
         // During the election there is no other leader to name yet; a later round tells the clients.
         if replica.raft().leader().is_some_and(|leader| leader != replica.id()) {
             for client in clients {
-                client.tell(MEMBERS_REQUEST_ID, Ok(self.members()));
+                client.tell(Priority::Urgent, MEMBERS_REQUEST_ID, Ok(self.members()));
                 client.send_replies();
             }
         }

@@ -14,6 +14,7 @@ use crate::base::time::Instant;
 use crate::cluster::node::clock;
 use crate::cluster::node::folder::quoted;
 use crate::cluster::node::latency::{BUCKET_BOUNDS, LatencyHistogram};
+use crate::cluster::node::open_files::soft_limit;
 use crate::cluster::node::requests::RequestKind;
 use crate::cluster::store::Caller;
 
@@ -161,10 +162,7 @@ fn resident_bytes() -> Option<u64> {
 
 /// Returns how many descriptors the process has open, and how many it may have.
 fn open_files() -> (Option<libc::rlim_t>, Option<libc::rlim_t>) {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: `limit` is an rlimit to write to.
-    let limit =
-        (unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) } == 0).then_some(limit.rlim_cur);
+    let limit = soft_limit();
     match std::fs::read_dir("/dev/fd") {
         Ok(open) => (Some(open.count() as libc::rlim_t), limit),
         // Counting them takes one more.
