@@ -22,7 +22,9 @@ use coterie::verification::sim::standard::PROGRESS_BOUND;
 use coterie::verification::sim::standard::replicated::LIMITS;
 #[cfg(feature = "mutants")]
 use coterie::verification::sim::standard::{EPILOGUE, HORIZON};
-use coterie::verification::sim::{ClockSettings, Latency, World, WorldSettings, replay};
+use coterie::verification::sim::{
+    ClockSettings, Fault, FaultKind, Latency, Links, World, WorldSettings, replay,
+};
 
 // ── Worlds ─────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -53,6 +55,33 @@ fn worlds_of_a_store_hold() {
         "answers, reads, events, compacted, sections, waited, renewals, expired, transactions, closed, upgrades: {seen:?}"
     );
     assert!(seen.iter().all(|&count| count > 10), "the worlds are too tame: {seen:?}");
+}
+
+/// The members commit all the time, but later than the clients wait.
+#[test]
+fn a_slow_leader_outside_the_healed_quorum_is_no_lack_of_progress() {
+    let seconds = Duration::from_secs;
+    let mut scenario = Scenario::new(31_679);
+    (scenario.world.faults.faults, scenario.orders) = (Vec::new(), None);
+    scenario.clients.timeout = Duration::from_millis(200);
+    // The followers must not take the leader for dead when its links become slow.
+    scenario.replica.raft.election_timeout = Duration::from_millis(400);
+    let mut calm = scenario.clone().build();
+    calm.run(seconds(3)).expect("no faults");
+    let leads = |node: &NodeId| calm.machine(*node).is_some_and(|it| it.raft().role() == RaftRole::Leader);
+    let leader = calm.nodes().find(leads).expect("a leader");
+
+    let (by, on) = (scenario.clients.timeout, Links { from: Some(leader), to: None });
+    let core = calm.nodes().filter(|node| *node != leader).take(3).collect();
+    scenario.world.faults.push(Fault::new(seconds(3), seconds(12), FaultKind::SlowLink { by, on }));
+    scenario.world.faults.push(Fault::new(seconds(4), Duration::MAX, FaultKind::Heal { core }));
+    let mut world = scenario.build();
+    let mut run = |length| {
+        world.run(length).unwrap_or_else(|failure| panic!("{failure}"));
+        (world.watch().counts().answers, world.machine(leader).expect("running").applied())
+    };
+    let (before, slow, after) = (run(seconds(5)), run(seconds(9)), run(seconds(3)));
+    assert!(slow.0 == before.0 && slow.1 > before.1 && after.0 > slow.0, "{before:?} {slow:?} {after:?}");
 }
 
 /// Each chunk of a snapshot waits for the previous one. The estimate uses the latencies of the world's links

@@ -26,7 +26,7 @@ use coterie::cluster::store::{
 };
 use coterie::verification::check::{Asked, ProgressJudge, Violation};
 use coterie::verification::sim::standard::replicated::{ReplicatedJudge, Replicates, heals};
-use coterie::verification::sim::{ProcessView, SimulatedHost, WorldWatch};
+use coterie::verification::sim::{Fault, FaultKind, ProcessView, SimulatedHost, WorldWatch};
 
 /// Compares each answer and the state of each member with the log, and with what clients may rely on.
 #[derive(Clone, Debug)]
@@ -134,7 +134,16 @@ impl Judge {
         let (live, clients) = (scenario.is_live(), &scenario.clients);
         let from = from.filter(|_| live && clients.rate > 0.0 && clients.count > 0);
         if let Some(from) = from {
-            progress.expect_from(Instant::ZERO + from);
+            // A member outside the healed quorum keeps its faults, and may lead. While it is so slow that clients
+            // give up before their commands are committed, there is progress that no client sees.
+            let is_too_slow = |fault: &&Fault| match fault.kind {
+                FaultKind::SlowLink { by, .. } | FaultKind::SlowDisk { by, .. } => by * 2 >= clients.timeout,
+                _ => false,
+            };
+            let slow = scenario.world.faults.faults.iter().filter(is_too_slow);
+            let ends = slow.filter(|_| !core.is_empty()).map(|fault| fault.start + fault.length);
+            let ends = ends.filter(|end| *end < Instant::NEVER);
+            progress.expect_from(ends.fold(Instant::ZERO + from, Instant::max));
         }
         let answer = clients.timeout * 5 + Duration::from_secs(4);
         Self {
