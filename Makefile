@@ -270,12 +270,12 @@ soak-pool: set-up wheel ## pools with killed workers, and pools that are opened,
 ENGINE_TESTS ?= tests/engines
 .PHONY: engines
 engines: $(VENV)/.engines wheel ## tests with real servers on this machine: Redis, etcd, ZooKeeper, Dask and Ray
-	scripts/engines.sh
+	scripts/engines.sh $(BIN)/python
 	$(BIN)/python -m pytest $(ENGINE_TESTS)
 
 .PHONY: test-lowest
-test-lowest: $(DIST)/.built ## the main job of each extra, with the lowest Python and packages that pyproject.toml allows
-	scripts/engines.sh
+test-lowest: wheel ## the main job of each extra, with the lowest Python and packages that pyproject.toml allows
+	scripts/engines.sh $(BIN)/python
 	scripts/test-lowest.sh $(DIST)/*.whl
 
 .PHONY: engines-lowest
@@ -294,7 +294,7 @@ coverage: $(VENV)/.coverage wheel ## the lines of the Python package that no tes
 
 .PHONY: chaos-engines
 chaos-engines: $(VENV)/.engines wheel ## Redis, etcd and ZooKeeper fail for SECONDS seconds each: no lock is held twice (COTERIE_CHAOS_SEED=N)
-	scripts/engines.sh
+	scripts/engines.sh $(BIN)/python
 	COTERIE_CHAOS_SECONDS=$(SECONDS) $(BIN)/python -m pytest -s -o faulthandler_timeout=0 tests/engines/test_chaos.py
 
 .PHONY: test-cpython
@@ -307,7 +307,7 @@ test-portable-pool: $(VENV)/.tools ## the tests of pools and executors on a buil
 
 .PHONY: bench
 bench: $(VENV)/.bench wheel ## compare speed with other libraries at the same work
-	scripts/engines.sh
+	scripts/engines.sh $(BIN)/python
 	@found=; for bench in $$(find benches -name 'bench_*.py' 2>/dev/null | sort); do found=1; echo "== $$bench"; $(BIN)/python $$bench || exit 1; done; test -n "$$found" || { echo "no benches/**/bench_*.py yet"; exit 1; }
 
 .PHONY: test-wheel

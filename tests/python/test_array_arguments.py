@@ -204,10 +204,15 @@ def test_a_misspelt_argument_is_refused_by_the_function_that_it_is_passed_on_to(
     for call in (
         lambda: da.coarsen(da.sum, x, {0: 2}, axess=0),
         lambda: x.to_zarr(tmp_path / "a.zarr", axess=0),
-        lambda: x.to_hdf5(tmp_path / "a.h5", "/x", axess=0),
     ):
         with pytest.raises((TypeError, ValueError), match="axess"):
             call()
+
+
+@pytest.mark.requires(package="h5py")
+def test_a_misspelt_argument_is_refused_by_h5py(tmp_path: Path) -> None:
+    with pytest.raises((TypeError, ValueError), match="axess"):
+        da.ones((4, 4), chunks=2).to_hdf5(tmp_path / "a.h5", "/x", axess=0)
 
 
 def test_arguments_that_a_reduction_does_not_have_are_refused_by_name() -> None:

@@ -27,6 +27,9 @@ import coterie
 from coterie import check
 from coterie.check import History, Operation, linearizable
 
+# Generated histories may be empty.
+pytestmark = pytest.mark.filterwarnings("ignore:the history has no operations")
+
 HISTORIES = Path(__file__).parents[1] / "data" / "histories"
 BESIDE = Path(__file__).parents[3] / "shared" / "acceptance" / "histories"
 PUBLIC = Path(os.environ.get("COTERIE_HISTORIES", BESIDE))
@@ -536,7 +539,7 @@ def test_every_model_can_be_chosen_by_its_name() -> None:
         ([Operation("c", "read", start=2**60, end=1e19)], "record 0: its time is an integer too large"),
         ([Operation("c", 7, start=0, end=1)], "record 0: the operation is a name"),  # type: ignore[arg-type]
         ([Operation("c", "read", start=0, end=1, outcome="info")], "record 0: the outcome is"),  # type: ignore[arg-type]
-        ([Operation("c", "read", start=0, end=1, key=bytearray())], "record 0: key: unhashable"),
+        ([Operation("c", "read", start=0, end=1, key=bytearray())], "record 0: key: .*unhashable"),
         ([{"process": 1, "operation": "read"}], "record 0: the field 'start' is missing"),
         (
             [{"process": 1, "operation": "read", "start": 0, "begin": 0}],

@@ -83,6 +83,17 @@ def test_penalty_and_n_jobs_work_also_where_scikit_learn_has_removed_them() -> N
         ml.LogisticRegression("l1").fit(*chunked(X, y))
 
 
+@pytest.mark.filterwarnings("ignore::FutureWarning", "ignore::UserWarning")  # as above
+@pytest.mark.parametrize(("penalty", "zeros"), [("l1", True), ("l2", False), (None, False)])
+def test_a_model_that_was_pickled_with_a_penalty_is_refitted_with_it(penalty: str | None, zeros: bool) -> None:
+    X, y = datasets.make_classification(300, 8, n_redundant=0, flip_y=0.3, random_state=0)
+    model = object.__new__(ml.LogisticRegression)
+    # The state as scikit-learn 1.7 has it.
+    state = {"penalty": penalty, "l1_ratio": None, "C": 0.02, "solver": "saga", "dual": False}
+    model.__setstate__({**state, "engine": None, "memory_limit": None})
+    assert (model.fit(X, y).coef_ == 0).any() == zeros
+
+
 def test_a_parameter_of_a_later_scikit_learn_works_with_its_default_and_is_refused_otherwise(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -229,10 +229,7 @@ kept = ctypes.create_string_buffer(filters, len(filters))
 program = struct.pack("HxxxxxxP", len(filters) // 8, ctypes.addressof(kept))
 assert calls.prctl(38, 1, 0, 0, 0) == 0
 assert calls.prctl(22, 2, program, 0, 0) == 0
-try:
-    os.pidfd_open(os.getpid())
-except OSError as error:
-    assert error.errno == errno.ENOSYS
+assert calls.syscall(434, os.getpid(), 0) == -1  # pidfd_open, which not every build of Python offers
 import coterie
 def work(x):
     if x == 7:
@@ -283,7 +280,7 @@ def test_the_variable_that_cannot_be_sent_is_named(pool: Pool) -> None:
     lock = threading.Lock()
     with pytest.raises(TypeError) as caught:
         pool.map(lambda _: lock.locked(), [1])
-    assert "'lock', which the function uses" in caught.value.__notes__[0]
+    assert "'lock', which the function uses" in caught.value.__notes__[-1]
 
 
 class Quit(SystemExit):

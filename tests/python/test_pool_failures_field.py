@@ -236,7 +236,9 @@ def test_a_worker_that_is_stopped_over_its_time_is_replaced() -> None:
 
 def test_memory_that_runs_out_is_the_items_error() -> None:
     def limit() -> None:
-        resource.setrlimit(resource.RLIMIT_AS, (1 << 30, resource.RLIM_INFINITY))
+        # A forked worker has all that the tests before have mapped.
+        mapped = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
+        resource.setrlimit(resource.RLIMIT_AS, (mapped + (1 << 30), resource.RLIM_INFINITY))
 
     with Pool(2, limit) as pool:
         with pytest.raises(MemoryError):

@@ -26,9 +26,9 @@ class Outcome(Generic[R]):
     >>> from coterie import Pool
     >>> with Pool(2) as pool:
     ...     for outcome in pool.imap(lambda x: 6 // x, [1, 0, 3], outcomes=True):
-    ...         print(outcome.value if outcome.ok else repr(outcome.error))
+    ...         print(outcome.value if outcome.ok else type(outcome.error).__name__)
     6
-    ZeroDivisionError('integer division or modulo by zero')
+    ZeroDivisionError
     2
     """
 

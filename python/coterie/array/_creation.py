@@ -223,6 +223,7 @@ def arange(
         start, stop = 0, start
     start = 0 if start is None else start
     step = 1 if step is None else step
+    start, stop, step = _with_time_unit(dtype, start, stop, step)
     if isinstance(start, np.datetime64) and not isinstance(stop, (np.datetime64, str)):
         stop = start + stop  # as in NumPy: so much later
     # An empty array of the same arguments has the dtype.
@@ -248,6 +249,23 @@ def arange(
     if first != 0:
         found = found + first
     return elementwise.astype(found, kind)
+
+
+def _with_time_unit(dtype: Any, *bounds: Any) -> tuple[Any, ...]:
+    """Give integers the unit of the dates or time spans beside them: NumPy deprecates time spans without one."""
+    kinds = [np.dtype(dtype)] if dtype is not None and np.dtype(dtype).kind in "mM" else []
+    if not kinds or np.datetime_data(kinds[0])[0] == "generic":
+        dated = (np.datetime64(one) if kinds and isinstance(one, str) else one for one in bounds)
+        kinds = [one.dtype for one in dated if isinstance(one, (np.datetime64, np.timedelta64))]
+    if not kinds:
+        return bounds
+    unit = np.datetime_data(np.result_type(*(kind.str.replace("m8", "M8") for kind in kinds)))
+    is_date = dtype is not None and np.dtype(dtype).kind == "M" and isinstance(bounds[0], (int, np.integer))
+    scalars: Any = (np.datetime64 if is_date else np.timedelta64,) * 2 + (np.timedelta64,)
+    return tuple(
+        scalar(int(one), unit) if np.asarray(one).dtype.kind in "iu" else one
+        for scalar, one in zip(scalars, bounds, strict=True)
+    )
 
 
 def _dates(start: Any, stop: Any, step: Any, kind: np.dtype[Any], chunks: Any) -> Array:

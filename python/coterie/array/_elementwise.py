@@ -449,7 +449,16 @@ def _lazily(function: Any) -> Any:
     return like(function, elementwise=True)(call)
 
 
-fix = _lazily(np.fix)
+@like(getattr(np, "fix", np.trunc), elementwise=True)
+def fix(x: Any) -> Array:
+    """Round towards zero, as :func:`numpy.trunc` does.
+
+    >>> da.fix(da.asarray([-1.5, 2.5])).compute()
+    array([-1.,  2.])
+    """
+    return apply(np.trunc, asarray(x))
+
+
 i0 = _lazily(np.i0)
 iscomplex = _lazily(np.iscomplex)
 isneginf = _lazily(np.isneginf)

@@ -79,6 +79,14 @@ class LogisticRegression(
         *("intercept_scaling", "n_jobs", "random_state"),  # these have no effect on the solvers here
     )
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        # Before scikit-learn 1.10, `penalty` could say what `l1_ratio` says now.
+        if "penalty" not in _PARAMETERS and state.get("penalty", "deprecated") in ("l1", "l2", None):
+            state = {**state, "l1_ratio": float(state["penalty"] == "l1")}
+            if state.pop("penalty") is None:
+                state |= {"C": "deprecated", "alpha": 0.0}
+        super().__setstate__(state)
+
     def fit(self, X: Any, y: Any, sample_weight: Any = None) -> Self:
         """Fit the model; see :class:`sklearn.linear_model.LogisticRegression`."""
         if self._does_not_support(
