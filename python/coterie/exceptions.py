@@ -298,6 +298,10 @@ class UnavailableError(CoterieError, ConnectionError):
     """No quorum answered within the timeout, and the request had no effect. Retry later."""
 
 
+class _MembersFullError(OverloadedError, UnavailableError):
+    """No member has room for a new client. Programs of release 0.3 and earlier catch this as `UnavailableError`."""
+
+
 class StorageError(CoterieError, OSError):
     """A disk could not store data, or its data is damaged. The member that uses the disk has stopped.
 

@@ -8,8 +8,10 @@ use pyo3::types::PyDict;
 use pyo3::{PyTypeInfo, import_exception};
 
 use crate::cluster::client::ClientFailure;
+use crate::cluster::replica::asks::CLIENTS_LIMIT;
 use crate::cluster::store::StoreRefusal;
 
+import_exception!(coterie.exceptions, _MembersFullError);
 import_exception!(coterie.exceptions, AuthError);
 import_exception!(coterie.exceptions, CompactedError);
 import_exception!(coterie.exceptions, ConfigError);
@@ -95,6 +97,9 @@ pub(super) fn failure(py: Python<'_>, failure: &ClientFailure) -> PyErr {
             fields.set_item("term", term)?;
             fields.set_item("leader", leader.map(|leader| leader.0))
         }),
+        ClientFailure::Overloaded { limit } if limit == CLIENTS_LIMIT => {
+            with_fields::<_MembersFullError>(py, &message, |fields| fields.set_item("limit", limit))
+        }
         ClientFailure::Overloaded { limit } => {
             with_fields::<OverloadedError>(py, &message, |fields| fields.set_item("limit", limit))
         }

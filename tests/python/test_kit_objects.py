@@ -609,7 +609,14 @@ def test_a_forked_child_does_not_read_a_copy_that_stands_still() -> None:
             print(prices["tea"])
     """)
     done = subprocess.run(
-        [sys.executable, "-W", "ignore:This process:DeprecationWarning", "-Wignore::DeprecationWarning", "-uc", program],
+        [
+            sys.executable,
+            "-W",
+            "ignore:This process:DeprecationWarning",
+            "-Wignore::DeprecationWarning",
+            "-uc",
+            program,
+        ],
         capture_output=True,
         text=True,
         check=False,

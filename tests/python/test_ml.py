@@ -85,7 +85,9 @@ def test_penalty_and_n_jobs_work_also_where_scikit_learn_has_removed_them() -> N
 
 @pytest.mark.filterwarnings("ignore::FutureWarning", "ignore::UserWarning")  # as above
 @pytest.mark.parametrize(("penalty", "zeros"), [("l1", True), ("l2", False), (None, False)])
-def test_a_model_that_was_pickled_with_a_penalty_is_refitted_with_it(penalty: str | None, zeros: bool) -> None:
+def test_a_model_that_was_pickled_with_a_penalty_is_refitted_with_it(
+    penalty: str | None, zeros: bool
+) -> None:
     X, y = datasets.make_classification(300, 8, n_redundant=0, flip_y=0.3, random_state=0)
     model = object.__new__(ml.LogisticRegression)
     # The state as scikit-learn 1.7 has it.

@@ -12,7 +12,7 @@ import math
 import re
 import signal
 import sys
-import threading
+import time
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +21,7 @@ from coterie._member.member import Member
 from coterie.exceptions import ConfigError, CoterieError
 
 # Seconds between the main thread's checks whether the member has failed.
-_LOOK = 0.5
+_LOOK = 0.1
 DEFAULT_URL = "coterie://127.0.0.1:7433"
 #: The levels of log records, the least urgent first.
 LEVELS = ("debug", "info", "warning", "error")
@@ -187,13 +187,15 @@ def run_member(chosen: argparse.Namespace) -> int:
             from coterie import metrics  # noqa: PLC0415 - other commands do without
 
             stack.enter_context(metrics.serve(chosen.metrics, member))
-        print(f"{member.name} listens on {member.address}", flush=True)
-        # The handler only sets a flag, so that the member is closed in order by the `with` statement.
-        told = threading.Event()
-        signal.signal(signal.SIGTERM, lambda *_: told.set())
+        # The handler only sets a flag, so that the member is closed in order by the `with` statement. Setting an
+        # `Event` would wait for the lock that the handler's own thread may hold.
+        signals: list[int] = []
+        signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
         with contextlib.suppress(KeyboardInterrupt):
-            while not told.wait(_LOOK):
+            print(f"{member.name} listens on {member.address}", flush=True)
+            while not signals:
                 member._raise_if_failed()
+                time.sleep(_LOOK)
     return 0
 
 

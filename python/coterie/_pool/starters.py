@@ -329,6 +329,8 @@ class ForkedTemplate(_Template):
                 # file.
                 self.leave()
                 template.serve(self._theirs, plan)
+            except Exception as error:  # noqa: BLE001 - the pool only sees that the template has ended
+                template.report(error)
             finally:
                 # The child must never return into the user's program, or run its exit handlers.
                 os._exit(1)

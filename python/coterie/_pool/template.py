@@ -134,6 +134,14 @@ def _reap(process: int) -> int:
     return os.waitstatus_to_exitcode(status)
 
 
+def report(error: Exception) -> None:
+    """Print the error that ends a template, unless it only says that the pool's process has gone."""
+    if not isinstance(error, ConnectionError):
+        import traceback  # noqa: PLC0415 - seldom needed
+
+        os.write(2, "".join(traceback.format_exception(error)).encode())
+
+
 def main(channel: int, data: int) -> None:
     """Run a template in a new interpreter, which reads its plan from the pipe `data`."""
     from multiprocessing import spawn  # noqa: PLC0415 - one that is forked does without
@@ -145,6 +153,8 @@ def main(channel: int, data: int) -> None:
         plan = pickle.load(pipe)
     try:
         serve(socket.socket(fileno=channel), plan)
+    except Exception as error:  # noqa: BLE001 - the pool only sees that the template has ended
+        report(error)
     finally:
         sys.stdout.flush()
         os._exit(1)
