@@ -103,9 +103,15 @@ class _MappedFiles:
 
     def _choose(self, reduce: Callable[[Any], Any]) -> Callable[[Any], Any]:
         def chosen(array: Any) -> Any:
-            is_mapped = _get_backing_memmap(array) is not None
-            if is_mapped or (array.nbytes > self._largest and not array.dtype.hasobject):
-                return reduce(array)
+            mapped = _get_backing_memmap(array)
+            if mapped is None:
+                if array.nbytes > self._largest and not array.dtype.hasobject:
+                    return reduce(array)
+            # The file of a copy-on-write mapping lacks the changes.
+            elif mapped.mode != "c" and mapped.filename is not None:
+                order = "F" if mapped.ndim > 1 and mapped.flags.f_contiguous else "C"
+                # joblib's reducer scrambles views in another order than the file's, and those that run backwards.
+                return reduce(array) if array.flags[order] else _reduce_view(array, mapped)
             # Many calls are likely to use the same array: the samples to learn from, for instance.
             shared = self._copies.reduce_array(array, at_once=True)
             if shared is not None:
@@ -126,6 +132,20 @@ class _MappedFiles:
         """Remove the files, and release the shared memory. Processes that have mapped a file keep its contents."""
         self._copies.keep(False)
         self._folders._clean_temporary_resources(allow_non_empty=True)
+
+
+def _reduce_view(array: Any, mapped: Any) -> Any:
+    """Reduce a view of an ``np.memmap`` to its position in the file."""
+    first, start = (each.__array_interface__["data"][0] for each in (array, mapped))
+    mode = "r+" if mapped.mode == "w+" else mapped.mode
+    file = (mapped.filename, "u1", mode, mapped.offset, mapped.nbytes)
+    return _map_view, (file, array.shape, array.dtype, first - start, array.strides)
+
+
+def _map_view(file: tuple[Any, ...], shape: Any, dtype: Any, offset: int, strides: Any) -> Any:
+    import numpy as np  # noqa: PLC0415 - joblib works without it
+
+    return np.ndarray(shape, dtype, np.memmap(*file), offset, strides)
 
 
 class _Call:

@@ -125,6 +125,19 @@ def test_workers_write_into_a_mapped_file(tmp_path: Path) -> None:
     assert squares.tolist() == [place**2 for place in range(10)]
 
 
+@pytest.mark.parametrize("order", ["C", "F"])
+@pytest.mark.parametrize("mode", ["r", "r+", "c"])
+def test_views_and_copies_of_a_mapped_file_arrive_intact(order: str, mode: str, tmp_path: Path) -> None:
+    np.save(tmp_path / "a.npy", np.arange(300_000.0).reshape(600, 500).copy(order))
+    mapped = np.load(tmp_path / "a.npy", mmap_mode=mode)
+    if mode != "r":
+        mapped[1] = -1
+    views = [mapped, mapped.T, mapped[::-1], mapped[3:, ::-2], mapped[5], mapped[:, 7], mapped.copy()]
+    arrived = joblib.Parallel(batch_size=1)(joblib.delayed(np.array)(view) for view in views)
+    for view, copy in zip(views, arrived, strict=True):
+        np.testing.assert_array_equal(copy, view)
+
+
 def test_arrays_are_mapped_from_files_when_joblib_is_told_so(tmp_path: Path) -> None:
     with joblib.Parallel(max_nbytes=100, temp_folder=str(tmp_path)) as parallel:
         arrays = [np.zeros(10), np.zeros(100)]

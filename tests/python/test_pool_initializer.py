@@ -77,6 +77,47 @@ def test_tasks_see_the_globals_that_the_initializer_has_set(how: str, tmp_path: 
     ], done.stderr
 
 
+@pytest.mark.parametrize(
+    "settings, task",
+    [
+        ("model.load", "lambda _: model.weight"),
+        ("table.update, [{'a': 5}]", "lambda _: alias['a']"),
+        ("fill, [table]", "lambda _: table['a']"),
+        ("fill", "lambda _: table['a']"),
+        ("fill", "look_up"),
+        ("store", "fetch"),
+        ("store", "lambda _: fetch(0)"),
+        ("Model.load_all", "Model.predict"),
+    ],
+)
+def test_a_notebook_sees_objects_that_the_initializer_was_handed(settings: str, task: str) -> None:
+    program = f"""
+import coterie, sys, threading
+sys.ps1 = ">>> "
+threading.Thread(target=threading.Event().wait, daemon=True).start()
+class Model:
+    weight = None
+    def load(self): self.weight = 5
+    @classmethod
+    def load_all(cls): cls.weight = 5
+    @classmethod
+    def predict(cls, _): return cls.weight
+model = Model()
+alias = table = dict()
+def fill(target=table): target["a"] = 5
+def look_up(_, source=table): return source["a"]
+def closures():
+    state = []
+    def store(): state.append(5)
+    def fetch(_): return state[0]
+    return store, fetch
+store, fetch = closures()
+with coterie.Pool(1, {settings}) as pool:
+    print(pool.map({task}, [0]))
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], text=True, timeout=100) == "[5]\n"
+
+
 def test_a_lazy_object_is_not_loaded_before_the_initializer_runs() -> None:
     program = """
 import coterie

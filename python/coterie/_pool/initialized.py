@@ -13,7 +13,7 @@ import functools
 import pickle
 import sys
 from collections.abc import Callable, Iterator
-from types import CodeType, FunctionType, MethodType, ModuleType
+from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 Namespace = dict[str, Any]
@@ -35,23 +35,18 @@ def initialize(initializer: Callable[..., object] | None, arguments: tuple[Any, 
     _writers.clear()
     if initializer is None:
         return
-    functions = _reached(initializer)
-    namespaces = {id(function.__globals__): function.__globals__ for function in functions}
+    functions, objects = _reached(initializer, arguments)
+    namespaces = {id(each): each for each in (vars(sys.modules["__main__"]), *(one.__globals__ for one in functions))}
     before = {key: dict(namespace) for key, namespace in namespaces.items()}
-    states = {
-        (id(function.__globals__), name): _state(function.__globals__[name])
-        for function in functions
-        for name in _names(function.__code__, "LOAD_GLOBAL") & function.__globals__.keys()
-    }
+    states = [_state(each) for each in objects]
     initializer(*arguments)
+    changed = {id(each) for each, state in zip(objects, states, strict=True) if state != _state(each)}
     for key, namespace in namespaces.items():
-        assigned = (
-            _names(each.__code__, "STORE_GLOBAL") for each in functions if each.__globals__ is namespace
-        )
-        names = set[str]().union(*assigned)
+        own = (function for function in functions if function.__globals__ is namespace)
+        names = set[str]().union(*(_names(function.__code__, "STORE_GLOBAL") for function in own))
         for name, value in list(namespace.items()):
             is_rebound = name not in before[key] or before[key][name] is not value
-            if is_rebound or ((key, name) in states and states[key, name] != _state(value)):
+            if is_rebound or not changed.isdisjoint(map(id, (value, *_held(value)))):
                 names.add(name)
         names = {name for name in names & namespace.keys() if not name.startswith("__")}
         if names:
@@ -64,8 +59,10 @@ def with_initialized_globals(thing: object, reduced: Any) -> Any:
     # The sixth element is the function that sets the state: a function's globals, or a class's attributes.
     if not (isinstance(reduced, tuple) and len(reduced) == 6):
         return reduced
-    set_state = _set_class_state if isinstance(thing, type) else _set_function_state
-    return *reduced[:5], functools.partial(set_state, reduced[5])
+    if isinstance(thing, type):
+        make = functools.partial(_make_class, thing.__module__, thing.__qualname__, reduced[0])
+        return make, *reduced[1:5], functools.partial(_set_class_state, reduced[5])
+    return *reduced[:5], functools.partial(_set_function_state, reduced[5])
 
 
 def _set_function_state(set_state: Callable[..., None], function: FunctionType, state: Any) -> None:
@@ -75,6 +72,12 @@ def _set_function_state(set_state: Callable[..., None], function: FunctionType, 
     namespace, names = _initialized.get(_module_name(own), (own, set()))
     if namespace is own:
         return
+    original = namespace.get(function.__name__) if function.__name__ in names else None
+    if type(original) is FunctionType and original.__code__ == function.__code__:
+        function.__defaults__, function.__kwdefaults__ = original.__defaults__, original.__kwdefaults__
+        for cell, initialized in zip(function.__closure__ or (), original.__closure__ or (), strict=True):
+            with contextlib.suppress(ValueError):  # the cell is empty
+                cell.cell_contents = initialized.cell_contents
     # What earlier tasks have assigned, such as a counter or a connection that is opened at its first use.
     for earlier, given in _writers:
         for name, value in given.items():
@@ -86,11 +89,15 @@ def _set_function_state(set_state: Callable[..., None], function: FunctionType, 
         _writers.append((own, given))
 
 
-def _set_class_state(set_state: Callable[..., None], kind: type, state: Any) -> None:
-    """Finish unpickling a class with cloudpickle's `set_state`, unless that would undo the initializer's changes.
+def _make_class(module: str, name: str, make: Callable[..., type], *arguments: Any) -> Any:
+    """Return the worker's own class of that name if the initializer has changed it, or else cloudpickle's."""
+    namespace, names = _initialized.get(module, ({}, set()))
+    is_own = name in names and issubclass(type(namespace.get(name)), type)
+    return namespace[name] if is_own else make(*arguments)
 
-    cloudpickle returns the class that the worker has already, and sets its attributes again.
-    """
+
+def _set_class_state(set_state: Callable[..., None], kind: type, state: Any) -> None:
+    """Finish unpickling a class with cloudpickle's `set_state`, unless that would undo the initializer's changes."""
     if not any(namespace.get(name) is kind for namespace, names in _initialized.values() for name in names):
         set_state(kind, state)
 
@@ -112,22 +119,38 @@ def _copy_to_imported_module(namespace: Namespace, names: set[str]) -> None:
             target.update({name: namespace[name] for name in names})
 
 
-def _reached(initializer: object) -> list[FunctionType]:
-    """Return the functions that an initializer consists of, and those of their modules that they refer to."""
+def _reached(initializer: object, arguments: tuple[Any, ...]) -> tuple[list[FunctionType], list[Any]]:
+    """Return the functions that an initializer may run in its own modules, and the objects that they get."""
     functions: list[FunctionType] = []
-    pending = list(_parts(initializer))
-    modules = {"__main__", *(_module_name(function.__globals__) for function in pending)}
+    objects: dict[int, Any] = {}
+    modules, pending = {"__main__"}, [*arguments, initializer]
+    modules.update(_module_name(function.__globals__) for function in _parts(initializer))
     while pending:
-        function = pending.pop()
-        if function in functions or _module_name(function.__globals__) not in modules:
+        value = pending.pop()
+        if id(value) in objects:
             continue
-        functions.append(function)
-        used = [function.__globals__.get(name) for name in _names(function.__code__, "LOAD_GLOBAL")]
-        for cell in function.__closure__ or ():
+        objects[id(value)] = value
+        if type(value) is not FunctionType:
+            pending += [*_held(value), *_parts(value)]
+        elif _module_name(value.__globals__) in modules:
+            functions.append(value)
+            pending += [*_held(value), *_parts(value)]
+            pending += map(value.__globals__.get, _names(value.__code__, "LOAD_GLOBAL"))
+    return functions, list(objects.values())
+
+
+def _held(value: Any) -> Iterator[Any]:
+    """Yield the objects that a callable passes to its code: its own object, bound arguments, defaults, closure."""
+    kind = type(value)
+    if issubclass(kind, functools.partial):
+        yield from (value.func, *value.args, *value.keywords.values())
+    elif kind in (MethodType, BuiltinMethodType):
+        yield value.__self__
+    elif kind is FunctionType:
+        yield from (*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values())
+        for cell in value.__closure__ or ():
             with contextlib.suppress(ValueError):  # the cell is empty
-                used.append(cell.cell_contents)
-        pending += [part for value in used for part in _parts(value)]
-    return functions
+                yield cell.cell_contents
 
 
 def _parts(value: Any) -> Iterator[FunctionType]:
@@ -166,7 +189,8 @@ def _names(code: CodeType, operation: str) -> frozenset[str]:
 
 def _state(value: Any) -> object:
     """Return something that is equal before and after a call only if the call cannot have changed `value`."""
-    if issubclass(type(value), _IMMUTABLE):
+    # What a method or a `partial` holds has a state of its own.
+    if issubclass(type(value), (*_IMMUTABLE, MethodType, BuiltinMethodType, functools.partial)):
         return None
     if issubclass(type(value), type | FunctionType):
         attributes = [each for name, each in vars(value).items() if not name.startswith("__")]

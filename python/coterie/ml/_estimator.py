@@ -24,14 +24,12 @@ if TYPE_CHECKING:
 
 __all__ = ["OnChunks"]
 
-_Translate = Callable[..., dict[str, Any]]
-
 
 class OnChunks:
     """Gives a class of scikit-learn the arguments `engine` and `memory_limit`, and methods that accept chunked arrays.
 
     It stands before scikit-learn's class among the bases. Methods named in `blockwise` are called for each block.
-    `earlier` turns arguments that scikit-learn has removed into those that it has now.
+    The parameters in `kept` stay when scikit-learn removes them, so that programs which pass them keep working.
     """
 
     engine: str | Pool | None
@@ -42,13 +40,14 @@ class OnChunks:
     _defaults: ClassVar[dict[str, Any]]
 
     def __init_subclass__(
-        cls, blockwise: tuple[str, ...] = (), earlier: _Translate | None = None, **settings: Any
+        cls, blockwise: tuple[str, ...] = (), kept: tuple[inspect.Parameter, ...] = (), **settings: Any
     ) -> None:
         # A user's subclass of an estimator inherits all this, and must not be wrapped a second time.
         if OnChunks in cls.__bases__:
             _, *parameters = inspect.signature(super().__init__).parameters.values()
-            cls._defaults = {parameter.name: parameter.default for parameter in parameters}
-            cls.__init__ = _constructor(super().__init__, earlier)  # type: ignore[method-assign]
+            removed = [one for one in kept if one.name not in {parameter.name for parameter in parameters}]
+            cls._defaults = {parameter.name: parameter.default for parameter in (*parameters, *removed)}
+            cls.__init__ = _constructor(super().__init__, removed)  # type: ignore[method-assign]
             for name in blockwise:
                 setattr(cls, name, _blockwise(getattr(super(), name)))
         super().__init_subclass__(**settings)
@@ -169,7 +168,7 @@ def _finite(model: str, names: tuple[str, ...], allow_nan: bool, *blocks: Any) -
     return 0
 
 
-def _constructor(parent: Callable[..., None], earlier: _Translate | None) -> Callable[..., None]:
+def _constructor(parent: Callable[..., None], removed: list[inspect.Parameter]) -> Callable[..., None]:
     def __init__(  # noqa: N807 - it becomes a method
         self: Any,
         *args: Any,
@@ -177,19 +176,19 @@ def _constructor(parent: Callable[..., None], earlier: _Translate | None) -> Cal
         memory_limit: float | str | None = None,
         **settings: Any,
     ) -> None:
-        if earlier is not None:
-            args, settings = (), earlier(*args, **settings)
+        if removed:
+            given = signature.bind(self, *args, **settings).arguments
+            for parameter in removed:
+                setattr(self, parameter.name, given.pop(parameter.name, parameter.default))
+            args, settings = (), {name: value for name, value in given.items() if name != "self"}
         parent(self, *args, **settings)
         self.engine, self.memory_limit = engine, memory_limit
 
     # scikit-learn finds the names of the arguments in the signature.
-    signature = inspect.signature(parent)
     own = [one for one in inspect.signature(__init__).parameters.values() if one.kind is one.KEYWORD_ONLY]
-    __init__.__signature__ = signature.replace(  # type: ignore[attr-defined]
-        parameters=[*signature.parameters.values(), *own]
-    )
-    if earlier is not None:
-        vars(__init__)["_earlier"] = earlier
+    parameters = [*inspect.signature(parent).parameters.values(), *removed, *own]
+    signature = inspect.Signature(sorted(parameters, key=lambda parameter: parameter.kind))
+    __init__.__signature__ = signature  # type: ignore[attr-defined]
     return __init__
 
 

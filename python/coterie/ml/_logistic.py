@@ -20,31 +20,18 @@ from coterie.ml._rows import Rows
 
 __all__ = ["LogisticRegression"]
 
-_PARAMETERS = inspect.signature(linear_model.LogisticRegression).parameters
-
-
-def _without_penalty(
-    penalty: str | None = "deprecated",
-    *,
-    n_jobs: int | None = None,  # noqa: ARG001 - it had no effect on a fit
-    **settings: Any,
-) -> dict[str, Any]:
-    """Translate the arguments that scikit-learn 1.10 has removed, so that programs which pass them keep working."""
-    if penalty is None:
-        settings.pop("C", None)
-        return {**settings, "alpha": 0.0}
-    if penalty in ("l1", "l2"):
-        return {**settings, "l1_ratio": float(penalty == "l1")}
-    if penalty not in ("elasticnet", "deprecated"):
-        raise ValueError(f"penalty must be 'l1', 'l2', 'elasticnet' or None, not {penalty!r}")
-    return settings
+# scikit-learn 1.10 has removed `penalty`, which `l1_ratio` and `alpha` replace.
+_HAS_PENALTY = "penalty" in inspect.signature(linear_model.LogisticRegression).parameters
 
 
 class LogisticRegression(
     OnChunks,
     linear_model.LogisticRegression,  # type: ignore[misc]
     blockwise=("decision_function", "predict", "predict_proba", "predict_log_proba"),
-    earlier=None if "penalty" in _PARAMETERS else _without_penalty,
+    kept=(
+        inspect.Parameter("penalty", inspect.Parameter.POSITIONAL_OR_KEYWORD, default="deprecated"),
+        inspect.Parameter("n_jobs", inspect.Parameter.KEYWORD_ONLY, default=None),
+    ),
 ):
     """:class:`sklearn.linear_model.LogisticRegression` for data of any size.
 
@@ -79,16 +66,25 @@ class LogisticRegression(
         *("intercept_scaling", "n_jobs", "random_state"),  # these have no effect on the solvers here
     )
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        # Before scikit-learn 1.10, `penalty` could say what `l1_ratio` says now.
-        if "penalty" not in _PARAMETERS and state.get("penalty", "deprecated") in ("l1", "l2", None):
-            state = {**state, "l1_ratio": float(state["penalty"] == "l1")}
-            if state.pop("penalty") is None:
-                state |= {"C": "deprecated", "alpha": 0.0}
-        super().__setstate__(state)
-
     def fit(self, X: Any, y: Any, sample_weight: Any = None) -> Self:
         """Fit the model; see :class:`sklearn.linear_model.LogisticRegression`."""
+        if _HAS_PENALTY or self.penalty == "deprecated":
+            return self._fit(X, y, sample_weight)
+        if self.penalty not in ("l1", "l2", "elasticnet", None):
+            raise ValueError(f"penalty must be 'l1', 'l2', 'elasticnet' or None, not {self.penalty!r}")
+        replaced: dict[str, Any] = {"penalty": "deprecated"}
+        if self.penalty != "elasticnet":
+            replaced["l1_ratio"] = float(self.penalty == "l1")
+        if self.penalty is None:
+            replaced |= {"C": "deprecated", "alpha": 0.0}
+        given = {name: getattr(self, name) for name in replaced}
+        vars(self).update(replaced)
+        try:
+            return self._fit(X, y, sample_weight)
+        finally:
+            vars(self).update(given)
+
+    def _fit(self, X: Any, y: Any, sample_weight: Any) -> Self:
         if self._does_not_support(
             X,
             solver=("lbfgs", "newton-cholesky"),
@@ -124,7 +120,7 @@ class LogisticRegression(
 
     def _strength(self) -> float:
         """Return the factor of the penalty, which scikit-learn takes as `alpha` since 1.10, and before as `C`."""
-        if getattr(self, "penalty", "l2") is None:
+        if self.penalty is None:
             return 0.0
         inverse, alpha = getattr(self, "C", "deprecated"), getattr(self, "alpha", 1.0)
         if isinstance(inverse, str):
@@ -203,7 +199,7 @@ class LogisticRegression(
                 f"{self.solver_} failed to converge after {found.nit} iteration(s): {found.message}\n"
                 f"Increase max_iter={self.max_iter}, or scale the data with StandardScaler",
                 ConvergenceWarning,
-                stacklevel=3,
+                stacklevel=4,
             )
         coef[is_free] = found.x
         # Adding the same row to all classes changes no probability; the smallest coefficients are the ones without it.
