@@ -334,3 +334,9 @@ def test_map_overlap_takes_the_array_first_as_old_programs_do() -> None:
         da.map_overlap(x, lambda block: block + 1, 1, "periodic"),
     ):
         assert found.compute().tolist() == list(range(1, 11))
+
+
+def test_a_gradient_takes_chunked_coordinates() -> None:
+    values, times = np.arange(6.0) ** 2, np.array([0.0, 1, 3, 4, 8, 9])
+    slopes = da.gradient(da.from_array(values, chunks=4), da.from_array(times, chunks=4))
+    np.testing.assert_allclose(slopes, np.gradient(values, times))

@@ -64,3 +64,20 @@ def test_large_arrays_are_sorted_in_pieces_and_equal_elements_keep_their_order(n
     falling = len(array) - 1 - np.argsort(array[::-1], stable=True)[::-1]
     np.testing.assert_array_equal(da.argsort(x, descending=True), falling)
     np.testing.assert_array_equal(da.sort(x, descending=True), array[falling])
+
+
+@pytest.mark.parametrize("piece", [2, 1 << 20])
+def test_nan_comes_last_in_descending_order(piece: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_calls, "PIECE", piece)
+    x = da.from_array(np.array([1, np.nan, 3, np.nan, 3, -2]), chunks=2)
+    np.testing.assert_array_equal(da.sort(x, descending=True), [3, 3, 1, -2, np.nan, np.nan])
+    np.testing.assert_array_equal(da.argsort(x, descending=True), [2, 4, 0, 5, 1, 3])
+
+
+@pytest.mark.parametrize("dtype", ["M8[D]", "m8[s]", "c16"])
+def test_the_extremes_of_selected_dates_and_complex_numbers(dtype: str) -> None:
+    values = np.array([5, 9, 1, 7, 3, 0]).astype(dtype)
+    x, mask = da.from_array(values, chunks=4), da.from_array(np.array([1, 0, 0, 1, 1, 0], bool), chunks=4)
+    assert (x[mask].min().compute(), x[mask].max().compute()) == (values[4], values[3])
+    with pytest.raises(ValueError, match="no identity"):
+        x[mask & ~mask].max().compute()

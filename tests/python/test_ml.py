@@ -78,7 +78,9 @@ def test_penalty_and_n_jobs_work_also_where_scikit_learn_has_removed_them() -> N
     assert_same(clone(ml.LogisticRegression(None, C=0.01, tol=1e-8)).fit(*chunked(X, y)), free, "coef_")
     usual = ml.LogisticRegression(penalty="l2", n_jobs=2).fit(*chunked(X, y))
     assert_same(usual, linear_model.LogisticRegression().fit(X, y), "coef_")
-    search = GridSearchCV(ml.LogisticRegression(tol=1e-8), {"C": [1e-6], "penalty": ["l2", None]}, cv=2).fit(X, y)
+    search = GridSearchCV(ml.LogisticRegression(tol=1e-8), {"C": [1e-6], "penalty": ["l2", None]}, cv=2).fit(
+        X, y
+    )
     assert_same(search.best_estimator_, free, "coef_")
     sparse = ml.LogisticRegression("l1", C=0.02, solver="saga")
     assert (sparse.fit(X, y).coef_ == 0).sum() >= 5

@@ -105,7 +105,7 @@ def test_calls_that_wait_can_be_cancelled(tmp_path: Path) -> None:
     with coterie.Executor(2) as executor:
         busy = [executor.submit(wait_for_file, tmp_path / "go") for _ in range(2)]
         futures = [executor.submit(take, TABLE, number) for number in range(30)]
-        assert executor.stats().waiting == len(futures) + len(busy)
+        eventually(lambda: executor.stats().waiting == len(futures) + len(busy))
         assert all(future.cancel() for future in futures[20:])
         (tmp_path / "go").touch()
         for number, future in enumerate(futures):

@@ -70,7 +70,8 @@ def test_waiting_calls_hold_one_copy_together(kind: str) -> None:
     weights = np.ones(MIB) if kind == "array" else b"x" * (8 * MIB)
     model = Model(weights)
     go_on.clear()
-    with Pool(2, memory_limit=64 * MIB) as pool:
+    # Only forked workers share the event.
+    with Pool(2, memory_limit=64 * MIB, context=multiprocessing.get_context("fork")) as pool:
         results = [pool.apply_async(functools.partial(size, model), (number,)) for number in range(20)]
         assert pool.stats().memory_used <= 2 * 8 * MIB
         go_on.set()

@@ -66,6 +66,19 @@ def test_workers_see_what_was_set_up_though_harmless_threads_run(thread: str) ->
     assert (done.stdout, done.stderr) == (f"{seen} 1\n{seen} 2\n", "")
 
 
+def test_threads_that_start_again_in_the_template_are_no_error_under_strict_warnings() -> None:
+    program = """
+import os, threading, warnings
+from coterie import Pool
+warnings.simplefilter("error")
+os.register_at_fork(after_in_child=lambda: threading.Thread(target=threading.Event().wait, daemon=True).start())
+with Pool(2) as pool:
+    print(pool.map(abs, [-1]))
+"""
+    done = run(program)
+    assert (done.stdout, done.stderr) == ("[1]\n", "")
+
+
 def test_a_thread_that_no_fork_survives_is_named_once() -> None:
     program = """
 import string

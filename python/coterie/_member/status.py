@@ -50,7 +50,8 @@ def show(chosen: argparse.Namespace, trust: dict[str, Any]) -> list[str]:
             status, keys = client.status(), _keys(client)
         except UnavailableError as error:
             trouble = error
-    addresses = [*member_addresses(chosen.url), *(member.address for member in members)]
+    given = [] if chosen.url.startswith("memory:") else member_addresses(chosen.url)
+    addresses = [*given, *(member.address for member in members)]
     answers = _ask_all(partial(connect, stays=True), addresses)
     # The member that answered first may be behind, or removed: then it never learns of that.
     latest = max(answers.values(), key=lambda it: (it.leads, it.term, it.committed), default=None)

@@ -107,7 +107,14 @@ class SharedCopies:
         copy = self._copy(key, lambda: in_order.ravel().view("u1").data, at_once=at_once)
         if copy is None:
             return None
-        return sys.modules["numpy"].ndarray, (array.shape, array.dtype, _Rebuilt(map_privately, [copy]), 0, None, order)
+        return sys.modules["numpy"].ndarray, (
+            array.shape,
+            array.dtype,
+            _Rebuilt(map_privately, [copy]),
+            0,
+            None,
+            order,
+        )
 
     def share_view(self, view: memoryview, *, at_once: bool = False) -> memoryview:
         """Return the shared copy of a large buffer that nobody writes to, like one of Arrow; or else the buffer."""

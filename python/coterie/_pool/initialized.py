@@ -36,7 +36,9 @@ def initialize(initializer: Callable[..., object] | None, arguments: tuple[Any, 
     if initializer is None:
         return
     functions, objects = _reached(initializer, arguments)
-    namespaces = {id(each): each for each in (vars(sys.modules["__main__"]), *(one.__globals__ for one in functions))}
+    namespaces = {
+        id(each): each for each in (vars(sys.modules["__main__"]), *(one.__globals__ for one in functions))
+    }
     before = {key: dict(namespace) for key, namespace in namespaces.items()}
     states = [_state(each) for each in objects]
     initializer(*arguments)

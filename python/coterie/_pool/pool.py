@@ -255,7 +255,8 @@ class Pool:
         self._host, self._starter, self._threads, self._copies = host, starter, threads, host.copies
         # As in multiprocessing, with the same priority: it runs once, on `terminate`, when the pool is
         # collected, or at exit. Its arguments must not refer to the pool.
-        parts = (weakref.ref(self), self._core, starter, self._owner, self._relay)
+        # Since Python 3.15, the garbage collector clears a reference before finalizers run only if it has a callback.
+        parts = (weakref.ref(self, id), self._core, starter, self._owner, self._relay)
         self._terminate = util.Finalize(self, _end, args=parts, exitpriority=15)
         if not isinstance(starter, Late):
             self._start_workers(starter)

@@ -9,6 +9,7 @@ import signal
 import socket
 import struct
 import sys
+import warnings
 from multiprocessing import process as processes
 from typing import Any, NamedTuple
 
@@ -92,7 +93,10 @@ def _start(channel: socket.socket, plan: Plan, worker: int, number: int) -> int:
     # A SIGTERM must not be lost before the worker can mind it.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     try:
-        child = os.fork()
+        with warnings.catch_warnings():
+            # Libraries such as jemalloc start their threads again in the template, and Python warns of them.
+            warnings.simplefilter("ignore", DeprecationWarning)
+            child = os.fork()
         if child == 0:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
     except OSError as error:

@@ -496,9 +496,21 @@ def _extreme(
     message = f"zero-size array to reduction operation {combine.__name__} which has no identity"
     # _limit() has no value for these types that could stand in for the excluded elements.
     if x.dtype.kind not in "biuf" and where is not None:
-        settings = {"axis": axis, "keepdims": keepdims, "initial": initial}
+
+        def of_selected(block: Any, mask: Any) -> Any:
+            if initial is not None:
+                return function(block, axis=axis, keepdims=keepdims, where=mask, initial=initial)
+            # A selected element of the same line stands in for the excluded ones.
+            axes = axes_of(axis, x.ndim)
+            block, mask = np.broadcast_arrays(block, mask)
+            if not mask.any(axis=axes).all():
+                raise ValueError(message)
+            numbers = np.where(mask, np.arange(block.size).reshape(block.shape), 0)
+            chosen = block.flat[numbers.max(axis=axes, keepdims=True)]
+            return function(np.where(mask, block, chosen), axis=axis, keepdims=keepdims)
+
         return _calls.whole(
-            lambda block, mask: function(block, where=mask, **settings),
+            of_selected,
             name,
             [x, where],
             _kept(x, axes_of(axis, x.ndim), keepdims),

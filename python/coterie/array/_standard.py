@@ -108,8 +108,12 @@ def _ordered(
     # The order of equal numbers shows only in their indices.
     is_quick = dtype is None and _order.sorts(x.dtype)
     if x.ndim == 1 and x.size > _calls.PIECE and is_quick:
-        found = _calls.whole(_order.sort, "sort", [x], x.chunks, x.dtype, overwrites=True)
-        return found[::-1] if descending else found
+        # As in NumPy, nan comes last in both directions.
+        is_negated = descending and x.dtype.kind == "f"
+        found = _calls.whole(
+            _order.sort, "sort", [-x if is_negated else x], x.chunks, x.dtype, overwrites=True
+        )
+        return -found if is_negated else found[::-1] if descending else found
 
     def order(block: Any) -> Any:
         # The order of equal elements must not be reversed, so the elements are, ahead and afterwards.
@@ -118,6 +122,9 @@ def _ordered(
         if not descending:
             return found
         found = np.flip(found, one)
+        if block.dtype.kind in "fcmM" and np.isnan(block).any():
+            is_missing = np.isnan(found if dtype is None else np.take_along_axis(block, found, one))
+            found = np.take_along_axis(found, np.argsort(is_missing, axis=one, stable=True), one)
         # The indices count in the reversed line.
         return found if dtype is None else block.shape[one] - 1 - found
 

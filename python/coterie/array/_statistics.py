@@ -822,7 +822,10 @@ def gradient(f: Any, *varargs: Any, axis: Any = None, edge_order: int = 1) -> An
     if len(spacing) != len(axes):
         raise TypeError("invalid number of arguments")
     found = []
-    for one, step in zip(axes, spacing, strict=True):
+    # Chunked coordinates are computed here: NumPy would pass the call of each block back to this function.
+    for one, step in zip(
+        axes, [np.asarray(each) if isinstance(each, Array) else each for each in spacing], strict=True
+    ):
         # Defaults bind the values of this round: the function is called long after the loop has ended.
         def slope(block: Any, one: int = one, step: Any = step) -> Any:
             order: Any = edge_order
