@@ -78,7 +78,7 @@ def test_tasks_see_the_globals_that_the_initializer_has_set(how: str, tmp_path: 
 
 
 @pytest.mark.parametrize(
-    "settings, task",
+    ("settings", "task"),
     [
         ("model.load", "lambda _: model.weight"),
         ("table.update, [{'a': 5}]", "lambda _: alias['a']"),
