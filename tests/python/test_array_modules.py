@@ -340,3 +340,11 @@ def test_a_gradient_takes_chunked_coordinates() -> None:
     values, times = np.arange(6.0) ** 2, np.array([0.0, 1, 3, 4, 8, 9])
     slopes = da.gradient(da.from_array(values, chunks=4), da.from_array(times, chunks=4))
     np.testing.assert_allclose(slopes, np.gradient(values, times))
+
+
+def test_indices_and_repeats_may_be_chunked() -> None:
+    values, indices = np.arange(3.0), np.array([2, 0, 1])
+    x, chunked = da.from_array(values, chunks=2), da.from_array(indices, chunks=2)
+    np.testing.assert_array_equal(da.delete(x, chunked[:2]), np.delete(values, indices[:2]))
+    np.testing.assert_array_equal(da.insert(x, chunked, x), np.insert(values, indices, values))
+    np.testing.assert_array_equal(da.repeat(x, chunked), np.repeat(values, indices))

@@ -90,7 +90,8 @@ def test_tasks_see_the_globals_that_the_initializer_has_set(how: str, tmp_path: 
         ("Model.load_all", "Model.predict"),
     ],
 )
-def test_a_notebook_sees_objects_that_the_initializer_was_handed(settings: str, task: str) -> None:
+@pytest.mark.parametrize("kind", ["Pool(1", "Executor(1, None"])
+def test_a_notebook_sees_objects_that_the_initializer_was_handed(kind: str, settings: str, task: str) -> None:
     program = f"""
 import coterie, sys, threading
 sys.ps1 = ">>> "
@@ -112,10 +113,25 @@ def closures():
     def fetch(_): return state[0]
     return store, fetch
 store, fetch = closures()
-with coterie.Pool(1, {settings}) as pool:
-    print(pool.map({task}, [0]))
+with coterie.{kind}, {settings}) as pool:
+    print(list(pool.map({task}, [0])))
 """
     assert subprocess.check_output([sys.executable, "-c", program], text=True, timeout=100) == "[5]\n"
+
+
+def test_imported_functions_of_random_draw_from_the_workers_generator() -> None:
+    program = """
+from random import randint, random, seed
+from numpy.random import rand, seed as seed_numpy
+import coterie
+draw = lambda: (randint(0, 99), random(), rand())
+begin = lambda: (seed(5), seed_numpy(5))
+with coterie.Executor(1, None, begin) as executor:
+    drawn = [executor.submit(lambda: draw()).result() for _ in range(3)]
+begin()
+assert drawn == [draw() for _ in range(3)], drawn
+"""
+    subprocess.run([sys.executable, "-c", program], timeout=100, check=True)
 
 
 def test_a_lazy_object_is_not_loaded_before_the_initializer_runs() -> None:

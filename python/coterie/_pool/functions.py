@@ -125,6 +125,15 @@ def _inherited(name: str) -> Any:
     return vars(sys.modules["__main__"])[name]
 
 
+def _global_generator(thing: object) -> tuple[Any, ...] | None:
+    """Reduce a function such as `random.randint` to its name. It is a method, and each copy would draw the same numbers."""
+    if callable(thing) and type(thing).__name__ in ("method", "builtin_function_or_method"):
+        for module in map(sys.modules.get, ("random", "numpy.random")):
+            if module is not None and getattr(module, thing.__name__, None) is thing:
+                return getattr, (module, thing.__name__)
+    return None
+
+
 def _is_stray(thing: Any) -> bool:
     """Return whether the module that a function or class names has not defined it.
 
@@ -190,7 +199,7 @@ def _pickler() -> Any:
                 return _cache, (obj.__wrapped__, obj.cache_parameters())
             elif id(obj) in self._main.inherited:
                 return _inherited, (self._main.inherited[id(obj)][0],)
-            return with_initialized_globals(obj, super().reducer_override(obj))
+            return _global_generator(obj) or with_initialized_globals(obj, super().reducer_override(obj))
 
     return Pickler
 

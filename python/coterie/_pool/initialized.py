@@ -148,7 +148,9 @@ def _held(value: Any) -> Iterator[Any]:
         yield from (value.func, *value.args, *value.keywords.values())
     elif kind in (MethodType, BuiltinMethodType):
         yield value.__self__
-    elif kind is FunctionType:
+    elif kind is not FunctionType:
+        yield from _wrapped(value)
+    else:
         yield from (*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values())
         for cell in value.__closure__ or ():
             with contextlib.suppress(ValueError):  # the cell is empty
@@ -175,9 +177,14 @@ def _parts(value: Any) -> Iterator[FunctionType]:
                 method = member.__func__ if type(member) in (classmethod, staticmethod) else member
                 if type(method) is FunctionType:
                     yield method
-    # `functools.wraps` and `functools.cache` set this attribute.
+    for wrapped in _wrapped(value):
+        yield from _parts(wrapped)
+
+
+def _wrapped(value: Any) -> Iterator[Any]:
+    """Yield what an object wraps, if it says so as `functools.wraps` and `functools.cache` do."""
     with contextlib.suppress(AttributeError, KeyError, TypeError):
-        yield from _parts(object.__getattribute__(value, "__dict__")["__wrapped__"])
+        yield object.__getattribute__(value, "__dict__")["__wrapped__"]
 
 
 @functools.lru_cache(256)

@@ -651,7 +651,7 @@ def delete(arr: Any, obj: Any, axis: int | None = None) -> Array:
     array([0, 3])
     """
     arr, axis = with_axis(arr, axis)
-    left = np.delete(np.arange(arr.shape[axis]), obj)
+    left = np.delete(np.arange(arr.shape[axis]), np.asarray(obj) if isinstance(obj, Array) else obj)
     runs = np.split(left, np.flatnonzero(np.diff(left) != 1) + 1) if left.size else []
     ahead = (slice(None),) * axis
     # A few runs are joined as slices, which need no index for each element. Many become one index array.
@@ -670,7 +670,7 @@ def repeat(a: Any, repeats: Any, axis: int | None = None) -> Array:
     """
     a, axis = with_axis(a, axis)
     if np.ndim(repeats):
-        return a[(slice(None),) * axis + (np.repeat(np.arange(a.shape[axis]), repeats),)]
+        return a[(slice(None),) * axis + (np.repeat(np.arange(a.shape[axis]), np.asarray(repeats)),)]
     if repeats < 0:
         raise ValueError("repeats may not contain negative values.")
     # The repetitions are a broadcast axis that is merged with its neighbour, so no index array is needed.

@@ -78,11 +78,11 @@ class LogisticRegression(
         if self.penalty is None:
             replaced |= {"C": "deprecated", "alpha": 0.0}
         given = {name: getattr(self, name) for name in replaced}
-        vars(self).update(replaced)
+        self.set_params(**replaced)
         try:
             return self._fit(X, y, sample_weight)
         finally:
-            vars(self).update(given)
+            self.set_params(**given)
 
     def _fit(self, X: Any, y: Any, sample_weight: Any) -> Self:
         if self._does_not_support(
