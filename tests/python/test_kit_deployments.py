@@ -225,6 +225,41 @@ def test_a_renamed_attribute_needs_a_migration_which_stops_the_old_release(conne
         connect().object("account", renamed, migrate=migrate)
 
 
+def test_a_deleted_attribute_stays_deleted_in_all_releases(connect: Connect) -> None:
+    coupon = ("= 1000", "= 1000; self.coupon = 5"), ("+ FEE", "+ FEE - vars(self).pop('coupon', 0)")
+    for changes in (coupon, (*coupon, NEW_FEE), (), coupon):
+        with connect().object("account", release(*changes)) as account:
+            balance = account.withdraw(0)
+    assert balance == 1000 + 5 - 2
+    with pytest.raises(coterie.StoppedError, match=r"\['coupon'\].*\['voucher'\]"):
+        connect().object("account", release(*coupon, ("coupon", "voucher")))
+
+
+def test_an_attribute_that_a_method_has_set_is_not_taken_for_a_renamed_one(connect: Connect) -> None:
+    connect().object("account", release(("return self.balance", "self.last = amount"))).withdraw(1)
+    new = connect().object("account", release(("= 1000", "= 1000; self.limit = 9")))
+    assert (new.balance, new.last, new.limit) == (999, 1, 9)
+
+
+def test_a_version_without_a_migration_does_not_allow_a_renaming(connect: Connect) -> None:
+    old = connect().object("account", release())
+    old.withdraw(100)
+    with pytest.raises(coterie.StoppedError, match="version=3 and a migrate"):
+        connect().object("account", release(("balance", "cents")), version=3)
+    assert old.withdraw(0) == 900
+
+
+def test_a_migration_gets_the_values_of_removed_slots(connect: Connect) -> None:
+    def migrate(account: Any, _version: int) -> None:
+        account.cents = 100 * account.balance
+
+    slots = "class Account:", "class Account:\n    __slots__ = ('balance',)"
+    connect().object("account", release(slots)).withdraw(100)
+    with connect().object("account", release(slots, ("balance", "cents")), version=1, migrate=migrate) as new:
+        assert new.withdraw(5) == 89_995
+    assert connect().object("account", release(slots, ("balance", "cents")), version=1).cents == 89_995
+
+
 @pytest.mark.parametrize("error", [MemoryError, RuntimeError])
 def test_an_exception_that_only_one_copy_raises_is_not_stored(
     connect: Connect, error: type[Exception], monkeypatch: pytest.MonkeyPatch

@@ -217,6 +217,12 @@ class Snapshot(NamedTuple):
         match = re.search(r"-e(\d+)\.", self.folder)
         return int(match[1]) if match else 0
 
+    @property
+    def declared(self) -> set[str] | None:
+        """The attributes that factories have given the object, also deleted ones; None if that was not recorded."""
+        match = re.search(r"-n([0-9a-f]+)-e", self.folder)
+        return set(json.loads(bytes.fromhex(match[1]))) if match else None
+
     def header(self) -> str:
         """Return the header as it is stored."""
         return json.dumps(self._asdict())
@@ -268,6 +274,8 @@ class Replica:
         self.tag = f"{self._version}.{fingerprint_of(self.kind)}"
         #: False for built-in classes, whose methods are the same in all releases of a program.
         self.has_code = self.tag != "0."
+        # The state alone does not tell a new attribute from one that a method has deleted.
+        self._declared = set(_attributes(self.state))
         #: Whether the calls of any code are applied, as well as this code can.
         self.is_forced = False
         # Whether the state may contain values that this process cannot read.
@@ -419,6 +427,8 @@ class Replica:
         data = self.saved()
         self.state_bytes, self._digests[self.commands] = len(data), self._digest()
         interval = max(COMMANDS_MIN, len(data) // _BYTES_PER_COMMAND)
+        if self.has_code:
+            unique += f"-n{json.dumps(sorted(self._declared)).encode().hex()}"
         # With leading zeros, the order of the folders is that of the revisions, on which their deletion relies.
         folder = f"state/{revision:020}-{unique}-e{self._errors + len(self._failed)}.{self.tag}/"
         return Snapshot(revision, self.commands, interval, self._digests[self.commands], folder), data
@@ -484,42 +494,60 @@ class Replica:
                 f"{self.name!r} is stored in version {version}, and this process has version={self._version}: deploy the newer code"
             )
         self._is_partial = False
+        migrates = version < self._version and self._migrate is not None
         try:
-            state = self._load(data, is_call=False)
+            state = self._load_for_migration(data) if migrates else self._load(data, is_call=False)
         except Exception as error:
             raise CannotFollowError(f"its stored state cannot be read here ({error})") from error
-        self.state = state if tag == self.tag else self._upgraded(state, version)
+        if (declared := snapshot.declared) is None:
+            declared = set(_attributes(state))
+        if migrates:
+            state, declared = self._migrated(state, version, declared)
+        if tag != self.tag:
+            declared = self._complete(state, version, declared, is_migrated=migrates)
+        self.state, self._declared = state, declared
         self.commands, self.interval = snapshot.commands, snapshot.interval
         self.state_bytes, self._log_bytes, self._digests, self._called = len(data), 0, {}, {}
         self._errors, self._failed, self.doubted = snapshot.errors, [], 0
 
-    def _upgraded(self, state: Any, version: int) -> Any:
-        """Return the state that other code has stored, migrated and with the attributes that are new in this code."""
-        if version < self._version and self._migrate is not None:
-            try:
-                migrated = self._migrate(state, version)
-            except Exception as error:
-                raise StoppedError(
-                    f"migrate has failed for version {version} of {self.name!r}, which is unchanged: {error!r}"
-                ) from error
-            state = state if migrated is None else migrated
+    def _load_for_migration(self, data: bytes) -> Any:
+        try:
+            return self._load(data, is_call=False)
+        except AttributeError:  # a stored attribute has no slot any more
+            return self._loads(data, _with_dict(self.kind))
+
+    def _migrated(self, state: Any, version: int, declared: set[str]) -> tuple[Any, set[str]]:
+        """Return the state after `migrate`, and those declared attributes that it has not removed."""
+        before, loaded_kind = set(_attributes(state)), type(state)
+        try:
+            if self._migrate is not None and (migrated := self._migrate(state, version)) is not None:
+                state = migrated
+            if loaded_kind is not self.kind and type(state) is _with_dict(self.kind):
+                vars(state).clear()
+                state = self._loads(self._dumps(state, loaded_kind), self.kind)
+        except Exception as error:
+            raise StoppedError(
+                f"migrate has failed for version {version} of {self.name!r}, which is unchanged: {error!r}"
+            ) from error
+        return state, declared - (before - _attributes(state).keys())
+
+    def _complete(self, state: Any, version: int, declared: set[str], *, is_migrated: bool) -> set[str]:
+        """Give a state of other code the attributes that are new in this code, and return all declared ones."""
         if type(state) is not self.kind:
             raise StoppedError(
                 f"{self.name!r} would be a {type(state).__name__}, and not a {self.kind.__name__}"
             )
         stored, initial = _attributes(state), _attributes(self._factory())
-        added, removed = (
-            [name for name in initial if name not in stored],
-            sorted(stored.keys() - initial.keys()),
-        )
+        added = [name for name in initial if name not in stored and name not in declared]
+        removed = sorted(declared - initial.keys())
         # Probably an attribute has another name, and its initial value would take the place of the stored one.
-        if added and removed and version == self._version:
+        if added and removed and not is_migrated:
             raise StoppedError(
-                f"{self.name!r} is stored with the attributes {removed}, and this {self.kind.__name__} has {added} instead: open it with version={version + 1} and a migrate function"
+                f"{self.name!r} is stored with the attributes {removed}, and this {self.kind.__name__} has {added} instead: open it with version={max(version + 1, self._version)} and a migrate function"
             )
         for name in added:
             object.__setattr__(state, name, initial[name])
-        return state
+        return set(initial) if is_migrated else declared | initial.keys()
 
     def read(self, name: str, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
         """Return what a method returns that changes nothing, or the value of an attribute."""
@@ -547,6 +575,12 @@ class Replica:
         if isinstance(value, (KeysView, ItemsView, ValuesView)):
             return _view_of(value)
         return copy_of(value)
+
+
+@functools.cache
+def _with_dict(kind: type) -> type:
+    """Return a subclass whose instances accept any attribute, although the class has slots."""
+    return type(kind.__name__, (kind,), {"__module__": kind.__module__})
 
 
 def _attributes(value: Any) -> dict[str, Any]:
