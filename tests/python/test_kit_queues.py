@@ -276,3 +276,21 @@ def test_the_work_for_an_item_does_not_grow_with_the_waiting_tasks(monkeypatch: 
             await asyncio.wait(workers)
 
     asyncio.run(main())
+
+
+def test_a_waiting_get_outlasts_an_outage_but_not_its_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    with coterie.connect("memory:", timeout=30) as client:
+        jobs, errors = client.queue("jobs"), [coterie.UnavailableError("no quorum") for _ in range(3)]
+        claim = jobs._claim
+
+        def claim_after_outage(*arguments: Any) -> Any:
+            if errors:
+                raise errors.pop()
+            return claim(*arguments)
+
+        monkeypatch.setattr(jobs, "_claim", claim_after_outage)
+        jobs.put("job")
+        with pytest.raises(coterie.UnavailableError):
+            jobs.get(timeout=0)
+        with jobs.get(timeout=30) as job:
+            assert (job.value, job.tries, errors) == (b"job", 1, [])

@@ -294,6 +294,25 @@ def test_the_documented_rights_suffice(mortal: coterie.Cluster) -> None:
         assert admin.kv.count("coterie/cached/") == 0
 
 
+def test_a_registered_service_recovers_when_its_right_to_read_returns(mortal: coterie.Cluster) -> None:
+    with mortal.connect(timeout=30) as admin:
+        home = "coterie/service/web/"
+        admin.roles.grant("ann", read=home, write=home, lock="coterie/lease/")
+        secret = _coterie.named_secret("ann", "coterie", mortal.secret).encode()
+        admin.roles.enable()
+        with coterie.connect(mortal.url, secret=secret, timeout=30) as ann:
+            web = ann.service("web")
+            web.register("a:80")
+            admin.roles.revoke("ann", read=home)
+            admin.service("web").register("b:80")
+            until(lambda: web._refusal)
+            with pytest.raises(coterie.AuthError):
+                list(web)
+            admin.roles.grant("ann", read=home)
+            until(lambda: web._refusal is None)
+            assert sorted(web) == ["a:80", "b:80"]
+
+
 def test_event_loops_have_the_same(mortal: coterie.Cluster) -> None:
     computed = []
 

@@ -19,7 +19,7 @@ from coterie._client.holds import checked_ttl
 from coterie._client.keys import home_of
 from coterie._client.tasks import OPERATORS_WAIT, ClientCore, Mutex, run_beside, sleep
 from coterie._client.values import Entries, Event
-from coterie.exceptions import ConfigError, CoterieError, RequestError, UnknownNodeError
+from coterie.exceptions import AuthError, ConfigError, CoterieError, RequestError, UnknownNodeError
 
 if TYPE_CHECKING:
     from coterie.balance import Balancer
@@ -81,6 +81,8 @@ class Service(Follower):
         # Held during each change of these two, with its requests.
         self._turn = Mutex()
         self._is_ending = False
+        # Why the addresses cannot be followed at present, while this object waits for the right to read them.
+        self._refusal: CoterieError | None = None
         # The client remembers the services in which it is registered, because they register again after an outage.
         self._registered = registered
         # A layer comes before the balancer that it wraps, because a layer also has to check new backends.
@@ -220,6 +222,26 @@ class Service(Follower):
             run_beside(_observe, weakref.ref(self), end=end if OPERATORS_WAIT else None)
         return self
 
+    async def _goes_on(self, events: list[Event], failure: CoterieError | None) -> bool:
+        if events or not isinstance(failure, AuthError):
+            return await super()._goes_on(events, failure)
+        # A failure is final, and the own addresses would never be registered again.
+        self._refusal = failure
+        while self._own and not (self._failure or self._is_ending or self._core.is_closed()):
+            await sleep(min(self._ttl / 4, _ASK_INTERVAL))
+            with contextlib.suppress(CoterieError):
+                await self._follow()  # with another reader, so this one ends
+                self._refusal = None
+                self._close_watch_if_failed()
+                return False
+        self._fail(self._failure or failure)
+        return False
+
+    def _close_watch_if_failed(self) -> None:
+        """Close a watch that has begun after `close`."""
+        if self._failure is not None and self._watch is not None:
+            self._watch.close()
+
     async def _look_at_cluster(self, *, asks: bool) -> None:
         """Notice an outage, and end the reprieves that are over."""
         is_away = self._core.trouble() is not None
@@ -294,6 +316,8 @@ class Service(Follower):
 
     def _present(self) -> list[str]:
         self._check()
+        if (refusal := self._refusal) is not None:
+            raise refusal.with_traceback(None)
         return self._listed
 
     def __iter__(self) -> Iterator[str]:

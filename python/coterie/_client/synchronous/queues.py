@@ -34,7 +34,16 @@ from coterie._client.synchronous.mirrors import Follower, Uncopied, persist
 from coterie._client.synchronous.transactions import Transaction
 from coterie._client.threads import ClientCore, Mutex, run_beside, sleep
 from coterie._client.values import Entries, Entry, Event, Value
-from coterie.exceptions import CoterieError, LockLostError, QuotaError, RequestError, StoppedError
+from coterie.exceptions import (
+    CoterieError,
+    LockLostError,
+    OverloadedError,
+    QuotaError,
+    RequestError,
+    StoppedError,
+    UnavailableError,
+    UnknownOutcomeError,
+)
 
 # When several consumers wait for one item, each of them waits a random time before it tries to take the item: up to
 # this many seconds for each rival. Otherwise nearly all of their attempts would fail.
@@ -43,6 +52,8 @@ _SPREAD = 0.0002
 _SHARED_TAKES = 64
 # Seconds between two batches of events while there are enough free items. Few large batches cost much less.
 _BATCH_INTERVAL = 0.04
+# Seconds between two attempts to take an item in an outage.
+_RETRY_INTERVAL = 0.1
 # The longest wait without a look at the clock, which may be set; in seconds.
 _WAIT_MAX = 60.0
 # A request may have 1.5 MiB. The one that takes an item has its value, several keys, and these bytes at most.
@@ -274,7 +285,15 @@ class WorkQueue(Follower):
         self._join()
         try:
             while (chosen := self._choose(end)) is not None:
-                if (taken := self._take(*chosen)) is not None:
+                try:
+                    taken = self._take(*chosen)
+                except (OverloadedError, UnavailableError, UnknownOutcomeError):
+                    # An item that becomes due in an outage must not end a wait that would have outlasted it.
+                    if time.monotonic() >= end:
+                        raise
+                    sleep(_RETRY_INTERVAL)
+                    continue
+                if taken is not None:
                     return WorkItem(self, taken)
         finally:
             self._keep()
