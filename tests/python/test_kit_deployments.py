@@ -123,6 +123,52 @@ def test_comments_modules_and_hashes_do_not_change_the_fingerprint() -> None:
     assert other == fingerprint_of(release((ACCOUNT, source)))
 
 
+@pytest.mark.parametrize(
+    "definition",
+    [
+        "fee = functools.partial(max, {})",
+        "fee = types.MappingProxyType(dict(a={}))",
+        "fee = collections.defaultdict(lambda: {})",
+        "FEE = collections.defaultdict(lambda: {})",
+        "fee = dict(a=lambda: {})",
+        "fee = re.compile('{}')",
+        "fee = functools.singledispatch(lambda _: 0); fee.register(int, lambda _: {})",
+        "class Fees:\n def get(self): return {}\nfee = Fees().get",
+        "class fee: rates = dict(a={})",
+        "@dataclasses.dataclass(frozen=True)\nclass Fees: rate: int\nfee = Fees({})",
+    ],
+)
+def test_the_fingerprint_covers_code_and_constants_inside_other_values(definition: str) -> None:
+    def fingerprint(number: int) -> str:
+        imports = "import collections, dataclasses, functools, re, types\n"
+        return fingerprint_of(
+            release(
+                ("FEE = 0", imports + definition.format(number)), ("+ FEE", "+ FEE + fee"), __name__=__name__
+            )
+        )
+
+    assert fingerprint(1) == fingerprint(1) != fingerprint(2)
+
+
+def test_the_fingerprint_covers_the_classes_of_initial_attributes() -> None:
+    old, new = release()(), release(NEW_FEE)()
+    assert fingerprint_of(Marker, [old]) != fingerprint_of(Marker, [new])
+
+
+def test_the_fingerprint_covers_imports_inside_methods_without_running_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    account, fingerprints = release(("return self.balance", "from tariffs.fees import fee")), []
+    for number, rate in enumerate([1, 1, 2]):
+        (package := tmp_path / str(number) / "tariffs").mkdir(parents=True)
+        (package / "__init__.py").write_text("raise SystemExit")
+        (package / "fees.py").write_text("from . import rates")
+        (package / "rates.py").write_text(f"RATE = {rate}")
+        monkeypatch.syspath_prepend(package.parent)
+        fingerprints.append(fingerprint_of(account))
+    assert fingerprints[0] == fingerprints[1] != fingerprints[2]
+
+
 def test_a_changed_factory_changes_no_stored_object(connect: Connect) -> None:
     early = connect().object("flags", lambda: {"dark": 0, "beta": 0})
     connect().object("flags", lambda: {"dark": 1}).setdefault("beta", 2)

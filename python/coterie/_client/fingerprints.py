@@ -2,28 +2,52 @@
 
 from __future__ import annotations
 
+import dataclasses
+import functools
+import re
 import sys
+from collections import defaultdict
 from collections.abc import Iterable
 from datetime import date, timedelta
 from enum import Enum
 from numbers import Number
-from types import CodeType, FunctionType, ModuleType
+from types import CodeType, FunctionType, MappingProxyType, MethodType, ModuleType
 from typing import Any
 
+from coterie._client.imports import code_in, file_of, imports_in
 from coterie._client.pickles import digest_of
 
-_CONSTANTS = (Number, str, bytes, tuple, frozenset, Enum, date, timedelta, slice, type(None))
+_CONSTANTS = (
+    Number,
+    str,
+    bytes,
+    tuple,
+    frozenset,
+    Enum,
+    date,
+    timedelta,
+    slice,
+    range,
+    re.Pattern,
+    type(None),
+)
 # The attributes in which decorators keep their functions.
 _WRAPPED = ("fget", "fset", "func", "__func__", "__wrapped__")
 
 
-def fingerprint_of(kind: type) -> str:
+def fingerprint_of(kind: type, parts: Iterable[Any] = ()) -> str:
     """Return a digest of a class's methods, and of the program's functions, classes and constants that they name.
 
     It leaves out comments, line numbers, the names of modules and files, and the code of installed libraries.
+    The classes of `parts`, which are the initial attributes, count as named.
     """
     reader = _Reader(kind.__module__)
-    return digest_of(reader.describe("", kind))[:16] if reader.is_own(kind.__module__) else ""
+    if not reader.is_own(kind.__module__):
+        return ""
+    description = reader.describe("", kind)
+    classes = [reader.describe("", type(part)) for part in parts]
+    # A class that is described already, or belongs to a library, is only a name.
+    return digest_of((description, [each for each in classes if not isinstance(each, str)]))[:16]
 
 
 class _Reader:
@@ -31,12 +55,13 @@ class _Reader:
 
     def __init__(self, home: str) -> None:
         self._home, self._seen = home, set[int]()
+        self._imported = set[str]()
 
-    def is_own(self, module: str | None) -> bool:
+    def is_own(self, module: str | None, path: str | None = None) -> bool:
         package = (module or "").partition(".")[0]
         if package == "coterie" or (package in sys.stdlib_module_names and package != "__main__"):
             return False
-        path = getattr(sys.modules.get(module or ""), "__file__", None) or ""
+        path = path or getattr(sys.modules.get(module or ""), "__file__", None) or ""
         return package == self._home.partition(".")[0] or "-packages" not in path
 
     def describe(self, name: str, value: Any, names: Iterable[str] = ()) -> Any:
@@ -47,15 +72,43 @@ class _Reader:
             return value.co_code, value.co_exceptiontable, shape, constants
         if isinstance(value, ModuleType | type | FunctionType):
             return self._definition(value, names)
+        if isinstance(value, MappingProxyType):
+            return (
+                None if self._is_repeated(value) else [self.describe("PART", each) for each in value.items()]
+            )
+        return self._data(name, value)
+
+    def _data(self, name: str, value: Any) -> Any:
+        default = self.describe("", value.default_factory) if isinstance(value, defaultdict) else None
         # A list or a dict is usually the state of one process, unless its name says that it is a constant.
         if isinstance(value, dict | list | tuple) and (name.isupper() or isinstance(value, tuple)):
             if not isinstance(value, tuple) and self._is_repeated(value):
                 return None
             parts = value.items() if isinstance(value, dict) else value
-            return [self.describe(name, each) for each in parts]
+            return default, [self.describe(name, each) for each in parts]
+        if isinstance(value, dict):
+            functions = [each for each in list(value.items()) if type(each[1]) is FunctionType]
+            return default, [self.describe("", each) for each in functions]
+        if isinstance(value, functools.partial | functools.partialmethod):
+            return self.describe(name, (value.func, value.args, tuple(value.keywords.items())))
+        if isinstance(value, MethodType):
+            return self.describe(name, (value.__func__, value.__self__))
+        return self._instance(name, value)
+
+    def _instance(self, name: str, value: Any) -> Any:
+        kind, contents = type(value), list[Any]()
+        if self.is_own(kind.__module__):
+            contents.append(self.describe("", kind))
         if isinstance(value, _CONSTANTS) or name.isupper():
-            return digest_of(value, self._home)
-        return self._wrapped(value) if callable(value) or hasattr(type(value), "__get__") else None
+            contents.append(digest_of(value, self._home))
+        elif getattr(getattr(kind, "__dataclass_params__", None), "frozen", False):
+            fields = () if self._is_repeated(value) else dataclasses.fields(value)
+            contents += [self.describe("", getattr(value, field.name, None)) for field in fields]
+        if isinstance(value, functools.singledispatchmethod):
+            contents.append(self.describe("", value.dispatcher))
+        if callable(value) or hasattr(kind, "__get__"):
+            contents += self._wrapped(value)
+        return contents or None
 
     def _is_repeated(self, value: Any) -> bool:
         is_repeated = id(value) in self._seen
@@ -74,7 +127,8 @@ class _Reader:
             return value.__name__
         if isinstance(value, type):
             members = [
-                (name, self.describe(name, each))
+                # A public list or dict of a class is a constant, whatever its name.
+                (name, self.describe(name.upper() if _is_table(name, each) else name, each))
                 for name, each in sorted(vars(value).items())
                 if isinstance(each, FunctionType) or not name.startswith("__")
             ]
@@ -88,14 +142,40 @@ class _Reader:
         used = [*cells, *_names_in(value.__code__)]
         defaults = value.__defaults__, tuple((value.__kwdefaults__ or {}).items())
         scope = value.__globals__ | cells
-        return self.describe("", (value.__code__, defaults)), self._lookups(scope, used)
+        # As in getattr(module, "name").
+        strings = [each for each in value.__code__.co_consts if isinstance(each, str)]
+        registry = vars(value).get("registry")  # of functools.singledispatch
+        return (
+            self.describe("", (value.__code__, defaults, registry)),
+            self._lookups(scope, used, strings),
+            self._imports(value.__code__, value.__globals__.get("__package__") or ""),
+        )
 
-    def _lookups(self, scope: dict[str, Any], names: Iterable[str]) -> Any:
+    def _imports(self, code: CodeType, package: str) -> list[Any]:
+        """Describe the program's modules that some code imports, directly or not, without importing them."""
+        waiting, modules = imports_in(code, package), []
+        while waiting:
+            if (name := waiting.pop()) in self._imported:
+                continue
+            self._imported.add(name)
+            path = file_of(name)
+            if path and self.is_own(name, path) and (module := code_in(path)) is not None:
+                modules.append(self.describe("", module))
+                waiting += imports_in(
+                    module, name if path.endswith("__init__.py") else name.rpartition(".")[0]
+                )
+        return modules
+
+    def _lookups(self, scope: dict[str, Any], names: Iterable[str], strings: Iterable[str] = ()) -> Any:
         return [
-            (name, self.describe(name, scope[name], set(names) - {name}))
+            (name, self.describe(name, scope[name], {*names, *strings} - {name}))
             for name in sorted(scope.keys() & names)
             if not name.startswith("__")
         ]
+
+
+def _is_table(name: str, value: Any) -> bool:
+    return type(value) in (dict, list, set) and not name.startswith("_")
 
 
 def _names_in(code: CodeType) -> list[str]:

@@ -271,7 +271,7 @@ class Replica:
                 f"{name!r} would be of the type {self.kind.__name__}, which cannot change: share a dict or a class of your own"
             )
         #: Names the code that this process runs. Calls and snapshots carry it.
-        self.tag = f"{self._version}.{fingerprint_of(self.kind)}"
+        self.tag = f"{self._version}.{fingerprint_of(self.kind, _attributes(self.state).values())}"
         #: False for built-in classes, whose methods are the same in all releases of a program.
         self.has_code = self.tag != "0."
         # The state alone does not tell a new attribute from one that a method has deleted.

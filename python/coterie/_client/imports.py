@@ -1,0 +1,52 @@
+"""Finds the modules that code imports, and their code, without running any of them."""
+
+from __future__ import annotations
+
+import dis
+import functools
+import importlib.util
+import itertools
+from importlib.machinery import PathFinder
+from pathlib import Path
+from types import CodeType
+
+
+def imports_in(code: CodeType, package: str) -> list[str]:
+    """Return the full names of all that the import statements of some code may load, also of its inner functions."""
+    names = [
+        name for each in code.co_consts if isinstance(each, CodeType) for name in imports_in(each, package)
+    ]
+    if dis.opmap["IMPORT_NAME"] not in code.co_code[::2]:
+        return names
+    steps = [step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"]
+    for level, members, step in zip(steps, steps[1:], steps[2:], strict=False):
+        if step.opname == "IMPORT_NAME":
+            try:
+                module = importlib.util.resolve_name("." * level.argval + step.argval, package)
+            except ImportError:  # the statement fails, too
+                continue
+            names += itertools.accumulate(module.split("."), "{}.{}".format)
+            names += [f"{module}.{member}" for member in members.argval or ()]
+    return names
+
+
+def file_of(module: str) -> str | None:
+    """Return the source file of a module; None if there is none."""
+    top, *parts = module.split(".")
+    try:
+        spec = importlib.util.find_spec(top)
+    except (ImportError, ValueError):
+        return None
+    # With a dotted name, `find_spec` would import the packages.
+    for part in parts:
+        spec = spec and PathFinder.find_spec(part, list(spec.submodule_search_locations or ()))
+    return spec.origin if spec and spec.origin and spec.origin.endswith(".py") else None
+
+
+@functools.cache
+def code_in(path: str) -> CodeType | None:
+    """Return the code of a source file as this process has first seen it; None if it cannot be compiled."""
+    try:
+        return compile(Path(path).read_bytes(), path, "exec", dont_inherit=True)
+    except (OSError, SyntaxError, ValueError):
+        return None
