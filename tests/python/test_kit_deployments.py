@@ -123,6 +123,52 @@ def test_comments_modules_and_hashes_do_not_change_the_fingerprint() -> None:
     assert other == fingerprint_of(release((ACCOUNT, source)))
 
 
+@pytest.mark.parametrize(
+    "definition",
+    [
+        "fee = functools.partial(max, {})",
+        "fee = types.MappingProxyType(dict(a={}))",
+        "fee = collections.defaultdict(lambda: {})",
+        "FEE = collections.defaultdict(lambda: {})",
+        "fee = dict(a=lambda: {})",
+        "fee = re.compile('{}')",
+        "fee = functools.singledispatch(lambda _: 0); fee.register(int, lambda _: {})",
+        "class Fees:\n def get(self): return {}\nfee = Fees().get",
+        "class fee: rates = dict(a={})",
+        "@dataclasses.dataclass(frozen=True)\nclass Fees: rate: int\nfee = Fees({})",
+    ],
+)
+def test_the_fingerprint_covers_code_and_constants_inside_other_values(definition: str) -> None:
+    def fingerprint(number: int) -> str:
+        imports = "import collections, dataclasses, functools, re, types\n"
+        return fingerprint_of(
+            release(
+                ("FEE = 0", imports + definition.format(number)), ("+ FEE", "+ FEE + fee"), __name__=__name__
+            )
+        )
+
+    assert fingerprint(1) == fingerprint(1) != fingerprint(2)
+
+
+def test_the_fingerprint_covers_the_classes_of_initial_attributes() -> None:
+    old, new = release()(), release(NEW_FEE)()
+    assert fingerprint_of(Marker, [old]) != fingerprint_of(Marker, [new])
+
+
+def test_the_fingerprint_covers_imports_inside_methods_without_running_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    account, fingerprints = release(("return self.balance", "from tariffs.fees import fee")), []
+    for number, rate in enumerate([1, 1, 2]):
+        (package := tmp_path / str(number) / "tariffs").mkdir(parents=True)
+        (package / "__init__.py").write_text("raise SystemExit")
+        (package / "fees.py").write_text("from . import rates")
+        (package / "rates.py").write_text(f"RATE = {rate}")
+        monkeypatch.syspath_prepend(package.parent)
+        fingerprints.append(fingerprint_of(account))
+    assert fingerprints[0] == fingerprints[1] != fingerprints[2]
+
+
 def test_a_changed_factory_changes_no_stored_object(connect: Connect) -> None:
     early = connect().object("flags", lambda: {"dark": 0, "beta": 0})
     connect().object("flags", lambda: {"dark": 1}).setdefault("beta", 2)
@@ -223,6 +269,41 @@ def test_a_renamed_attribute_needs_a_migration_which_stops_the_old_release(conne
     assert new.withdraw(5) == connect().object("account", renamed, version=1, migrate=migrate).cents == 79_990
     with pytest.raises(coterie.ConfigError, match="migrate"):
         connect().object("account", renamed, migrate=migrate)
+
+
+def test_a_deleted_attribute_stays_deleted_in_all_releases(connect: Connect) -> None:
+    coupon = ("= 1000", "= 1000; self.coupon = 5"), ("+ FEE", "+ FEE - vars(self).pop('coupon', 0)")
+    for changes in (coupon, (*coupon, NEW_FEE), (), coupon):
+        with connect().object("account", release(*changes)) as account:
+            balance = account.withdraw(0)
+    assert balance == 1000 + 5 - 2
+    with pytest.raises(coterie.StoppedError, match=r"\['coupon'\].*\['voucher'\]"):
+        connect().object("account", release(*coupon, ("coupon", "voucher")))
+
+
+def test_an_attribute_that_a_method_has_set_is_not_taken_for_a_renamed_one(connect: Connect) -> None:
+    connect().object("account", release(("return self.balance", "self.last = amount"))).withdraw(1)
+    new = connect().object("account", release(("= 1000", "= 1000; self.limit = 9")))
+    assert (new.balance, new.last, new.limit) == (999, 1, 9)
+
+
+def test_a_version_without_a_migration_does_not_allow_a_renaming(connect: Connect) -> None:
+    old = connect().object("account", release())
+    old.withdraw(100)
+    with pytest.raises(coterie.StoppedError, match="version=3 and a migrate"):
+        connect().object("account", release(("balance", "cents")), version=3)
+    assert old.withdraw(0) == 900
+
+
+def test_a_migration_gets_the_values_of_removed_slots(connect: Connect) -> None:
+    def migrate(account: Any, _version: int) -> None:
+        account.cents = 100 * account.balance
+
+    slots = "class Account:", "class Account:\n    __slots__ = ('balance',)"
+    connect().object("account", release(slots)).withdraw(100)
+    with connect().object("account", release(slots, ("balance", "cents")), version=1, migrate=migrate) as new:
+        assert new.withdraw(5) == 89_995
+    assert connect().object("account", release(slots, ("balance", "cents")), version=1).cents == 89_995
 
 
 @pytest.mark.parametrize("error", [MemoryError, RuntimeError])
