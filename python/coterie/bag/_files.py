@@ -13,6 +13,7 @@ import lzma
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from importlib import import_module
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
@@ -25,16 +26,13 @@ Paths = str | os.PathLike[str] | Iterable[str | os.PathLike[str]]
 
 
 def _zstd(file: Any, mode: str) -> Any:
-    try:
-        from compression import zstd  # type: ignore[import-not-found,unused-ignore]  # noqa: PLC0415 - since Python 3.14
-    except ImportError:
+    for name in ("compression.zstd", "zstandard"):  # the first since Python 3.14
         try:
-            import zstandard as zstd  # type: ignore[import-not-found,unused-ignore]  # noqa: PLC0415 - optional
+            zstd = import_module(name)
         except ImportError:
-            raise ModuleNotFoundError(
-                "files compressed with zstd need: pip install zstandard", name="zstandard"
-            ) from None
-    return zstd.open(file, mode)
+            continue
+        return zstd.open(file, mode)
+    raise ModuleNotFoundError("files compressed with zstd need: pip install zstandard", name="zstandard")
 
 
 # For each compression: how its files begin, and the function that opens them.
