@@ -15,6 +15,7 @@ from types import ModuleType
 from typing import Any, NamedTuple
 
 import pytest
+import threadpoolctl
 from hypothesis import HealthCheck, settings
 
 import coterie
@@ -52,6 +53,13 @@ def pytest_report_header() -> list[str]:
         pytest.exit(f"coterie comes from {installed}, not from the environment at {sys.prefix}", 1)
     modules = " ".join(module.__name__ for module in public_modules())
     return [f"coterie {coterie.__version__}, modules: {modules}"]
+
+
+@pytest.fixture(scope="session", autouse=True)
+def openmp_starts_no_threads() -> None:
+    """Keep scikit-learn's loops on one thread, or no pool of a later test in this process could fork its workers."""
+    if "sklearn" in sys.modules:
+        threadpoolctl.threadpool_limits(1, user_api="openmp")
 
 
 @pytest.fixture

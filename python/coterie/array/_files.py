@@ -151,7 +151,7 @@ def to_hdf5(filename: Any, *args: Any, chunks: Any = True, **kwargs: Any) -> Non
     ...         file["x"].chunks, file["x"][:]
     ((2,), array([1., 1., 1., 1.]))
     """
-    import h5py  # type: ignore[import-untyped]  # noqa: PLC0415 - only this function needs it
+    import h5py  # noqa: PLC0415 - only this function needs it
 
     data = args[0] if len(args) == 1 else dict([args]) if len(args) == 2 else None
     if not isinstance(data, dict) or not all(isinstance(x, Array) for x in data.values()):
