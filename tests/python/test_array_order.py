@@ -62,6 +62,7 @@ def test_large_arrays_are_sorted_in_pieces_and_equal_elements_keep_their_order(n
     np.testing.assert_array_equal(da.sort(x), np.sort(array), strict=True)
     np.testing.assert_array_equal(da.argsort(x), np.argsort(array, stable=True))
     falling = len(array) - 1 - np.argsort(array[::-1], stable=True)[::-1]
+    falling = falling[np.argsort(np.isnan(array[falling]), stable=True)]  # nan comes last
     np.testing.assert_array_equal(da.argsort(x, descending=True), falling)
     np.testing.assert_array_equal(da.sort(x, descending=True), array[falling])
 
