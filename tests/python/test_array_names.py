@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import inspect
 import re
 import warnings
 from typing import Any
 
 import numpy as np
 import pytest
+from numpy.testing.overrides import get_overridable_numpy_array_functions
 
 import coterie.array as da
+from coterie.array import _signatures
 
 A = np.random.default_rng(1).normal(size=(23, 17)).round(2)
 B = np.random.default_rng(2).integers(-5, 6, size=(23, 17))
@@ -112,3 +115,11 @@ def test_it_is_what_numpy_gives(row: str) -> None:
         np.testing.assert_allclose(found, wanted, rtol=close, atol=close)
     else:
         np.testing.assert_array_equal(found, wanted)
+
+
+def test_each_function_that_numpy_passes_on_has_a_signature() -> None:
+    functions = [
+        each for each in get_overridable_numpy_array_functions() if each.__module__.startswith("numpy")
+    ]
+    assert {np.where, np.concatenate, np.dot} <= {*functions}
+    assert all(isinstance(_signatures.signature(each), inspect.Signature) for each in functions)

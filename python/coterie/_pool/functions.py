@@ -125,7 +125,7 @@ def _inherited(name: str) -> Any:
     return vars(sys.modules["__main__"])[name]
 
 
-def _global_generator(thing: object) -> tuple[Any, ...] | None:
+def _global_generator(thing: Any) -> tuple[Any, ...] | None:
     """Reduce a function such as `random.randint` to its name. It is a method, and each copy would draw the same numbers."""
     if callable(thing) and type(thing).__name__ in ("method", "builtin_function_or_method"):
         for module in map(sys.modules.get, ("random", "numpy.random")):

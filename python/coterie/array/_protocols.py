@@ -23,6 +23,7 @@ from coterie.array._arguments import write
 from coterie.array._base import Array
 from coterie.array._dask import is_within
 from coterie.array._deferred import _each, counterpart, defer, is_deferred
+from coterie.array._signatures import signature
 
 # ── Ufuncs ───────────────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -193,8 +194,6 @@ _OWN: dict[Any, Callable[..., Any]] = {
     np.take: _take,
 }
 
-_signature = functools.cache(inspect.signature)
-
 
 def function(
     function: Callable[..., Any], types: Iterable[type], args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -207,7 +206,7 @@ def function(
     # Another library's array is among the arguments, and NumPy asks it next.
     if not all(issubclass(one, (Array, np.ndarray)) for one in types):
         return NotImplemented
-    given = _signature(function).bind(*args, **kwargs)
+    given = signature(function).bind(*args, **kwargs)
     if function in _CHANGING:
         return _change(function, given.args, given.kwargs)
     if function in _ABOUT_TYPES:
@@ -230,7 +229,7 @@ def _translated(given: inspect.BoundArguments, ours: Callable[..., Any]) -> Call
 
     Both functions may have the same arguments in another order, or with other defaults.
     """
-    known = _signature(ours).parameters
+    known = signature(ours).parameters
     args: list[Any] = []
     named: dict[str, Any] = {}
     for name, one in given.signature.parameters.items():
