@@ -128,9 +128,10 @@ def _inherited(name: str) -> Any:
 def _global_generator(thing: Any) -> tuple[Any, ...] | None:
     """Reduce a function such as `random.randint` to its name. It is a method, and each copy would draw the same numbers."""
     if callable(thing) and type(thing).__name__ in ("method", "builtin_function_or_method"):
+        name = thing.__name__
         for module in map(sys.modules.get, ("random", "numpy.random")):
-            if module is not None and getattr(module, thing.__name__, None) is thing:
-                return getattr, (module, thing.__name__)
+            if module is not None and getattr(module, name, None) is thing:
+                return getattr, (module, name)
     return None
 
 
