@@ -341,7 +341,7 @@ def test_the_recipes_do_what_the_model_does(
 def test_the_model_finds_calls_that_are_replayed_with_other_code(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(replicas, "fingerprint_of", lambda _: "")
+    monkeypatch.setattr(replicas, "fingerprint_of", lambda *_: "")
     with pytest.raises(AssertionError, match="the effect of a call has changed"):
         asyncio.run(Run(0, tmp_path).run())
 
