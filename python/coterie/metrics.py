@@ -403,14 +403,14 @@ def _is_active(backend: Any) -> bool:
 
 def _proxy(proxy: Proxy, name: str) -> Iterator[_Metric]:
     """Return the figures of a proxy, and those of its balancer with the same name."""
-    told = proxy.stats()
+    proxy_stats = proxy.stats()
     gauge, counter = partial(_gauge, proxy=name), partial(_counter, proxy=name)
-    yield counter("coterie_proxy_connections", "Connections of clients.", told.connections)
-    yield gauge("coterie_proxy_open_connections", "Open connections.", told.connections_open)
-    yield counter("coterie_proxy_requests", "Requests.", told.requests)
-    yield gauge("coterie_proxy_open_requests", "Requests that have not ended.", told.requests_open)
-    yield counter("coterie_proxy_repeated", "Requests that another backend got, too.", told.repeated)
-    yield counter("coterie_proxy_refused", "Requests that no backend answered.", told.refused)
+    yield counter("coterie_proxy_connections", "Connections of clients.", proxy_stats.connections)
+    yield gauge("coterie_proxy_open_connections", "Open connections.", proxy_stats.connections_open)
+    yield counter("coterie_proxy_requests", "Requests.", proxy_stats.requests)
+    yield gauge("coterie_proxy_open_requests", "Requests that have not ended.", proxy_stats.requests_open)
+    yield counter("coterie_proxy_repeated", "Requests that another backend got, too.", proxy_stats.repeated)
+    yield counter("coterie_proxy_refused", "Requests that no backend answered.", proxy_stats.refused)
     yield from _balancer(proxy.balancer, name)
 
 

@@ -78,8 +78,8 @@ class Postgres:
 
     def amount(self) -> int:
         with self.connect() as connection:
-            found: int = connection.execute("SELECT amount FROM accounts").fetchone()[0]
-            return found
+            balance_read: int = connection.execute("SELECT amount FROM accounts").fetchone()[0]
+            return balance_read
 
     def prepared(self) -> int:
         with self.connect() as connection:

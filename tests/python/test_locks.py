@@ -276,9 +276,9 @@ def test_a_member_that_cannot_be_reached_is_named_with_the_reason(address: str) 
             pass
         assert not client.lock("x").acquire(timeout=0.1)
     command = [sys.executable, "-m", "coterie", "status", f"coterie://{address}", "--timeout", "600"]
-    told = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False)
-    assert told.returncode != 0
-    assert "refused" in told.stderr
+    completed = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False)
+    assert completed.returncode != 0
+    assert "refused" in completed.stderr
 
 
 def test_many_who_wait_for_one_lock_all_get_it(cluster: Cluster) -> None:

@@ -107,11 +107,11 @@ class Array:
         self, dask: Any, name: str, chunks: Any, dtype: Any = None, meta: Any = None, shape: Any = None
     ) -> None:
         if isinstance(dask, tuple):  # the engine's expression, from a call as in release 0.2
-            found = _base.new_array(dask[0], chunks, dtype, dask[1])
+            built = _base.new_array(dask[0], chunks, dtype, dask[1])
         else:
-            found = _from_graph(dask, name, chunks, dtype, meta, shape)
-        self.chunks, self.dtype = found.chunks, found.dtype
-        self._change(found)
+            built = _from_graph(dask, name, chunks, dtype, meta, shape)
+        self.chunks, self.dtype = built.chunks, built.dtype
+        self._change(built)
 
     # ── Shape and representation ─────────────────────────────────────────────────────────────────────────────────────
 

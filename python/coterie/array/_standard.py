@@ -110,23 +110,23 @@ def _ordered(
     if x.ndim == 1 and x.size > _calls.PIECE and is_quick:
         # As in NumPy, nan comes last in both directions.
         is_negated = descending and x.dtype.kind == "f"
-        found = _calls.whole(
+        ordered = _calls.whole(
             _order.sort, "sort", [-x if is_negated else x], x.chunks, x.dtype, overwrites=True
         )
-        return -found if is_negated else found[::-1] if descending else found
+        return -ordered if is_negated else ordered[::-1] if descending else ordered
 
     def order(block: Any) -> Any:
         # The order of equal elements must not be reversed, so the elements are, ahead and afterwards.
         block = np.flip(block, one) if descending else block
-        found = function(block, axis=one, stable=stable and not is_quick)
+        ordered = function(block, axis=one, stable=stable and not is_quick)
         if not descending:
-            return found
-        found = np.flip(found, one)
+            return ordered
+        ordered = np.flip(ordered, one)
         if block.dtype.kind in "fcmM" and np.isnan(block).any():
-            is_missing = np.isnan(found if dtype is None else np.take_along_axis(block, found, one))
-            found = np.take_along_axis(found, np.argsort(is_missing, axis=one, stable=True), one)
+            is_missing = np.isnan(ordered if dtype is None else np.take_along_axis(block, ordered, one))
+            ordered = np.take_along_axis(ordered, np.argsort(is_missing, axis=one, stable=True), one)
         # The indices count in the reversed line.
-        return found if dtype is None else block.shape[one] - 1 - found
+        return ordered if dtype is None else block.shape[one] - 1 - ordered
 
     return _calls.along(order, function.__name__, x, [one], [x._known()[one]], dtype or x.dtype)
 
