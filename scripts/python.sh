@@ -19,7 +19,9 @@ read -r version python <<< "$(chosen)"
 if command -v micromamba > /dev/null && { [ -z "$wanted" ] || [ -z "$python" ]; }; then
     prefix=$PWD/target/pythons/${wanted:-newest}
     if [ ! -x "$prefix/bin/python" ]; then
-        micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge "python${wanted:+=$wanted}" python-gil >&2 ||
+        # The names of free-threaded builds end in a letter.
+        micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge \
+            "python[version=\"${wanted:-3}.*\",build=\"^.*_(cpython|cp3[0-9]+)\$\"]" >&2 ||
             echo "conda-forge's Python ${wanted:-} could not be installed" >&2
         read -r version python <<< "$(chosen)"
     fi
