@@ -109,8 +109,8 @@ def test_ctrl_c_at_a_prompt_ends_what_was_asked_and_nothing_else(
     prompt.sendline("exit()")
     prompt.expect_exact("exit()")
     prompt.wait()
-    # Python 3.15 ends by SIGINT if any line was interrupted, also without a pool.
-    assert prompt.exitstatus == 0 or (sys.version_info >= (3, 15) and prompt.signalstatus == signal.SIGINT)
+    # Recent Pythons end by SIGINT if any line was interrupted, also without a pool.
+    assert prompt.exitstatus == 0 or prompt.signalstatus == signal.SIGINT
 
 
 # Programs

@@ -1043,6 +1043,8 @@ def _starter(
 
 # Seconds for which the garbage collector waits for the workers of a pool that nobody refers to.
 _COLLECTOR_TIMEOUT = 1.0
+# Seconds for which the program's exit waits for a pool that another thread is ending.
+_EXIT_TIMEOUT = 10.0
 
 
 def _end(
@@ -1051,6 +1053,18 @@ def _end(
     """End the workers and wait until they have ended. Do nothing in a forked child: it has no workers."""
     if owner != os.getpid():
         return
+    # The program's exit waits for this: a thread of the pool would crash an interpreter that is shutting down.
+    ending = _thread.allocate_lock()
+    ending.acquire()
+    exit_wait = util.Finalize(None, ending.acquire, args=(True, _EXIT_TIMEOUT), exitpriority=-1)
+
+    def release() -> None:
+        try:
+            _release(core, starter, relay)
+        finally:
+            exit_wait.cancel()
+            ending.release()
+
     core.terminate()
     if isinstance(starter, Late) and not starter.has_begun:
         core.watch()  # the core stops only if it is watched
@@ -1060,10 +1074,10 @@ def _end(
     while pool() is None and not core.is_stopped():
         if time.monotonic() > deadline:
             # Not by `threading`, whose locks this thread may hold too.
-            _thread.start_new_thread(_release, (core, starter, relay))
+            _thread.start_new_thread(release, ())
             return
         time.sleep(0.0005)
-    _release(core, starter, relay)
+    release()
 
 
 def _release(core: PoolCore, starter: Starter | Late, relay: Relay | None) -> None:

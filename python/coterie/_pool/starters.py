@@ -559,6 +559,12 @@ class ByContext:
                     process = self._context.Process(target=_work, args=arguments)
                     process.name = process.name.replace("Process", "PoolWorker")
                     process.start()
+            except (ConnectionError, EOFError) as error:
+                # Recent Pythons import the script in the fork server already.
+                error.add_note(
+                    "a worker ended before it could work: is the pool opened under `if __name__ == '__main__':`?"
+                )
+                raise
             finally:
                 signal.pthread_sigmask(signal.SIG_SETMASK, mask)
             self._members[worker] = process
