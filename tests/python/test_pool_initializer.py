@@ -53,6 +53,7 @@ if __name__ == "__main__":
         print(pool.map(scaled, range(3)), pool.map(lambda number: number * factor, range(3)))
         print(pool.apply(look), pool.apply(lambda: (models, fresh, Holder.model)))
         print([pool.apply(count) for _ in range(3)], pool.apply(lambda: calls))
+        print([pool.map(lambda _: (count(), calls), range(2)) for _ in range(2)], pool.apply(count))
         # What the initializer has not changed still comes from the caller.
         offset, settings["unit"] = 5, "km"
         print(pool.apply(lambda: (factor + offset, settings)))
@@ -72,6 +73,7 @@ def test_tasks_see_the_globals_that_the_initializer_has_set(how: str, tmp_path: 
         "[0, 10, 20] [0, 10, 20]",
         "({'a': 2}, 'm', 'loaded', True) ({'a': 2}, 'm', 'loaded')",
         "[1, 2, 3] 3",
+        "[[(4, 4), (5, 5)], [(6, 6), (7, 7)]] 8",
         "(15, {'unit': 'km'})",
         "(10, {'b': 2})",
     ], done.stderr
@@ -117,6 +119,55 @@ with coterie.{kind}, {settings}) as pool:
     print(list(pool.map({task}, [0])))
 """
     assert subprocess.check_output([sys.executable, "-c", program], text=True, timeout=100) == "[5]\n"
+
+
+@pytest.mark.parametrize("method", [None, "spawn"])
+def test_closures_see_the_variables_that_the_initializer_has_set(method, tmp_path):
+    script = tmp_path / "program.py"
+    script.write_text(f"""
+import coterie, multiprocessing
+def closures(number):
+    table, calls, unit = dict(), None, "m"
+    def set_up():
+        nonlocal calls
+        table[unit], calls = number, 0
+    def count(_):
+        nonlocal calls
+        calls += 1
+        return calls
+    return set_up, count, lambda: (table, calls, number)
+if __name__ == "__main__":
+    set_up, count, look = closures(5)
+    context = {method!r} and multiprocessing.get_context({method!r})
+    with coterie.Pool(1, set_up, context=context) as pool:
+        print(pool.map(count, range(2)), pool.map(count, range(2)), pool.apply(look), pool.apply(closures(6)[2]))
+""")
+    output = subprocess.check_output([sys.executable, script], text=True, timeout=100)
+    assert output == "[1, 2] [3, 4] ({'m': 5}, 4, 5) ({}, None, 6)\n"
+
+
+@pytest.mark.parametrize("method", [None, "spawn"])
+def test_a_lambda_sees_the_global_that_a_function_of_the_script_assigns(method, tmp_path):
+    script = tmp_path / "program.py"
+    script.write_text(f"""
+import coterie, multiprocessing
+model, loads = None, 0
+def load():
+    global model, loads
+    if model is None:
+        model, loads = 10, loads + 1
+def make():
+    return lambda: (load(), model)
+if __name__ == "__main__":
+    context = {method!r} and multiprocessing.get_context({method!r})
+    with coterie.Pool(1, context=context) as pool:
+        for offset in (1, 2):
+            print(pool.map(lambda number: load() or (model * number + offset, loads), [1, 2]))
+        context or pool.apply(make)  # a function that comes back does not bring the worker's globals here
+    print(model)
+""")
+    output = subprocess.check_output([sys.executable, script], text=True, timeout=100)
+    assert output.splitlines() == ["[(11, 1), (21, 1)]", "[(12, 1), (22, 1)]", "None"]
 
 
 def test_imported_functions_of_random_draw_from_the_workers_generator() -> None:

@@ -22,7 +22,7 @@ from typing import Any, cast
 
 from coterie._coterie import PoolCore
 from coterie._pool.copies import SharedCopies
-from coterie._pool.initialized import with_initialized_globals
+from coterie._pool.initialized import Reductions
 
 loads = pickle.loads
 # Bytes from which a buffer is placed in shared memory; smaller buffers are copied faster than that.
@@ -177,6 +177,7 @@ def _pickler() -> Any:
             reducers: Reducers | None = None,
         ) -> None:
             self._main, self._of_main = main, of_main
+            self._with_state = Reductions(main.knows)
             extra: dict[Any, Any] = ForkingPickler._extra_reducers  # type: ignore[attr-defined]
             # Set before `super().__init__`, because a pickler reads its dispatch table only there.
             self.dispatch_table = {
@@ -200,7 +201,7 @@ def _pickler() -> Any:
                 return _cache, (obj.__wrapped__, obj.cache_parameters())
             elif id(obj) in self._main.inherited:
                 return _inherited, (self._main.inherited[id(obj)][0],)
-            return _global_generator(obj) or with_initialized_globals(obj, super().reducer_override(obj))
+            return _global_generator(obj) or self._with_state(obj, super().reducer_override(obj))
 
     return Pickler
 

@@ -3,36 +3,45 @@
 Such a function brings copies of the globals that it uses, with the values that they have in the pool's process. The
 worker's values replace those copies for each global that the initializer has assigned or changed. All others keep the
 sender's value, so that a notebook can change a setting between two calls.
+
+Copies would miss assignments that are made later. So if tasks assign a global that the initializer has set, or that a
+function uses which is sent by name, their functions run in the worker's own namespace.
 """
 
 from __future__ import annotations
 
-import collections
 import contextlib
 import functools
 import pickle
 import sys
-from collections.abc import Callable, Iterator
-from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
+import weakref
+from collections.abc import Callable, Iterable, Iterator
+from types import BuiltinMethodType, CellType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 Namespace = dict[str, Any]
 
 # Only plain data of at most this size is compared. An initializer that uses any other object may have changed it.
 _COMPARED_BYTES = 1 << 16
-_IMMUTABLE = (str, bytes, int, float, complex, type(None), ModuleType)
+_IMMUTABLE = (str, bytes, int, float, complex, type(None), type(...), ModuleType)
+_USES = ("LOAD_GLOBAL", "STORE_GLOBAL")
 
+_is_worker = False
 # By the name of a module: the initializer's namespace, and the names that it has set there.
 _initialized: dict[str, tuple[Namespace, set[str]]] = {}
-# The globals of the latest functions that assign such a name, each with the values that it was given.
-_writers: collections.deque[tuple[Namespace, Namespace]] = collections.deque(maxlen=16)
+# The variables of closures that the initializer has set, by the address of their cells in the pool's process.
+_cells: dict[int, CellType] = {}
+# Those addresses for each closure that was sent by value. A forked worker has its own cells at the same addresses.
+_addresses: weakref.WeakKeyDictionary[FunctionType, tuple[int, ...]] = weakref.WeakKeyDictionary()
 
 
 def initialize(initializer: Callable[..., object] | None, arguments: tuple[Any, ...]) -> None:
-    """Call a worker's initializer, and record the globals that it sets."""
+    """Call a worker's initializer, and record the globals and the variables of closures that it sets."""
+    global _is_worker  # noqa: PLW0603 - it describes the process
+    _is_worker = True
     # A worker of a nested pool has inherited the records of the worker that forked it.
     _initialized.clear()
-    _writers.clear()
+    _cells.clear()
     if initializer is None:
         return
     functions, objects = _reached(initializer, arguments)
@@ -40,55 +49,116 @@ def initialize(initializer: Callable[..., object] | None, arguments: tuple[Any, 
         id(each): each for each in (vars(sys.modules["__main__"]), *(one.__globals__ for one in functions))
     }
     before = {key: dict(namespace) for key, namespace in namespaces.items()}
+    cells = [(address, cell, _contents(cell)) for each in functions for address, cell in _closure(each)]
     states = [_state(each) for each in objects]
     initializer(*arguments)
     changed = {id(each) for each, state in zip(objects, states, strict=True) if state != _state(each)}
+
+    def is_set(value: Any, earlier: Any) -> bool:
+        return value is not earlier or not changed.isdisjoint(map(id, (value, *_held(value))))
+
+    _cells.update({address: cell for address, cell, earlier in cells if is_set(_contents(cell), earlier)})
     for key, namespace in namespaces.items():
-        own = (function for function in functions if function.__globals__ is namespace)
-        names = set[str]().union(*(_names(function.__code__, "STORE_GLOBAL") for function in own))
-        for name, value in list(namespace.items()):
-            is_rebound = name not in before[key] or before[key][name] is not value
-            if is_rebound or not changed.isdisjoint(map(id, (value, *_held(value)))):
-                names.add(name)
+        names = _globals((each for each in functions if each.__globals__ is namespace), "STORE_GLOBAL")
+        names.update(
+            name for name, value in list(namespace.items()) if is_set(value, before[key].get(name, ...))
+        )
         names = {name for name in names & namespace.keys() if not name.startswith("__")}
         if names:
-            _initialized[_module_name(namespace)] = namespace, names
-            _copy_to_imported_module(namespace, names)
+            _initialized[_module_name(namespace)] = _copy_to_imported_module(namespace, names), names
 
 
-def with_initialized_globals(thing: object, reduced: Any) -> Any:
-    """Change how cloudpickle has `reduced` a function or a class, so that it keeps what the initializer has set."""
-    # The sixth element is the function that sets the state: a function's globals, or a class's attributes.
-    if not (isinstance(reduced, tuple) and len(reduced) == 6):
-        return reduced
-    if isinstance(thing, type):
-        make = functools.partial(_make_class, thing.__module__, thing.__qualname__, reduced[0])
-        return make, *reduced[1:5], functools.partial(_set_class_state, reduced[5])
-    return *reduced[:5], functools.partial(_set_function_state, reduced[5])
+class Reductions:
+    """Changes how cloudpickle reduces the functions and classes of one pickle, so that they keep the worker's state.
+
+    `is_known` says whether workers find a function of ``__main__`` by its name.
+    """
+
+    def __init__(self, is_known: Callable[[Any], bool]) -> None:
+        self._is_known = is_known
+        # The functions that this pickle may run, by value and by name.
+        self._sent: set[FunctionType] = set()
+        self._known: set[FunctionType] = set()
+
+    def __call__(self, thing: Any, reduced: Any) -> Any:
+        # The sixth element is the function that sets the state: a function's globals, or a class's attributes.
+        if not (isinstance(reduced, tuple) and len(reduced) == 6):
+            return reduced
+        if isinstance(thing, type) or thing not in self._sent:
+            for function in _reached(thing, ())[0]:
+                is_known = _module_name(function.__globals__) == "__main__" and self._is_known(function)
+                (self._known if is_known else self._sent).add(function)
+        if isinstance(thing, type):
+            make = functools.partial(_make_class, thing.__module__, thing.__qualname__, reduced[0])
+            return make, *reduced[1:5], functools.partial(_set_class_state, reduced[5])
+        assigned = _globals(self._sent | self._known, "STORE_GLOBAL")
+        shared = (
+            assigned & _globals(self._sent, *_USES) & _globals(self._known, *_USES) if assigned else assigned
+        )
+        is_shared = shared and _module_name(thing.__globals__) == "__main__"
+        neighbour = min(self._known, key=lambda each: each.__qualname__) if is_shared else None
+        kept = sorted(_globals(self._known, "STORE_GLOBAL")) if is_shared else []
+        arguments = (sorted(assigned), neighbour, tuple(map(id, thing.__closure__ or ())), *reduced[1])
+        set_state = functools.partial(_set_function_state, reduced[5], kept)
+        return _make_function, arguments, *reduced[2:5], set_state
 
 
-def _set_function_state(set_state: Callable[..., None], function: FunctionType, state: Any) -> None:
-    """Finish unpickling a function with cloudpickle's `set_state`, and give it the globals of the initializer."""
-    set_state(function, state)
+def _make_function(
+    assigned: list[str],
+    neighbour: FunctionType | None,
+    addresses: tuple[int, ...],
+    code: CodeType,
+    copies: Namespace,
+    *arguments: Any,
+) -> FunctionType:
+    """Make a function without its state, with `copies` as its globals unless tasks assign some of the worker's.
+
+    `neighbour` is a function that was sent by name, and whose globals it has to share.
+    """
+    namespace, names = _initialized.get(_module_name(copies), (copies, set()))
+    if neighbour is not None and _is_worker:
+        namespace = neighbour.__globals__
+    elif names.isdisjoint(assigned):
+        namespace = copies
+    name, defaults, closure = arguments
+    if closure:
+        closure = tuple(map(_cells.get, addresses, closure))
+    function = FunctionType(code, namespace, name, defaults, closure)
+    if closure:
+        _addresses[function] = addresses
+    return function
+
+
+def _set_function_state(
+    set_state: Callable[..., None], kept: list[str], function: FunctionType, state: Any
+) -> None:
+    """Finish unpickling a function with cloudpickle's `set_state`, but keep what the worker has set."""
     own = function.__globals__
     namespace, names = _initialized.get(_module_name(own), (own, set()))
-    if namespace is own:
-        return
-    original = namespace.get(function.__name__) if function.__name__ in names else None
+    values = {name: namespace[name] for name in names if name in namespace}
+    values.update({name: own[name] for name in (*kept, "__builtins__") if name in own})
+    cells = [(cell, _contents(cell)) for address, cell in _closure(function) if address in _cells]
+    original = values.get(function.__name__)
+    set_state(function, state)
+    own.update(values)
+    for cell, contents in cells:
+        cell.cell_contents = contents
     if type(original) is FunctionType and original.__code__ == function.__code__:
         function.__defaults__, function.__kwdefaults__ = original.__defaults__, original.__kwdefaults__
-        for cell, initialized in zip(function.__closure__ or (), original.__closure__ or (), strict=True):
-            with contextlib.suppress(ValueError):  # the cell is empty
-                cell.cell_contents = initialized.cell_contents
-    # What earlier tasks have assigned, such as a counter or a connection that is opened at its first use.
-    for earlier, given in _writers:
-        for name, value in given.items():
-            if earlier.get(name, value) is not value:
-                _initialized[_module_name(earlier)][0][name] = given[name] = earlier[name]
-    given = {name: namespace[name] for name in names if name in namespace}
-    own.update(given)
-    if names & _names(function.__code__, "STORE_GLOBAL"):
-        _writers.append((own, given))
+
+
+def _closure(function: FunctionType) -> Iterator[tuple[int, CellType]]:
+    """Yield the cells of a function's closure, each with its address in the pool's process."""
+    cells = function.__closure__ or ()
+    return zip(_addresses.get(function) or map(id, cells), cells, strict=True)
+
+
+def _contents(cell: CellType) -> Any:
+    """Return the value of a closure's variable; an ellipsis if it has none."""
+    try:
+        return cell.cell_contents
+    except ValueError:
+        return ...
 
 
 def _make_class(module: str, name: str, make: Callable[..., type], *arguments: Any) -> Any:
@@ -109,20 +179,26 @@ def _module_name(namespace: Namespace) -> str:
     return "__main__" if name == "__mp_main__" else name  # a spawned worker runs the script under that name
 
 
-def _copy_to_imported_module(namespace: Namespace, names: set[str]) -> None:
-    """Show what an initializer that was sent by value has set to the functions that are sent by name."""
+def _copy_to_imported_module(namespace: Namespace, names: set[str]) -> Namespace:
+    """Show what an initializer that was sent by value has set to the functions that are sent by name.
+
+    Return the globals of those functions, or `namespace` if there are none.
+    """
     module = sys.modules.get(_module_name(namespace))
     if module is None or vars(module) is namespace:
-        return
+        return namespace
     # The functions of a script that a spawned worker has run do not have the module's own dict as their globals.
     functions = [value for value in vars(module).values() if type(value) is FunctionType]
-    for target in (vars(module), *(function.__globals__ for function in functions)):
-        if _module_name(target) == _module_name(namespace):
-            target.update({name: namespace[name] for name in names})
+    targets = [
+        each.__globals__ for each in functions if _module_name(each.__globals__) == _module_name(namespace)
+    ]
+    for target in (vars(module), *targets):
+        target.update({name: namespace[name] for name in names})
+    return targets[0] if targets else namespace
 
 
 def _reached(initializer: object, arguments: tuple[Any, ...]) -> tuple[list[FunctionType], list[Any]]:
-    """Return the functions that an initializer may run in its own modules, and the objects that they get."""
+    """Return the functions that a callable may run in its own modules and ``__main__``, and the objects that they get."""
     functions: list[FunctionType] = []
     objects: dict[int, Any] = {}
     modules, pending = {"__main__"}, [*arguments, initializer]
@@ -152,9 +228,7 @@ def _held(value: Any) -> Iterator[Any]:
         yield from _wrapped(value)
     else:
         yield from (*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values())
-        for cell in value.__closure__ or ():
-            with contextlib.suppress(ValueError):  # the cell is empty
-                yield cell.cell_contents
+        yield from map(_contents, value.__closure__ or ())
 
 
 def _parts(value: Any) -> Iterator[FunctionType]:
@@ -187,10 +261,15 @@ def _wrapped(value: Any) -> Iterator[Any]:
         yield object.__getattribute__(value, "__dict__")["__wrapped__"]
 
 
-@functools.lru_cache(256)
+def _globals(functions: Iterable[FunctionType], *operations: str) -> set[str]:
+    """Return the globals that any of the functions reads or assigns."""
+    return set[str]().union(*(_names(each.__code__, name) for each in functions for name in operations))
+
+
+@functools.lru_cache(1024)
 def _names(code: CodeType, operation: str) -> frozenset[str]:
     """Return the globals that code, with its nested functions, reads or assigns."""
-    import dis  # noqa: PLC0415 - only workers with an initializer need it
+    import dis  # noqa: PLC0415 - only initializers and functions that are sent by value need it
 
     own = frozenset(each.argval for each in dis.get_instructions(code) if each.opname == operation)
     return own.union(*(_names(each, operation) for each in code.co_consts if isinstance(each, CodeType)))
