@@ -13,10 +13,12 @@ Examples
 from __future__ import annotations
 
 import atexit
+import contextlib
 import io
 import os
 import pickle
 import threading
+import weakref
 from collections.abc import Callable
 from typing import Any, ClassVar, TypeAlias
 
@@ -84,6 +86,7 @@ class _MappedFiles:
         # The large arrays that were sent. As with joblib's own backends, they must not be changed before the
         # call of joblib ends, so they need not be compared with their copies.
         self._sent: set[Key] = set()
+        self._unlinked: dict[int, bool] = {}
         # joblib submits its calls a few at a time, so the pool may be without work between two that use the
         # same array.
         self._copies.keep(True)
@@ -108,7 +111,7 @@ class _MappedFiles:
                 if array.nbytes > self._largest and not array.dtype.hasobject:
                     return reduce(array)
             # The file of a copy-on-write mapping lacks the changes.
-            elif mapped.mode != "c" and mapped.filename is not None:
+            elif mapped.mode != "c" and mapped.filename is not None and not self._is_unlinked(mapped):
                 order = "F" if mapped.ndim > 1 and mapped.flags.f_contiguous else "C"
                 # joblib's reducer scrambles views in another order than the file's, and those that run backwards.
                 return reduce(array) if array.flags[order] else _reduce_view(array, mapped)
@@ -119,6 +122,18 @@ class _MappedFiles:
             return array.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
 
         return chosen
+
+    def _is_unlinked(self, mapped: Any) -> bool:
+        """Return whether the path of an ``np.memmap`` no longer leads to its file. Only Linux tells of a replaced one."""
+        if id(mapped) not in self._unlinked:
+            is_unlinked, address = not os.path.exists(mapped.filename), mapped.ctypes.data  # noqa: PTH110 - a str
+            with contextlib.suppress(OSError), open("/proc/self/maps", "rb") as maps:  # noqa: PTH123 - as above
+                for line in maps:
+                    start, end = (int(part, 16) for part in line.split(maxsplit=1)[0].split(b"-"))
+                    is_unlinked |= start <= address < end and line.endswith(b" (deleted)\n")
+            self._unlinked[id(mapped)] = is_unlinked
+            weakref.finalize(mapped, self._unlinked.pop, id(mapped), None)
+        return self._unlinked[id(mapped)]
 
     def dump(self, call: Callable[[], Any]) -> tuple[bytes, list[pickle.PickleBuffer]]:
         """Return the pickle of a call, and separately the buffers of its in-memory arrays."""

@@ -138,6 +138,18 @@ def test_views_and_copies_of_a_mapped_file_arrive_intact(order: str, mode: str, 
         np.testing.assert_array_equal(copy, view)
 
 
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_mapped_file_that_was_deleted_or_replaced_arrives_as_it_is_here(is_replaced, tmp_path):
+    if is_replaced and sys.platform != "linux":
+        pytest.skip("only Linux tells which file is mapped")
+    np.save(tmp_path / "a.npy", np.arange(4))
+    mapped = np.load(tmp_path / "a.npy", mmap_mode="r")
+    (tmp_path / "a.npy").unlink()
+    if is_replaced:
+        np.save(tmp_path / "a.npy", np.zeros(4, int))
+    assert joblib.Parallel()(joblib.delayed(np.sum)(view) for view in (mapped, mapped[2:])) == [6, 5]
+
+
 def test_arrays_are_mapped_from_files_when_joblib_is_told_so(tmp_path: Path) -> None:
     with joblib.Parallel(max_nbytes=100, temp_folder=str(tmp_path)) as parallel:
         arrays = [np.zeros(10), np.zeros(100)]
