@@ -12,7 +12,7 @@ import pytest
 from numpy.testing.overrides import get_overridable_numpy_array_functions
 
 import coterie.array as da
-from coterie.array import _signatures
+from coterie.array import _calls, _signatures
 
 A = np.random.default_rng(1).normal(size=(23, 17)).round(2)
 B = np.random.default_rng(2).integers(-5, 6, size=(23, 17))
@@ -115,6 +115,36 @@ def test_it_is_what_numpy_gives(row: str) -> None:
         np.testing.assert_allclose(found, wanted, rtol=close, atol=close)
     else:
         np.testing.assert_array_equal(found, wanted)
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        "xp.percentile(a, lazy(30), axis=0)",
+        "xp.nanquantile(n, lazy(0.3))",
+        "xp.quantile(a, lazy([0.1, 0.2]))",
+        "xp.delete(v, lazy([1, 3]))",
+        "xp.repeat(v[:2], lazy([1, 3]))",
+        "xp.cov(a, aweights=lazy([0.5] * 17))",
+        "xp.pad(v, 2, 'linear_ramp', end_values=lazy([1, 2]))",
+        "xp.digitize(v, lazy([0, 2, 5]))",
+    ],
+)
+@pytest.mark.parametrize("xp", [np, da])
+def test_a_parameter_may_be_a_chunked_array(row, xp):
+    wanted = eval(row, {**arrays(np), "lazy": np.asarray})
+    np.testing.assert_allclose(eval(row, {**arrays(da), "xp": xp, "lazy": da.asarray}), wanted)
+
+
+def test_a_parameter_that_is_passed_on_to_numpy_with_a_block_is_computed():
+    parameter = da.asarray([1, 2])
+
+    def join(block):
+        joined = np.concatenate([block, parameter])
+        assert type(joined) is np.ndarray
+        return joined
+
+    assert _calls.whole(join, "join", [da.arange(1)], ((3,),), int).compute().tolist() == [0, 1, 2]
 
 
 def test_each_function_that_numpy_passes_on_has_a_signature() -> None:

@@ -75,6 +75,19 @@ def test_nan_comes_last_in_descending_order(piece: int, monkeypatch: pytest.Monk
     np.testing.assert_array_equal(da.argsort(x, descending=True), [2, 4, 0, 5, 1, 3])
 
 
+def test_complex_numbers_with_nan_descend_in_numpys_order():
+    parts = [(1, 1), (np.nan, 1), (1, np.nan), (2, 0), (np.nan, np.nan), (np.nan, 3), (5, np.nan)]
+    x = da.from_array(np.array([complex(*pair) for pair in parts]), chunks=3)
+    assert da.argsort(x, descending=True).compute().tolist() == [3, 0, 6, 2, 5, 1, 4]
+
+
+@pytest.mark.parametrize("dtype", [np.dtypes.StringDType(), object])
+def test_text_of_any_length_is_sorted(dtype):
+    x = da.from_array(np.array(["b", "a" * 50, "c", "b"], dtype), chunks=3)
+    assert da.sort(x).compute().tolist() == ["a" * 50, "b", "b", "c"]
+    assert da.argsort(x, descending=True).compute().tolist() == [2, 0, 3, 1]
+
+
 @pytest.mark.parametrize("dtype", ["M8[D]", "m8[s]", "c16"])
 def test_the_extremes_of_selected_dates_and_complex_numbers(dtype: str) -> None:
     values = np.array([5, 9, 1, 7, 3, 0]).astype(dtype)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import threading
 from collections.abc import Callable, Sequence
 from itertools import pairwise
 from typing import Any
@@ -16,6 +17,22 @@ from coterie.array._deferred import node
 
 Block = tuple[int, ...]
 Region = tuple[tuple[int, int], ...]
+
+
+class _Thread(threading.local):
+    is_computing = False  # whether the engine has called a Python function on this thread
+
+
+this_thread = _Thread()
+
+
+def _computing(function: Callable[..., Any], *arguments: Any) -> Any:
+    """Call a function for the engine, and mark the thread meanwhile."""
+    before, this_thread.is_computing = this_thread.is_computing, True
+    try:
+        return np.asarray(function(*arguments))
+    finally:
+        this_thread.is_computing = before
 
 
 def as_numpy(block: ArrayBlock, dtype: np.dtype[Any]) -> np.ndarray[Any, Any]:
@@ -72,7 +89,7 @@ def wrap(
 
     def call(block: Block, region: Region, blocks: list[ArrayBlock]) -> np.ndarray[Any, Any]:
         arrays = [as_numpy(block, kind) for block, kind in zip(blocks, inputs, strict=True)]
-        found = np.asarray(function(block, region, arrays))
+        found = _computing(function, block, region, arrays)
         shape = tuple(end - start for start, end in region)
         if found.shape != shape:
             # The engine relies on the promised shape. A single value is broadcast, and a result that lacks
@@ -124,7 +141,7 @@ def elementwise(
     def call(_block: Block, _region: Region, blocks: list[ArrayBlock]) -> np.ndarray[Any, Any]:
         given = [as_numpy(block, kind) for block, kind in zip(blocks, kinds, strict=True)]
         with np.errstate(all="ignore"):  # the engine's own loops do not warn either
-            found = np.asarray(function(*given))
+            found = _computing(function, *given)
         return np.broadcast_to(found, given[0].shape).astype(dtype, copy=False)
 
     if any(array.ndim > len(shape) for array in arrays):

@@ -214,7 +214,10 @@ def function(
         return function(*_each(lambda array: np.empty(0, array.dtype), args), **kwargs)
     # `out` is handled here, so that it works for all functions, also for those that NumPy computes.
     out = given.arguments.pop("out", None)
-    ours = _OWN.get(function) or counterpart(function)
+    # One of our functions has passed a chunked parameter on to NumPy's, with a block. To answer with that function
+    # of ours again would never end.
+    is_passed_on = _calls.this_thread.is_computing and not running._inside.deep
+    ours = None if is_passed_on else _OWN.get(function) or counterpart(function)
     call = None if ours is None else _translated(given, ours)
     found = _computed(function, given.args, given.kwargs) if call is None else call()
     if out is None:

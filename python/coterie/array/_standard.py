@@ -123,11 +123,17 @@ def _ordered(
             return ordered
         ordered = np.flip(ordered, one)
         if block.dtype.kind in "fcmM" and np.isnan(block).any():
-            is_missing = np.isnan(ordered if dtype is None else np.take_along_axis(block, ordered, one))
-            ordered = np.take_along_axis(ordered, np.argsort(is_missing, axis=one, stable=True), one)
+            values = ordered if dtype is None else np.take_along_axis(block, ordered, one)
+            # Complex numbers whose imaginary part alone is nan come first among them, and nan + nanj last.
+            rank = np.isnan(values)
+            if block.dtype.kind == "c":
+                rank = 2 * np.isnan(values.real) + np.isnan(values.imag)
+            ordered = np.take_along_axis(ordered, np.argsort(rank, axis=one, stable=True), one)
         # The indices count in the reversed line.
         return ordered if dtype is None else block.shape[one] - 1 - ordered
 
+    if x.dtype.hasobject:
+        return defer(order, x)
     return _calls.along(order, function.__name__, x, [one], [x._known()[one]], dtype or x.dtype)
 
 

@@ -127,6 +127,8 @@ def _quantile(
     if isinstance(axis, str):  # dask's third argument of percentile() is the method
         axis, method = None, axis
 
+    q = q.compute() if isinstance(q, Array) else q
+
     def find(block: Any, **settings: Any) -> Any:
         return function(block, method=method, **settings)
 
