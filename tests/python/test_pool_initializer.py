@@ -202,3 +202,80 @@ with coterie.Pool(1, set_up) as pool:
     output = subprocess.check_output([sys.executable, "-c", program], text=True, timeout=100)
     assert output.splitlines()[-1] == "set up"
     assert "__reduce_ex__" not in output
+
+
+def run_as_notebook(program):
+    start = """
+import coterie, multiprocessing, sys, threading, numpy as np
+sys.ps1 = ">>> "
+threading.Thread(target=threading.Event().wait, daemon=True).start()
+"""
+    subprocess.run([sys.executable, "-c", start + program], timeout=100, check=True)
+
+
+def test_a_notebooks_random_generators_go_on_between_calls():
+    run_as_notebook("""
+import random
+from scipy.stats import norm
+rng, plain = np.random.default_rng(1), random.Random(1)
+def draw(): return rng.random(), plain.random(), float(norm.rvs())
+with coterie.Executor(1, seed=1) as executor:
+    drawn = [executor.submit(draw).result() for _ in range(3)]
+    assert [row[:2] for row in drawn] == [draw()[:2] for _ in range(3)]
+    assert len({row[2] for row in drawn}) == 3
+    rng = np.random.default_rng(1)
+    assert executor.submit(draw).result()[0] == drawn[0][0]
+""")
+
+
+def test_a_notebooks_tasks_write_into_shared_arrays_or_fail(tmp_path):
+    run_as_notebook(f"""
+mapped = np.memmap({str(tmp_path / "out")!r}, "f8", "w+", shape=2)
+private = np.memmap({str(tmp_path / "out")!r}, "f8", "c", shape=2)
+raw = np.frombuffer(multiprocessing.RawArray("d", 2))
+def fill(index): mapped[index] = raw[index] = private[0] + index
+with coterie.Pool(2) as pool:
+    private[0] = 5
+    pool.map(fill, range(2))
+    assert mapped.tolist() == raw.tolist() == [5, 6]
+    raw = np.frombuffer(multiprocessing.RawArray("d", 2))
+    try:
+        pool.map(fill, [0])
+    except ValueError as error:
+        sys.exit("read-only" not in str(error))
+sys.exit("the write was lost")
+""")
+
+
+def test_a_result_does_not_change_the_notebooks_class():
+    run_as_notebook("""
+tax = 1
+class Bill:
+    def total(self): return tax
+with coterie.Pool(1) as pool:
+    bill = pool.apply(lambda: Bill())
+    tax = 2
+    assert (bill.total(), Bill().total(), pool.apply(lambda: Bill().total())) == (2, 2, 2)
+""")
+
+
+def test_a_connection_that_the_initializer_opens_again_is_not_sent():
+    run_as_notebook("""
+import sqlite3
+database = sqlite3.connect(":memory:")
+def connect():
+    global database
+    database = sqlite3.connect(":memory:")
+with coterie.Pool(1, connect) as pool:
+    assert pool.apply(lambda: database.execute("select 5").fetchone()) == (5,)
+""")
+
+
+def test_a_query_of_pandas_finds_the_notebooks_globals():
+    run_as_notebook("""
+import pandas
+frame, price = pandas.DataFrame({"price": [1, 2, 3]}), threading.local()
+with coterie.Pool(1) as pool:
+    for limit in (1, 2):
+        assert pool.apply(lambda: len(frame.query("price > @limit"))) == 3 - limit
+""")

@@ -21,8 +21,8 @@ from types import BuiltinFunctionType, CodeType, FunctionType, WrapperDescriptor
 from typing import Any, cast
 
 from coterie._coterie import PoolCore
+from coterie._pool import by_value, reach
 from coterie._pool.copies import SharedCopies
-from coterie._pool.initialized import Reductions
 
 loads = pickle.loads
 # Bytes from which a buffer is placed in shared memory; smaller buffers are copied faster than that.
@@ -49,6 +49,10 @@ class Main:
 
     # Globals that workers have inherited and that cannot be pickled, like locks: by address, the name and the object.
     inherited: Mapping[int, tuple[str, Any]] = {}
+    # The same for arrays whose memory they share with this process.
+    shared: Mapping[int, tuple[str, Any]] = {}
+    # The globals that they have, and that their initializer assigns.
+    initialized: frozenset[str] = frozenset()
 
     def knows(self, thing: Any) -> bool:  # noqa: ARG002 - this one knows nothing
         """Return whether workers find `thing`, a function or class of ``__main__``, by its name."""
@@ -61,13 +65,21 @@ class InheritedMain(Main):
     In a notebook, cells change functions after the pool was made, and the next call uses the new ones: they go by value.
     """
 
-    def __init__(self, *, is_notebook: bool = False) -> None:
+    def __init__(self, initializer: object = None, *, is_notebook: bool = False) -> None:
         there = dict(vars(sys.modules["__main__"]))
         kinds = () if is_notebook else (FunctionType, type, _Cached)
         self._things = {name: thing for name, thing in there.items() if isinstance(thing, kinds)}
         self.inherited = {
             id(thing): (name, thing) for name, thing in there.items() if type(thing).__module__ in _INHERITED
         }
+        self.shared = {id(thing): (name, thing) for name, thing in there.items() if by_value.is_shared(thing)}
+        if initializer is not None:
+            own = (
+                each
+                for each in reach.reached(initializer)[0]
+                if reach.module_name(each.__globals__) == "__main__"
+            )
+            self.initialized = frozenset(reach.globals_of(own, "STORE_GLOBAL") & there.keys())
 
     def knows(self, thing: Any) -> bool:
         root, *path = thing.__qualname__.split(".")
@@ -121,17 +133,16 @@ def _cache(function: Callable[..., Any], parameters: dict[str, Any]) -> Any:
     return functools.lru_cache(**parameters)(function)
 
 
-def _inherited(name: str) -> Any:
-    return vars(sys.modules["__main__"])[name]
-
-
 def _global_generator(thing: Any) -> tuple[Any, ...] | None:
-    """Reduce a function such as `random.randint` to its name. It is a method, and each copy would draw the same numbers."""
+    """Reduce a function such as `random.randint` or its generator to a name: each copy would draw the same numbers."""
     if callable(thing) and type(thing).__name__ in ("method", "builtin_function_or_method"):
         name = thing.__name__
         for module in map(sys.modules.get, ("random", "numpy.random")):
             if module is not None and getattr(module, name, None) is thing:
                 return getattr, (module, name)
+    # SciPy's distributions hold NumPy's global generator.
+    elif type(thing).__name__ == "RandomState" and thing is sys.modules["numpy.random"].rand.__self__:
+        return getattr, (sys.modules["numpy.random"].rand, "__self__")
     return None
 
 
@@ -177,7 +188,7 @@ def _pickler() -> Any:
             reducers: Reducers | None = None,
         ) -> None:
             self._main, self._of_main = main, of_main
-            self._with_state = Reductions(main.knows)
+            self._with_state = by_value.Reductions(main)
             extra: dict[Any, Any] = ForkingPickler._extra_reducers  # type: ignore[attr-defined]
             # Set before `super().__init__`, because a pickler reads its dispatch table only there.
             self.dispatch_table = {
@@ -200,7 +211,7 @@ def _pickler() -> Any:
             elif type(obj) is _Cached and obj.__module__ == "__main__" and not self._main.knows(obj):
                 return _cache, (obj.__wrapped__, obj.cache_parameters())
             elif id(obj) in self._main.inherited:
-                return _inherited, (self._main.inherited[id(obj)][0],)
+                return by_value.inherited, (self._main.inherited[id(obj)][0],)
             return _global_generator(obj) or self._with_state(obj, super().reducer_override(obj))
 
     return Pickler

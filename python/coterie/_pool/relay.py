@@ -172,7 +172,7 @@ class Begin:
 
     def __init__(self, relay: Relay | None, initializer: Callable[..., object] | None) -> None:
         self._socket = None if relay is None else relay.theirs
-        self._initializer = initializer
+        self.function = initializer
         # The standard streams that were replaced, for instance by a notebook. They have no descriptor that
         # workers could inherit, so their text is forwarded.
         self._streams = [
@@ -185,11 +185,11 @@ class Begin:
     @property
     def is_bare(self) -> bool:
         """Whether the user has given no initializer."""
-        return self._initializer is None
+        return self.function is None
 
     def __reduce__(self) -> tuple[Any, ...]:
         duplicate = None if self._socket is None else reduction.DupFd(self._socket.fileno())
-        return _begun, (duplicate, self._initializer, self._levels, self._streams)
+        return _begun, (duplicate, self.function, self._levels, self._streams)
 
     def __call__(self, *arguments: Any) -> None:
         if self._socket is not None:
@@ -205,7 +205,7 @@ class Begin:
             with contextlib.suppress(OSError):  # another worker was first, and nobody reads any more
                 os.write(self.report, READY)
             os.close(self.report)
-        initialized.initialize(self._initializer, arguments)
+        initialized.initialize(self.function, arguments)
 
     def _forward(self, out_socket: socket.socket) -> None:
         # If the pool's process reads nothing, records are lost rather than tasks blocked.

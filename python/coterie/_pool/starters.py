@@ -303,7 +303,9 @@ class ForkedTemplate(_Template):
     def __init__(self, settings: Settings, *, is_checked: bool = False, starts_early: bool = True) -> None:
         super().__init__(settings)
         self.starts_early = starts_early
-        self.main: Main = InheritedMain(is_notebook=hasattr(sys, "ps1") and forks.has_python_threads())
+        self.main: Main = InheritedMain(
+            settings.initializer.function, is_notebook=hasattr(sys, "ps1") and forks.has_python_threads()
+        )
         self._launch(is_checked=is_checked and forks.has_python_threads())
 
     def _launch(self, *, is_checked: bool = False) -> None:

@@ -1,0 +1,214 @@
+"""Decides which state a function or a class brings when it is sent by value, and which it finds in the worker.
+
+Such a function brings copies of the globals that it uses, with the values that they have in the pool's process, so
+that a notebook can change a setting between two calls. A copy is wrong for some of them:
+
+- Variables that the initializer has set keep the worker's value.
+- An array in shared memory or in a mapped file is the one that the worker has inherited, so that writes are not lost.
+- A random generator goes on where the worker's last call has left it.
+- If tasks assign a global that the initializer has set, or that a function uses which is sent by name, they all run
+  in the worker's own namespace, and see each other's assignments.
+"""
+
+from __future__ import annotations
+
+import functools
+import mmap
+import os
+import pickle
+import re
+import sys
+import weakref
+from collections.abc import Callable, Iterator, Mapping
+from types import CodeType, FunctionType
+from typing import Any, Protocol
+
+from coterie._pool import initialized
+from coterie._pool.initialized import addresses, cells_set, closure_of, namespaces_set
+from coterie._pool.reach import Namespace, contents, globals_of, module_name, names_in, reached
+
+_USES = ("LOAD_GLOBAL", "STORE_GLOBAL")
+# Functions of pandas and numexpr that look up the names in a text among their caller's globals.
+_EVALUATING = frozenset({"eval", "evaluate", "query"})
+_GENERATORS = (("random", "Random"), ("numpy.random", "Generator"), ("numpy.random", "RandomState"))
+
+# For each class that was sent or received, the id of the process that has defined it; None if that is another one.
+_origins: weakref.WeakKeyDictionary[type, int | None] = weakref.WeakKeyDictionary()
+
+
+class Workers(Protocol):
+    """What the workers have of this process's ``__main__``."""
+
+    initialized: frozenset[str]
+    shared: Mapping[int, tuple[str, Any]]
+
+    def knows(self, thing: Any) -> bool:
+        """Return whether they find a function or a class by its name."""
+
+
+class Reductions:
+    """Changes how cloudpickle reduces the functions and classes of one pickle."""
+
+    def __init__(self, workers: Workers) -> None:
+        self._workers = workers
+        # The functions that this pickle may run, by value and by name.
+        self._sent: set[FunctionType] = set()
+        self._known: set[FunctionType] = set()
+
+    def __call__(self, thing: Any, reduced: Any) -> Any:
+        # The sixth element is the function that sets the state: a function's globals, or a class's attributes.
+        if not (isinstance(reduced, tuple) and len(reduced) == 6):
+            return reduced
+        if isinstance(thing, type) or thing not in self._sent:
+            for function in reached(thing)[0]:
+                is_known = _is_of_main(function) and self._workers.knows(function)
+                (self._known if is_known else self._sent).add(function)
+        if isinstance(thing, type):
+            _origins.setdefault(thing, os.getpid())
+            make = functools.partial(_make_class, thing.__module__, thing.__qualname__, reduced[0])
+            return make, *reduced[1:5], functools.partial(_set_class_state, reduced[5])
+        self._choose_globals(thing, reduced[2][1]["__globals__"])
+        assigned, neighbour, kept = globals_of(self._sent | self._known, "STORE_GLOBAL"), None, []
+        if (
+            assigned
+            and _is_of_main(thing)
+            and assigned & globals_of(self._sent, *_USES) & globals_of(self._known, *_USES)
+        ):
+            neighbour = min(self._known, key=lambda each: each.__qualname__)
+            kept = sorted(globals_of(self._known, "STORE_GLOBAL"))
+        arguments = (sorted(assigned), neighbour, tuple(map(id, thing.__closure__ or ())), *reduced[1])
+        set_state = functools.partial(_set_function_state, reduced[5], kept)
+        return _make_function, arguments, *reduced[2:5], set_state
+
+    def _choose_globals(self, function: FunctionType, copies: Namespace) -> None:
+        """Change the globals of which cloudpickle would send copies."""
+        code, own = function.__code__, function.__globals__
+        copies.update({name: own[name] for name in _evaluated_names(code) if name in own})
+        for name, value in list(copies.items()):
+            if name in self._workers.initialized and _is_of_main(function):
+                # The worker replaces it, and this process's connection, for instance, could not be pickled.
+                del copies[name]
+            elif id(value) in self._workers.shared:
+                copies[name] = _Call(inherited, self._workers.shared[id(value)][0])
+            elif any(
+                type(value) is getattr(sys.modules.get(module), kind, None) for module, kind in _GENERATORS
+            ):
+                copies[name] = _Call(_generator, id(value), pickle.dumps(value))
+            elif is_shared(value) and (names_in(code, "STORE_SUBSCR") or names_in(code, "STORE_SLICE")):
+                # What the function writes to a copy would be lost without an error.
+                copies[name] = _Call(_read_only, value)
+
+
+def is_shared(value: Any) -> bool:
+    """Return whether this is a NumPy array whose memory a forked process shares."""
+    array: Any = getattr(sys.modules.get("numpy"), "ndarray", ())
+    if not issubclass(type(value), array):
+        return False
+    while isinstance(value, array | memoryview):
+        value = value.obj if isinstance(value, memoryview) else value.base
+    # The objects of `multiprocessing.sharedctypes` have a wrapper.
+    return "ACCESS_COPY" not in repr(value) if type(value) is mmap.mmap else hasattr(value, "_wrapper")
+
+
+def inherited(name: str) -> Any:
+    """Return a global of this process's ``__main__``."""
+    return vars(sys.modules["__main__"])[name]
+
+
+def _is_of_main(function: FunctionType) -> bool:
+    return module_name(function.__globals__) == "__main__"
+
+
+def _evaluated_names(code: CodeType) -> Iterator[str]:
+    """Yield the names in the expressions that code passes as text, such as ``frame.query("price > @limit")``."""
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _evaluated_names(constant)
+        elif isinstance(constant, str) and not _EVALUATING.isdisjoint(code.co_names):
+            yield from re.findall(r"[^\W\d]\w*" if "evaluate" in code.co_names else r"(?<=@)\w+", constant)
+
+
+class _Call:
+    """Is unpickled as the result of a call."""
+
+    def __init__(self, function: Callable[..., Any], *arguments: Any) -> None:
+        self._reduced = function, arguments
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._reduced
+
+
+def _read_only(array: Any) -> Any:
+    view = array.view()
+    view.setflags(write=False)
+    return view
+
+
+def _generator(address: int, pickled: bytes) -> Any:
+    """Return a random generator; in a worker, the same one as long as the sender's has not changed."""
+    return (_kept_generator if initialized.is_worker else _kept_generator.__wrapped__)(address, pickled)
+
+
+@functools.lru_cache(64)
+def _kept_generator(_address: int, pickled: bytes) -> Any:
+    return pickle.loads(pickled)
+
+
+def _make_function(
+    assigned: list[str],
+    neighbour: FunctionType | None,
+    sent_cells: tuple[int, ...],
+    code: CodeType,
+    copies: Namespace,
+    *arguments: Any,
+) -> FunctionType:
+    """Make a function without its state, with `copies` as its globals unless tasks assign some of the worker's.
+
+    `neighbour` is a function that was sent by name, and whose globals it has to share.
+    """
+    namespace, names = namespaces_set.get(module_name(copies), (copies, set()))
+    if neighbour is not None and initialized.is_worker:
+        namespace = neighbour.__globals__
+    elif names.isdisjoint(assigned):
+        namespace = copies
+    name, defaults, closure = arguments
+    if closure:
+        closure = tuple(map(cells_set.get, sent_cells, closure))
+    function = FunctionType(code, namespace, name, defaults, closure)
+    if closure:
+        addresses[function] = sent_cells
+    return function
+
+
+def _set_function_state(
+    set_state: Callable[..., None], kept: list[str], function: FunctionType, state: Any
+) -> None:
+    """Finish unpickling a function with cloudpickle's `set_state`, but keep what the worker has set."""
+    own = function.__globals__
+    namespace, names = namespaces_set.get(module_name(own), (own, set()))
+    values = {name: namespace[name] for name in names if name in namespace}
+    values.update({name: own[name] for name in (*kept, "__builtins__") if name in own})
+    cells = [(cell, contents(cell)) for address, cell in closure_of(function) if address in cells_set]
+    original = values.get(function.__name__)
+    set_state(function, state)
+    own.update(values)
+    for cell, value in cells:
+        cell.cell_contents = value
+    if type(original) is FunctionType and original.__code__ == function.__code__:
+        function.__defaults__, function.__kwdefaults__ = original.__defaults__, original.__kwdefaults__
+
+
+def _make_class(module: str, name: str, make: Callable[..., type], *arguments: Any) -> Any:
+    """Return the worker's own class of that name if the initializer has changed it, or else cloudpickle's."""
+    namespace, names = namespaces_set.get(module, ({}, set()))
+    is_own = name in names and issubclass(type(namespace.get(name)), type)
+    return namespace[name] if is_own else make(*arguments)
+
+
+def _set_class_state(set_state: Callable[..., None], kind: type, state: Any) -> None:
+    """Finish unpickling a class with cloudpickle's `set_state`, unless that would undo the initializer's changes."""
+    # A result has brought the class back. Its methods would get copies of the globals, and never see a change again.
+    if _origins.setdefault(kind, None) == os.getpid():
+        return
+    if not any(namespace.get(name) is kind for namespace, names in namespaces_set.values() for name in names):
+        set_state(kind, state)

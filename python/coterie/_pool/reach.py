@@ -1,0 +1,103 @@
+"""Finds the functions that a callable may run, and the variables that they use, without running the user's code."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Iterable, Iterator
+from types import BuiltinMethodType, CellType, CodeType, FunctionType, MethodType
+from typing import Any
+
+Namespace = dict[str, Any]
+
+
+def reached(thing: object, arguments: tuple[Any, ...] = ()) -> tuple[list[FunctionType], list[Any]]:
+    """Return the functions that a callable may run in its own modules and ``__main__``, and the objects that they get."""
+    functions: list[FunctionType] = []
+    objects: dict[int, Any] = {}
+    modules, pending = {"__main__"}, [*arguments, thing]
+    modules.update(module_name(function.__globals__) for function in _parts(thing))
+    while pending:
+        value = pending.pop()
+        if id(value) in objects:
+            continue
+        objects[id(value)] = value
+        if type(value) is not FunctionType:
+            pending += [*held(value), *_parts(value)]
+        elif module_name(value.__globals__) in modules:
+            functions.append(value)
+            pending += [*held(value), *_parts(value)]
+            pending += map(value.__globals__.get, names_in(value.__code__, "LOAD_GLOBAL"))
+    return functions, list(objects.values())
+
+
+def held(value: Any) -> Iterator[Any]:
+    """Yield the objects that a callable passes to its code: its own object, bound arguments, defaults, closure."""
+    kind = type(value)
+    if issubclass(kind, functools.partial):
+        yield from (value.func, *value.args, *value.keywords.values())
+    elif kind in (MethodType, BuiltinMethodType):
+        yield value.__self__
+    elif kind is not FunctionType:
+        yield from _wrapped(value)
+    else:
+        yield from (*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values())
+        yield from map(contents, value.__closure__ or ())
+
+
+def _parts(value: Any) -> Iterator[FunctionType]:
+    """Yield the functions behind a function, a wrapper, a class or an object.
+
+    `isinstance` and `getattr` are avoided, because they would make a lazy proxy load its object too early.
+    """
+    kind = type(value)
+    if issubclass(kind, functools.partial):
+        for part in (value.func, *value.args):
+            yield from _parts(part)
+    elif kind is MethodType:
+        yield from _parts(value.__func__)
+        yield from _parts(value.__self__)
+    elif kind is FunctionType:
+        yield value
+    else:
+        for base in (value if issubclass(kind, type) else kind).__mro__:
+            for member in vars(base).values():
+                method = member.__func__ if type(member) in (classmethod, staticmethod) else member
+                if type(method) is FunctionType:
+                    yield method
+    for wrapped in _wrapped(value):
+        yield from _parts(wrapped)
+
+
+def _wrapped(value: Any) -> Iterator[Any]:
+    """Yield what an object wraps, if it says so as `functools.wraps` and `functools.cache` do."""
+    with contextlib.suppress(AttributeError, KeyError, TypeError):
+        yield object.__getattribute__(value, "__dict__")["__wrapped__"]
+
+
+def globals_of(functions: Iterable[FunctionType], *operations: str) -> set[str]:
+    """Return the globals that any of the functions reads or assigns."""
+    return set[str]().union(*(names_in(each.__code__, name) for each in functions for name in operations))
+
+
+@functools.lru_cache(1024)
+def names_in(code: CodeType, operation: str) -> frozenset[str]:
+    """Return the globals that code, with its nested functions, reads or assigns."""
+    import dis  # noqa: PLC0415 - only initializers and functions that are sent by value need it
+
+    own = frozenset(each.argval for each in dis.get_instructions(code) if each.opname == operation)
+    return own.union(*(names_in(each, operation) for each in code.co_consts if isinstance(each, CodeType)))
+
+
+def contents(cell: CellType) -> Any:
+    """Return the value of a closure's variable; an ellipsis if it has none."""
+    try:
+        return cell.cell_contents
+    except ValueError:
+        return ...
+
+
+def module_name(namespace: Namespace) -> str:
+    """Return the name of the module that has these globals."""
+    name = str(namespace.get("__name__"))
+    return "__main__" if name == "__mp_main__" else name  # a spawned worker runs the script under that name
