@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import re
 import signal
@@ -19,7 +20,7 @@ import pytest
 import coterie
 from coterie.__main__ import main
 from coterie._member import archive, restoring
-from coterie._member.archive_files import Place
+from coterie._member.archive_files import Identity, Place
 
 PATIENCE = 60.0
 SECRET = b"s" * 32
@@ -153,6 +154,21 @@ def test_the_roles_of_each_moment_come_back(archived: Archive, tmp_path: Path) -
             assert max(member.roles.rights()) == user
 
 
+def test_a_revision_of_more_than_64_mebibytes_is_archived_and_restored(archived: Archive) -> None:
+    kv, place = archived.member.kv, str(archived.place)
+    # The event of a deletion has the key, but not the value.
+    keys = {b"large/%d" % number + bytes(1_000_000) for number in range(68)}
+    for key in keys:
+        kv[key] = "x"
+    archived.start()
+    archived.catch_up()
+    assert kv.delete(prefix="large/") == len(keys)
+    archived.catch_up()
+    [copy], _ = Place(place).pieces()
+    assert keys <= Place(place).read_copy(copy).keys()
+    assert archived.restored(Path(f"{place} restored")).keys() == {b"marker"}
+
+
 def test_all_members_of_a_new_cluster_get_the_same_backup(archived: Archive, tmp_path: Path) -> None:
     archived.start()
     archived.catch_up()
@@ -172,7 +188,8 @@ def test_whatever_is_missing_damaged_or_exchanged_is_found(
     for number in range(4):
         archived.member.kv["key"] = str(number)
         archived.catch_up()
-    archived.stop()
+    # After SIGTERM it may write some changes twice, and then nothing is lost with one of the two files.
+    archived.stop(signal.SIGKILL)
     place = str(archived.place)
     changes = sorted(Path(place).glob("changes-*"))
     assert len(changes) >= 3
@@ -226,6 +243,26 @@ def test_the_last_changes_are_archived_if_it_ends_right_after_its_first_copy(
         archive.Archiver(archived.member, Place(str(archived.place)), 3600, None).run()
     assert "coterie/archive/place" in archived.member.kv, "so that the doctor knows that it has stopped"
     assert b"last" in archived.restored(tmp_path / "new")
+
+
+@pytest.mark.parametrize("notes", [1, 2])
+def test_an_archiver_that_ends_while_it_syncs_a_note_archives_each_change_once(
+    archived: Archive, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, notes: int
+) -> None:
+    write, count = Place.write_identity, itertools.count(1)
+
+    def interrupted(place: Place, identity: Identity) -> None:
+        write(place, identity)
+        if next(count) == notes:
+            archived.member.kv["last"] = "1"
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(Place, "write_identity", interrupted)
+    place = Place(str(archived.place))
+    with pytest.raises(KeyboardInterrupt):
+        archive.Archiver(archived.member, place, 3600, None).run()
+    assert b"last" in archived.restored(tmp_path / "new")
+    assert all(one.revision == other.after for one, other in itertools.pairwise(place.pieces()[1]))
 
 
 def test_the_last_changes_are_archived_at_the_end(archived: Archive, tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ import os
 import resource
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -19,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from waiting import refusing_address
 
 import coterie
 from coterie import _coterie
@@ -109,8 +111,8 @@ class Members:
         self.start(name, options=options)
         try:
             until = time.monotonic() + PATIENCE
-            # While the member starts, the proxy closes connections, or on a busy machine resets them.
-            while {("stopped", name), ("unreachable", name)} & {*faults(ask(self))}:
+            # While the member starts, the proxy closes connections.
+            while ("stopped", name) in faults(ask(self)):
                 assert time.monotonic() < until
             yield
         finally:
@@ -449,6 +451,16 @@ def test_the_doctor_names_the_disk_that_is_full_and_members_that_are_gone(shared
     (folder / "ballast").unlink()
     assert faults(ask(shared, "--data-dir", str(folder))) == [("stopped", "a")]
     shared.start("a")
+
+
+def test_a_forwarded_port_that_resets_at_once_is_a_stopped_member(monkeypatch: pytest.MonkeyPatch) -> None:
+    def connect(*_: object) -> None:
+        raise ConnectionResetError  # as when the reset arrives before `connect` has returned
+
+    monkeypatch.setattr(socket, "create_connection", connect)
+    with refusing_address() as address:
+        words = ["doctor", f"coterie://{address}", "--json", "--timeout", TIMEOUT]
+        assert faults(run(words)) == [("stopped", address)]
 
 
 def test_the_doctor_names_a_member_that_was_removed_and_still_runs(tmp_path: Path) -> None:

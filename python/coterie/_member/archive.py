@@ -314,6 +314,11 @@ class Archiver:
                 except CompactedError:
                     self._skip_gap()
         except KeyboardInterrupt:
+            # The interruption may have come while a note was being synced.
+            with contextlib.suppress(CoterieError):
+                noted = self._place.find_identity()
+                if noted is not None and noted.revision > self._noted.revision:
+                    self._noted = noted
             if self._noted.revision:  # without a full copy, changes restore nothing
                 self._finish()
             raise

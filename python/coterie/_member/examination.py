@@ -259,6 +259,9 @@ def _explain(address: str, trouble: str) -> Silence:
             is_closed = _is_closed(connection)
     except ConnectionRefusedError:
         return Silence("stopped", "it does not run, because nothing listens there")
+    except ConnectionError:
+        # A forwarder has accepted the connection, and reset it before this thread ran again.
+        is_closed = True
     except socket.gaierror as error:
         return Silence("unknown host", f"the name of its host cannot be resolved ({error.strerror})")
     except OSError as error:
