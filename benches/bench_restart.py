@@ -3,8 +3,8 @@
     python benches/bench_restart.py [--connections 1000] [--each 10] [--kill] [--only coterie] [--etcd PATH]
 
 Each connection has `--each` watches of prefixes that stay quiet, and as many locks with a lease each; for etcd, keys with a
-lease. The connections belong to a few processes. After `--writes` other writes, one more client puts a key again and again,
-while the leader is stopped (SIGTERM, or SIGKILL with `--kill`) and started again. In the end each watch must get one event.
+lease. The connections belong to a few processes. The locks are taken after `--writes` other writes. Then one more client puts a key
+again and again, while the leader is stopped (SIGTERM, or SIGKILL with `--kill`) and started again. In the end each watch must get one event.
 
 etcd's clients use gRPC through grpcio, keep their leases alive as etcd's own client does, and go to the next member when a
 stream ends. The etcd comes from PATH or from Debian.
@@ -23,6 +23,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from multiprocessing.connection import Connection
 from pathlib import Path
 from statistics import median
@@ -34,6 +35,8 @@ import coterie
 
 TTL = 10
 PATIENCE = 120.0
+# Connections of a process that take their locks at the same time, so that they share the members' syncs.
+AT_ONCE = 16
 
 
 class CoterieCrowd:
@@ -41,7 +44,7 @@ class CoterieCrowd:
 
     def __init__(self, address: tuple[str, bytes], numbers: range, each: int) -> None:
         url, secret = address
-        self._watches, self._locks = [], []
+        self._watches, self._locks, self._losses = [], [], []
         for number in numbers:
             client = coterie.connect(url, secret=secret, timeout=PATIENCE)
             first = client.status().revision + 1
@@ -49,11 +52,20 @@ class CoterieCrowd:
                 self._watches.append(client.watch(f"devices/{number}/{index}/", first))
                 # Locks with the same time to live would share a lease.
                 self._locks.append(client.lock(f"jobs/{number}/{index}", ttl=TTL + index / 1000))
-                self._locks[-1].acquire()
+
+    def lock(self) -> None:
+        """Acquire all locks."""
+
+        def acquire(lock: Any) -> Any:
+            lock.acquire()
+            return lock.lost  # each thread has that of its own acquisition
+
+        with ThreadPoolExecutor(AT_ONCE) as threads:
+            self._losses = list(threads.map(acquire, self._locks))
 
     def losses(self) -> tuple[int, int]:
         """Return the number of lost locks, and of watches that do not get their event."""
-        lost, deadline = sum(lock.lost.is_set() for lock in self._locks), time.monotonic() + PATIENCE
+        lost, deadline = sum(loss.is_set() for loss in self._losses), time.monotonic() + PATIENCE
         batches = (watch.next_batch(max(deadline - time.monotonic(), 0)) for watch in self._watches)
         return lost, sum(len(batch) != 1 for batch in batches)
 
@@ -104,6 +116,8 @@ def serve_crowd(pipe: Connection, crowd: Callable[..., Any], *arguments: Any) ->
     clients = crowd(*arguments)
     pipe.send("ready")
     pipe.recv()
+    pipe.send(clients.lock())
+    pipe.recv()
     pipe.send(clients.losses())
     pipe.recv()  # until the process is killed
 
@@ -127,9 +141,17 @@ def crowds(cluster: Any, chosen: argparse.Namespace) -> Iterator[list[Connection
         yield pipes
 
 
+def ask_all(pipes: list[Connection]) -> list[Any]:
+    """Let all crowds take their next step, and return its results."""
+    for pipe in pipes:
+        pipe.send("next")
+    return [pipe.recv() for pipe in pipes]
+
+
 def measure(name: str, cluster: Any, chosen: argparse.Namespace) -> None:
     with contextlib.closing(cluster), crowds(cluster, chosen) as pipes:
         cluster.put_many([f"other/{number}" for number in range(chosen.writes)])
+        ask_all(pipes)
         leases, latencies, done = cluster.leases(), [], threading.Event()
 
         def restart() -> None:
@@ -156,9 +178,7 @@ def measure(name: str, cluster: Any, chosen: argparse.Namespace) -> None:
                 for index in range(chosen.each)
             ]
         )
-        for pipe in pipes:
-            pipe.send("count")
-        lost, missed = map(sum, zip(*(pipe.recv() for pipe in pipes), strict=True))
+        lost, missed = map(sum, zip(*ask_all(pipes), strict=True))
     print(
         f"{name:8} leases {leases:,} before and {left:,} after   locks lost {lost:,}   watches without their event {missed:,}   "
         f"put: median {median(latencies) * 1000:.1f} ms, longest {max(latencies) * 1000:,.0f} ms"

@@ -8,7 +8,7 @@ import itertools
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from typing import Any
 
 import grpc
@@ -16,6 +16,8 @@ import grpc
 # Otherwise all channels of a process would share one connection.
 OWN_CONNECTION = [("grpc.use_local_subchannel_pool", 1)]
 RETRY_AFTER = 0.05
+# Connections of a process that are set up at the same time.
+AT_ONCE = 8
 
 
 def _varint(number: int) -> bytes:
@@ -91,10 +93,21 @@ class EtcdCrowd:
         self._lost: set[int] = set()
         self._notified: set[bytes] = set()
         self._tasks: list[asyncio.Task[None]] = []
-        loop = asyncio.new_event_loop()
-        threading.Thread(target=loop.run_forever, daemon=True).start()
-        for number in numbers:
-            asyncio.run_coroutine_threadsafe(self._open(number), loop).result()
+        self._channels: dict[int, grpc.aio.Channel] = {}
+        self._leases: dict[int, asyncio.Future[list[int]]] = {}
+        self._loop = asyncio.new_event_loop()
+        threading.Thread(target=self._loop.run_forever, daemon=True).start()
+        self._for_each(self._open, numbers)
+
+    def _for_each(self, step: Callable[[int], Coroutine[Any, Any, None]], numbers: Sequence[int]) -> None:
+        for first in range(0, len(numbers), AT_ONCE):
+            steps = map(step, numbers[first : first + AT_ONCE])
+            for future in [asyncio.run_coroutine_threadsafe(each, self._loop) for each in steps]:
+                future.result()
+
+    def lock(self) -> None:
+        """Put all keys that have a lease."""
+        self._for_each(self._lock, list(self._channels))
 
     def losses(self) -> tuple[int, int]:
         """Return the number of lost leases, and of watches that do not get their event."""
@@ -105,33 +118,35 @@ class EtcdCrowd:
 
     async def _open(self, number: int) -> None:
         endpoints = itertools.islice(itertools.cycle(self._endpoints), number % 3, None)
-        channel = grpc.aio.insecure_channel(next(endpoints), OWN_CONNECTION)
-
-        async def lock(index: int) -> tuple[int, int]:
-            lease = decode(
-                await channel.unary_unary("/etcdserverpb.Lease/LeaseGrant")(encode({1: self._ttl}))
-            )[2][0]
-            reply = await channel.unary_unary("/etcdserverpb.KV/Put")(
-                encode({1: b"jobs/%d/%d" % (number, index), 3: lease})
-            )
-            return lease, decode(decode(reply)[1][0])[3][0]
-
-        leases, revisions = zip(*await asyncio.gather(*map(lock, range(self._each))), strict=True)
+        channel = self._channels[number] = grpc.aio.insecure_channel(next(endpoints), OWN_CONNECTION)
+        self._leases[number] = self._loop.create_future()
+        reply = await channel.unary_unary("/etcdserverpb.KV/Range")(encode({1: b"probe"}))
+        first = decode(decode(reply)[1][0])[3][0] + 1
 
         async def run(channel: grpc.aio.Channel) -> None:
             while True:
                 streams = [
-                    asyncio.create_task(self._watch(channel, number, max(revisions) + 1)),
-                    asyncio.create_task(self._keep_alive(channel, leases)),
+                    asyncio.create_task(self._watch(channel, number, first)),
+                    asyncio.create_task(self._keep_alive(channel, number)),
                 ]
                 await asyncio.wait(streams, return_when=asyncio.FIRST_COMPLETED)
                 for stream in streams:
                     stream.cancel()
                 await channel.close()
                 await asyncio.sleep(RETRY_AFTER)
-                channel = grpc.aio.insecure_channel(next(endpoints), OWN_CONNECTION)
+                channel = self._channels[number] = grpc.aio.insecure_channel(next(endpoints), OWN_CONNECTION)
 
         self._tasks.append(asyncio.create_task(run(channel)))
+
+    async def _lock(self, number: int) -> None:
+        call = self._channels[number].unary_unary
+
+        async def lock(index: int) -> int:
+            lease: int = decode(await call("/etcdserverpb.Lease/LeaseGrant")(encode({1: self._ttl})))[2][0]
+            await call("/etcdserverpb.KV/Put")(encode({1: b"jobs/%d/%d" % (number, index), 3: lease}))
+            return lease
+
+        self._leases[number].set_result(await asyncio.gather(*map(lock, range(self._each))))
 
     async def _watch(self, channel: grpc.aio.Channel, number: int, first: int) -> None:
         prefixes = [b"devices/%d/%d/" % (number, index) for index in range(self._each)]
@@ -142,7 +157,8 @@ class EtcdCrowd:
             async for reply in stream:
                 self._notified.update(decode(decode(event)[2][0])[1][0] for event in decode(reply)[11])
 
-    async def _keep_alive(self, channel: grpc.aio.Channel, leases: tuple[int, ...]) -> None:
+    async def _keep_alive(self, channel: grpc.aio.Channel, number: int) -> None:
+        leases = await asyncio.shield(self._leases[number])
         with contextlib.suppress(grpc.RpcError, asyncio.InvalidStateError):
             stream = channel.stream_stream("/etcdserverpb.Lease/LeaseKeepAlive")()
             while True:

@@ -54,6 +54,7 @@ fn acquire(client: &Client, name: &str, queues: bool) -> Option<HeldLock> {
         name: name.to_owned().into(),
         value: Bytes::new(),
         ttl: PATIENCE,
+        outlasts_outages: false,
         wait: queues,
         timeout: PATIENCE,
     };

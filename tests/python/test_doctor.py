@@ -20,13 +20,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from waiting import refusing_address
 
 import coterie
 from coterie import _coterie
 from coterie.__main__ import main
 from coterie._member import certificates
 from coterie._member.ports import free_ports
+
+sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
+from waiting import refusing_address
 
 # The chaos tests share the proxy and the small disk.
 sys.path.insert(0, str(Path(__file__).parents[1] / "chaos"))

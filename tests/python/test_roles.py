@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import sys
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -16,9 +18,13 @@ import coterie.aio
 from coterie import _coterie
 from coterie.__main__ import main
 from coterie._client.rules import ROLES_KEY
+from coterie._client.urls import open_core
 from coterie._member.certificates import issue
 from coterie._member.ports import free_ports
 from coterie.client import Client
+
+sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
+from waiting import eventually
 
 PATIENCE = 30.0
 
@@ -246,6 +252,59 @@ def test_certificates_name_users_and_only_those_of_members_make_members(tmp_path
         a.kv.put("x", "3", timeout=PATIENCE)
         with coterie.connect(a.url, tls=tls["host-b"]) as removed, pytest.raises(coterie.AuthError):
             removed.kv["x"] = "4"
+
+
+@pytest.mark.parametrize("absence", ["stopped", "cut off"])
+def test_a_member_that_has_missed_a_removal_does_not_trust_that_certificate(
+    tmp_path: Path, absence: str
+) -> None:
+    tls = {name: issue(tmp_path, name) for name in "abcd"}
+    peers = {name: f"127.0.0.1:{port}" for name, port in zip(tls, free_ports(4), strict=True)}
+
+    with contextlib.ExitStack() as stack:
+
+        def start(name: str) -> coterie.Member:
+            settings: dict[str, Any] = {"data_dir": tmp_path / name, "tls": tls[name], "timeout": PATIENCE}
+            return stack.enter_context(coterie.Member(name, listen=peers[name], peers=peers, **settings))
+
+        def connect_to_c(name: str) -> Any:
+            core = open_core(
+                f"coterie://{peers['c']}", PATIENCE, None, "coterie", secret=None, tls=tls[name], stays=True
+            )
+            stack.callback(core.close)
+            core.member_status(PATIENCE)
+            return core
+
+        a, b, c, d = map(start, tls)
+        a.roles.enable()
+        assert c.roles.is_enabled()
+        a.members.transfer("a")
+        if absence == "stopped":
+            c.close()
+        else:
+            for name in "abd":
+                c._member.partition(name)
+        a.members.remove("d")
+        d.close()
+        if absence == "stopped":
+            a.close()
+            b.close()
+            start("c")
+        else:
+            eventually(lambda: c.members.leader() is None)
+        removed, kept = connect_to_c("d"), connect_to_c("b")
+        with pytest.raises(coterie.UnavailableError):
+            removed.report(0, 0.2)  # the log
+        with ThreadPoolExecutor() as threads:
+            denied = threads.submit(removed.put, "removed", "x", 0, PATIENCE)
+            allowed = threads.submit(kept.put, "kept", "x", 0, PATIENCE)
+            if absence == "stopped":
+                a = start("a")
+            else:
+                c._member.heal()
+            allowed.result()
+            assert isinstance(denied.exception(), coterie.AuthError | coterie.UnknownOutcomeError)
+        assert [entry.key for entry in a.kv.range()] == [b"kept"]
 
 
 def test_a_named_secret_proves_only_its_own_name(cluster: coterie.Cluster, tmp_path: Path) -> None:

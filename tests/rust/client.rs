@@ -62,6 +62,7 @@ fn wanting(name: &str, wait: bool) -> AcquireOptions {
         name: bytes(name),
         value: Bytes::new(),
         ttl: PATIENCE,
+        outlasts_outages: false,
         wait,
         timeout: PATIENCE,
     }

@@ -134,7 +134,7 @@ class Engine:
 
     def elects(self, purpose: str) -> bool:
         """Return whether `purpose` is an election and not a lock; refuse others."""
-        if purpose not in ("lock", "election"):
+        if purpose not in ("lock", "lease", "election"):
             self.refuse("read-write locks and semaphores")
         return purpose == "election"
 

@@ -575,7 +575,7 @@ impl ClientCore {
     }
 
     /// Acquire a ``lock``, or what else ``purpose`` names: an ``election``, a ``permit`` of a semaphore, or a
-    /// read-write lock as ``reader`` or ``writer``.
+    /// read-write lock as ``reader`` or ``writer``. A ``lease`` is a lock that is lost only when a member says so.
     ///
     /// They are independent of others of the same name. A blocking call waits at most ``wait`` seconds
     /// (None: for ever; 0: take no place in the queue), and returns the held lock, or None. A call for an event
@@ -591,12 +591,14 @@ impl ClientCore {
         purpose: &str,
     ) -> PyResult<Py<PyAny>> {
         let (client, py) = (self.client.get()?, how.py);
+        let outlasts_outages = purpose == "lease";
         let acquire = AcquireOptions {
-            purpose: QueuePurpose::named(purpose)
+            purpose: QueuePurpose::named(if outlasts_outages { "lock" } else { purpose })
                 .ok_or_else(|| PyValueError::new_err(format!("no purpose of a lock: {purpose:?}")))?,
             name: text(name)?,
             value: bytes(value)?,
             ttl: duration(ttl),
+            outlasts_outages,
             wait: wait.is_none_or(|wait| wait > 0.0),
             timeout: how.timeout,
         };

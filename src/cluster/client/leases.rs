@@ -5,6 +5,9 @@
 //! lease is also lost when a member says so, or when the connection has ended and no new one was found in
 //! time: then the members may end the lease at any moment.
 //!
+//! A lease that only keeps keys alive protects nothing. The client renews it through any outage, and it is lost
+//! only when a member says so.
+//!
 //! [`Lost::is_lost`] checks this at each call, because a process that was suspended may ask before any thread
 //! of the client has run again.
 
@@ -53,13 +56,21 @@ struct RenewerState {
 
 type DelayedTask = Box<dyn FnOnce(&Arc<ClientInner>) + Send>;
 
+/// What locks must agree on to share a lease.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct LeaseKind {
+    pub(super) ttl: Duration,
+    /// See [`super::AcquireOptions::outlasts_outages`].
+    pub(super) outlasts_outages: bool,
+}
+
 struct ClientLease {
-    ttl: Duration,
+    kind: LeaseKind,
     /// The client's connection to which the lease is attached.
     connection: Option<MemberConnection>,
     attaching: bool,
     attach_at: Instant,
-    /// The last instant at which no member can have ended the lease.
+    /// The last instant at which no member can have ended the lease; never, if it outlasts outages.
     believed_until: Instant,
     renew_at: Instant,
     renewing: bool,
@@ -112,13 +123,13 @@ const GOODBYE: Duration = Duration::from_secs(2);
 const NOTICED: Duration = Duration::from_millis(100);
 
 impl LeaseRenewer {
-    /// Finds a lease with this time to live that is not in use for `name`, or has a new one granted, and
+    /// Finds a lease of this kind that is not in use for `name`, or has a new one granted, and
     /// reserves the lease for `name`.
     pub(super) fn take(
         &self,
         inner: &Arc<ClientInner>,
         name: Bytes,
-        ttl: Duration,
+        kind: LeaseKind,
         deadline: Instant,
         done: impl FnOnce(Result<LeaseId, ClientFailure>) + Send + 'static,
     ) {
@@ -127,7 +138,9 @@ impl LeaseRenewer {
         // A lease is renewed when two thirds of its time are left. With less than a quarter, its renewals are
         // failing, and a lock would be lost with it soon.
         let free = state.leases.iter_mut().find(|(_, lease)| {
-            lease.ttl == ttl && !lease.names.contains_key(&name) && lease.believed_until - time > ttl / 4
+            lease.kind == kind
+                && !lease.names.contains_key(&name)
+                && lease.believed_until - time > kind.ttl / 4
         });
         if let Some((id, lease)) = free {
             lease.names.insert(name, LeaseUse { count: 1, ..LeaseUse::default() });
@@ -138,12 +151,12 @@ impl LeaseRenewer {
         }
         drop(state);
         if inner.transport.connection().is_some() {
-            grant(inner, name, ttl, deadline, done);
+            grant(inner, name, kind, deadline, done);
         } else {
             // A member must be able to report when the holder's connection ends, so the client first waits for a
             // connection, by a request that changes nothing.
             let again = Arc::clone(inner);
-            let respond = move |_| grant(&again, name, ttl, deadline, done);
+            let respond = move |_| grant(&again, name, kind, deadline, done);
             inner.transport.submit(deadline - now(), MemberRequest::Members, Box::new(respond));
         }
     }
@@ -268,8 +281,8 @@ impl LeaseRenewer {
         if !left.names.is_empty() {
             return;
         }
-        let ttl = left.ttl;
-        let idle = state.leases.values().filter(|lease| lease.ttl == ttl && lease.names.is_empty()).count();
+        let kind = left.kind;
+        let idle = state.leases.values().filter(|lease| lease.kind == kind && lease.names.is_empty()).count();
         if idle > IDLE_MAX {
             state.leases.remove(&lease);
             drop(state);
@@ -441,7 +454,7 @@ impl SharedRenewer {
                 continue;
             }
             let time = now();
-            let wait = next.map_or(Duration::from_secs(3600), |next| next - time);
+            let wait = next.map_or(Duration::MAX, |next| next - time).min(Duration::from_secs(3600));
             state.sleeps_until = time + wait;
             let waited = self.news.wait_timeout(state, wait.max(Duration::from_micros(100)));
             state = waited.unwrap_or_else(std::sync::PoisonError::into_inner).0;
@@ -472,7 +485,8 @@ impl RenewerState {
     /// Whether a lease is lost. A lost connection alone ends only leases that hold a lock: a lease that only
     /// queues keeps its places if it is attached again in time.
     fn is_over(&self, lease: &ClientLease, time: Instant) -> bool {
-        lease.believed_until <= time || self.lost_at.is_some_and(|at| at <= time) && lease.is_held()
+        let is_cut_off = self.lost_at.is_some_and(|at| at <= time) && !lease.kind.outlasts_outages;
+        lease.believed_until <= time || is_cut_off && lease.is_held()
     }
 
     fn find_over(&mut self, time: Instant) {
@@ -499,10 +513,10 @@ impl RenewerState {
             }
             if !lease.renewing {
                 // Leases that are nearly due are renewed together with the others, in one message.
-                if lease.renew_at <= time + lease.ttl / TOGETHER {
+                if lease.renew_at <= time + lease.kind.ttl / TOGETHER {
                     lease.renewing = true;
                     // The renewal may take as long as the lease lasts. A later answer would be of no use.
-                    actions.renew.push((*id, lease.believed_until - time));
+                    actions.renew.push((*id, (lease.believed_until - time).min(lease.kind.ttl)));
                 } else {
                     actions.at(lease.renew_at);
                 }
@@ -557,10 +571,11 @@ impl LeaseActions {
 fn grant(
     inner: &Arc<ClientInner>,
     name: Bytes,
-    ttl: Duration,
+    kind: LeaseKind,
     deadline: Instant,
     done: impl FnOnce(Result<LeaseId, ClientFailure>) + Send + 'static,
 ) {
+    let LeaseKind { ttl, outlasts_outages } = kind;
     let connection = inner.transport.connection();
     // The leader ends the lease early if it loses this member.
     let home = connection.map_or(0, |connection| connection.member.0);
@@ -575,11 +590,11 @@ fn grant(
                 watch_connection(&again, lease, attachment, connection);
             }
             let granted = ClientLease {
-                ttl,
+                kind,
                 connection,
                 attaching: false,
                 attach_at: asked,
-                believed_until: asked + trusted_ttl(ttl),
+                believed_until: if outlasts_outages { Instant::NEVER } else { asked + trusted_ttl(ttl) },
                 renew_at: asked + ttl / RENEWALS,
                 renewing: false,
                 names: BTreeMap::from([(name, LeaseUse { count: 1, ..LeaseUse::default() })]),
@@ -613,11 +628,11 @@ fn renew(inner: &Arc<ClientInner>, lease: LeaseId, timeout: Duration) {
             // The leader may confirm less than the full time, and an attachment may have extended the lease
             // meanwhile.
             renewed.believed_until = renewed.believed_until.max(asked + trusted_ttl(left));
-            renewed.renew_at = asked + renewed.ttl / RENEWALS;
+            renewed.renew_at = asked + renewed.kind.ttl / RENEWALS;
             held.extend(renewed.names.values().filter_map(|used| used.lost.clone()));
         } else {
             // A short lease is retried sooner, so that it gets several attempts before it ends.
-            renewed.renew_at = now() + AGAIN.min(renewed.ttl / 10);
+            renewed.renew_at = now() + AGAIN.min(renewed.kind.ttl / 10);
         }
         let renew_at = renewed.renew_at;
         leases.shared.look_by(state, renew_at);
@@ -647,8 +662,8 @@ fn attach(inner: &Arc<ClientInner>, lease: LeaseId, connection: MemberConnection
             attached.connection = Some(connection);
             // Counted from when the request was sent: the members count from when they received it, which was
             // later.
-            attached.believed_until = attached.believed_until.max(asked + trusted_ttl(attached.ttl));
-            attached.renew_at = asked + attached.ttl / RENEWALS;
+            attached.believed_until = attached.believed_until.max(asked + trusted_ttl(attached.kind.ttl));
+            attached.renew_at = asked + attached.kind.ttl / RENEWALS;
             // If the connection has changed again, the granted locks wait for the next attachment.
             if attached.connection == current {
                 granted = attached.take_granted();
@@ -698,7 +713,7 @@ mod tests {
         let connection = |number| Some(MemberConnection { member: NodeId(1), number });
         let at = |seconds| Instant::ZERO + Duration::from_secs(seconds);
         let lease = ClientLease {
-            ttl: Duration::from_secs(9),
+            kind: LeaseKind { ttl: Duration::from_secs(9), outlasts_outages: false },
             connection: connection(1),
             attaching: false,
             attach_at: at(0),

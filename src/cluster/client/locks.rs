@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use super::calls::{ClientInner, locked};
+use super::leases::LeaseKind;
 use super::{Client, ClientFailure, Lost, now};
 use crate::base::time::Instant;
 use crate::cluster::store::{self, LeaseId, QueuePurpose, Revision, StoreCommand, StoreRefusal};
@@ -20,6 +21,9 @@ pub struct AcquireOptions {
     pub value: Bytes,
     /// The time to live of the lease: how long the lock stays held when no one can renew the lease.
     pub ttl: Duration,
+    /// Whether the lock counts as held until a member reports its end, however long no member answers. Another
+    /// client may have it by then, so this is only for a lock that keeps the keys of its lease alive.
+    pub outlasts_outages: bool,
     /// Whether to queue until the lock is held or the acquisition is [cancelled](Acquisition::cancel).
     pub wait: bool,
     /// How long to wait for a member when `wait` is false.
@@ -116,8 +120,9 @@ impl Acquisition {
 
     fn begin(self: &Arc<Self>) {
         let this = Arc::clone(self);
-        let (name, ttl) = (self.acquire.name.clone(), self.acquire.ttl);
-        self.inner.leases.take(&self.inner, name, ttl, self.deadline, move |lease| match lease {
+        let AcquireOptions { ref name, ttl, outlasts_outages, .. } = self.acquire;
+        let kind = LeaseKind { ttl, outlasts_outages };
+        self.inner.leases.take(&self.inner, name.clone(), kind, self.deadline, move |lease| match lease {
             Ok(lease) => this.queue(lease),
             Err(failure) => this.finish(Err(failure)),
         });

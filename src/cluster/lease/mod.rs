@@ -8,7 +8,8 @@
 //! ```
 //!
 //! The leader measures time by its own clock alone. A new leader grants each lease its full time again,
-//! because it cannot know which renewals the previous leader has confirmed.
+//! because it cannot know which renewals the previous leader has confirmed. So does a leader that
+//! was suspended, because no holder could renew meanwhile.
 
 mod ages;
 mod connection;
@@ -45,6 +46,8 @@ pub(crate) struct LeaseTimes {
     down: BTreeSet<NodeId>,
     /// The longest time that a client of each member needs to connect again, as the members report it.
     pub(crate) graces: BTreeMap<NodeId, Duration>,
+    /// When the latest outage ended, and the last index of the log then, which no earlier attachment exceeds.
+    resumed: Option<(Instant, u64)>,
     lead: Option<LeaderCounts>,
 }
 
@@ -73,6 +76,9 @@ pub(crate) enum LeaseStatus {
 
 /// The greatest number of ended attachments to remember: peers may report leases that are not known here yet.
 const DETACHED_MAX: usize = 1 << 14;
+
+/// The grace after an outage, during which clients have backed off or looked for other members.
+const OUTAGE_GRACE: Duration = Duration::from_secs(2);
 
 impl LeaseTimes {
     /// Takes over the changes that the application has reported. With `anew`, they replace all known leases.
@@ -147,6 +153,23 @@ impl LeaseTimes {
         for peer in self.down.clone() {
             self.lose(now, peer, grace);
         }
+    }
+
+    /// Notes the end of a time in which no holder could renew or attach. Each lease gets its full
+    /// time again, and those that were attached by the entries up to `last_index` a longer grace.
+    pub(crate) fn resume(&mut self, now: Instant, last_index: u64, grace: Option<Duration>) {
+        // A follower notes it, too, because it may be elected in a moment.
+        self.resumed = Some((now, last_index));
+        for (lease, terms) in self.terms.clone() {
+            if self.lead.as_ref().is_some_and(|lead| !lead.ending.contains(&lease)) {
+                self.count(now, lease, terms, grace);
+            }
+        }
+    }
+
+    /// Whether no lease exists.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.terms.is_empty()
     }
 
     /// Whether a lease has ended, or has a later attachment. A lease that is not applied yet has not ended.
@@ -278,6 +301,14 @@ impl LeaseTimes {
         while let Some(&(due, lease)) = lead.queue.first().filter(|(due, _)| *due <= now) {
             lead.queue.remove(&(due, lease));
             let Some(terms) = self.terms.get(&lease) else { continue };
+            if let Some((resumed, last_index)) = self.resumed
+                && terms.attachment <= last_index
+                && let spared_until = resumed + OUTAGE_GRACE.min(terms.ttl)
+                && now < spared_until
+            {
+                lead.set(lease, spared_until);
+                continue;
+            }
             // The lease ends only with its entry in the log, and that proposal may be refused or lost.
             lead.set(lease, now + timeout);
             lead.ending.insert(lease);
@@ -355,6 +386,25 @@ mod tests {
         assert_eq!((leases.standing(7), leases.next_due()), (None, None));
         leases.lead(at(12_000), Some(3), GRACE, false);
         assert_eq!(leases.next_due(), Some(at(22_000)));
+    }
+
+    #[test]
+    fn a_leader_that_resumes_grants_full_time() {
+        let mut leases = leading();
+        leases.resume(at(60_000), 3, GRACE);
+        assert_eq!(leases.take_due(at(60_000), AGAIN_AFTER), []);
+        assert_eq!(leases.next_due(), Some(at(70_000)));
+    }
+
+    #[test]
+    fn only_holders_from_before_an_outage_have_a_longer_grace_after_it() {
+        let mut leases = leading();
+        leases.resume(at(60_000), 3, GRACE);
+        leases.note(at(60_000), false, vec![granted(8, 4)], GRACE);
+        leases.link(at(60_000), HOME, PeerLink::Down, GRACE);
+        assert_eq!(leases.take_due(at(60_030), TTL), [(8, 4)]);
+        assert_eq!(leases.take_due(at(61_999), TTL), []);
+        assert_eq!(leases.take_due(at(62_000), TTL), [(7, 3)]);
     }
 
     #[test]

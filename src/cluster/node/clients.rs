@@ -15,8 +15,8 @@ use crate::base::id::RequestId;
 use crate::base::wire::frame::{self, Frame};
 use crate::base::wire::{Decode, Encode, Malformed};
 use crate::cluster::net::{
-    Agreement, CLIENT_PAYLOAD_MAX, Counters, FrameReader, OutgoingBytes, PEER_PAYLOAD_MAX, PING, Priority,
-    REPLY_PAYLOAD_MAX, Receiving, SILENCE_MAX, Sending, StreamEnd, ping,
+    Agreement, CLIENT_PAYLOAD_MAX, Counters, FrameReader, OutgoingBytes, PEER_PAYLOAD_MAX, PING,
+    PresentedCertificate, Priority, REPLY_PAYLOAD_MAX, Receiving, SILENCE_MAX, Sending, StreamEnd, ping,
 };
 use crate::cluster::replica::asks::{
     ASKS, AnswerEnvelope, MemberAnswer, MemberResult, REPLIES, ReplicaError, RequestEnvelope,
@@ -27,6 +27,8 @@ use crate::cluster::store::{Caller, LeaseId};
 /// A connection from a client.
 pub(super) struct ServedConnection {
     pub(super) caller: Caller,
+    /// The client's certificate, if the client is trusted only because another member has the same.
+    pub(super) peer_certificate: Option<PresentedCertificate>,
     out: OutgoingBytes,
     /// The version that was agreed on with the client.
     version: u16,
@@ -75,9 +77,14 @@ pub(super) const LARGE: usize = 64 << 10;
 const OUT_BYTES_MAX: usize = 256 << 20;
 
 impl ServedConnection {
-    pub(super) fn new(agreed: &Agreement, caller: Caller) -> Self {
+    pub(super) fn new(
+        agreed: &Agreement,
+        caller: Caller,
+        peer_certificate: Option<PresentedCertificate>,
+    ) -> Self {
         Self {
             caller,
+            peer_certificate,
             version: agreed.version,
             parts: agreed.parts(),
             out: OutgoingBytes::new(OUT_BYTES_MAX),

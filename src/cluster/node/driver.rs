@@ -4,6 +4,7 @@ mod asks;
 mod callers;
 mod closing;
 mod forming;
+mod outages;
 mod reads;
 mod report;
 
@@ -17,6 +18,7 @@ use tokio::task::{spawn_local, yield_now};
 
 use self::callers::HeldRequests;
 use self::closing::ClosingStage;
+use self::outages::OutageWatch;
 use self::reads::ReadLanes;
 use self::report::Observations;
 use super::clients::ServedConnection;
@@ -95,10 +97,14 @@ pub(super) struct MemberWork {
     own_caller: Caller,
     /// The commands that wait until the member knows whether commands name their caller.
     held: HeldRequests,
-    /// The requests of restricted users that wait until the member knows the roles.
+    /// The requests that wait until the member knows the roles and the members.
     awaiting_roles: HeldRequests,
-    /// The read by which the member learns that it has caught up since its start, while it is pending.
+    /// Whether the member has caught up with a majority since its start and, with certificates and roles, since it last
+    /// had no leader.
+    has_caught_up: bool,
+    /// The read by which the member learns that it has caught up, while it is pending.
     roles_probe: Option<RequestId>,
+    outages: OutageWatch,
     observations: Observations,
     /// When the new lines of the audit trail are written.
     audit_at: Option<Instant>,
@@ -140,10 +146,15 @@ impl Driver {
         while !self.has_ended() {
             let next = self.executor.next_alarm().min(self.work.reads.next_alarm());
             let next = self.work.closing.as_ref().map_or(next, |closing| closing.next().min(next));
-            let next = [self.work.held.until, self.work.awaiting_roles.until, self.work.audit_at]
-                .into_iter()
-                .flatten()
-                .fold(next, Instant::min);
+            let next = [
+                self.work.held.until,
+                self.work.awaiting_roles.until,
+                self.work.audit_at,
+                self.next_pause_check(),
+            ]
+            .into_iter()
+            .flatten()
+            .fold(next, Instant::min);
             alarm.wait(next, &self.inbox).await;
             self.inbox.take(&mut batch);
             // Read the clock after taking the inputs, so that `now` is not earlier than any of them.
@@ -151,6 +162,7 @@ impl Driver {
             for input in batch.drain(..) {
                 self.take(now, input);
             }
+            self.notice_outage(now);
             // Timers come after the inputs: after a pause of this thread, the leader's heartbeat may be among
             // them, and makes the election unnecessary.
             self.executor.expire(now);
@@ -167,6 +179,7 @@ impl Driver {
             self.write_snapshot();
             self.check_disk_space(now);
             self.go_on_closing(now);
+            self.note_round(now);
             self.publish(now);
             // Lets the network tasks send what was queued, before the next inputs are taken but after the
             // lease was published.
@@ -291,7 +304,7 @@ impl Driver {
             ExecutorTask::Answer(id, answer) => {
                 self.closing_hears(id);
                 if self.work.roles_probe.take_if(|probe| *probe == id).is_some() && answer.is_ok() {
-                    self.network.confirm_roles();
+                    self.note_caught_up();
                 }
                 if let Some((asker, kind, began)) = self.work.requests.get(id) {
                     if kind == RequestKind::Grant {
@@ -455,7 +468,12 @@ impl Driver {
                 self.send_snapshot_job(SnapshotJob::Write { id, length, offset, data });
             }
             RaftEvent::Discard(snapshot) => self.send_snapshot_job(SnapshotJob::Discard(snapshot)),
-            RaftEvent::Role { role, term, leader } => self.log_election(role, term, leader),
+            RaftEvent::Role { role, term, leader } => {
+                if leader.is_none() {
+                    self.doubt_membership();
+                }
+                self.log_election(role, term, leader);
+            }
             RaftEvent::Membership(index, membership) => {
                 self.network.set_members(&membership);
                 self.work.membership = membership;

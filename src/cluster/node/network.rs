@@ -726,7 +726,11 @@ impl MemberNetwork {
         let caller = self.identify(connection.certificate.as_ref(), &connection.agreement.hello);
         let client = format!("{} at {from}", caller.described());
         self.log.write(LogLevel::Debug, format!("{client} has connected"));
-        let served = Arc::new(ServedConnection::new(&connection.agreement, caller));
+        let own = self.tls.as_ref().map(Tls::owner);
+        let peer_certificate = connection.certificate.clone();
+        let peer_certificate =
+            peer_certificate.filter(|it| caller.is_trusted && own.as_ref() != Some(&it.owner));
+        let served = Arc::new(ServedConnection::new(&connection.agreement, caller, peer_certificate));
         let number = self.next_client.replace(self.next_client.get() + 1);
         self.clients.borrow_mut().insert(number, Arc::clone(&served));
         let halves = (&mut connection.receiving, &mut connection.sending);

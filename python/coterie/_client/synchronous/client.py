@@ -309,7 +309,7 @@ class Client:
 
     def lease(self, ttl: float = 10.0) -> KeyLease:
         """Return a lease, which sets keys that vanish with this process. `ttl` is as for `lock`."""
-        return open_lease(self._core, ttl, self._timeout)
+        return open_lease(self._core, ttl, self._timeout, outlasts_outages=True)
 
     def service(self, name: str, *, ttl: float = 10.0) -> Service:
         """Return the addresses at which processes offer a service. This process can add its own.

@@ -20,6 +20,7 @@ class KeyLease:
 
     The keys are deleted when the lease is released, when the client is closed, or when the process dies: the
     cluster notices that within milliseconds, or after `ttl` if the machine has lost its power or its network.
+    They outlast an outage of the cluster of any length.
 
     Examples
     --------
@@ -41,7 +42,11 @@ class KeyLease:
 
     @property
     def lost(self) -> Lost:
-        """An event that is set when the lease is lost, and with it the keys; see `Lock.lost`."""
+        """An event that is set when the lease is lost, and with it the keys.
+
+        Unlike `Lock.lost`, it is not set while no member answers, because the keys may outlast that. Use a lock for work
+        that must stop when this process is cut off.
+        """
         return Lost(self._hold)
 
     def put(self, key: Key, value: Value, *, timeout: float | None = None) -> int:
@@ -55,7 +60,13 @@ class KeyLease:
         if self._hold.is_lost():
             raise lost_error(self._name, self._hold.token)
         wait = request_timeout(timeout, self._timeout)
-        revision: int = self._core.put(key, value, self._hold.lease, wait)
+        try:
+            revision: int = self._core.put(key, value, self._hold.lease, wait)
+        except RequestError as error:
+            # The next renewal would have reported it.
+            if "the lease does not exist" in str(error):
+                raise lost_error(self._name, self._hold.token) from None
+            raise
         self._revisions[key] = revision
         return revision
 
@@ -88,11 +99,12 @@ class KeyLease:
         return f"<{type(self).__name__}: {state}>"
 
 
-def open_lease(core: ClientCore, ttl: float, timeout: float) -> KeyLease:
-    """Return a new lease."""
+def open_lease(core: ClientCore, ttl: float, timeout: float, *, outlasts_outages: bool = False) -> KeyLease:
+    """Return a new lease. Unless it outlasts outages, it is given up as soon as the members may have ended it."""
     # The lock keeps the lease alive, and tells when it is lost. Nobody else uses its name.
     name = f"coterie/lease/{uuid.uuid4().hex}"
-    hold = core.acquire(name, b"", checked_ttl(ttl), timeout, timeout)
+    purpose = "lease" if outlasts_outages else "lock"
+    hold = core.acquire(name, b"", checked_ttl(ttl), timeout, timeout, purpose=purpose)
     if hold is None:
         raise UnavailableError(
             f"no lease within {timeout:g} seconds: {core.trouble() or 'the cluster is slow'}"

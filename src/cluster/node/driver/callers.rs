@@ -41,6 +41,17 @@ impl HeldRequests {
     }
 }
 
+/// Returns whether the answer to a request depends on who asks. Every user may ask about the members' health.
+const fn needs_rights(ask: &MemberRequest) -> bool {
+    !matches!(
+        ask,
+        MemberRequest::Status
+            | MemberRequest::Members
+            | MemberRequest::Report(u64::MAX)
+            | MemberRequest::Unwatch(_)
+    )
+}
+
 impl Driver {
     pub(super) fn caller_of<'a>(&'a self, asker: &'a RequestSource) -> &'a Caller {
         match asker {
@@ -53,6 +64,16 @@ impl Driver {
 
     /// Returns the error for a request that the roles deny, among those that the store does not see.
     pub(super) fn deny(&self, asker: &RequestSource, ask: &MemberRequest) -> Option<ReplicaError> {
+        // Its connection is about to be closed, but requests may have come or waited before that.
+        if let Some(certificate) =
+            asker.connection().and_then(|connection| connection.peer_certificate.as_ref())
+            && self.network.has_roles()
+            && needs_rights(ask)
+            && !self.network.is_of_a_member(Some(certificate))
+        {
+            let text = format!("the certificate of {:?} is no longer that of a member", certificate.name());
+            return Some(ReplicaError::Unauthorized(text));
+        }
         // Roles do not limit a caller who authenticates as members do: it could append anything as a member.
         let caller = Some(self.caller_of(asker)).filter(|caller| !caller.is_trusted)?;
         let (right, is_allowed) = match *ask {
@@ -184,6 +205,12 @@ impl Driver {
     /// is older than they are. Commands are checked in the order of the log, and queries wait for a majority anyway.
     #[inline]
     pub(super) fn must_await_roles(&self, asker: &RequestSource, ask: &MemberRequest) -> bool {
+        // The member whose certificate this is may have been removed while this one was away.
+        if !self.work.has_caught_up
+            && asker.connection().is_some_and(|connection| connection.peer_certificate.is_some())
+        {
+            return needs_rights(ask) && !self.work.membership.is_empty();
+        }
         if self.network.knows_roles() || self.caller_of(asker).is_trusted {
             return false;
         }
@@ -210,7 +237,7 @@ impl Driver {
 
     /// As [`Driver::release_held`], for the requests that wait for the roles.
     pub(super) fn release_awaiting_roles(&mut self, now: Instant) -> bool {
-        let is_known = self.network.knows_roles();
+        let is_known = self.work.has_caught_up;
         if self.work.awaiting_roles.until.is_none_or(|until| !is_known && now < until) {
             return false;
         }
@@ -230,9 +257,25 @@ impl Driver {
         }
     }
 
-    /// Begins a linearizable read, unless the roles are known. Whatever it returns, the store is current after it.
+    /// Notes that this member has no leader, and may miss the removal of a member from now on.
+    pub(super) fn doubt_membership(&mut self) {
+        if self.config.tls.is_some() && self.network.has_roles() {
+            self.work.has_caught_up = false;
+            // A read that is under way may be confirmed by the leader from before.
+            self.work.roles_probe = None;
+        }
+    }
+
+    pub(super) fn note_caught_up(&mut self) {
+        self.work.has_caught_up = true;
+        if !self.network.knows_roles() {
+            self.network.confirm_roles();
+        }
+    }
+
+    /// Begins a linearizable read, unless the member has caught up. Whatever it returns, the store is current after it.
     pub(super) fn probe_roles(&mut self, now: Instant) {
-        if !self.network.knows_roles()
+        if !self.work.has_caught_up
             && self.work.roles_probe.is_none()
             && self.replica().raft().leader().is_some()
         {

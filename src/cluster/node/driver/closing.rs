@@ -23,8 +23,8 @@ pub(super) enum ClosingStage {
     HandingOver { request: RequestId, until: Instant },
     /// The clients move to the leader, and attach their leases there: after the end of a connection, the
     /// members would soon end its leases. The clients are told again at `again`. `left` of them still hold leases by
-    /// their connections to this member.
-    MovingClients { until: Instant, again: Instant, left: usize },
+    /// their connections to this member. `round` counts how often they were looked at.
+    MovingClients { until: Instant, again: Instant, left: usize, round: usize },
     /// The journal is being made durable.
     Flushing { until: Instant },
     /// The member has closed.
@@ -35,11 +35,14 @@ const HAND_OVER_MAX: Duration = Duration::from_millis(800);
 /// How long the member waits for the next client to move. On a busy machine, all together may take longer.
 const MOVE_MAX: Duration = Duration::from_secs(2);
 const MOVE_EVERY: Duration = Duration::from_millis(20);
+/// How many clients with leases, and how many others, are told to move at a time. A thousand that connect, attach and
+/// subscribe at once would keep the new leader from its other work.
+const MOVED_AT_ONCE: usize = 16;
 const FLUSH_MAX: Duration = Duration::from_millis(800);
 
 impl ClosingStage {
     fn moving_clients(now: Instant) -> Self {
-        Self::MovingClients { until: now + MOVE_MAX, again: now, left: usize::MAX }
+        Self::MovingClients { until: now + MOVE_MAX, again: now, left: usize::MAX, round: 0 }
     }
 
     /// Whether the member still takes requests.
@@ -108,13 +111,14 @@ impl Driver {
                 self.work.closing = Some(ClosingStage::moving_clients(now));
                 self.go_on_closing(now);
             }
-            Some(ClosingStage::MovingClients { until, again, left: before }) if again <= now => {
-                let left = self.move_clients();
+            Some(ClosingStage::MovingClients { until, again, left: before, round }) if again <= now => {
+                let left = self.move_clients(round);
                 // As long as clients keep moving, the time limit begins again.
                 let until = if left < before { now + MOVE_MAX } else { until };
                 if now < until && left > 0 {
                     let again = now + MOVE_EVERY;
-                    self.work.closing = Some(ClosingStage::MovingClients { until, again, left });
+                    self.work.closing =
+                        Some(ClosingStage::MovingClients { until, again, left, round: round + 1 });
                     return;
                 }
                 // These requests may still take effect through the other members.
@@ -136,23 +140,28 @@ impl Driver {
         }
     }
 
-    /// Tells the clients which member leads, so that they move there. Returns how many of them still hold a lease by
+    /// Tells some clients which member leads, so that they move there. Returns how many clients still hold a lease by
     /// their connection to this member, and may yet move.
-    fn move_clients(&self) -> usize {
+    fn move_clients(&self, round: usize) -> usize {
         let clients = self.network.clients();
         let replica = self.replica();
         let stays =
             |client: &&Arc<ServedConnection>| client.holds_any(|lease, at| replica.is_attached(lease, at));
-        let left = clients.iter().filter(stays).count();
+        let (holders, others): (Vec<_>, Vec<_>) = clients.iter().partition(stays);
+        let left = holders.len();
         // A member that reaches no peer knows no place to which its clients could move.
         if left == 0 || self.network.connected().is_empty() {
             return 0;
         }
         // During the election there is no other leader to name yet; a later round tells the clients.
         if replica.raft().leader().is_some_and(|leader| leader != replica.id()) {
-            for client in clients {
-                client.tell(Priority::Urgent, MEMBERS_REQUEST_ID, Ok(self.members()));
-                client.send_replies();
+            for group in [holders, others] {
+                // In turns, so that clients that do not move hold up no others.
+                let first = (round * MOVED_AT_ONCE).checked_rem(group.len()).unwrap_or_default();
+                for client in group[first..].iter().chain(&group[..first]).take(MOVED_AT_ONCE) {
+                    client.tell(Priority::Urgent, MEMBERS_REQUEST_ID, Ok(self.members()));
+                    client.send_replies();
+                }
             }
         }
         left

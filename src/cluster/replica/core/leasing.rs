@@ -26,6 +26,18 @@ impl Replica {
         self.ages.lead(leads);
     }
 
+    /// Whether any lease exists.
+    pub(crate) fn has_leases(&self) -> bool {
+        !self.leases.is_empty()
+    }
+
+    /// Gives the holders of leases time to come back after an outage. Leases only end later by this, so the timer that is
+    /// set remains early enough.
+    pub(crate) fn resume_leases(&mut self, now: Instant) {
+        self.update_leadership(now);
+        self.leases.resume(now, self.raft.last().index, self.settings.grace);
+    }
+
     pub(super) fn take_lease(
         &mut self,
         now: Instant,
