@@ -9,6 +9,7 @@ import os
 import resource
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -25,6 +26,9 @@ from coterie import _coterie
 from coterie.__main__ import main
 from coterie._member import certificates
 from coterie._member.ports import free_ports
+
+sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
+from waiting import refusing_address
 
 # The chaos tests share the proxy and the small disk.
 sys.path.insert(0, str(Path(__file__).parents[1] / "chaos"))
@@ -109,8 +113,8 @@ class Members:
         self.start(name, options=options)
         try:
             until = time.monotonic() + PATIENCE
-            # While the member starts, the proxy closes connections, or on a busy machine resets them.
-            while {("stopped", name), ("unreachable", name)} & {*faults(ask(self))}:
+            # While the member starts, the proxy closes connections.
+            while ("stopped", name) in faults(ask(self)):
                 assert time.monotonic() < until
             yield
         finally:
@@ -449,6 +453,16 @@ def test_the_doctor_names_the_disk_that_is_full_and_members_that_are_gone(shared
     (folder / "ballast").unlink()
     assert faults(ask(shared, "--data-dir", str(folder))) == [("stopped", "a")]
     shared.start("a")
+
+
+def test_a_forwarded_port_that_resets_at_once_is_a_stopped_member(monkeypatch: pytest.MonkeyPatch) -> None:
+    def connect(*_: object) -> None:
+        raise ConnectionResetError  # as when the reset arrives before `connect` has returned
+
+    monkeypatch.setattr(socket, "create_connection", connect)
+    with refusing_address() as address:
+        words = ["doctor", f"coterie://{address}", "--json", "--timeout", TIMEOUT]
+        assert faults(run(words)) == [("stopped", address)]
 
 
 def test_the_doctor_names_a_member_that_was_removed_and_still_runs(tmp_path: Path) -> None:
