@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import shutil
 import ssl
 import subprocess
@@ -15,6 +16,7 @@ import pytest
 
 import coterie
 from coterie import AuthError, ConfigError, Member, UnavailableError, _coterie
+from coterie.__main__ import main
 from coterie._member.certificates import issue
 from coterie._member.ports import free_ports
 
@@ -102,7 +104,9 @@ class Authority:
     def revoke(self, name: str) -> str:
         self.run(f"ca -config config -revoke {name}.pem")
         revocations = self.run("ca -config config -gencrl")
-        replace(self.file, (self.directory / "ca.pem").read_text() + revocations)
+        replace(
+            self.file, (self.directory / "ca.pem").read_text().rstrip() + revocations
+        )  # as `cat` may join them
         return revocations
 
 
@@ -194,6 +198,25 @@ def test_a_revoked_certificate_ends_open_connections_and_opens_no_new_ones(tmp_p
         replace(authority.file, authority.file.read_text() + revocations)
         with pytest.raises(ConfigError, match="two revocation lists of one issuer"):
             members.connect("a", tls=tls["bob"])
+        root = (tmp_path / "ca.pem").read_text()
+        replace(authority.file, f"{root}  {revocations}")
+        with pytest.raises(ConfigError, match="at the start of a line"):
+            members.connect("a", tls=tls["bob"])
+        (tmp_path / "new").mkdir()
+        replace(authority.file, root + revocations + Authority(tmp_path / "new").file.read_text())
+        with pytest.raises(ConfigError, match="give the new authority another name"):
+            members.connect("a", tls=tls["bob"])
+
+
+@needs_openssl
+def test_a_member_reports_a_renewed_certificate_that_is_for_servers_only(tmp_path):
+    authority = Authority(tmp_path)
+    tls = {name: authority.issue(name) for name in "ab"}
+    with Members(tmp_path, "ab") as members:
+        running = [members.start(name, tls=tls[name]) for name in "ab"]
+        running[0].kv["x"] = "1"
+        authority.issue("a", extensions="subjectAltName=IP:127.0.0.1\nextendedKeyUsage=serverAuth")
+        assert "for servers only" in json.loads(running[0]._core.report(0, PATIENCE))["certificate_trouble"]
 
 
 def test_the_secret_changes_while_a_lock_is_held(tmp_path: Path) -> None:
@@ -225,7 +248,7 @@ def test_the_secret_changes_while_a_lock_is_held(tmp_path: Path) -> None:
         assert is_refused(lambda: members.connect("a", secret=OLD.encode()).kv.get("x"))
 
 
-def test_a_running_member_follows_its_secret_file_unless_that_is_unfit(tmp_path: Path) -> None:
+def test_a_running_member_follows_its_secret_file_unless_that_is_unfit(tmp_path, capsys):
     file, two_lines = tmp_path / "secret", f"{OLD}\n{NEW}"
     replace(file, two_lines)
     with Members(tmp_path, "a") as members:
@@ -238,9 +261,13 @@ def test_a_running_member_follows_its_secret_file_unless_that_is_unfit(tmp_path:
         replace(file, f"{NEW}\nalso-accept: {two_lines}")
         assert [accepts(secret) for secret in (two_lines, OLD, NEW)] == [True, False, True]
         named = _coterie.named_secret("ann", "coterie", NEW.encode())
-        for unfit in ("short", named, f"{OLD}\nalso-accept: {named}", f"also-accept: {OLD}"):
+        mistyped = f"{NEW}\nalso_accept: {OLD}"
+        for unfit in ("short", named, f"{OLD}\nalso-accept: {named}", f"also-accept: {OLD}", mistyped):
             replace(file, unfit)
             assert accepts(NEW)
+        replace(tmp_path / "client", NEW)
+        assert main(["doctor", member.url, "--secret-file", str(tmp_path / "client")]) == 1
+        assert "must begin with exactly `also-accept:`" in capsys.readouterr().out
         assert "keeps its earlier secret" in member._core.report(0, PATIENCE)
         # An end that has both secrets tries the second, too.
         replace(file, NEW)

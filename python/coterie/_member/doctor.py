@@ -453,14 +453,25 @@ def _files(facts: Facts) -> Iterator[Finding]:
 
 
 def _certificates(facts: Facts) -> Iterator[Finding]:
-    for told in facts.reports:
-        if trouble := told["certificate_trouble"]:
+    for report in facts.reports:
+        name = report["name"]
+        if trouble := report["certificate_trouble"]:
+            is_of_authority = trouble.startswith("the authority")
             yield Finding(
                 "certificate unusable",
-                told["name"],
-                f"{told['name']} cannot use the files of its certificate ({trouble}). It goes on with the earlier one, but would "
-                "not start again",
-                _RENEW,
+                name,
+                f"{name} cannot use the files of its certificate ({trouble}). It goes on for now, but would not start again"
+                + (", and ignores all changes in that file, revocations too" if is_of_authority else ""),
+                f"coterie doctor URL  # again, after you have corrected the file of {name}"
+                if is_of_authority
+                else _RENEW,
+            )
+        if trouble := report.get("secret_trouble"):  # members of 0.3 do not report it
+            yield Finding(
+                "secret unusable",
+                name,
+                f"{name} cannot use the file of its secret ({trouble}). It keeps the earlier one, but would not start again",
+                f"coterie doctor URL  # again, after you have corrected the file of {name}",
             )
 
 

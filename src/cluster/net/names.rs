@@ -17,6 +17,8 @@ const FAR_FUTURE: &[u8] = b"40960101000000Z";
 /// The tag of a certificate's extensions.
 const EXTENSIONS_TAG: u8 = 0xa3;
 const SEQUENCE_TAG: u8 = 0x30;
+/// The tag of text in UTF-16.
+const BMP_STRING_TAG: u8 = 0x1e;
 const ALTERNATIVE_NAMES: &[u8] = &[0x55, 0x1d, 17];
 const EXTENDED_KEY_USAGE: &[u8] = &[0x55, 0x1d, 37];
 const CLIENT_AUTHENTICATION: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 3, 2];
@@ -76,12 +78,12 @@ pub(super) fn owner_of(certificate: &[u8]) -> CertificateOwner {
     let mut fields = signed_fields(certificate).filter(|(tag, _)| *tag != VERSION_TAG).skip(2);
     let [issuer, validity, subject] = [(); 3].map(|()| fields.next().unwrap_or_default().1);
     // Earlier releases have written the first host there, which is the same for many certificates.
-    let is_of_earlier_release = attribute(issuer, COMMON_NAME) == Some(AUTHORITY.as_bytes())
+    let is_of_earlier_release = attribute(issuer, COMMON_NAME).is_some_and(|name| name == AUTHORITY)
         && validity.ends_with(FAR_FUTURE)
         && attribute(subject, ORGANIZATION_NAME).is_none();
     match attribute(subject, COMMON_NAME) {
         _ if is_of_earlier_release => CertificateOwner::Named(String::new()),
-        Some(name) if !name.is_empty() => CertificateOwner::Named(String::from_utf8_lossy(name).into_owned()),
+        Some(name) if !name.is_empty() => CertificateOwner::Named(name),
         _ => CertificateOwner::Unnamed(
             [subject, extension(certificate, ALTERNATIVE_NAMES).unwrap_or_default()].concat(),
         ),
@@ -121,12 +123,18 @@ fn extension<'a>(certificate: &'a [u8], wanted: &[u8]) -> Option<&'a [u8]> {
 }
 
 /// Returns the last value of an attribute of a distinguished name.
-fn attribute<'a>(name: &'a [u8], wanted: &[u8]) -> Option<&'a [u8]> {
+fn attribute(name: &[u8], wanted: &[u8]) -> Option<String> {
     let value = |(_, pair)| {
         let mut parts = elements(pair);
-        parts.next().filter(|(_, id)| *id == wanted).and(parts.next()).map(|(_, value)| value)
+        parts.next().filter(|(_, id)| *id == wanted).and(parts.next())
     };
-    elements(name).flat_map(|(_, set)| elements(set)).filter_map(value).last()
+    let (tag, text) = elements(name).flat_map(|(_, set)| elements(set)).filter_map(value).last()?;
+    Some(if tag == BMP_STRING_TAG {
+        let units: Vec<u16> = text.as_chunks().0.iter().copied().map(u16::from_be_bytes).collect();
+        String::from_utf16_lossy(&units)
+    } else {
+        String::from_utf8_lossy(text).into_owned()
+    })
 }
 
 /// Returns the tags and the contents of a row of DER values, up to the first malformed one.
@@ -176,5 +184,14 @@ mod tests {
         };
         assert_eq!(self_signed("app.example.org"), "app.example.org");
         assert_eq!(self_signed(AUTHORITY), "");
+    }
+
+    #[test]
+    fn a_name_in_utf_16_is_decoded() {
+        let mut params = CertificateParams::new(Vec::new()).expect("parameters");
+        let name = rcgen::DnValue::BmpString("änn".try_into().expect("a name"));
+        params.distinguished_name.push(DnType::CommonName, name);
+        let certificate = params.self_signed(&KeyPair::generate().expect("a key")).expect("signed");
+        assert_eq!(name_in(certificate.der()), "änn");
     }
 }

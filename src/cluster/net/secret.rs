@@ -86,6 +86,14 @@ impl Secret {
         if contents.trim_ascii_start().starts_with(&ALSO[1..]) {
             return Err(complain(&"the secret to use must come before `also-accept:`"));
         }
+        // A mistyped line would become part of the secret, and lock everybody out.
+        let is_mistyped = |line: &[u8]| {
+            let letters = line.iter().filter(|byte| byte.is_ascii_alphabetic()).map(u8::to_ascii_lowercase);
+            letters.take(6).eq(*b"alsoac") && !line.starts_with(&ALSO[1..])
+        };
+        if contents.split(|byte| *byte == b'\n').skip(1).any(is_mistyped) {
+            return Err(complain(&"a line with a further secret must begin with exactly `also-accept:`"));
+        }
         let (mut rest, mut secrets) = (Some(&contents[..]), Vec::new());
         while let Some(text) = rest {
             let end = text.windows(ALSO.len()).position(|window| window == ALSO);

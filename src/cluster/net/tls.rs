@@ -126,7 +126,7 @@ impl Tls {
     }
 
     fn read([certificate, key, authority]: &[Pem; 3]) -> Result<[Vec<u8>; 3], TlsError> {
-        Ok([certificate.bytes(PARTS[0])?, key.bytes(PARTS[1])?, authority.bytes(PARTS[2])?])
+        Ok([certificate.bytes(PARTS[0])?, key.bytes(PARTS[1])?, authority.bytes(PARTS[2])?].map(separated))
     }
 
     fn load(sources: &[Pem; 3], contents: [Vec<u8>; 3]) -> Result<LoadedTls, TlsError> {
@@ -147,7 +147,7 @@ impl Tls {
         for root in authority.certificates(PARTS[2], &contents[2])? {
             roots.add(root).map_err(|_| authority.unreadable(PARTS[2], &"has a damaged certificate"))?;
         }
-        let (roots, lists) = (Arc::new(roots), authority.revocation_lists(&contents[2])?);
+        let (lists, roots) = (authority.revocation_lists(&contents[2], &roots)?, Arc::new(roots));
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let bad_list = |_| {
             let why = "has a revocation list that cannot be used: it must be complete (no delta), of version 2, and name its next update";
@@ -238,17 +238,31 @@ impl Pem {
         }
     }
 
-    fn revocation_lists(&self, bytes: &[u8]) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
+    fn revocation_lists(
+        &self,
+        bytes: &[u8],
+        roots: &RootCertStore,
+    ) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
         let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(bytes).collect();
         let lists = lists.map_err(|error| self.unreadable(PARTS[2], &error))?;
         // The verifier would go by the first list of an issuer, and silently ignore the newer one.
         let issuers: BTreeSet<_> = lists.iter().map(|list| names::issuer_of_list(list)).collect();
-        if issuers.len() < lists.len() {
-            return Err(
-                self.unreadable(PARTS[2], &"has two revocation lists of one issuer: keep only the newest")
-            );
-        }
-        Ok(lists)
+        // It would also check a list with the key of any authority of that name, and then refuse all that it has issued.
+        let has_namesakes = |issuer: &Option<&[u8]>| {
+            let named = roots.roots.iter().filter(|root| Some(&*root.subject) == *issuer);
+            named.map(|root| &*root.subject_public_key_info).collect::<BTreeSet<_>>().len() > 1
+        };
+        let label = b"BEGIN X509 CRL";
+        let why = if bytes.windows(label.len()).filter(|window| window == label).count() > lists.len() {
+            "has a revocation list that does not begin at the start of a line"
+        } else if issuers.iter().any(has_namesakes) {
+            "has a revocation list, and two authorities of its issuer's name: give the new authority another name"
+        } else if issuers.len() < lists.len() {
+            "has two revocation lists of one issuer: keep only the newest"
+        } else {
+            return Ok(lists);
+        };
+        Err(self.unreadable(PARTS[2], &why))
     }
 
     /// Refuses what the parser of PEM would skip, or report only as "no items found".
@@ -282,6 +296,15 @@ impl Pem {
             Self::Bytes(_) => TlsError(format!("{what}: {why}")),
         }
     }
+}
+
+/// Puts a line break between sections of PEM that `cat` has joined without one. The parser would skip the second.
+fn separated(mut pem: Vec<u8>) -> Vec<u8> {
+    let joined = b"----------BEGIN";
+    while let Some(start) = pem.windows(joined.len()).position(|window| window == joined) {
+        pem.insert(start + 5, b'\n');
+    }
+    pem
 }
 
 /// Says what to do if one end has refused the other's certificate.

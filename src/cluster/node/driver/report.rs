@@ -125,6 +125,7 @@ impl Driver {
             ("read_lease", optional(config.read_lease.map(|lease| lease.as_secs_f64()))),
             ("election_timeout", config.election_timeout.as_secs_f64().to_string()),
             ("certificate_trouble", optional(self.network.certificate_trouble().map(quoted))),
+            ("secret_trouble", optional(self.network.secret_trouble().map(quoted))),
             ("peers", list(self.work.membership.each().filter(|id| *id != own).map(peer))),
             ("caller", quoted(&caller.name)),
             ("caller_is_trusted", caller.is_trusted.to_string()),

@@ -191,14 +191,20 @@ impl MemberNetwork {
     /// Loads the secret and the certificates if their files have changed, and logs why they cannot be used.
     pub(super) fn reload_credentials(&self) {
         self.certificate_trouble();
-        if let Some(Err(error)) = self.secret.as_ref().map(|secret| secret.reload(ConnectionParty::Peer)) {
-            self.log.once(LogLevel::Warning, format!("keeps its earlier secret: {error}"));
-        }
+        self.secret_trouble();
+    }
+
+    /// Reads the file of the secret again. Returns why it cannot be used.
+    pub(in crate::cluster::node) fn secret_trouble(&self) -> Option<String> {
+        let error = self.secret.as_ref()?.reload(ConnectionParty::Peer).err()?;
+        self.log.once(LogLevel::Warning, format!("keeps its earlier secret: {error}"));
+        Some(error.to_string())
     }
 
     /// Loads the files of the certificates if they have changed. Returns why they cannot be used.
     pub(in crate::cluster::node) fn certificate_trouble(&self) -> Option<String> {
-        let reloaded = self.tls.as_ref()?.reload();
+        let tls = self.tls.as_ref()?;
+        let reloaded = tls.reload();
         match &reloaded {
             Ok(true) => self.log.write(LogLevel::Info, "uses new certificates".to_owned()),
             Ok(false) => {}
@@ -206,6 +212,8 @@ impl MemberNetwork {
                 self.log.once(LogLevel::Warning, format!("keeps its earlier certificates: {error}"));
             }
         }
-        reloaded.err().map(|error| error.to_string())
+        // A member that is alone dials nobody.
+        let dialling = tls.check_dialling().err().filter(|_| self.members.borrow().each().count() > 1);
+        reloaded.err().or(dialling).map(|error| error.to_string())
     }
 }
