@@ -26,13 +26,16 @@ Paths = str | os.PathLike[str] | Iterable[str | os.PathLike[str]]
 
 
 def _zstd(file: Any, mode: str) -> Any:
-    for name in ("compression.zstd", "zstandard"):  # the first since Python 3.14
+    # The first is part of Python 3.14. The last cannot go back in a file, and does not notice one that is cut off.
+    for name in ("compression.zstd", "backports.zstd", *(() if mode == "rb" else ("zstandard",))):
         try:
             zstd = import_module(name)
         except ImportError:
             continue
         return zstd.open(file, mode)
-    raise ModuleNotFoundError("files compressed with zstd need: pip install zstandard", name="zstandard")
+    raise ModuleNotFoundError(
+        "files compressed with zstd need Python 3.14, or: pip install backports.zstd", name="backports.zstd"
+    )
 
 
 # For each compression: how its files begin, and the function that opens them.
