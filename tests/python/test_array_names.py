@@ -79,6 +79,11 @@ xp.zeros_like(b, dtype="U2") ; xp.zeros_like(b.astype("S2")) ; xp.zeros_like(b, 
 xp.arange(300)[np.array([1, -2], "i1")] ; xp.arange(300)[np.array([1, 200], "u1")] ; xp.take(xp.arange(300), np.array([1, -2], "i1"), mode="wrap") ; xp.take(xp.arange(300), np.int8(-2), mode="wrap") ; xp.take(v[v > 0], 30, mode="wrap")
 xp.einsum(a, [0, 26]) ; xp.einsum(a, [26, 0])
 xp.insert(v, 1, [8, 9]) ; xp.insert(v, [1], v) ; xp.insert(a, 2, a[:3], axis=0) ; xp.insert(a, 2, a.T[:3], axis=1) ; xp.insert(a, [-1], [8, 9], axis=1) ; xp.insert(a, 2, a[:, 0], axis=1)
+complex(c[0, 0]) ; divmod(7, abs(b) + 1)[1] ; [[1.0] * 23] @ a ; a.to_device("cpu") ; xp.dot(a, 2.0)
+xp.indices(()) ; xp.meshgrid(v, v[:3], sparse=True)[1] ; xp.broadcast_to(v[v > 0], (2, 12)) ; b.astype(str) ; xp.where(True, a, -a)
+xp.take(v, [-3, 99], mode="clip") ; xp.delete(xp.arange(300), np.arange(0, 300, 2)) ; xp.diff(a, 0) ; (a > 0)[b > 0].max() ; a[b > 0].max(initial=9)
+xp.histogramdd(a[:, :2], bins=3)[0] ; xp.histogramdd(a[:, :2], bins=3, density=True)[0] ; xp.histogramdd(v, bins=3)[0] ; xp.histogram(v[:0], bins=2)[1]
+xp.linalg.vector_norm(a, axis=1) ; xp.concatenate([b.astype(object), b]) ; xp.histogramdd([v, v * v], bins=2)[0]
 a.transpose(np.argsort([5, 3])) ; a.transpose(None) ; a.transpose(1, 0) ; v.transpose(0)
 ((a + a[:17].sum()) - a.mean(axis=0)).std() ; (xp.sin(a) ** 2 + xp.cos(a) ** 2).mean() ; ((2 * a + 1) * a - 3).sum()
 """

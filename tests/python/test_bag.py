@@ -23,6 +23,7 @@ from pathlib import Path
 from statistics import fmean, pvariance
 from typing import Any
 
+import dask.bag
 import numpy as np
 import pytest
 from hypothesis import given, settings, strategies as st
@@ -843,3 +844,37 @@ def test_foldby_calls_initial_values_that_are_functions() -> None:
     pairs = bag.from_sequence([("a", 1), ("b", 3), ("a", 2)], npartitions=2)
     lists = pairs.foldby(0, lambda found, pair: [*found, pair[1]], list, operator.iadd, list)
     assert lists.compute(scheduler="sync") == [("a", [1, 2]), ("b", [3])]
+
+
+@pytest.mark.parametrize(
+    "program",
+    [
+        lambda bags: bags.from_sequence(["a.txt", "b.csv"]).str.match("*.csv"),
+        lambda bags: bags.from_sequence([(1, 2), (3, 4)]).unzip(2)[1],
+        lambda bags: bags.from_sequence([(1, 5), (3, 4)]).topk(1, key=lambda a, b: a * b),
+        lambda bags: bags.from_sequence([(1, 2, 3)]).pluck([2, 0]),
+        lambda bags: bags.range(4, npartitions=2).std(),
+        lambda bags: bags.range(4, npartitions=2).map(lambda a, b: a + b, b=bags.range(4, npartitions=2)),
+    ],
+)
+def test_a_program_gives_what_it_gives_with_dask(program):
+    assert program(bag).compute() == program(dask.bag).compute(scheduler="sync")
+
+
+def test_an_item_converts_to_a_number():
+    total = bag.range(3, npartitions=1).sum()
+    assert (float(total), complex(total), bool(total)) == (3.0, 3 + 0j, True)
+
+
+def test_a_sample_is_the_same_in_each_computation():
+    sample = bag.range(1000, npartitions=4).random_sample(0.5, 1)
+    assert sample.compute() == sample.compute()
+    assert 400 < sample.count().compute() < 600
+
+
+def test_errors_of_filter_and_flatten_are_skipped():
+    rows = bag.from_sequence([[1], 2, None, [3, 4]], npartitions=1)
+    with pytest.warns(UserWarning, match="TypeError"):
+        assert rows.filter(lambda row: row != 2 and len(row)).skip_errors(TypeError).count().compute() == 2
+    with pytest.warns(UserWarning, match="TypeError"):
+        assert rows.flatten().skip_errors(TypeError).compute() == [1, 3, 4]

@@ -3,6 +3,7 @@
 # ruff: noqa: N806 - X is scikit-learn's name for the samples
 from __future__ import annotations
 
+import pickle
 import sys
 import warnings
 from concurrent.futures import ThreadPoolExecutor
@@ -12,7 +13,7 @@ import numpy as np
 import pytest
 from sklearn import cluster, datasets, decomposition, linear_model, preprocessing
 from sklearn.base import clone
-from sklearn.exceptions import ConvergenceWarning
+from sklearn.exceptions import ConvergenceWarning, DataConversionWarning
 from sklearn.model_selection import GridSearchCV
 from sklearn.pipeline import make_pipeline
 from sklearn.utils.estimator_checks import check_estimator
@@ -233,6 +234,9 @@ def test_a_pool_computes_the_same_bits() -> None:
             for engine in (None, pool)
         ]
     np.testing.assert_array_equal(models[0].coef_, models[1].coef_)
+    loaded = pickle.loads(pickle.dumps(models[1]))
+    assert (loaded.engine, models[1].engine) == (None, pool)
+    np.testing.assert_array_equal(loaded.predict(X), models[0].predict(X))
 
 
 def test_a_split_of_chunked_arrays_has_the_rows_that_scikit_learn_chooses() -> None:
@@ -293,3 +297,47 @@ def test_fits_at_the_same_time_leave_blas_its_threads() -> None:
     with ThreadPoolExecutor(8) as threads:
         list(threads.map(lambda _: ml.LogisticRegression().fit(X, y), range(40)))
     assert threadpool_info() == before
+
+
+@pytest.mark.usefixtures("blocks")
+def test_weighted_clusters_are_those_of_scikit_learn_also_if_one_becomes_empty():
+    X, _ = datasets.make_blobs(300, centers=3, random_state=0)
+    weights, start = np.arange(300) % 3 + 1.0, np.array([X[0], X[1], [99.0, 99.0]])
+    known = cluster.KMeans(3, init=start, n_init=1).fit(X, sample_weight=weights)
+    model = ml.KMeans(3, init=start, n_init=1)
+    distances = model.fit_transform(*chunked(X), sample_weight=weights)
+    assert_same(model, known, "cluster_centers_", "inertia_")
+    np.testing.assert_allclose(distances, known.transform(X), atol=1e-4)
+    assert model.score(X) == pytest.approx(known.score(X))
+    assert (
+        ml.KMeans(3, random_state=0).fit(*chunked(X), sample_weight=weights).inertia_ < 1.01 * known.inertia_
+    )
+
+
+@pytest.mark.parametrize("kind", [ml.KMeans, ml.PCA, ml.StandardScaler])
+def test_infinite_samples_are_refused(kind):
+    X = np.random.default_rng(0).normal(size=(100, 3))
+    X[70, 1] = np.inf
+    with pytest.raises(ValueError, match="inf"):
+        kind().fit(*chunked(X))
+
+
+def test_a_warm_start_a_column_of_labels_and_a_single_weight_work():
+    X, y = datasets.load_iris(return_X_y=True)
+    model = ml.LogisticRegression(solver="newton-cholesky", tol=1e-8, warm_start=True)
+    with pytest.warns(DataConversionWarning, match="column-vector"):
+        model.fit(*chunked(X, y[:, None]), sample_weight=2.0)
+    assert_same(
+        model, linear_model.LogisticRegression(solver="newton-cholesky", tol=1e-8, C=2).fit(X, y), "coef_"
+    )
+    first = model.n_iter_[0]
+    assert model.fit(*chunked(X, y), sample_weight=2.0).n_iter_[0] < first
+
+
+def test_splits_and_scores_take_arrays_of_both_kinds():
+    X, y = datasets.load_iris(return_X_y=True)
+    rows, labels = chunked(X, y)
+    _, _, _, tested = ml.train_test_split(rows, list(y), stratify=labels, test_size=30, random_state=0)
+    assert np.bincount(tested).tolist() == [10, 10, 10]
+    assert ml.accuracy_score(y, y * 0) == pytest.approx(1 / 3)
+    assert ml.accuracy_score(labels, y * 0, normalize=False, sample_weight=y + 2) == 100

@@ -279,3 +279,21 @@ with coterie.Pool(1) as pool:
     for limit in (1, 2):
         assert pool.apply(lambda: len(frame.query("price > @limit"))) == 3 - limit
 """)
+
+
+def test_a_notebooks_tasks_use_its_lock_and_write_bytes_and_warnings():
+    run_as_notebook("""
+import io, warnings
+lock = multiprocessing.Lock()
+def task():
+    with lock:
+        sys.stdout.buffer.write(b"bytes\\n")
+        warnings.warn("from a task")
+sys.stdout, sys.stderr = io.StringIO(), io.StringIO()
+with coterie.Pool(1) as pool:
+    pool.apply(task)
+    pool.close()
+    pool.join()
+output, errors, sys.stderr = sys.stdout.getvalue(), sys.stderr.getvalue(), sys.__stderr__
+assert output == "bytes\\n" and "from a task" in errors, (output, errors)
+""")

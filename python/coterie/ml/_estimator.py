@@ -52,6 +52,11 @@ class OnChunks:
                 setattr(cls, name, _blockwise(getattr(super(), name)))
         super().__init_subclass__(**settings)
 
+    def __getstate__(self) -> dict[str, Any]:
+        # A pool belongs to this process, so a saved model computes on the machine that loads it.
+        state: dict[str, Any] = super().__getstate__()  # type: ignore[assignment]
+        return state if isinstance(self.engine, str) else {**state, "engine": None}
+
     def __setstate__(self, state: dict[str, Any]) -> None:
         # A model that an earlier scikit-learn has pickled lacks the parameters that were added since.
         super().__setstate__({**self._defaults, **state})  # type: ignore[misc]

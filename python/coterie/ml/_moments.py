@@ -94,7 +94,8 @@ def triangle(rows: Rows, width: int, is_centred: bool = True) -> tuple[float, _M
     sums, products = (np.hstack(parts) for parts in zip(*found, strict=True))
     mean = sums / total if is_centred else np.zeros_like(sums)
     raw = np.diag(products).copy()
-    products -= total * np.outer(mean[:width], mean)
+    with np.errstate(invalid="ignore"):
+        products -= total * np.outer(mean[:width], mean)
     if not np.all(np.isfinite(products)):
         # The caller sees that this is not finite, and looks for the element that is to blame.
         return total, mean, products
