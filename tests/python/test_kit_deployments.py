@@ -23,7 +23,7 @@ import pytest
 import coterie
 from coterie._client import replicas
 from coterie._client.fingerprints import fingerprint_of
-from coterie._client.pickles import state_digest
+from coterie._client.pickles import copy_of, state_digest
 from coterie._client.synchronous import calls
 from coterie.client import Client
 
@@ -490,6 +490,24 @@ def test_remembered_reads_follow_changes_and_stay_copies(connect: Connect) -> No
             things["flat"].clear()
             things["deep"]["a"].clear()
             things["other"][0].append(1)
+
+
+def test_a_copy_shares_nothing_that_can_change_and_keeps_what_its_parts_share() -> None:
+    def change(value: Any) -> None:
+        for part in [*value.values()] if isinstance(value, dict) else [*value]:
+            if isinstance(part, dict | list | set | tuple | bytearray):
+                change(part)
+        if not isinstance(value, tuple):
+            value.clear()
+
+    shared = [1]
+    for value in ({(1, "a"): [{2}, ({"b": [3]}, 4), ()]}, ([1], 2), [{1: bytearray(1)}], [shared, (shared,)]):
+        original = copy.deepcopy(value)
+        change(copy_of(value))
+        assert copy_of(value) == value == original
+    assert (twice := copy_of(value))[0] is twice[1][0]
+    [key] = copy_of(keyed := {object(): 1})
+    assert key not in keyed
 
 
 def test_closed_objects_and_mirrors_leave_no_threads(connect: Connect) -> None:

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import copy
-import functools
 import hashlib
 import io
-import marshal
 import operator
 import pickle
 import sys
@@ -217,23 +215,42 @@ def _digest(pickler: type[_DigestPickler], value: Any, home: str | None) -> str:
 
 def copier_of(value: Any) -> Callable[[], Any] | None:
     """Return a fast function that returns copies of plain data as it is now; None for other values."""
-    if type(value) in (list, set, dict) and IMMUTABLE.issuperset(map(type, _parts(value))):
+    try:
+        return _copier(value, set()) or (lambda: value)
+    except (TypeError, RecursionError):
+        return None
+
+
+def _copier(value: Any, seen: set[int]) -> Callable[[], Any] | None:
+    """Return what copies a tree of built-in containers; None if it cannot change. Raise `TypeError` for all else."""
+    if (kind := type(value)) not in (dict, list, set, tuple, frozenset) or id(value) in seen:
+        raise TypeError
+    if kind not in (tuple, frozenset):
+        seen.add(id(value))
+    if kind in (list, set) and IMMUTABLE.issuperset(map(type, value)):  # only faster
         return value.copy().copy  # type: ignore[no-any-return]
-    waiting, seen = [value], set[int]()
-    while waiting:
-        if type(part := waiting.pop()) not in (list, set, dict, tuple, frozenset):
-            return None  # marshal would take a bytearray for bytes
-        if id(part) not in seen:
-            seen.add(id(part))
-            waiting += [each for each in _parts(part) if type(each) not in IMMUTABLE]
-    return functools.partial(marshal.loads, marshal.dumps(value))
+    for key in value if kind is dict else ():
+        if type(key) not in IMMUTABLE:
+            _copier(key, seen)
+    inner = [
+        (key, copier)
+        for key, part in (value.items() if kind is dict else enumerate(value))
+        if type(part) not in IMMUTABLE and (copier := _copier(part, seen))
+    ]
+    if kind in (tuple, frozenset) and not inner:
+        return None
+    shallow: Callable[[], Any] = (list(value) if kind is tuple else value.copy()).copy
+
+    def deep() -> Any:
+        result = shallow()
+        for key, copier in inner:
+            result[key] = copier()
+        return result
+
+    return (lambda: tuple(deep())) if kind is tuple else deep if inner else shallow
 
 
 def copy_of(value: Any) -> Any:
     """Return a deep copy."""
     copier = copier_of(value)
     return copy.deepcopy(value) if copier is None else copier()
-
-
-def _parts(container: Any) -> Any:
-    return [*container, *container.values()] if type(container) is dict else container
