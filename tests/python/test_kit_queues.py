@@ -19,7 +19,7 @@ import pytest
 
 import coterie
 import coterie.aio
-from coterie._client.backlog import Backlog
+from coterie._client.backlog import Backlog, StoredItem
 from coterie._client.synchronous import mirrors
 from coterie.client import Client
 
@@ -101,14 +101,14 @@ def test_a_get_that_is_cancelled_while_it_claims_strands_nothing_and_is_no_try(c
 def test_an_item_whose_end_gets_no_answer_is_ended_later(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def unavailable(_change: object) -> None:
+    def unavailable(*_: object) -> None:
         monkeypatch.undo()
         raise coterie.UnavailableError("no quorum")
 
     jobs = connect().queue("jobs")
     jobs.put("job")
     job = jobs.get(timeout=30)
-    monkeypatch.setattr(coterie.client.Transaction, "commit", unavailable)
+    monkeypatch.setattr(jobs, "_change", unavailable)
     with pytest.raises(coterie.UnavailableError), job:
         pass
     until(lambda: jobs.qsize() == 0)
@@ -276,6 +276,77 @@ def test_the_work_for_an_item_does_not_grow_with_the_waiting_tasks(monkeypatch: 
             await asyncio.wait(workers)
 
     asyncio.run(main())
+
+
+def test_items_that_rivals_finish_are_dropped_without_decoding_their_events(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, rival = connect(), connect().queue("jobs")
+    jobs, is_paused, may_go_on = client.queue("jobs"), threading.Event(), threading.Event()
+    for number in range(60):
+        rival.put(str(number))
+
+    def pause(_seconds: float) -> None:
+        if threading.current_thread() is reader:
+            is_paused.set()
+            assert may_go_on.wait(30)
+
+    before, stored, store = set(threading.enumerate()), [], jobs._store
+    jobs._follow()
+    [reader] = set(threading.enumerate()) - before
+    monkeypatch.setattr("coterie._client.synchronous.queues.sleep", pause)
+    assert take(jobs)[0] == b"0"
+    assert is_paused.wait(30)
+    monkeypatch.setattr(jobs, "_store", lambda entry: (stored.append(entry.key), store(entry)))  # type: ignore[func-returns-value]
+    assert [take(rival)[0] for _ in range(40)] == [b"%d" % number for number in range(1, 41)]
+    rival.put("urgent", priority=-1)
+    revision = client.status().revision
+    may_go_on.set()
+    until(lambda: jobs._revision == revision)
+    assert sum(b"/item/" in key for key in stored) == 1
+    assert [take(jobs, 0)[0] for _ in range(20)] == [b"urgent", *(b"%d" % number for number in range(41, 60))]
+
+
+@pytest.mark.parametrize("event", ["close", "compaction"])
+def test_what_happens_between_two_batches_of_events_is_not_missed(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch, event: str
+) -> None:
+    client, before = connect(), set(threading.enumerate())
+    jobs, is_paused, may_go_on = client.queue("jobs"), threading.Event(), threading.Event()
+    for _ in range(10):
+        jobs.put("job")
+    monkeypatch.setattr(
+        "coterie._client.synchronous.queues.sleep", lambda _: is_paused.set() or may_go_on.wait(30)
+    )
+    take(jobs)
+    assert is_paused.wait(30)
+    if event == "close":
+        jobs.close()
+        may_go_on.set()
+        until(lambda: set(threading.enumerate()) <= before)
+    else:
+        connect().queue("jobs").put("last")
+        client.compact(client.kv.put("later", ""))
+        may_go_on.set()
+        assert [take(jobs)[0] for _ in range(10)] == [b"job"] * 9 + [b"last"]
+
+
+def test_rivals_choose_different_items_and_leave_none_behind() -> None:
+    backlogs = {name: Backlog() for name in "abc"}
+    chosen = list[int]()
+    for name, backlog in backlogs.items():
+        backlog.consumers.update({name: set() for name in backlogs})
+        for number in range(150):
+            backlog.store(StoredItem(0, number, b"%d" % number, number, 0.0, 0, "", b""))
+        for _ in range(30):
+            backlog.reserve((item := backlog.choose(name)).key)
+            chosen.append(item.created)
+        backlog.release(first := backlog.items[b"%d" % chosen[-30]])
+        assert backlog.choose(name) == first
+        backlog.store(urgent := StoredItem(-1, 150, b"urgent", 150, 0.0, 0, "", b""))
+        assert backlog.choose(name) == urgent
+    assert len(set(chosen)) == 90
+    assert set(range(50)) <= set(chosen)
 
 
 def test_a_waiting_get_outlasts_an_outage_but_not_its_timeout(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import bisect
+import functools
 import heapq
 import json
 import random
 import time
 import zlib
-from collections.abc import Callable
 from math import inf
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from coterie._client.values import Entry
 
 # Rivals divide the first items among them: about this many for each.
-_SHARE = 16
+_SHARE = 64
 
 
 class StoredItem(NamedTuple):
@@ -37,16 +37,28 @@ class StoredItem(NamedTuple):
     def of(cls, entry: Entry) -> StoredItem:
         """Return the item that a key holds."""
         head, _, value = entry.value.partition(b"\n")
-        fields = json.loads(head.decode())
+        priority, due, tries, consumer = _fields_of(head)
         return cls(
-            created=entry.create_revision, key=entry.key, revision=entry.mod_revision, value=value, **fields
+            priority, entry.create_revision, entry.key, entry.mod_revision, due, tries, consumer, value
         )
 
-    def record(self, **changes: Any) -> bytes:
-        """Return the value of the item's key after some changes."""
-        # Consumers of earlier releases accept exactly these fields.
-        head = {"priority": self.priority, "due": self.due, "tries": self.tries, "consumer": self.consumer}
-        return json.dumps(head | changes).encode() + b"\n" + self.value
+    def record(self) -> bytes:
+        """Return the value of the item's key."""
+        return _head_of(self.priority, self.due, self.tries, self.consumer) + self.value
+
+
+# Consumers of earlier releases accept exactly these fields. Most items agree in all of them, hence the caches.
+_FIELDS = ("priority", "due", "tries", "consumer")
+
+
+@functools.lru_cache
+def _fields_of(head: bytes) -> tuple[int, float, int, str]:
+    return tuple(map(json.loads(head.decode()).__getitem__, _FIELDS))
+
+
+@functools.lru_cache
+def _head_of(*fields: float | str) -> bytes:
+    return json.dumps(dict(zip(_FIELDS, fields, strict=True))).encode() + b"\n"
 
 
 class Backlog:
@@ -59,6 +71,8 @@ class Backlog:
         self.consumers: dict[str, set[bytes]] = {}
         self._later: list[tuple[float, bytes]] = []
         self._reserved: set[bytes] = set()
+        # The free items before this one are in the shares of rivals.
+        self._passed: tuple[int, int, bytes] | tuple[()] = ()
 
     def store(self, item: StoredItem) -> None:
         """Note the state of an item, unless a newer one is known: answers can come before their events."""
@@ -68,11 +82,15 @@ class Backlog:
             self.items[item.key] = item
             self._index(item.key)
 
-    def remove(self, key: bytes) -> None:
-        """Forget an item that was deleted."""
-        self._unindex(key)
-        self._reserved.discard(key)
-        self.items.pop(key, None)
+    def remove(self, keys: set[bytes]) -> set[bytes]:
+        """Forget items that were deleted, and return the keys of those that were known."""
+        known = self.items.keys() & keys
+        if items := [*map(self.items.pop, known)]:
+            start, end = bisect.bisect(self.free, min(items)[:2]), bisect.bisect(self.free, max(items))
+            self.free[start:end] = [row for row in self.free[start:end] if row[2] not in known]
+            for held in (self._reserved, *self.consumers.values()):
+                held.difference_update(held & known)
+        return known
 
     def remove_consumer(self, consumer: str) -> None:
         """Free the items of a consumer that is gone."""
@@ -85,14 +103,19 @@ class Backlog:
             self._index(heapq.heappop(self._later)[1])
         return self._later[0][0] if self._later else inf
 
-    def choose(self, is_mine: Callable[[int], bool] | None) -> StoredItem:
-        """Return the first free item; with `is_mine`, one of the first ones that rivals probably leave alone."""
-        if is_mine is None:
+    def choose(self, consumer: str) -> StoredItem:
+        """Return the first free item; with a `consumer`, one of the first ones that its rivals probably leave alone."""
+        if consumer not in self.consumers:
+            self._passed = ()  # the shares change when consumers come and go
             return self.items[self.free[0][2]]
-        end = min(_SHARE * max(1, len(self.consumers)), bisect.bisect_left(self.free, (self.free[0][0] + 1,)))
-        # By a hash of the key. Revisions may come in steps that favour one consumer.
-        mine = (key for _, _, key in self.free[:end] if is_mine(zlib.crc32(key)))
-        return self.items[next(mine, None) or self.free[random.randrange(end)][2]]  # noqa: S311 - no secret
+        count, rank = len(self.consumers), sorted(self.consumers).index(consumer)
+        end = min(_SHARE * count, bisect.bisect_left(self.free, (self.free[0][0] + 1,)))
+        for at in range(bisect.bisect_left(self.free, self._passed), end):
+            # By a hash of the key. Revisions may come in steps that favour one consumer.
+            if zlib.crc32(self.free[at][2]) % count == rank:
+                self._passed = self.free[at]
+                return self.items[self._passed[2]]
+        return self.items[self.free[random.randrange(end)][2]]  # noqa: S311 - no secret
 
     def reserve(self, key: bytes) -> None:
         """Keep an item from the other tasks of this consumer, until `release` or its deletion."""
@@ -118,10 +141,12 @@ class Backlog:
             heapq.heappush(self._later, (item.due, key))
         elif self.free[(at := bisect.bisect_left(self.free, item[:3])) : at + 1] != [item[:3]]:
             self.free.insert(at, item[:3])
+            self._passed = min(self._passed, item[:3])
 
     def _unindex(self, key: bytes) -> None:
         # Its row in `_later` stays: `_index` looks at the item's present state.
         if (item := self.items.get(key)) is not None:
-            self.consumers.get(item.consumer, set()).discard(key)
-            if self.free[(at := bisect.bisect_left(self.free, item[:3])) : at + 1] == [item[:3]]:
+            if item.consumer in self.consumers:
+                self.consumers[item.consumer].discard(key)
+            if self.free[(at := bisect.bisect_left(self.free, row := item[:3])) : at + 1] == [row]:
                 del self.free[at]

@@ -368,7 +368,7 @@ class Client:
                     settings,
                     self._timeout,
                     siblings=same,
-                    has_leases=not str(self._url).startswith(("redis", "zookeeper")),
+                    url=str(self._url),
                 )
         return queue
 

@@ -6,6 +6,9 @@ taken it is gone; all consumers see both in one watch, in the order of the chang
 
 A full store accepts only deletions, so nobody can announce itself or write its name into an item. For that case each
 item has a second key, its ticket: the consumer that deletes the ticket works on the item.
+
+With a backlog, hearing of each change at once would cost every consumer more than its own items do. So it fetches the
+changes in batches, and its copy is a little behind. Rivals then divide the first items among them by a hash of the key.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import operator
+import os
 import queue
 import random
 import time
@@ -28,7 +32,6 @@ from coterie._client.arguments import check_not_applying, refused, seconds, text
 from coterie._client.asynchronous.keyvalue import KeyValue
 from coterie._client.asynchronous.leases import NO_LEASES, KeyLease, open_lease
 from coterie._client.asynchronous.mirrors import Follower, Uncopied, persist
-from coterie._client.asynchronous.transactions import Transaction
 from coterie._client.backlog import Backlog, StoredItem
 from coterie._client.holds import checked_ttl
 from coterie._client.keys import home_of
@@ -48,16 +51,21 @@ from coterie.exceptions import (
 # When several consumers wait for one item, each of them waits a random time before it tries to take the item: up to
 # this many seconds for each rival. Otherwise nearly all of their attempts would fail.
 _SPREAD = 0.0002
-# After a rival was faster, a consumer takes this many items from its own share before it tries the first one again.
-_SHARED_TAKES = 64
-# Seconds between two batches of events while there are enough free items. Few large batches cost much less.
-_BATCH_INTERVAL = 0.04
+# After a rival was faster, a consumer keeps to its own share for this many seconds. Then it tries the first item again.
+_SHARING = 0.5
+# Seconds between two batches of events while there are enough free items, for each consumer and at most.
+_PAUSE, _PAUSE_MAX = 0.01, 0.1
+# A batch with this many bytes of values may have been cut short, so the next one follows at once.
+_BATCH_BYTES = 500_000
 # Seconds between two attempts to take an item in an outage.
 _RETRY_INTERVAL = 0.1
 # The longest wait without a look at the clock, which may be set; in seconds.
 _WAIT_MAX = 60.0
 # A request may have 1.5 MiB. The one that takes an item has its value, several keys, and these bytes at most.
 _REQUEST_MAX, _REQUEST_OVERHEAD = 3 << 19, 1024
+
+_Step = tuple[str, bytes, bytes | bool]
+_Result = tuple[bool, list[Any], int]
 
 
 def _delay(name: str, value: float) -> float:
@@ -127,6 +135,7 @@ class WorkItem(Uncopied):
 
     async def _end(self, returned: StoredItem | None) -> None:
         self._check()
+        check_not_applying()
         try:
             await self._queue._finish(self._stored, returned)
         except LockLostError:
@@ -180,6 +189,11 @@ def _untried(item: StoredItem) -> StoredItem:
     return item._replace(tries=item.tries - 1, consumer="")
 
 
+def _is_unwritable(item: StoredItem, error: RequestError) -> bool:
+    """Return whether the store is full, or an earlier release has accepted an item too large to be written again."""
+    return isinstance(error, QuotaError) or len(item.value) > _REQUEST_MAX - _REQUEST_OVERHEAD
+
+
 class WorkQueue(Follower):
     """A queue of work for consumers in several processes. Made by `coterie.aio.Client.queue`.
 
@@ -214,14 +228,14 @@ class WorkQueue(Follower):
         timeout: float,
         *,
         siblings: weakref.WeakValueDictionary[Any, WorkQueue],
-        has_leases: bool,
+        url: str,
     ) -> None:
         self._home, (tries, ttl, delays) = home_of("queue", name), settings
         super().__init__(core, kv, f"{self._home}live/".encode(), timeout)
         self._name, self._tries, self._ttl = name, whole_number("tries", tries, 1), checked_ttl(ttl)
         self._retry_delays = [_delay("retry_delays", delay) for delay in delays] or [0.0]
         # The objects for this queue in this client, which may differ in their settings.
-        self._siblings, self._has_leases = siblings, has_leases
+        self._siblings, self._url = siblings, url
         self._backlog = Backlog()
         self._joining, self._consumer, self._is_consumer = Mutex(), "", False
         # The items that tasks work on, and those whose claim was sent but not answered.
@@ -229,7 +243,7 @@ class WorkQueue(Follower):
         self._claimed: set[bytes] = set()
         # The time at which a waiting task will look for items that have become due.
         self._alarm = inf
-        self._shared_takes = 0
+        self._shares_until = 0.0
 
     async def put(
         self, value: Value, *, priority: int = 0, delay: float = 0.0, key: str | None = None
@@ -261,19 +275,20 @@ class WorkQueue(Follower):
             raise RequestError(
                 f"an item of {len(data)} bytes is too large by {excess}: store the data elsewhere, and put its address"
             )
+        steps, conditions = [("put", item.key, record), ("put", self._ticket(item.key), b"")], []
         while True:
-            change = self._kv.transaction().put(item.key, record).put(self._ticket(item.key), b"")
             if group:
                 others = await self._kv.range(prefix := f"{self._home}live/item/{group}")
                 if any(not StoredItem.of(entry).consumer for entry in others):
                     return
-                change._compares.append(("mod_revision", "<", prefix, True, others.revision + 1))
-            if result := await change.commit():
+                conditions = [("mod_revision", "<", prefix, True, others.revision + 1)]
+            succeeded, _, revision = await self._core.transaction(conditions, steps, [], self._timeout)
+            if succeeded:
                 break
         # Ahead of the event, so that a `get` of this client that follows sees the item.
         for reference in self._siblings.valuerefs():  # a copy, because other threads may add to it
-            if (consumer := reference()) is not None:
-                consumer._note(item._replace(created=result.revision, revision=result.revision))
+            if (consumer := reference()) is not None and consumer._is_consumer:
+                consumer._note(item._replace(created=revision, revision=revision))
 
     async def qsize(self) -> int:
         """Return the number of items, including those that consumers work on and those that are not due."""
@@ -351,11 +366,11 @@ class WorkQueue(Follower):
 
     def _check_usable(self) -> None:
         check_not_applying()
-        if not self._has_leases:
+        if self._url.startswith(("redis", "zookeeper")):
             raise RequestError(NO_LEASES)
 
     def _new_key(self, group: str) -> bytes:
-        return self._prefix + f"item/{group}{uuid.uuid4().hex}".encode()
+        return self._prefix + f"item/{group}{os.urandom(16).hex()}".encode()
 
     def _ticket(self, key: bytes) -> bytes:
         return f"{self._home}ticket/".encode() + key.rpartition(b"/")[2]
@@ -421,12 +436,8 @@ class WorkQueue(Follower):
                     if (left := end - time.monotonic()) <= 0:
                         return None
                     await self._sleep(left, due)
-                consumers, is_mine = sorted(backlog.consumers), None
-                if self._shared_takes and self._consumer in consumers:
-                    self._shared_takes -= 1
-                    is_mine = lambda number: consumers[number % len(consumers)] == self._consumer  # noqa: E731 - optional
-                item = backlog.choose(is_mine)
-                idle = sum(not held for held in backlog.consumers.values())
+                item = backlog.choose(self._consumer if time.monotonic() < self._shares_until else "")
+                idle = operator.countOf(backlog.consumers.values(), set())
                 pause = random.random() * _SPREAD * idle if idle > len(backlog.free) else 0  # noqa: S311 - no secret
                 backlog.reserve(item.key)
                 return item, pause
@@ -469,44 +480,46 @@ class WorkQueue(Follower):
         if not consumer:
             return await self._claim_ticket(item)
         taken, session = item._replace(tries=item.tries + 1, consumer=consumer), self._consumer_key(consumer)
-        change = self._kv.transaction().require(item.key, mod_revision=item.revision)
-        # The consumer of its last try has died, so nobody has moved the item to the failures.
-        if item.tries >= self._tries:
-            self._add_failure(change, item)
-        else:
-            # Without this consumer's key, all others would take the item for free at once.
-            change.require(session, exists=True).put(item.key, taken.record())
-        # To tell which condition has failed.
-        change.otherwise.get(session)
+        # If the consumer of its last try has died, nobody has moved the item to the failures.
+        steps = [("put", item.key, taken.record())] if item.tries < self._tries else self._failing(item)
         self._claimed.add(item.key)
         try:
-            result = await change.commit()
+            succeeded, results, revision = await self._change(item, steps, session)
         except RequestError as error:
-            # The store is full, or an earlier release has accepted an item that is too large to be written again.
-            if isinstance(error, QuotaError) or len(item.value) > _REQUEST_MAX - _REQUEST_OVERHEAD:
+            if _is_unwritable(item, error):
                 return await self._claim_ticket(item)
             raise
-        if result.succeeded and item.tries < self._tries:
-            return taken._replace(revision=result.revision)
+        if succeeded and item.tries < self._tries:
+            return taken._replace(revision=revision)
         self._claimed.discard(item.key)
-        is_gone = not result.succeeded and result.results == [None]
+        is_gone = not succeeded and not results[0]
         if is_gone and self._consumer == consumer:
             self._consumer = ""  # it has to announce itself again
-        self._shared_takes = _SHARED_TAKES if not (result.succeeded or is_gone) else 0
+        self._shares_until = 0.0 if succeeded or is_gone else time.monotonic() + _SHARING
         self._release(item, is_outdated=not is_gone)
         return None
 
     async def _claim_ticket(self, item: StoredItem) -> StoredItem | None:
         """Take a reserved item without writing anything."""
-        change = self._kv.transaction().require(item.key, mod_revision=item.revision)
-        if not (result := await change.delete(self._ticket(item.key)).commit()):
+        succeeded, results, _ = await self._change(item, [("delete", self._ticket(item.key), False)])
+        if not succeeded:
             self._release(item, is_outdated=True)
-        elif item.tries < self._tries and (result.results[0] or not item.needs_ticket):
+        elif item.tries < self._tries and (results[0] or not item.needs_ticket):
             return item._replace(tries=item.tries + 1, needs_ticket=False)
         else:
             # Nothing tells whether the consumer with the ticket lives. The random part keeps rivals apart.
             self._release(item._replace(due=_due(self._ttl * (1 + random.random())), needs_ticket=False))  # noqa: S311 - no secret
         return None
+
+    async def _change(self, item: StoredItem, steps: list[_Step], session: bytes = b"") -> _Result:
+        """Do steps if an item is unchanged, and the key `session` exists; otherwise read that key."""
+        # Without a `Transaction`, whose checks take longer than the request itself.
+        conditions, otherwise = [("mod_revision", "==", item.key, False, item.revision)], []
+        if session:  # without its key, all others would take this consumer's item for free at once
+            conditions.append(("version", ">", session, False, 0))
+            otherwise.append(("get", session, False))
+        result: _Result = await self._core.transaction(conditions, steps, otherwise, self._timeout)
+        return result
 
     def _failed(self, item: StoredItem, delay: float | None = None) -> StoredItem:
         """Return a taken item as it is after a try that has failed."""
@@ -517,37 +530,32 @@ class WorkQueue(Follower):
     async def _finish(self, item: StoredItem, returned: StoredItem | None) -> None:
         """Remove an item that this consumer has taken, or replace it by `returned`."""
         self._keep()
-        change = self._kv.transaction().require(item.key, mod_revision=item.revision)
         if returned is None:
-            change.delete(item.key).delete(self._ticket(item.key))
+            steps = self._removing(item)
         elif returned.tries >= self._tries:
-            self._add_failure(change, returned)
+            steps = self._failing(returned)
         else:
-            change.put(item.key, returned.record())
+            steps = [("put", item.key, returned.record())]
         try:
-            result = await change.commit()
+            succeeded, _, revision = await self._change(item, steps)
         except RequestError as error:
-            is_unwritable = (
-                isinstance(error, QuotaError) or len(item.value) > _REQUEST_MAX - _REQUEST_OVERHEAD
-            )
-            if returned is None or not is_unwritable:
+            if returned is None or not _is_unwritable(item, error):
                 raise
             # Only this consumer knows of the try.
             self._taken.discard(item.key)
             self._release(returned)
             return
         self._taken.discard(item.key)
-        if not result.succeeded:
+        if not succeeded:
             self._release(item, is_outdated=True)
         elif returned is not None and returned.tries < self._tries:
             # At once, and not when the event comes: until then the next items would be taken before this one.
-            self._release(returned._replace(revision=result.revision))
+            self._release(returned._replace(revision=revision))
         if self._failure is not None and not self._taken:
-            with contextlib.suppress(
-                CoterieError
-            ):  # the item has ended, whatever becomes of the consumer's key
+            # The item has ended, whatever becomes of the consumer's key.
+            with contextlib.suppress(CoterieError):
                 await self._leave()
-        if not result.succeeded:
+        if not succeeded:
             raise LockLostError(
                 f"the item went to another consumer of {self._name!r}, because this one was cut off for too long",
                 token=item.revision,
@@ -563,10 +571,12 @@ class WorkQueue(Follower):
             return False
         return True
 
-    def _add_failure(self, change: Transaction, item: StoredItem) -> None:
-        name = item.key.rpartition(b"/")[2].decode()
-        change.delete(item.key).delete(self._ticket(item.key))
-        change.put(f"{self._home}failed/{name}", item.record(consumer=""))
+    def _removing(self, item: StoredItem) -> list[_Step]:
+        return [("delete", item.key, False), ("delete", self._ticket(item.key), False)]
+
+    def _failing(self, item: StoredItem) -> list[_Step]:
+        key = f"{self._home}failed/".encode() + item.key.rpartition(b"/")[2]
+        return [*self._removing(item), ("put", key, item._replace(consumer="").record())]
 
     def _release(self, item: StoredItem, *, is_outdated: bool = False) -> None:
         """End the reservation of an item."""
@@ -588,11 +598,32 @@ class WorkQueue(Follower):
             self._backlog.reserve(key)
             self._finish_beside(item := self._backlog.items[key], _untried(item))
 
-    async def _goes_on(self, events: list[Event], failure: CoterieError | None) -> bool:
-        goes_on = await super()._goes_on(events, failure)
-        if goes_on and len(self._backlog.free) > 2 * len(self._backlog.consumers):
-            await sleep(_BATCH_INTERVAL)
+    def _take_batch(self, batch: list[Any]) -> None:
+        # Most events are of items that rivals have taken and finished. No key is used twice, so these items are
+        # dropped in bulk, at a fraction of the cost of their events.
+        deleted = {entry[0] for is_put, entry, _ in batch if not is_put}
+        with self._changed:
+            self._claimed -= deleted
+            finished = self._backlog.remove(deleted)
+            # With the last event in any case, because it has the revision.
+            super()._take_batch([event for event in batch[:-1] if event[1][0] not in finished] + batch[-1:])
+
+    async def _goes_on(self, batch: list[Any] | None, failure: CoterieError | None) -> bool:
+        goes_on, consumers = await super()._goes_on(batch, failure), len(self._backlog.consumers)
+        is_whole = batch and sum([len(entry[1]) for _, entry, _ in batch]) < _BATCH_BYTES
+        if goes_on and is_whole and len(self._backlog.free) > 2 * consumers:
+            await self._pause(min(_PAUSE * (consumers + 3), _PAUSE_MAX))
         return goes_on
+
+    async def _pause(self, interval: float) -> None:
+        """Let events pile up in the cluster. An open watch would wake a thread of this process for each of them."""
+        # On etcd each watch costs a connection.
+        if self._watch is None or self._url.startswith("etcd"):
+            await sleep(interval)
+            return
+        self._watch._core.close()
+        await sleep(interval)
+        self._watch._resume(self._core.watch(self._prefix, True, self._revision + 1, False))
 
     def _install(self, entries: Entries) -> None:
         keys = {entry.key for entry in entries}
@@ -605,13 +636,11 @@ class WorkQueue(Follower):
         self._return_unwanted()
 
     def _apply(self, events: list[Event]) -> None:
-        # Only the latest state of a key matters. A consumer's key stays ahead of the items that name it.
-        latest = {event.entry.key: event for event in events}
-        for event in sorted(latest.values(), key=lambda event: event.entry.key):
-            if event.kind == "put":
-                self._store(event.entry)
+        for kind, entry, _ in events:
+            if kind == "put":
+                self._store(entry)
             else:
-                self._remove(event.entry.key)
+                self._remove(entry.key)
         self._return_unwanted()
 
     def _store(self, entry: Entry) -> None:
@@ -622,6 +651,6 @@ class WorkQueue(Follower):
             self._backlog.store(StoredItem.of(entry))
 
     def _remove(self, key: bytes) -> None:
-        self._backlog.remove_consumer(key.rpartition(b"/")[2].decode())
-        self._backlog.remove(key)
+        if not self._backlog.remove({key}):
+            self._backlog.remove_consumer(key.rpartition(b"/")[2].decode())
         self._claimed.discard(key)

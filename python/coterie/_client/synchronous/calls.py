@@ -81,8 +81,11 @@ class _Items(dict[Any, Any]):
         self.follower = weakref.proxy(follower)
 
     def __missing__(self, key: Any) -> Any:
-        copier = self.copiers.get(key)
-        return self.follower.read_item(key) if copier is None else copier()
+        try:
+            return self.copiers[key]()
+        except KeyError:
+            pass
+        return self.follower.read_item(key)
 
 
 class ObjectFollower(Follower):
@@ -366,8 +369,8 @@ class ObjectFollower(Follower):
         self._keep()
         return True
 
-    def _goes_on(self, events: list[Event], failure: CoterieError | None) -> bool:
-        goes_on = super()._goes_on(events, failure)
+    def _goes_on(self, batch: list[Any] | None, failure: CoterieError | None) -> bool:
+        goes_on = super()._goes_on(batch, failure)
         if goes_on and self._needs_read:
             try:
                 persist(self._read)

@@ -138,10 +138,10 @@ class Follower(Uncopied):
                 self._fail(error)
             return
 
-    def _goes_on(self, events: list[Event], failure: CoterieError | None) -> bool:
-        """Take the next events of the watch, or its error, and return whether to wait for more events."""
-        if events:
-            self._take_events(events)
+    def _goes_on(self, batch: list[Any] | None, failure: CoterieError | None) -> bool:
+        """Take the next batch of the watch's core, or its error, and return whether to wait for more events."""
+        if batch:
+            self._take_batch(batch)
         elif isinstance(failure, UnavailableError):
             sleep(_RETRY_INTERVAL)
         elif isinstance(failure, CompactedError):
@@ -154,6 +154,9 @@ class Follower(Uncopied):
         else:
             self._fail(failure or StoppedError("the client is closed"))
         return self._failure is None
+
+    def _take_batch(self, batch: list[Any]) -> None:
+        self._take_events(events_of(batch))
 
     def _take_events(self, events: list[Event]) -> None:
         """Apply events. If that fails, this copy is out of date for good."""
@@ -218,11 +221,10 @@ def _apply_events(
             # Unlike `next_batch`, this tells a timeout from the end of the watch.
             if (batch := watch._core.next(_LINGER if lingers else None)) == []:
                 continue
-            events = events_of(batch or [])
         except CoterieError as error:
-            events, failure = [], error
+            batch, failure = None, error
         follower = follower_of()
-        goes_on = follower is not None and follower._goes_on(events, failure)
+        goes_on = follower is not None and follower._goes_on(batch, failure)
         # Or this variable would keep the follower alive during the next wait.
         del follower
     watch.close()

@@ -219,9 +219,9 @@ class Service(Follower):
             run_beside(_observe, weakref.ref(self), end=end if OPERATORS_WAIT else None)
         return self
 
-    def _goes_on(self, events: list[Event], failure: CoterieError | None) -> bool:
-        if events or not isinstance(failure, AuthError):
-            return super()._goes_on(events, failure)
+    def _goes_on(self, batch: list[Any] | None, failure: CoterieError | None) -> bool:
+        if batch or not isinstance(failure, AuthError):
+            return super()._goes_on(batch, failure)
         # A failure is final, and the own addresses would never be registered again.
         self._refusal = failure
         while self._own and not (self._failure or self._is_ending or self._core.is_closed()):

@@ -35,6 +35,7 @@ class Watch:
     def __init__(self, core: ClientWatch) -> None:
         self._core = core
         self._ready: deque[Event] = deque()
+        self._is_closed = False
 
     @property
     def next_revision(self) -> int | None:
@@ -74,8 +75,16 @@ class Watch:
 
     def close(self) -> None:
         """End the watch. A thread that waits for its events stops waiting."""
+        self._is_closed = True
         self._core.close()
         self._ready.clear()
+
+    def _resume(self, core: ClientWatch) -> None:
+        """Go on with another core, after the present one was closed."""
+        self._core = core
+        # After the assignment, because another thread may close this watch at any moment.
+        if self._is_closed:
+            core.close()
 
     def __enter__(self) -> Self:
         if self._core.next_revision is None:
