@@ -9,6 +9,7 @@
   PySyncObj's `ReplDict`, which do not.
 - queue: `put`, and taking and finishing items in 1 and 16 processes, beside a Redis stream with a consumer group and
   `appendfsync always`. One member is the same promise as that Redis; three members survive the loss of a machine.
+  Both sides wait for the disk twice for an item. The limit is those two commits on one member, without a queue.
 - mirror: looking up a key in a mirror, in a dict, and with a client of a Redis server.
 - transaction: a change of two PostgreSQL databases, all or nothing, beside two plain commits, with one client and
   with 16 threads. The limit is the driver's two-phase methods without a cluster, which nobody could recover: called
@@ -224,6 +225,27 @@ class Jobs:
                 time.sleep(seconds)
 
 
+class Commits:
+    """The requests of a queue, on keys that nobody watches or competes for."""
+
+    def __init__(self, url: str, secret: bytes, _name: str) -> None:
+        self.core = coterie.connect(url, secret=secret, timeout=60)._core
+
+    def put(self) -> None:
+        self.core.put(os.urandom(32), ITEM, 0, 60)
+
+    def work(self, seconds: float) -> None:
+        key = os.urandom(32)
+        _, _, revision = self.core.transaction(
+            [("version", "==", key, False, 0)], [("put", key, ITEM)], [], 60
+        )
+        if seconds:
+            time.sleep(seconds)
+        self.core.transaction(
+            [("mod_revision", "==", key, False, revision)], [("delete", key, False)], [], 60
+        )
+
+
 def queues(seconds: float, rounds: int) -> None:
     with contextlib.ExitStack() as stack:
         _, port = stack.enter_context(redis_server("--appendonly", "yes", "--appendfsync", "always"))
@@ -231,6 +253,8 @@ def queues(seconds: float, rounds: int) -> None:
         for name, size in {"one member": 1, "three members": 3}.items():
             cluster = stack.enter_context(coterie.Cluster(size, processes=True))
             kinds[name] = functools.partial(Jobs, cluster.url, cluster.secret)
+            if size == 1:
+                kinds["limit: bare commits"] = functools.partial(Commits, cluster.url, cluster.secret)
         puts: Contest = {
             name: functools.partial(rate, kind("puts").put, seconds) for name, kind in kinds.items()
         }
@@ -241,11 +265,42 @@ def queues(seconds: float, rounds: int) -> None:
                 name: functools.partial(consume, kind, consumers, count, job) for name, kind in kinds.items()
             }
             contest(f"take and finish, {consumers} consumers, jobs of {job * 1000:g} ms", runs, rounds)
+    waits: Contest = {f"{tasks} tasks": functools.partial(among, tasks, seconds) for tasks in (20, 1000)}
+    contest("put, take and finish in memory, among waiting tasks", waits, rounds)
+
+
+def among(tasks: int, seconds: float) -> float:
+    """Return the rate of items, one after the other, for which many tasks of one event loop wait."""
+
+    async def run() -> float:
+        async with coterie.aio.connect("memory:", timeout=60) as client:
+            jobs, finished = client.queue("jobs"), asyncio.Queue[None]()
+
+            async def work() -> None:
+                while True:
+                    await (await jobs.get()).done()
+                    finished.put_nowait(None)
+
+            workers = [asyncio.create_task(work()) for _ in range(tasks)]
+            await jobs.put(ITEM)
+            await finished.get()
+            count, begun = 0, time.perf_counter()
+            while (took := time.perf_counter() - begun) < seconds:
+                await jobs.put(ITEM)
+                await finished.get()
+                count += 1
+            for worker in workers:
+                worker.cancel()
+            await asyncio.wait(workers)
+            return count / took
+
+    return asyncio.run(run())
 
 
 def consume(kind: Callable[[str], Any], consumers: int, count: int, job: float) -> float:
     """Return the rate at which processes work off a backlog, `count` items each."""
-    name, context = next(NAMES), multiprocessing.get_context("spawn")
+    name, context = next(NAMES), multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload(["__main__", "redis"])
     producer, barrier = kind(name), context.Barrier(consumers + 1, timeout=300)
     with ThreadPoolExecutor(16) as threads:
         list(threads.map(lambda _: producer.put(), range(consumers * (count + 1))))
