@@ -23,7 +23,7 @@ import pytest
 import coterie
 from coterie._client import replicas
 from coterie._client.fingerprints import fingerprint_of
-from coterie._client.pickles import copy_of, state_digest
+from coterie._client.pickles import copy_of, dumps, state_digest
 from coterie._client.synchronous import calls
 from coterie.client import Client
 
@@ -169,6 +169,65 @@ def test_the_fingerprint_covers_imports_inside_methods_without_running_them(
     assert fingerprints[0] == fingerprints[1] != fingerprints[2]
 
 
+def fingerprint_in_file(source: str, directory: Path, *, is_used: bool = False) -> str:
+    """Return the fingerprint of a release that has a source file, perhaps after one of its methods has run."""
+    (path := directory / f"{uuid.uuid4().hex}.py").write_text(source)
+    scope: dict[str, Any] = {"__name__": "bank", "__file__": str(path)}
+    exec(compile(source, path, "exec"), scope)
+    if is_used:
+        scope["Account"]().fee(5)
+    return fingerprint_of(scope["Account"])
+
+
+@pytest.mark.parametrize(
+    ("in_module", "in_class", "statement"),
+    [
+        ("", "cache = {0: SEED}", "self.cache[max(amount, 0)] = amount"),
+        ("", "cache = {0: SEED}", "type(self).cache.setdefault(amount, amount)"),
+        ("", "seen = [SEED]", "[Account.seen.append(each) for each in [amount]]"),
+        ("_CACHE = {0: [SEED]}", "", "_CACHE[0][0] = amount"),
+        ("CALLS = {0: SEED}", "", "CALLS[0] += 1"),
+        ("rates = {0: SEED}", "", "return rates[0]"),
+        ("", "_rates = [SEED]", "return self._rates[0]"),
+        ("class Rates: pass\nrates = Rates(); rates.fee = SEED", "", "return rates.fee"),
+    ],
+)
+def test_of_a_changeable_value_the_fingerprint_covers_the_source_and_not_the_present_contents(
+    tmp_path: Path, in_module: str, in_class: str, statement: str
+) -> None:
+    source = f"{in_module}\nclass Account:\n {in_class}\n def fee(self, amount): {statement}\n"
+    old, new = source.replace("SEED", "1000"), source.replace("SEED", "2000")
+    assert fingerprint_in_file(old, tmp_path) == fingerprint_in_file(old, tmp_path, is_used=True)
+    assert fingerprint_in_file(old, tmp_path) != fingerprint_in_file(new, tmp_path)
+
+
+def test_a_table_that_is_only_read_counts_with_its_contents(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source = """import os
+RATES = {0: os.environ["RATE"]}
+class Account:
+    def fee(self, amount): self.fees[RATES[0]] = self.last[0] = RATES[amount]
+"""
+    fingerprints = set()
+    for rate in "12":
+        monkeypatch.setenv("RATE", rate)
+        fingerprints.add(fingerprint_in_file(source, tmp_path))
+    assert len(fingerprints) == 2
+
+
+def test_the_fingerprint_covers_the_classes_that_annotations_name(tmp_path: Path) -> None:
+    for head in ("", "from __future__ import annotations"):
+        source = f"""{head}
+class Order:
+    def total(self): return 1000
+class Account:
+    def book(self, orders: list[Order] | None): self.sum = orders[0].total()
+"""
+        changed = source.replace("1000", "2000")
+        assert fingerprint_in_file(source, tmp_path) != fingerprint_in_file(changed, tmp_path)
+
+
 def test_a_changed_factory_changes_no_stored_object(connect: Connect) -> None:
     early = connect().object("flags", lambda: {"dark": 0, "beta": 0})
     connect().object("flags", lambda: {"dark": 1}).setdefault("beta", 2)
@@ -304,6 +363,64 @@ def test_a_migration_gets_the_values_of_removed_slots(connect: Connect) -> None:
     with connect().object("account", release(slots, ("balance", "cents")), version=1, migrate=migrate) as new:
         assert new.withdraw(5) == 89_995
     assert connect().object("account", release(slots, ("balance", "cents")), version=1).cents == 89_995
+
+
+def release_with_fees(kind: str, fields: str, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """Install a module whose class `Fees` is pickled by position, and return that class."""
+    head = {
+        "dataclass": "@dataclasses.dataclass(frozen=True, slots=True)\nclass Fees:",
+        "named tuple": "class Fees(typing.NamedTuple):",
+    }[kind]
+    monkeypatch.setitem(sys.modules, "fees", module := types.ModuleType("fees"))
+    exec(f"import dataclasses, typing\n{head} {fields}", vars(module))
+    return module.Fees
+
+
+@pytest.mark.parametrize("kind", ["dataclass", "named tuple"])
+@pytest.mark.parametrize("commands", [1, 100], ids=["snapshot", "call"])
+def test_values_that_are_pickled_by_position_keep_the_names_of_their_fields(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch, kind: str, commands: int
+) -> None:
+    monkeypatch.setattr(replicas, "COMMANDS_MIN", commands)
+    with connect().object("fees", dict) as fees:
+        fees.update(bank=release_with_fees(kind, "buy: int; sell: int", monkeypatch)(1, 2), other=3)
+    changed = release_with_fees(kind, "sell: int; buy: int; keep: int = 7", monkeypatch)
+    with connect().object("fees", dict) as fees:
+        assert fees["bank"] == changed(buy=1, sell=2, keep=7)
+    for fields in ("sell: int", "sell: int; keep: int", "keep: int; buy: int; sell: int"):
+        release_with_fees(kind, fields, monkeypatch)
+        with connect().object("fees", dict) as fees:
+            with pytest.raises(coterie.StoppedError, match=r"cannot unpickle a stored fees\.Fees"):
+                fees["bank"]
+            assert fees["other"] == 3
+
+
+@pytest.mark.usefixtures("impatient")
+def test_a_frozen_dataclass_with_slots_loses_a_field_only_by_a_migration(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def factory(**fields: list[int]) -> Any:
+        source = "".join(f"\n {name}: list" for name in fields) + "\n def add(self): self.sell.append(5)"
+        kind = release_with_fees("dataclass", source, monkeypatch)
+        return lambda: copy.deepcopy(kind(**fields))
+
+    with connect().object("fees", factory(buy=[1], sell=[2])) as fees:
+        fees.add()
+    with connect().object("fees", factory(keep=[3], buy=[], sell=[])) as fees:
+        assert (fees.keep, fees.buy, fees.sell) == ([3], [1], [2, 5])
+    with pytest.raises(coterie.StoppedError, match=r"is intact.*'buy'"):
+        connect().object("fees", factory(sell=[]))
+    new = connect().object(
+        "fees", factory(sell=[]), version=1, migrate=lambda old, _: old.sell.extend(old.buy)
+    )
+    assert new.sell == [2, 5, 1]
+
+
+def test_earlier_releases_can_unpickle_values_with_the_names_of_their_fields(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    value = [release_with_fees("dataclass", "buy: int", monkeypatch)(1)]
+    assert pickle.loads(dumps(value, list)) == value
 
 
 @pytest.mark.parametrize("error", [MemoryError, RuntimeError])

@@ -106,7 +106,7 @@ class Backlog:
     def choose(self, consumer: str) -> StoredItem:
         """Return the first free item; with a `consumer`, one of the first ones that its rivals probably leave alone."""
         if consumer not in self.consumers:
-            self._passed = ()  # the shares change when consumers come and go
+            self._passed = ()  # the shares may differ next time
             return self.items[self.free[0][2]]
         count, rank = len(self.consumers), sorted(self.consumers).index(consumer)
         end = min(_SHARE * count, bisect.bisect_left(self.free, (self.free[0][0] + 1,)))

@@ -6,7 +6,8 @@ import dataclasses
 import functools
 import re
 import sys
-from collections import defaultdict
+import typing
+from collections import defaultdict, deque
 from collections.abc import Iterable
 from datetime import date, timedelta
 from enum import Enum
@@ -14,7 +15,7 @@ from numbers import Number
 from types import CodeType, FunctionType, MappingProxyType, MethodType, ModuleType
 from typing import Any
 
-from coterie._client.imports import code_in, file_of, imports_in
+from coterie._client.imports import changes_in, code_in, file_of, imports_in
 from coterie._client.pickles import digest_of
 
 _CONSTANTS = (
@@ -39,23 +40,37 @@ def fingerprint_of(kind: type, parts: Iterable[Any] = ()) -> str:
     """Return a digest of a class's methods, and of the program's functions, classes and constants that they name.
 
     It leaves out comments, line numbers, the names of modules and files, and the code of installed libraries.
-    The classes of `parts`, which are the initial attributes, count as named.
+    The classes of `parts`, which are the initial attributes, count as named. The contents of a changeable value
+    differ between processes, so the modules that may have given it its first contents count instead.
     """
-    reader = _Reader(kind.__module__)
+    reader, kinds = _Reader(kind.__module__, set()), [kind, *map(type, parts)]
     if not reader.is_own(kind.__module__):
         return ""
-    description = reader.describe("", kind)
-    classes = [reader.describe("", type(part)) for part in parts]
-    # A class that is described already, or belongs to a library, is only a name.
-    return digest_of((description, [each for each in classes if not isinstance(each, str)]))[:16]
+    description = reader.describe_classes(kinds)
+    # Only after reading all code is it known which of the constants are in fact caches.
+    if caches := reader.constants & reader.changed:
+        description = _Reader(kind.__module__, caches).describe_classes(kinds)
+    return digest_of(description)[:16]
 
 
 class _Reader:
     """Describes code as plain data."""
 
-    def __init__(self, home: str) -> None:
-        self._home, self._seen = home, set[int]()
+    def __init__(self, home: str, caches: set[str]) -> None:
+        self._home, self._caches, self._seen = home, caches, set[int]()
         self._imported = set[str]()
+        #: The names that were taken for constants, and those whose contents some function changes.
+        self.constants, self.changed = set[str](), set[str]()
+        # The source files of the functions, each with its package, and whether they count as a whole.
+        self._files, self._needs_files = dict[str, str](), False
+
+    def describe_classes(self, kinds: list[type]) -> list[Any]:
+        # A class that is described already, or belongs to a library, is only a name.
+        parts = [each for kind in kinds if not isinstance(each := self.describe("", kind), str)]
+        for path, package in self._files.items() if self._needs_files else ():
+            if (module := code_in(path)) is not None:
+                parts += self.describe("", module), self._imports(module, package)
+        return parts
 
     def is_own(self, module: str | None, path: str | None = None) -> bool:
         package = (module or "").partition(".")[0]
@@ -86,6 +101,9 @@ class _Reader:
                 return None
             parts = value.items() if isinstance(value, dict) else value
             return default, [self.describe(name, each) for each in parts]
+        # Not the lists and dicts that enums and named tuples keep for themselves.
+        if isinstance(value, dict | list | set | deque) and not name.isupper():
+            self._needs_files |= not name.endswith(("_", "_field_defaults"))
         if isinstance(value, dict):
             functions = [each for each in list(value.items()) if type(each[1]) is FunctionType]
             return default, [self.describe("", each) for each in functions]
@@ -97,13 +115,16 @@ class _Reader:
 
     def _instance(self, name: str, value: Any) -> Any:
         kind, contents = type(value), list[Any]()
-        if self.is_own(kind.__module__):
+        if is_own := self.is_own(kind.__module__):
             contents.append(self.describe("", kind))
         if isinstance(value, _CONSTANTS) or name.isupper():
             contents.append(digest_of(value, self._home))
+            self._needs_files |= not contents[-1]  # it cannot be pickled
         elif getattr(getattr(kind, "__dataclass_params__", None), "frozen", False):
             fields = () if self._is_repeated(value) else dataclasses.fields(value)
             contents += [self.describe("", getattr(value, field.name, None)) for field in fields]
+        else:
+            self._needs_files |= is_own
         if isinstance(value, functools.singledispatchmethod):
             contents.append(self.describe("", value.dispatcher))
         if callable(value) or hasattr(kind, "__get__"):
@@ -128,7 +149,7 @@ class _Reader:
         if isinstance(value, type):
             members = [
                 # A public list or dict of a class is a constant, whatever its name.
-                (name, self.describe(name.upper() if _is_table(name, each) else name, each))
+                (name, self._named(name, each, is_constant=name.isupper() or _is_table(name, each)))
                 for name, each in sorted(vars(value).items())
                 if isinstance(each, FunctionType) or not name.startswith("__")
             ]
@@ -145,10 +166,27 @@ class _Reader:
         # As in getattr(module, "name").
         strings = [each for each in value.__code__.co_consts if isinstance(each, str)]
         registry = vars(value).get("registry")  # of functools.singledispatch
+        package, path = value.__globals__.get("__package__") or "", value.__globals__.get("__file__")
+        if path and code_in(path) is not None:
+            self._files[path] = package
+            self.changed |= changes_in(value.__code__)
+        self._needs_files |= registry is None and not all(name.startswith("_") for name in vars(value))
         return (
             self.describe("", (value.__code__, defaults, registry)),
             self._lookups(scope, used, strings),
-            self._imports(value.__code__, value.__globals__.get("__package__") or ""),
+            self._imports(value.__code__, package),
+            [
+                self.describe("", kind)
+                for kind in _classes_in_annotations(value)
+                if self.is_own(kind.__module__)
+            ],
+        )
+
+    def _named(self, name: str, value: Any, names: Iterable[str] = (), *, is_constant: bool) -> Any:
+        if is_constant:
+            self.constants.add(name)
+        return self.describe(
+            "" if name in self._caches else name.upper() if is_constant else name, value, names
         )
 
     def _imports(self, code: CodeType, package: str) -> list[Any]:
@@ -168,7 +206,7 @@ class _Reader:
 
     def _lookups(self, scope: dict[str, Any], names: Iterable[str], strings: Iterable[str] = ()) -> Any:
         return [
-            (name, self.describe(name, scope[name], {*names, *strings} - {name}))
+            (name, self._named(name, scope[name], {*names, *strings} - {name}, is_constant=name.isupper()))
             for name in sorted(scope.keys() & names)
             if not name.startswith("__")
         ]
@@ -176,6 +214,17 @@ class _Reader:
 
 def _is_table(name: str, value: Any) -> bool:
     return type(value) in (dict, list, set) and not name.startswith("_")
+
+
+def _classes_in_annotations(function: FunctionType) -> list[type]:
+    try:
+        hints = [*typing.get_type_hints(function).values()]
+    except Exception:  # noqa: BLE001 - an annotation is any expression, and may name what only type checkers import
+        return []
+    for hint in hints:
+        hints += [*typing.get_args(hint), *filter(None, [typing.get_origin(hint)])]  # visited, too
+    # Sorted, because `typing` may return an equal union in another order from its cache.
+    return sorted((hint for hint in hints if isinstance(hint, type)), key=lambda kind: kind.__qualname__)
 
 
 def _names_in(code: CodeType) -> list[str]:

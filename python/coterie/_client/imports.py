@@ -1,4 +1,4 @@
-"""Finds the modules that code imports, and their code, without running any of them."""
+"""Finds what code imports and what it changes, and the code of modules, without running any of it."""
 
 from __future__ import annotations
 
@@ -9,6 +9,10 @@ import itertools
 from importlib.machinery import PathFinder
 from pathlib import Path
 from types import CodeType
+
+_LOADS = ("LOAD_GLOBAL", "LOAD_DEREF", "LOAD_ATTR", "LOAD_METHOD")
+_CHANGING = {"add", "append", "appendleft", "clear", "discard", "extend", "insert", "move_to_end"}
+_CHANGING |= {"pop", "popitem", "popleft", "remove", "setdefault", "update"}
 
 
 def imports_in(code: CodeType, package: str) -> list[str]:
@@ -27,6 +31,24 @@ def imports_in(code: CodeType, package: str) -> list[str]:
                 continue
             names += itertools.accumulate(module.split("."), "{}.{}".format)
             names += [f"{module}.{member}" for member in members.argval or ()]
+    return names
+
+
+def changes_in(code: CodeType) -> set[str]:
+    """Return the names of the variables and attributes whose contents some code changes, as in ``self.cache[key] = 1``."""
+    names = {name for each in code.co_consts if isinstance(each, CodeType) for name in changes_in(each)}
+    # The names whose values, or parts of them, are on the stack, each with its distance from the top.
+    loaded = list[tuple[str, int]]()
+    for step, following in itertools.pairwise(dis.get_instructions(code)):
+        # `x[key] += 1` begins with copies of the container and the key.
+        if step.opname in ("STORE_SUBSCR", "DELETE_SUBSCR") or step.opname == following.opname == "COPY":
+            names.update(name for name, depth in loaded if depth == 1)
+        elif step.opname in _LOADS[2:] and step.argval in _CHANGING:
+            names.update(name for name, depth in loaded if depth == 0)
+        effect = dis.stack_effect(step.opcode, step.arg, jump=False)
+        loaded = [(name, depth + effect) for name, depth in loaded if depth + effect >= 0]
+        if step.opname in _LOADS:
+            loaded.append((step.argval, 0))
     return names
 
 

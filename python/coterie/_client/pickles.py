@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import copy
+import dataclasses
 import hashlib
 import io
+import json
 import operator
 import pickle
 import sys
@@ -23,11 +25,52 @@ class _Pickler(pickle.Pickler):
     def __init__(self, stream: io.BytesIO, kind: type) -> None:
         super().__init__(stream, 4)
         self._kind = kind
+        #: The fields of the classes whose instances are pickled by position.
+        self.fields: dict[str, list[str]] = {}
 
     def persistent_id(self, value: Any) -> Any:
-        if not isinstance(value, type) or value.__module__ != self._kind.__module__:
+        if not isinstance(value, type):
             return None
-        return "" if value is self._kind else value.__qualname__
+        name = "" if value is self._kind else value.__qualname__
+        is_at_home = value.__module__ == self._kind.__module__
+        if fields := _positional_fields(value):
+            self.fields[name if is_at_home else f"{value.__module__}:{name}"] = fields
+        return name if is_at_home else None
+
+
+def _positional_fields(kind: Any) -> list[str]:
+    """Return the fields of a named tuple or a frozen dataclass with slots, whose pickles lack their names."""
+    if isinstance(kind, type) and issubclass(kind, tuple):
+        return [*getattr(kind, "_fields", ())]
+    if getattr(getattr(kind, "__getstate__", None), "__module__", "") == "dataclasses":
+        return [field.name for field in dataclasses.fields(kind)]
+    return []
+
+
+def _by_names(kind: Any, stored: list[str] | None, *, is_whole: bool = False) -> Any:
+    """Return a class, or a stand-in that unpickles its instances by the names of their fields if those have changed."""
+    if stored is None or stored == _positional_fields(kind):
+        return kind
+
+    def new(_: type, *values: Any) -> Any:
+        return kind(**dict(zip(stored, values, strict=True)))
+
+    def set_state(instance: Any, values: list[Any]) -> None:
+        object.__setattr__(instance, "__class__", kind)
+        fields = dict(zip(stored, values, strict=True))
+        # The shared object itself gets new attributes from its factory.
+        for field in dataclasses.fields(kind) if dataclasses.is_dataclass(kind) and not is_whole else ():
+            if field.name in stored:
+                continue
+            if field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING:
+                raise TypeError(f"the new field {field.name!r} of {kind.__name__} has no default")
+            fields[field.name] = field.default_factory() if callable(field.default_factory) else field.default
+        for name, value in fields.items():
+            object.__setattr__(instance, name, value)
+
+    if issubclass(kind, tuple):
+        return type(kind.__name__, (), {"__new__": new})
+    return type(kind.__name__, (kind,), {"__slots__": (), "__setstate__": set_state})
 
 
 class Unreadable:
@@ -63,17 +106,20 @@ class _Unpickler(pickle.Unpickler):
     def __init__(self, data: bytes, kind: type, imports: Callable[[str], bool] | None = None) -> None:
         super().__init__(io.BytesIO(data))
         self._kind, self._imports = kind, imports
+        self._fields = json.loads(data.rpartition(b"\n")[2]) if data.endswith(b"}") else {}
 
     def persistent_load(self, name: str) -> Any:
         module = self._kind.__module__
         if self._imports is not None and (name or not self._imports(module)):
             return self.find_class(module, name)
-        return operator.attrgetter(name)(sys.modules[module]) if name else self._kind
+        kind = operator.attrgetter(name)(sys.modules[module]) if name else self._kind
+        return _by_names(kind, self._fields.get(name), is_whole=not name)
 
     def find_class(self, module: str, name: str) -> Any:
+        stored = self._fields.get(name if module == self._kind.__module__ else f"{module}:{name}")
         try:
             if self._imports is None or self._imports(module):
-                return super().find_class(module, name)
+                return _by_names(super().find_class(module, name), stored)
         except Exception:
             if self._imports is None:
                 raise
@@ -140,16 +186,20 @@ def dumps(value: Any, kind: type) -> bytes:
     if type(value) is tuple and IMMUTABLE.issuperset(map(type, (*value[1], *value[2].values()))):
         return pickle.dumps(value)  # a call with plain arguments: the same, and much faster
     stream = io.BytesIO()
-    _Pickler(stream, kind).dump(value)
+    (pickler := _Pickler(stream, kind)).dump(value)
+    if pickler.fields:  # after the end of the pickle, where earlier releases do not look
+        stream.write(b"\n" + json.dumps(pickler.fields).encode())
     return stream.getvalue()
 
 
 def loads(data: bytes, kind: type) -> Any:
     """Return the value for its bytes, which a client of the same cluster has written."""
     try:
-        return pickle.loads(data)  # noqa: S301 - as above
+        if data.endswith(b"."):  # no names of fields follow
+            return pickle.loads(data)  # noqa: S301 - as above
     except pickle.UnpicklingError:  # it refers to a class of the module of `kind`
-        return _Unpickler(data, kind).load()
+        pass
+    return _Unpickler(data, kind).load()
 
 
 def loads_partly(data: bytes, kind: type) -> Any:
