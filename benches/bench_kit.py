@@ -229,7 +229,7 @@ class Commits:
     """The requests of a queue, on keys that nobody watches or competes for."""
 
     def __init__(self, url: str, secret: bytes, _name: str) -> None:
-        self.core = coterie.connect(url, secret=secret, timeout=60)._core
+        self.core = coterie.connect(url, secret=secret, timeout=60)._core  # noqa: SLF001 - the least Python
 
     def put(self) -> None:
         self.core.put(os.urandom(32), ITEM, 0, 60)

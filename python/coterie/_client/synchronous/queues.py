@@ -64,7 +64,7 @@ _WAIT_MAX = 60.0
 # A request may have 1.5 MiB. The one that takes an item has its value, several keys, and these bytes at most.
 _REQUEST_MAX, _REQUEST_OVERHEAD = 3 << 19, 1024
 
-_Step = tuple[str, bytes, bytes | bool]
+_Step = tuple[str, bytes, Any]
 _Result = tuple[bool, list[Any], int]
 
 
