@@ -50,7 +50,8 @@ def test_records_of_all_members_come_in_order_and_a_member_that_is_down_says_so(
     assert "the records of n2 (127.0.0.1:" in complaints
     lost = logs("--grep", "^n.: lost the connection to n2")[0]
     assert sorted(record["member"] for record in lost) == ["n0", "n1"]
-    later = logs("--since", lost[0]["time"], "--grep", "was elected")[0]
+    # Not since the loss: on a busy machine, the next leader may have been elected before that record.
+    later = logs("--since", records[0]["time"], "--grep", "was elected")[0]
     assert later[-1]["member"] == f"n{cluster.leader}"
     assert len(logs("--since", "1h")[0]) >= len(records) > len(logs("--since", "0s")[0])
     assert len(logs("--since", time.strftime("%H:%M", time.localtime(time.time() + 3600)))[0]) >= len(records)

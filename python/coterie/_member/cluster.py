@@ -28,8 +28,8 @@ from coterie._member.member import Member
 from coterie._member.ports import free_ports
 from coterie.exceptions import ConfigError, CoterieError, StoppedError, UnavailableError
 
-# Seconds to wait for a child process after SIGTERM. A member waits 2 s for a client that does not move.
-_STOP_TIMEOUT = 5.0
+# Seconds to wait for a child process after SIGTERM. A member waits while its clients move, and a thousand take seconds.
+_STOP_TIMEOUT = 30.0
 # Seconds to wait for an answer of a child process. The first answer includes the start of an interpreter.
 _ANSWER_TIMEOUT = 30.0
 
@@ -425,6 +425,7 @@ class _Child:
 
     def close(self) -> None:
         self._process.terminate()
+        self._process.send_signal(signal.SIGCONT)  # a suspended process does not handle SIGTERM
         try:
             self._process.wait(_STOP_TIMEOUT)
         except subprocess.TimeoutExpired:

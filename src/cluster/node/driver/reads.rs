@@ -36,6 +36,11 @@ const PASS_BYTES: usize = 256 << 10;
 const PIECE_BYTES: usize = 4 << 20;
 /// How often watches without events learn the present revision.
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
+/// They learn it in steps, because a thousand clients that wake up together delay everything else on their machine.
+const PROGRESS_STEP: Duration = Duration::from_millis(50);
+/// The greatest number of steps, all of which fit into [`PROGRESS_EVERY`], and the least number of watches in one.
+const PROGRESS_STEPS_MAX: usize = 80;
+const PROGRESS_WATCHES_MIN: usize = 128;
 
 /// The queries and watches that wait for their turn.
 #[derive(Default)]
@@ -46,6 +51,9 @@ pub(super) struct ReadLanes {
     /// The last large answer. Equal answers share its memory, as when many clients watch one key.
     latest_large: Bytes,
     progress_at: Instant,
+    /// The watches that are yet to advance, for each step, and when the next step is due.
+    lagging: Vec<Vec<(LaneKey, RequestToken)>>,
+    step_at: Instant,
 }
 
 /// The address of a connection (0: callers in this process), and whether the lane is that of its watches.
@@ -82,7 +90,10 @@ impl ReadLane {
 impl ReadLanes {
     /// Returns when there is something to do next.
     pub(super) fn next_alarm(&self) -> Instant {
-        if self.lanes.is_empty() { self.progress_at } else { clock::now() + ROOM_EVERY }
+        if !self.lanes.is_empty() {
+            return clock::now() + ROOM_EVERY;
+        }
+        if self.lagging.is_empty() { self.progress_at } else { self.step_at }
     }
 
     /// Returns whether a lane could go on at once.
@@ -120,19 +131,34 @@ impl Driver {
 
     /// Lets the watches without events advance, if that is due. After a reconnection they then have little to catch up on.
     pub(super) fn advance_watches(&mut self, now: Instant) {
-        if self.work.reads.progress_at > now {
-            return;
+        if self.work.reads.lagging.is_empty() && self.work.reads.progress_at <= now {
+            self.work.reads.progress_at = now + PROGRESS_EVERY;
+            self.work.reads.lagging = self.lagging_in_steps();
         }
-        self.work.reads.progress_at = now + PROGRESS_EVERY;
-        // A lane that is still there may have the jobs of the last time, and must not grow without bound.
-        let busy: Vec<LaneKey> = self.work.reads.lanes.keys().copied().collect();
-        for token in self.with_machine(|machine| machine.state().lagging_watches()) {
-            if let Some(RequestSource::Watcher(connection, ..)) = self.source_of(token)
-                && busy.binary_search(&(Arc::as_ptr(connection).addr(), true)).is_err()
-            {
+        let reads = &mut self.work.reads;
+        if reads.step_at <= now
+            && let Some(mut step) = reads.lagging.pop()
+        {
+            reads.step_at = now + PROGRESS_STEP;
+            // A lane that is still there may have the jobs of the last time, and must not grow without bound.
+            step.retain(|(lane, _)| !reads.lanes.contains_key(lane));
+            for (_, token) in step {
                 self.queue_read(token, ReadJob::Progress);
             }
         }
+    }
+
+    /// Returns the watches that are behind the present revision. Those of a connection stay together, and share a frame.
+    fn lagging_in_steps(&self) -> Vec<Vec<(LaneKey, RequestToken)>> {
+        let with_lane = |token| match self.source_of(token)? {
+            RequestSource::Watcher(connection, ..) => Some(((Arc::as_ptr(connection).addr(), true), token)),
+            _ => None,
+        };
+        let tokens = self.with_machine(|machine| machine.state().lagging_watches());
+        let mut watches: Vec<_> = tokens.into_iter().filter_map(with_lane).collect();
+        watches.sort_by_key(|(lane, _)| *lane);
+        let size = watches.len().div_ceil(PROGRESS_STEPS_MAX).max(PROGRESS_WATCHES_MIN);
+        watches.chunks(size).map(<[_]>::to_vec).collect()
     }
 
     /// Puts the watches that may have events into their lanes.
