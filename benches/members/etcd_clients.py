@@ -17,7 +17,7 @@ import grpc
 OWN_CONNECTION = [("grpc.use_local_subchannel_pool", 1)]
 RETRY_AFTER = 0.05
 # Connections of a process that are set up at the same time.
-AT_ONCE = 8
+AT_ONCE = 2
 
 
 def _varint(number: int) -> bytes:
@@ -139,12 +139,19 @@ class EtcdCrowd:
         self._tasks.append(asyncio.create_task(run(channel)))
 
     async def _lock(self, number: int) -> None:
-        call = self._channels[number].unary_unary
-
         async def lock(index: int) -> int:
-            lease: int = decode(await call("/etcdserverpb.Lease/LeaseGrant")(encode({1: self._ttl})))[2][0]
-            await call("/etcdserverpb.KV/Put")(encode({1: b"jobs/%d/%d" % (number, index), 3: lease}))
-            return lease
+            deadline, key = time.monotonic() + self._patience, b"jobs/%d/%d" % (number, index)
+            # A busy etcd answers "request timed out".
+            while time.monotonic() < deadline:
+                call = self._channels[number].unary_unary
+                with contextlib.suppress(grpc.RpcError):
+                    lease: int = decode(await call("/etcdserverpb.Lease/LeaseGrant")(encode({1: self._ttl})))[
+                        2
+                    ][0]
+                    await call("/etcdserverpb.KV/Put")(encode({1: key, 3: lease}))
+                    return lease
+                await asyncio.sleep(RETRY_AFTER)
+            raise TimeoutError("etcd has granted no lease")
 
         self._leases[number].set_result(await asyncio.gather(*map(lock, range(self._each))))
 
