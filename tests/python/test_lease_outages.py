@@ -26,7 +26,8 @@ def test_keys_outlast_an_outage_and_locks_do_not(size: int, outage: str, returni
         coterie.Cluster(size, processes=True, timeout=TIMEOUT) as cluster,
         cluster.connect(timeout=TIMEOUT) as client,
     ):
-        lease, lock = client.lease(TTL), client.lock("job", ttl=TTL)
+        lease, lock = client.lease(TTL, outlasts_outages=True), client.lock("job", ttl=TTL)
+        ordinary = client.lease(TTL)
         lease.put("hosts/a", "up")
         lock.acquire()
         leader = cluster.wait_for_leader(TIMEOUT)
@@ -36,6 +37,7 @@ def test_keys_outlast_an_outage_and_locks_do_not(size: int, outage: str, returni
             getattr(cluster, outage)(number)
         time.sleep(1.1 * TTL)  # the length of the outage
         assert lock.lost.is_set()
+        assert ordinary.lost.is_set()
         for number in members[:returning]:
             (cluster.resume if outage == "pause" else cluster.restart)(number)
 
@@ -52,7 +54,7 @@ def test_a_lease_that_the_members_have_ended_is_lost() -> None:
         code = f"""
 import os, signal, coterie
 with coterie.connect({cluster.url!r}, secret={cluster.secret!r}, timeout={TIMEOUT}) as client:
-    lease = client.lease({TTL})
+    lease = client.lease({TTL}, outlasts_outages=True)
     lease.put("hosts/a", "up")
     os.kill(os.getpid(), signal.SIGSTOP)
     try:
@@ -67,3 +69,11 @@ with coterie.connect({cluster.url!r}, secret={cluster.secret!r}, timeout={TIMEOU
             finally:
                 process.send_signal(signal.SIGCONT)
             assert process.communicate(timeout=TIMEOUT)[0] == "True\n"
+
+
+def test_a_server_of_another_kind_refuses_a_lease_that_outlasts_outages(tmp_path):
+    with (
+        coterie.connect(tmp_path.as_uri()) as client,
+        pytest.raises(coterie.RequestError, match="outlast outages"),
+    ):
+        client.lease(outlasts_outages=True)

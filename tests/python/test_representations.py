@@ -19,7 +19,7 @@ def test_a_cluster_and_what_its_client_makes_say_their_state():
             assert f"token={lock.token}" in repr(lock)
             assert "not set" in repr(lock.lost)
             assert "1 keys" in repr(lease)
-            assert "from revision 1 on" in repr(watch)
+            assert f"from revision {watch.next_revision} on" in repr(watch)
         assert "no addresses" in repr(client.service("web"))
         assert all("of a cluster" in repr(part) for part in (client.kv, client.members, client.roles))
         assert "leader" in repr(cluster)

@@ -134,7 +134,9 @@ class Engine:
 
     def elects(self, purpose: str) -> bool:
         """Return whether `purpose` is an election and not a lock; refuse others."""
-        if purpose not in ("lock", "lease", "election"):
+        if purpose == "lease":
+            self.refuse("leases that outlast outages")
+        if purpose not in ("lock", "election"):
             self.refuse("read-write locks and semaphores")
         return purpose == "election"
 

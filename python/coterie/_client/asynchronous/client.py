@@ -316,9 +316,18 @@ class Client:
             self._counters[name] = await follower.open()
         return shared_object(follower)
 
-    async def lease(self, ttl: float = 10.0) -> KeyLease:
-        """Return a lease, which sets keys that vanish with this process. `ttl` is as for `lock`."""
-        return await open_lease(self._core, ttl, self._timeout, outlasts_outages=True)
+    async def lease(self, ttl: float = 10.0, *, outlasts_outages: bool = False) -> KeyLease:
+        """Return a lease, which sets keys that vanish with this process.
+
+        Parameters
+        ----------
+        ttl
+            As for `lock`.
+        outlasts_outages
+            Keep the keys through an outage of the members of any length. `KeyLease.lost` is then set only when a member
+            reports the end, and not while this process is cut off.
+        """
+        return await open_lease(self._core, ttl, self._timeout, outlasts_outages=outlasts_outages)
 
     async def service(self, name: str, *, ttl: float = 10.0) -> Service:
         """Return the addresses at which processes offer a service. This process can add its own.

@@ -20,7 +20,6 @@ class KeyLease:
 
     The keys are deleted when the lease is released, when the client is closed, or when the process dies: the
     cluster notices that within milliseconds, or after `ttl` if the machine has lost its power or its network.
-    They outlast an outage of the cluster of any length.
 
     Examples
     --------
@@ -45,11 +44,7 @@ class KeyLease:
 
     @property
     def lost(self) -> Lost:
-        """An event that is set when the lease is lost, and with it the keys.
-
-        Unlike `Lock.lost`, it is not set while no member answers, because the keys may outlast that. Use a lock for work
-        that must stop when this process is cut off.
-        """
+        """An event that is set when the lease is lost, and with it the keys; see `Lock.lost`."""
         return Lost(self._hold)
 
     async def put(self, key: Key, value: Value, *, timeout: float | None = None) -> int:
