@@ -6,18 +6,22 @@ import contextlib
 import itertools
 import json
 import re
+import shutil
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from datetime import datetime
 from pathlib import Path
+from types import SimpleNamespace
 from urllib.request import urlopen
 
 import pytest
 
 import coterie
+from coterie import _coterie
 from coterie.__main__ import main
 from coterie._member import archive, restoring
 from coterie._member.archive_files import Identity, Place
@@ -68,9 +72,13 @@ class Archive:
         eventually(has_it)
         return revision
 
-    def stop(self, number: signal.Signals = signal.SIGTERM) -> int:
+    def send(self, number: signal.Signals) -> None:
         assert self._process is not None
         self._process.send_signal(number)
+
+    def stop(self, number: signal.Signals = signal.SIGTERM) -> int:
+        assert self._process is not None
+        self.send(number)
         return self._process.wait(PATIENCE)
 
     def trouble(self, capsys: pytest.CaptureFixture[str]) -> tuple[list[str], dict[str, float]]:
@@ -174,11 +182,12 @@ def test_all_members_of_a_new_cluster_get_the_same_backup(archived: Archive, tmp
     archived.catch_up()
     archived.member.kv.put_many({f"key {number}": str(number) for number in range(300)})
     archived.catch_up()
-    for name in "ab":
-        words = ["--data-dir", str(tmp_path / f"new {name}"), "--name", name, "--peers", "a=h:1,b=h:2"]
+    peers = "n0=127.0.0.1:1,n1=127.0.0.1:2"
+    for name in ("n0", "n1"):
+        words = ["--data-dir", str(tmp_path / "new" / name), "--name", name, "--peers", peers]
         assert main(["restore", str(archived.place), *words]) == 0
-    one, other = (json.loads((tmp_path / f"new {name}" / "member.json").read_text()) for name in "ab")
-    assert one["members"] == other["members"], "the ids follow from the backup's bytes"
+    with coterie.Cluster(2, tmp_path / "new") as cluster, cluster.connect(timeout=PATIENCE) as client:
+        assert client.kv.count("key ") == 300
 
 
 def test_whatever_is_missing_damaged_or_exchanged_is_found(
@@ -437,5 +446,115 @@ def test_a_first_copy_without_a_note_is_taken_up_and_other_files_without_one_are
     for file in Path(archived.place).glob("changes-*"):
         file.unlink()
     archived.start()
+    archived.catch_up()
+    assert restoring.verify(str(archived.place))[0] == []
+
+
+@pytest.mark.parametrize("later_writes", [0, 60])
+def test_an_archive_is_not_continued_by_a_cluster_that_has_lost_its_last_writes(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], later_writes: int
+) -> None:
+    def start() -> coterie.Member:
+        return coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path / "a", secret=SECRET)
+
+    with start() as member:
+        archived = Archive(tmp_path, member)
+        archived.start()
+        try:
+            archived.catch_up()
+            for number in range(20):
+                member.kv[f"old/{number}"] = f"value {number:03}"
+        finally:
+            archived.stop()
+    [journal] = (tmp_path / "a" / "wal").iterdir()
+    journal.write_bytes(journal.read_bytes().replace(b"value 010", b"is damage"))
+    assert main(["accept-loss", str(tmp_path / "a")]) == 0
+    assert re.search(r"fencing tokens again.*new place", capsys.readouterr().out, re.DOTALL)
+    place = Place(str(archived.place))
+    files = place.pieces()
+    with start() as member:
+        for number in range(later_writes):
+            member.kv[f"new/{number}"] = "1"
+        with pytest.raises(coterie.ConfigError, match="writes that the cluster has lost"):
+            archive.Archiver(member, place, 3600, None).run()
+    assert place.pieces() == files
+    assert b"old/19" in restoring.extract(str(archived.place), None)[1]
+
+
+def test_an_archiver_that_sleeps_through_a_loss_of_writes_notices_it(tmp_path: Path) -> None:
+    def start(folder: str) -> coterie.Member:
+        return coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path / folder, secret=SECRET)
+
+    member = start("a")
+    archived = Archive(tmp_path, member)
+    archived.start()
+    try:
+        archived.catch_up()
+        member.close()
+        shutil.copytree(tmp_path / "a", tmp_path / "copy")
+        archived.member = member = start("a")
+        member.kv["lost"] = "1"
+        archived.catch_up()
+        archived.send(signal.SIGSTOP)
+        member.close()
+        member = start("copy")
+        for number in range(30):
+            member.kv[f"new/{number}"] = "1"
+        assert archived.stop(signal.SIGCONT) == 1
+    finally:
+        archived.stop(signal.SIGKILL)
+        member.close()
+    assert "writes that the cluster has lost" in archived.log()
+    assert b"new/29" not in restoring.extract(str(archived.place), None)[1]
+
+
+def test_a_place_that_does_not_answer_is_reported_and_does_not_delay_the_end(
+    archived: Archive, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    archived.start()
+    archived.catch_up()
+    archived.stop()
+    place, answers, locks = Place(str(archived.place)), threading.Event(), []
+    monkeypatch.setattr(place, "_write", lambda *_: answers.wait(PATIENCE))
+    monkeypatch.setattr(archive, "_SILENCE_FINISHING", 0.1)
+    archiver = archive.Archiver(archived.member, place, 3600, None)
+    add = archiver._add
+
+    def add_in_short_time(*arguments: object) -> None:
+        place.timeout = 0.1
+        add(*arguments)
+
+    def interrupted(_: float) -> None:
+        locks.append(archiver._is_locked())
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(archiver, "_add", add_in_short_time)
+    monkeypatch.setattr(archive, "time", SimpleNamespace(**vars(time) | {"sleep": interrupted}))
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            archiver.run()
+        assert locks == [False], "by which the doctor knows"
+        assert re.search("until the place works again: .* has not answered", caplog.text)
+        archiver._finish()
+        assert re.search("not archived before the next start: .* has not answered", caplog.text)
+    finally:
+        answers.set()
+
+
+def test_an_archiver_that_loses_its_right_says_so_and_loses_nothing(
+    archived: Archive, tmp_path: Path
+) -> None:
+    roles = archived.member.roles
+    roles.grant("keeper", administer=True, read="coterie/", write="coterie/", lock="")
+    roles.enable()
+    (tmp_path / "keeper").write_text(_coterie.named_secret("keeper", "coterie", SECRET))
+    archived.start("--secret-file", str(tmp_path / "keeper"))
+    archived.catch_up()
+    roles.revoke("keeper", administer=True)
+    assert archived.stop(signal.SIGCONT) == 1
+    assert "lost" not in archived.log()
+    assert "administer" in archived.log()
+    roles.grant("keeper", administer=True)
+    archived.start("--secret-file", str(tmp_path / "keeper"))
     archived.catch_up()
     assert restoring.verify(str(archived.place))[0] == []

@@ -515,7 +515,9 @@ def test_the_doctor_finds_members_that_were_restored_from_different_backups(tmp_
             old._core.backup(tmp_path / "backup", PATIENCE)
             _coterie.restore(tmp_path / "backup", tmp_path / name, "coterie", name, peers, 1 << 30)
             stack.enter_context(coterie.Member(name, listen=address, data_dir=tmp_path / name, secret=secret))
-        told = run(["doctor", f"coterie://{peers['a']}", "--json", "--secret-file", str(secret)])
+        told = run(
+            ["doctor", f"coterie://{','.join(peers.values())}", "--json", "--secret-file", str(secret)]
+        )
     assert first(told)[0] == "separate clusters"
     assert told["findings"][0]["command"].startswith("coterie restore")
 

@@ -331,6 +331,31 @@ def test_verify_reads_what_a_restore_reads(planted: Planted, kind: str) -> None:
     assert str(refusal.value) == problem
 
 
+def test_a_damaged_full_copy_is_replaced_by_an_earlier_one_if_no_change_is_missing(
+    planted: Planted, caplog: pytest.LogCaptureFixture
+) -> None:
+    planted.changes(1, 1, 5, {})
+    planted.copy(2, 4)
+    planted.copy(3, 5)
+    planted.changes(4, 5, 6, {})
+    for file in sorted(planted.directory.glob("full-*"))[1:]:
+        file.write_bytes(b"damage")
+    assert restoring.extract(str(planted.directory), None) == (6, {b"n": Change(6, b"n", b"6", 1, 6)})
+    assert caplog.text.count("is damaged") == 2
+    min(planted.directory.glob("changes-*")).unlink()
+    with pytest.raises(coterie.ConfigError, match=r"full-.* is damaged"):
+        restoring.extract(str(planted.directory), None)
+
+
+def test_verify_checks_a_backup(planted: Planted, capsys: pytest.CaptureFixture[str]) -> None:
+    file = min(planted.directory.glob("full-*"))
+    assert main(["archive", "verify", str(file)]) == 0
+    assert "revision 1, with 1 key" in capsys.readouterr().out
+    file.write_bytes(file.read_bytes()[:-1])
+    assert main(["archive", "verify", str(file)]) == 1
+    assert "is damaged" in capsys.readouterr().err
+
+
 def test_a_damaged_identity_and_an_archive_without_a_copy_fail_verify(
     planted: Planted, capsys: pytest.CaptureFixture[str]
 ) -> None:

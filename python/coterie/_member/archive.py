@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import heapq
 import logging
 import math
 import signal
@@ -10,7 +11,7 @@ import tempfile
 import threading
 import time
 import uuid
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ from coterie._member.archive_files import (
     PLACE_KEY,
     Change,
     Identity,
+    Piece,
     Place,
     Reading,
     milliseconds,
@@ -53,8 +55,12 @@ _READING = 0.25
 _READINGS_MAX = 100_000
 # Seconds between two notes of how far an idle archive goes.
 _NOTING = 30.0
-# Seconds after which a write of changes counts as failed.
-_WRITING = 120
+# Seconds after which a place that does not answer counts as away, and the same after SIGTERM or Ctrl-C.
+_SILENCE, _SILENCE_FINISHING = 20.0, 10.0
+# How many of the latest writes, and of the latest deletions, are compared with the cluster's history.
+_SAMPLES = 4
+# How many files are read for them, at most.
+_SAMPLED_FILES = 20
 # Seconds until the next attempt after an outage. For the archive's place, they double up to the second figure.
 _PAUSE, _PAUSE_MAX = 1.0, 10.0
 # Seconds for each step of a full copy.
@@ -78,15 +84,16 @@ def follow(url: str, address: str, every: float, keep: float | None, **trust: An
         As for `connect`.
     """
     place = Place(address)
+    place.timeout = _SILENCE
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that both end it in order
-    signal.signal(signal.SIGALRM, _end_write)
     with contextlib.suppress(KeyboardInterrupt), connect(url, timeout=_TIMEOUT, **trust) as client:
-        client.kv.get(ROLES_KEY)  # which only administrators may, so that others learn at once what they lack
+        _check_rights(client)
         Archiver(client, place, every, keep).run()
 
 
-def _end_write(*_: object) -> None:
-    raise TimeoutError(f"it has taken no file for {_WRITING} s")
+def _check_rights(client: Client) -> None:
+    """Raise `AuthError` unless the client may read everything: only administrators may read the roles."""
+    client.kv.get(ROLES_KEY)
 
 
 class _Readings:
@@ -184,12 +191,64 @@ class _RoleChanges:
         self._watch.close()
 
 
+class _Samples:
+    """The latest changes of an archive, which the cluster's history must have, too.
+
+    A cluster that has lost writes, by `accept-loss` or with older copies of its directories, uses their revisions again.
+    Its changes on top of the archive's would give a state that never existed.
+    """
+
+    def __init__(self) -> None:
+        # Each with a revision at which the key was in that state.
+        self._writes: list[tuple[int, Change]] = []
+        self._deletions: list[tuple[int, Change]] = []
+
+    @classmethod
+    def of(cls, place: Place, pieces: list[Piece]) -> _Samples:
+        """Return the samples of the latest files."""
+        samples = cls()
+        for piece in sorted(pieces, key=lambda piece: -piece.revision)[:_SAMPLED_FILES]:
+            with contextlib.suppress(ConfigError):  # damage is for `verify` to report
+                if piece.kind == "full":
+                    samples.add(place.read_copy(piece).values(), piece.revision)
+                else:
+                    samples.add(place.read_changes(piece)[0])
+            # Deletions alone say little: another history may lack these keys, too.
+            if samples._writes:
+                break
+        return samples
+
+    def add(self, changes: Iterable[Change], copied: int = 0) -> None:
+        """Take the latest of some changes, or of the keys in the full copy of revision `copied`."""
+        # A transaction may change a key twice.
+        last = {(change.revision, change.key): change for change in changes}
+        for samples, is_deletion in ((self._writes, False), (self._deletions, True)):
+            new = (it for it in last.values() if (it.value is None) == is_deletion)
+            samples += [(max(it.revision, copied), it) for it in heapq.nlargest(_SAMPLES, new)]
+            samples[:] = heapq.nlargest(_SAMPLES, samples, lambda sample: sample[0])
+
+    def are_in(self, client: Client) -> bool:
+        """Return whether a cluster has had these changes, as far as it keeps its history."""
+        for revision, change in [*self._writes, *self._deletions]:
+            # If the next changes are discarded, too, the archive goes on with a full copy.
+            with contextlib.suppress(CompactedError):
+                entry = client.kv.entry(change.key, revision=revision)
+                if entry is None or entry.lease:
+                    if change.value is not None:
+                        return False
+                elif (entry.mod_revision, entry.value) != (change.revision, change.value) or (
+                    change.version not in (0, entry.version)
+                ):
+                    return False
+        return True
+
+
 class Archiver:
     """Follows the changes of a cluster, and adds a full copy from time to time."""
 
     def __init__(self, client: Client, place: Place, every: float, keep: float | None) -> None:
         self._client, self._place, self._every, self._keep = client, place, every, keep
-        self._readings = _Readings(client)
+        self._readings, self._samples = _Readings(client), _Samples()
         # What the file `identity` says. The revision is 0 until there is a full copy.
         self._noted = Identity("", 0, 0)
         # When the last full copy was made, so that not each outage adds one.
@@ -211,7 +270,10 @@ class Archiver:
                     time.sleep(_PAUSE)
                 except StorageError as outage:
                     # The lock is released by now, so the doctor and the metrics show that nothing is archived.
-                    if not self._noted.revision and (self._place.is_local or _is_refusal(outage)):
+                    is_silent = isinstance(outage.__cause__, TimeoutError)
+                    if not (self._noted.revision or is_silent) and (
+                        self._place.is_local or _is_refusal(outage)
+                    ):
                         raise  # at the start, this is a wrong argument
                     if not self._pause:
                         _log.warning("nothing is archived until the place works again: %s", outage)
@@ -261,9 +323,7 @@ class Archiver:
                     kv.compare_and_swap(IDENTITY_KEY, None, stored)
                     stored = kv.get(IDENTITY_KEY, stored)
             return stored.decode()
-        is_same = self._had_identity(noted) if stored is None else stored.decode() == noted.cluster
-        # A cluster at an earlier revision was put back by copies of its members' directories.
-        if not is_same or self._readings.take(_TIMEOUT) < noted.revision:
+        if not (self._had_identity(noted) if stored is None else stored.decode() == noted.cluster):
             raise ConfigError(
                 f"{self._place.address} has the archive of another cluster, or of this one before it was restored: use a new place"
             )
@@ -285,6 +345,9 @@ class Archiver:
         made = max((copy.time / 1000 for copy in copies), default=-math.inf)
         self._copied = time.monotonic() - (time.time() - made)
         if noted is not None:
+            self._samples = _Samples.of(self._place, [*changes, *copies])
+            # A process that was killed may have written a file, and not noted it.
+            self._check_history(max([noted.revision, *(piece.revision for piece in [*changes, *copies])]))
             self._noted = noted
             self._readings.resume(noted.readings or (), noted.time)
         elif not copies and not changes:
@@ -296,8 +359,18 @@ class Archiver:
                 raise ConfigError(
                     f"{self._place.address} has files of an archive, but not its file `identity`: bring that back, or use a new place"
                 )
+            self._samples = _Samples.of(self._place, copies)
+            self._check_history(copies[-1].revision)
             self._noted = Identity(cluster, 0, 0, (copies[0].revision,))
             self._note(copies[0].revision)
+
+    def _check_history(self, revision: int) -> None:
+        """Refuse to go on if the cluster has lost writes that the archive has, which ends with this revision."""
+        if self._readings.take(_TIMEOUT) < revision or not self._samples.are_in(self._client):
+            raise ConfigError(
+                f"{self._place.address} has writes that the cluster has lost, by `coterie accept-loss` or because older copies "
+                "of its folders were put back. Keep that archive, from which they can be restored, and use a new place"
+            )
 
     # Following
 
@@ -311,16 +384,12 @@ class Archiver:
             while self._has_turn(lock):
                 try:
                     self._follow(lock)
-                except CompactedError:
-                    self._skip_gap()
+                except CompactedError as error:
+                    # A watch also ends in this way when its user loses rights.
+                    _check_rights(self._client)
+                    self._skip_gap(error)
         except KeyboardInterrupt:
-            # The interruption may have come while a note was being synced.
-            with contextlib.suppress(CoterieError):
-                noted = self._place.find_identity()
-                if noted is not None and noted.revision > self._noted.revision:
-                    self._noted = noted
-            if self._noted.revision:  # without a full copy, changes restore nothing
-                self._finish()
+            self._finish()
             raise
 
     def _has_turn(self, lock: Lock | None) -> bool:
@@ -378,12 +447,12 @@ class Archiver:
                     self._copy()
                     self._discard()
 
-    def _skip_gap(self) -> None:
+    def _skip_gap(self, cause: CompactedError) -> None:
         after = self._noted.revision
         _log.error(
-            "the changes after revision %d are lost, because the cluster has discarded them while nothing was "
-            "archived. The archive goes on with a new full copy",
+            "the changes after revision %d are lost for the archive, which goes on with a new full copy: %s",
             after,
+            cause,
         )
         revision = self._copy()
         # Before the note, so that a process that is killed in between finds the gap again.
@@ -393,8 +462,22 @@ class Archiver:
 
     def _finish(self) -> None:
         """Archive what has happened until now, if the cluster and the place answer."""
+        if self._place.timeout is not None:
+            self._place.timeout = _SILENCE_FINISHING
+        try:
+            # The interruption may have come while a note was being synced.
+            noted = self._place.find_identity()
+            if noted is not None and noted.revision > self._noted.revision:
+                self._noted = noted
+            if self._noted.revision:  # without a full copy, changes restore nothing
+                self._catch_up()
+        except CoterieError as error:
+            _log.warning("the last changes are not archived before the next start: %s", error)
+        _log.info("%s ends with revision %d", self._place.address, self._noted.revision)
+
+    def _catch_up(self) -> None:
         events: list[Event] = []
-        with contextlib.suppress(CoterieError), self._watches() as (watch, roles):
+        with self._watches() as (watch, roles):
             with contextlib.suppress(QuotaError):
                 # With the place, in case the interruption came before it was announced.
                 place = self._place.address.encode(errors="replace")
@@ -407,7 +490,6 @@ class Archiver:
                 events, reached = events + more, more[-1].revision
             if events:
                 self._add(events, roles)
-        _log.info("%s ends with revision %d", self._place.address, self._noted.revision)
 
     # Writing
 
@@ -415,17 +497,15 @@ class Archiver:
         """Write a file with these changes, and with those of the roles up to the last of them."""
         revision = events[-1].revision
         changes = [*roles.take(revision), *map(_change, events)]
+        # Each time, because a watch continues unnoticed in a cluster that has passed its revision again.
+        self._check_history(revision)
         readings = self._readings.unwritten()
-        # A write that hangs cannot be interrupted from within.
-        signal.alarm(_WRITING)
-        try:
-            self._check_place()
-            # The file comes before the note, so that the note never promises more than is there.
-            self._place.add_changes(self._noted.revision, revision, changes, readings)
-            self._readings.forget(readings)
-            self._note(revision, is_checked=True)
-        finally:
-            signal.alarm(0)
+        self._check_place()
+        # The file comes before the note, so that the note never promises more than is there.
+        self._place.add_changes(self._noted.revision, revision, changes, readings)
+        self._samples.add(changes)
+        self._readings.forget(readings)
+        self._note(revision, is_checked=True)
 
     def _copy(self) -> int:
         """Add a full copy, and return its revision."""
@@ -434,6 +514,7 @@ class Archiver:
             file = Path(directory, "copy")
             revision: int = self._client._core.backup(str(file), _TIMEOUT)[0]
             content = file.read_bytes()
+        self._check_history(self._noted.revision)
         self._place.add_copy(revision, content)
         self._copied = time.monotonic()
         self._noted = self._noted._replace(copies=(*self._noted.copies, revision))

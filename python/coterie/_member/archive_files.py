@@ -21,12 +21,14 @@ import contextlib
 import hashlib
 import json
 import re
+import threading
 import time
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable
+from concurrent.futures import Future, wait
 from importlib import import_module
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from coterie import _coterie
 from coterie._durable import make_directories, write_durably
@@ -42,6 +44,10 @@ OWN_KEYS = (IDENTITY_KEY, PLACE_KEY, GAP_KEY)
 
 _NAME = re.compile(r"(full|changes)-([0-9]{16,20})-([0-9]{16,20})-([0-9]{14})-([0-9a-f]{64})")
 _REMEDY = "copy it from another copy of the archive"
+# Bytes a second: a file gets the time that it takes at this speed, on top of a place's timeout.
+_SPEED_MIN = 100_000
+
+_T = TypeVar("_T")
 
 
 class Piece(NamedTuple):
@@ -114,6 +120,10 @@ class Place:
     def __init__(self, address: str) -> None:
         #: For messages and keys: without the user's name and password.
         self.address = re.sub(r"//[^/@]*@", "//", address)
+        #: Seconds after which a place that does not answer counts as away; None: as long as its library waits.
+        self.timeout: float | None = None
+        # The last access, which goes on if its caller has stopped waiting.
+        self._accessing: Future[Any] | None = None
         self._files: Any = None
         self._path = address
         if "://" not in address:
@@ -133,21 +143,47 @@ class Place:
         """Whether this is a directory."""
         return self._files is None
 
-    @contextlib.contextmanager
-    def _access(self) -> Iterator[None]:
+    def _access(self, action: Callable[[], _T], size: int | None = 0) -> _T:
+        """Call a function that transfers about `size` bytes. None: any number, which may take any time."""
         try:
             if self._files is not None:
                 # Fsspec caches listings, and another process may have written files since.
                 self._files.invalidate_cache()
-            yield
+            if self.timeout is None:
+                return action()
+            return self._in_time(action, None if size is None else self.timeout + size / _SPEED_MIN)
         except CoterieError:
             raise
         except Exception as error:  # the library of each store has errors of its own
             raise StorageError(f"{self.address}: {str(error) or repr(error)}", path=self.address) from error
 
+    def _in_time(self, action: Callable[[], _T], timeout: float | None) -> _T:
+        """Call a function in another thread, because a call that hangs cannot be ended."""
+        outcome: Future[_T] = Future()
+
+        def run() -> None:
+            try:
+                outcome.set_result(action())
+            except BaseException as error:  # noqa: BLE001 - raised in the caller's thread
+                outcome.set_exception(error)
+
+        def finish(seconds: float | None) -> None:
+            if self._accessing is not None and not wait([self._accessing], seconds).done:
+                raise TimeoutError(f"it has not answered for {seconds:.0f} s")
+
+        # One at a time, so that a write which was given up cannot replace a later one.
+        finish(self.timeout)
+        threading.Thread(target=run, name="coterie-place", daemon=True).start()
+        self._accessing = outcome
+        finish(timeout)
+        return outcome.result()
+
     def names(self) -> list[str]:
         """Return the names of all files."""
-        with self._access(), contextlib.suppress(FileNotFoundError):
+        return self._access(self._names, None)
+
+    def _names(self) -> list[str]:
+        with contextlib.suppress(FileNotFoundError):
             if self._files is None:
                 return [file.name for file in Path(self._path).iterdir()]
             return [file.rpartition("/")[2] for file in self._files.ls(self._path, detail=False)]
@@ -155,8 +191,11 @@ class Place:
 
     def read(self, name: str) -> bytes | None:
         """Return the content of a file; None if there is none."""
+        return self._access(lambda: self._read(name), None if Piece.named(name) else 0)
+
+    def _read(self, name: str) -> bytes | None:
         # Not `exists`, which some stores answer with False when they cannot be reached.
-        with self._access(), contextlib.suppress(FileNotFoundError):
+        with contextlib.suppress(FileNotFoundError):
             if self._files is None:
                 return Path(self._path, name).read_bytes()
             return bytes(self._files.cat_file(f"{self._path}/{name}"))
@@ -164,16 +203,18 @@ class Place:
 
     def write(self, name: str, content: bytes) -> None:
         """Create or replace a file."""
-        with self._access():
-            if self._files is None:
-                make_directories(Path(self._path), 0o700)
-                write_durably(Path(self._path, name), content)
-                return
-            try:
-                self._files.pipe_file(f"{self._path}/{name}", content)
-            except FileNotFoundError:
-                self._make_directory()
-                self._files.pipe_file(f"{self._path}/{name}", content)
+        self._access(lambda: self._write(name, content), len(content))
+
+    def _write(self, name: str, content: bytes) -> None:
+        if self._files is None:
+            make_directories(Path(self._path), 0o700)
+            write_durably(Path(self._path, name), content)
+            return
+        try:
+            self._files.pipe_file(f"{self._path}/{name}", content)
+        except FileNotFoundError:
+            self._make_directory()
+            self._files.pipe_file(f"{self._path}/{name}", content)
 
     def _make_directory(self) -> None:
         # `makedirs` would create a mistyped bucket, which lacks the access rules of the real one.
@@ -186,7 +227,10 @@ class Place:
 
     def delete(self, name: str) -> None:
         """Delete a file."""
-        with self._access(), contextlib.suppress(FileNotFoundError):
+        self._access(lambda: self._delete(name))
+
+    def _delete(self, name: str) -> None:
+        with contextlib.suppress(FileNotFoundError):
             if self._files is None:
                 Path(self._path, name).unlink()
             else:

@@ -6,6 +6,7 @@ import argparse
 import contextlib
 import json
 import logging
+import shlex
 import sys
 import tempfile
 from pathlib import Path
@@ -60,7 +61,8 @@ def add(commands: Any) -> None:
         "restore",
         help="create a member's data folder from a backup",
         description="Creates the data folder of a member that starts with the keys of a backup. For a cluster of several members, "
-        "run this once for each member, with the same file and the same --peers; then start the members.",
+        "run this once for each member, with the same file and the same --peers; then start all of them. A single member "
+        "that has lost its folder is not restored: remove it from its cluster, and add it again with an empty folder.",
     )
     restore.add_argument(
         "file", help="a file written by `coterie backup`, or the place of a `coterie archive`"
@@ -95,7 +97,7 @@ def add(commands: Any) -> None:
         help="keep a full copy of a cluster and every change since",
         description="Writes a full copy of all keys, and then every change within a second, into a folder or an object store (with fsspec), "
         "until SIGTERM or Ctrl-C. Started again, it goes on where it ended. `coterie restore PLACE --at TIME` brings back any state. "
-        "`coterie archive verify PLACE` finds damaged and missing files.",
+        "`coterie archive verify PLACE` finds damaged and missing files, and also checks a full backup.",
     )
     follow.add_argument("source", metavar="URL|verify", help="coterie://host:port,…; or the word verify")
     follow.add_argument("place", help="a folder, or an address such as s3://bucket/folder")
@@ -201,11 +203,28 @@ def run_archive(chosen: argparse.Namespace) -> int:
         return 0
     if chosen.every or chosen.keep:
         raise ConfigError("--every and --keep are for archiving: verify changes nothing")
+    if Path(chosen.place).is_file():
+        return _verify_backup(chosen)
     problems, restorable = restoring.verify(chosen.place, accepts_gaps=chosen.accept_gaps)
     for problem in problems:
         print(f"coterie archive: {problem}", file=sys.stderr)
     print(restorable + (", except for what is missing or damaged" if problems else ""))
     return 1 if problems else 0
+
+
+def _verify_backup(chosen: argparse.Namespace) -> int:
+    """Read a full backup as a restore does."""
+    from coterie._member.status import counted  # noqa: PLC0415 - other commands do without
+
+    if chosen.accept_gaps:
+        raise ConfigError(f"--accept-gaps is for archives, and {chosen.place} is a file")
+    try:
+        revision, entries = _coterie.decode_backup(Path(chosen.place).read_bytes())
+    except ConfigError as error:
+        remedy = " to `coterie restore`, which checks both" if "--base" in str(error) else ""
+        raise ConfigError(f"{chosen.place}: {error}{remedy}") from None
+    print(f"{chosen.place}: a backup of revision {revision}, with {counted(len(entries), 'key')}")
+    return 0
 
 
 def run_restore(chosen: argparse.Namespace) -> int:
@@ -222,6 +241,10 @@ def run_restore(chosen: argparse.Namespace) -> int:
     print(
         f"{chosen.data_dir} is ready: start the member {chosen.name!r} with it. The store begins at revision {revision}"
     )
+    if len(peers) > 1:
+        print(
+            "The new cluster serves once all its members are restored and run. This folder cannot join an existing cluster."
+        )
     _warn_of_tokens(chosen, revision, is_archive=is_archive)
     return 0
 
@@ -298,4 +321,10 @@ def run_accept_loss(chosen: argparse.Namespace) -> int:
     path, offset = lost
     where = f"before {path}" if offset == 0 else f"at byte {offset} of {path}"
     print(f"the journal was cut off {where}; all later writes of this member are lost")
+    print(
+        "Unless another member has them, the cluster issues their revisions and fencing tokens again. To go on with greater tokens, "
+        f"do not start the members, but make a new cluster: `coterie backup {shlex.quote(chosen.data_dir)} FILE`, then `coterie "
+        "restore FILE …`. Otherwise reset the greatest token that each protected resource has stored.\n"
+        "An archive may still have the lost writes, which `coterie restore PLACE` brings back. Either way, archive to a new place."
+    )
     return 0

@@ -242,6 +242,21 @@ def _one_way(facts: Facts) -> Iterator[Finding]:
 
 def _unformed(facts: Facts) -> Iterator[Finding]:
     """Members that have never been part of a cluster."""
+    by_backup: dict[int | None, list[str]] = {}
+    for answer in facts.answers.values():
+        if not answer.members:
+            # As `backup_of` in `src/cluster/node/backup.rs`.
+            by_backup.setdefault(None if answer.id & 1 else answer.id >> 32, []).append(answer.name)
+    if len(by_backup) > 1:
+        groups = "; ".join(", ".join(sorted(names)) for names in by_backup.values())
+        yield Finding(
+            "separate clusters",
+            None,
+            f"the members form no cluster, because they begin with different data ({groups}): some were restored from another "
+            "backup, with another --at, --above, --quota or --peers, or not at all",
+            "coterie restore FILE --name NAME --data-dir NEW_FOLDER --peers …  # for each member, with the same file and options",
+        )
+        return
     for address, answer in facts.answers.items():
         if not answer.members:
             yield Finding(
@@ -265,8 +280,8 @@ def _strangers(facts: Facts) -> Iterator[Finding]:
                 "separate clusters",
                 answer.name,
                 f"{answer.name} ({address}) has members of the same names as the others have, but belongs to another cluster: it was "
-                "restored from another backup or another --at, or has the folder from before a restore",
-                f"coterie restore FILE --name {answer.name} --data-dir NEW_FOLDER --peers …  # with the same file and --at as the others",
+                "part of the cluster before a restore, or of another restore",
+                f"coterie member {answer.name} --data-dir EMPTY_FOLDER …  # in its place, after `client.members.remove`; then add it again",
             )
         elif is_apart:
             yield Finding(
@@ -426,9 +441,10 @@ def _archive(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             "archive stopped",
             None,
-            f"no process archives this cluster to {place} any more. Changes are lost for the archive when the cluster discards its "
-            f"history. If the archive is no longer wanted, delete the key {ARCHIVE}place",
-            f"coterie archive URL {shlex.quote(place)}",
+            f"nothing is archived to {place}: the archiver has ended, or waits for that place to work again, as its log then says. "
+            "Changes are lost for the archive when the cluster discards its history. If the archive is no longer wanted, delete "
+            f"the key {ARCHIVE}place",
+            f"coterie archive URL {shlex.quote(place)}  # unless it runs",
         )
     if gap:
         yield Finding(

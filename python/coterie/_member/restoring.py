@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import itertools
+import logging
 from collections.abc import Iterator
 from datetime import datetime
 
 from coterie._member.archive_files import OWN_KEYS, PLACE_KEY, Change, Piece, Place, Reading
 from coterie.exceptions import ConfigError
+
+_log = logging.getLogger("coterie.archive")
 
 # Milliseconds by which the state that `--at TIME` gives may be older than that time.
 _PRECISION = 2000
@@ -82,14 +85,8 @@ class _Archive:
 
     def state(self, revision: int) -> dict[bytes, Change]:
         """Return the last change of each key that exists at a revision."""
-        copy = max((piece for piece in self.copies if piece.revision <= revision), default=None)
-        if copy is None:
-            first = f": the first one is of revision {self.copies[0].revision}" if self.copies else ""
-            raise ConfigError(
-                f"{self.place.address} has no full copy of revision {revision} or before{first}"
-            )
-        state = self.place.read_copy(copy)
-        for change in self._changes_between(copy.revision, revision):
+        copied, state = self._latest_copy(revision)
+        for change in self._changes_between(copied, revision):
             if change.value is None:
                 state.pop(change.key, None)
             elif change.version:
@@ -102,6 +99,27 @@ class _Archive:
                     create_revision=before.create_revision, version=before.version + 1
                 )
         return state
+
+    def _latest_copy(self, revision: int) -> tuple[int, dict[bytes, Change]]:
+        """Return the revision and the keys of the latest intact full copy from which a revision follows."""
+        copies = [piece for piece in reversed(self.copies) if piece.revision <= revision]
+        if not copies:
+            first = f": the first one is of revision {self.copies[0].revision}" if self.copies else ""
+            raise ConfigError(
+                f"{self.place.address} has no full copy of revision {revision} or before{first}"
+            )
+        for copy, earlier in itertools.pairwise(copies):
+            try:
+                return copy.revision, self.place.read_copy(copy)
+            except ConfigError as damage:
+                if not self._has_changes(earlier.revision, revision):
+                    raise
+                _log.warning(
+                    "%s. The full copy of revision %d is used instead, with the changes since",
+                    damage,
+                    earlier.revision,
+                )
+        return copies[-1].revision, self.place.read_copy(copies[-1])
 
     def _changes_between(self, reached: int, revision: int) -> Iterator[Change]:
         """Yield each change after one revision, up to another one, once."""

@@ -8,6 +8,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::config::cluster_id;
 use super::folder::{DataFolder, MemberIdentity, create_private, sync_parent};
@@ -18,7 +19,7 @@ use crate::base::random::Random;
 use crate::base::time::Instant;
 use crate::base::wal::{Wal, WalSettings};
 use crate::base::wire::VERSION;
-use crate::cluster::net::KnownMember;
+use crate::cluster::net::{KnownMember, random_bytes};
 use crate::cluster::raft::{
     Checkpoint, Entries, HardState, Membership, Position, Raft, RaftEvent, RaftRecord, RaftSettings,
     Snapshot, SnapshotId, WEIGHT,
@@ -171,7 +172,7 @@ impl StoppedMember {
         let is_complete = membership.voters().len() == 1 && membership.is_voter(card.id);
         let damage = machine
             .damage()
-            .or_else(|| membership.is_empty().then_some("its member has never been part of a cluster"));
+            .or_else(|| (last.index == 0).then_some("its member has never been part of a cluster"));
         if let Some(damage) = damage {
             return Err(unusable(&format!("cannot be used: {damage}")).into());
         }
@@ -206,9 +207,28 @@ pub struct RestoreTarget {
     pub quota: u64,
 }
 
-/// Creates the data folder of a member from a backup. All members that are restored from one backup with the
-/// same `peers` form a new cluster, with ids that no member had before. Returns the revision at which they
-/// begin.
+/// Returns the fingerprint of the backup that a member was restored from; `None` if it began with an empty folder, or
+/// was restored by an earlier release. The ids of those are odd. An even id has the fingerprint in its upper half, so
+/// members compare their backups by the ids in their handshakes.
+pub(super) const fn backup_of(id: NodeId) -> Option<u64> {
+    if id.0 & 1 == 0 { Some(id.0 >> 32) } else { None }
+}
+
+/// Returns a new id for a restored member: see [`backup_of`]. The rest is random, because each folder has its own
+/// votes and log, and so must never be taken for another one that was restored with the same arguments.
+fn restored_id(backup: &[u8], member: &RestoreTarget) -> Result<NodeId, MemberFailure> {
+    // Members with other quotas would refuse other writes, and with other peers two could form a cluster each.
+    let settings =
+        member.peers.keys().fold(member.quota, |seed, name| xxh3_64_with_seed(name.as_bytes(), seed));
+    let fingerprint = xxh3_64_with_seed(backup, settings) >> 32;
+    let random = random_bytes().map_err(|error| MemberFailure::Internal { complaint: error.to_string() })?;
+    // At least 2, because 0 is the id in the hello of clients.
+    Ok(NodeId(fingerprint << 32 | u64::from(u32::from_le_bytes(random).max(2) & !1)))
+}
+
+/// Creates the data folder of a member from a backup. The members that are restored from one backup with the
+/// same `peers` form a new cluster when all of them run, as those with empty folders do. Returns the revision at
+/// which they begin.
 pub fn restore(file: &Path, member: &RestoreTarget) -> Result<u64, StartError> {
     let wrong = |setting, complaint| ConfigError { setting, complaint };
     let unreadable = |what: &dyn std::fmt::Display| wrong("file", format!("{}: {what}", file.display()));
@@ -228,23 +248,17 @@ pub fn restore(file: &Path, member: &RestoreTarget) -> Result<u64, StartError> {
     }
     let backup = Bytes::from(fs::read(file).map_err(|error| unreadable(&error))?);
     let store = Store::from_backup(&backup, *quota).map_err(|what| unreadable(&what))?;
-    // An id is a hash of the backup and the member's name. So the restored members know each other's ids, and
-    // no earlier member has had them.
-    let seed = xxhash_rust::xxh3::xxh3_64(&backup);
-    let identity = |name: &str| NodeId(xxhash_rust::xxh3::xxh3_64_with_seed(name.as_bytes(), seed) | 1);
-    let revision = store.revision();
-    let id = identity(name);
-    let names = peers.keys().chain([name]).map(|name| (identity(name), WEIGHT));
-    let membership = (1, Arc::new(Membership::new(names, [])));
+    let (id, revision) = (restored_id(&backup, member)?, store.revision());
+    // The ids of the others are not known yet, so the entry after the snapshot names the members. A member that is
+    // added later receives both.
+    let alone = (1, Arc::new(Membership::new([(id, WEIGHT)], [])));
+    let membership = if peers.len() > 1 { (0, Arc::default()) } else { alone.clone() };
     // The ids of sessions are log indexes. The log begins at the revision, far beyond the old indexes, so
     // that the sessions of old clients are not given out again.
     let last = Position { term: 1, index: revision };
     let bytes = Machine::open(id, store, SessionLimits::default(), SnapshotStore::new()).to_snapshot();
-    let snapshot = Snapshot {
-        id: SnapshotId { last, by: id },
-        membership: membership.clone(),
-        length: bytes.len() as u64,
-    };
+    let snapshot =
+        Snapshot { id: SnapshotId { last, by: id }, membership: alone, length: bytes.len() as u64 };
 
     let folder = DataFolder::open(data_dir, WalSettings::default().segment_bytes)?;
     // The snapshot must be durable before the journal's checkpoint, which refers to it.
@@ -265,13 +279,14 @@ pub fn restore(file: &Path, member: &RestoreTarget) -> Result<u64, StartError> {
     if let Some(sync) = wal.begin_sync() {
         wal.end_sync(sync.run(&mut files)).map_err(journal)?;
     }
-    let others = peers.iter().map(|(name, address)| KnownMember {
-        id: identity(name),
+    let card = MemberIdentity::new(cluster, name, id);
+    let initial = peers.iter().map(|(name, address)| KnownMember {
+        id: NodeId(0),
         name: name.clone(),
         address: address.clone(),
         life: 0,
     });
-    let card = MemberIdentity { members: others.collect(), ..MemberIdentity::new(cluster, name, id) };
+    folder.write_restored(&MemberIdentity { members: initial.collect(), ..card.clone() })?;
     folder.write_card(&card, VERSION)?;
     Ok(revision)
 }

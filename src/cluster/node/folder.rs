@@ -4,6 +4,7 @@
 //!   LOCK            flock, and the process that holds it
 //!   member          who this is, and where others were last: checksummed, written beside and renamed
 //!   member.json     the same for people; nobody reads it back
+//!   restored        like `member`, with the peers that a restore was given: read until they have formed the cluster
 //!   wal/            the journal, which rules
 //!   snap/           snapshots
 //!   audited         the number of the last line in the audit file, if there is one
@@ -55,6 +56,7 @@ pub(super) struct MemberIdentity {
 
 const MAGIC: &[u8; 8] = b"coterimb";
 const CARD: &str = "member";
+const RESTORED: &str = "restored";
 
 impl DataFolder {
     /// Opens and locks a folder, and reserves disk space in it. Creates the folder if it does not exist.
@@ -124,7 +126,24 @@ impl DataFolder {
 
     /// Reads the identity file. Returns `None` if it was never written.
     pub(super) fn read_identity(&self) -> Result<Option<MemberIdentity>, MemberFailure> {
-        let path = self.path.join(CARD);
+        self.read_as_card(CARD)
+    }
+
+    /// Returns the initial members of a restored cluster, without their ids.
+    pub(super) fn read_restored(&self) -> Result<Vec<KnownMember>, MemberFailure> {
+        let missing = || {
+            MemberFailure::damaged(self.path.join(RESTORED), None, "is missing: restore this member again")
+        };
+        Ok(self.read_as_card(RESTORED)?.ok_or_else(missing)?.members)
+    }
+
+    /// Writes durably what [`DataFolder::read_restored`] returns.
+    pub(super) fn write_restored(&self, card: &MemberIdentity) -> Result<(), MemberFailure> {
+        self.replace(RESTORED, &encode_card(card, VERSION))
+    }
+
+    fn read_as_card(&self, name: &str) -> Result<Option<MemberIdentity>, MemberFailure> {
+        let path = self.path.join(name);
         let bytes = match fs::read(&path) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -135,12 +154,7 @@ impl DataFolder {
 
     /// Writes the identity file durably.
     pub(super) fn write_card(&self, card: &MemberIdentity, version: u16) -> Result<(), MemberFailure> {
-        let body = card.to_bytes();
-        let mut bytes = MAGIC.to_vec();
-        version.encode(&mut bytes);
-        crc32c::crc32c(&body).encode(&mut bytes);
-        bytes.extend_from_slice(&body);
-        self.replace(CARD, &bytes)?;
+        self.replace(CARD, &encode_card(card, version))?;
         self.replace("member.json", card.to_json(version).as_bytes())
     }
 
@@ -156,6 +170,15 @@ impl DataFolder {
         });
         written.map_err(|error: io::Error| MemberFailure::storage(path, "could not be written", &error))
     }
+}
+
+fn encode_card(card: &MemberIdentity, version: u16) -> Vec<u8> {
+    let body = card.to_bytes();
+    let mut bytes = MAGIC.to_vec();
+    version.encode(&mut bytes);
+    crc32c::crc32c(&body).encode(&mut bytes);
+    bytes.extend_from_slice(&body);
+    bytes
 }
 
 /// Decodes the identity file, or returns what is wrong with it.

@@ -772,8 +772,9 @@ impl Raft {
     }
 
     fn bootstrap(&mut self, id: RequestId, membership: Membership, out: &mut Outbox<Self>) {
-        let fresh =
-            self.hard.term == 0 && self.log.last() == Position::default() && self.membership().is_empty();
+        // The log is empty. It begins at 0 or, after a restore, behind a snapshot that all initial members have.
+        let base = self.log.base();
+        let fresh = self.hard.term == base.term && self.log.last() == base && self.membership().is_empty();
         let sensible =
             !membership.is_joint() && membership.weight_max() > 0 && membership.len() <= MEMBERS_MAX;
         // A member that has seen a term or an entry belongs to a cluster, and would found a second one.
@@ -781,9 +782,10 @@ impl Raft {
             out.answer(id, Err(RaftError::Bootstrapped));
             return;
         }
-        // The entry has term 0, before any election, so that all members with the same initial membership
+        // The entry has the term before any election, so that all members with the same initial membership
         // start with the same log.
-        let run = Arc::new(Run { term: 0, first: 1, payload: RunPayload::Membership(Arc::new(membership)) });
+        let payload = RunPayload::Membership(Arc::new(membership));
+        let run = Arc::new(Run { term: base.term, first: base.index + 1, payload });
         self.note_membership(&run);
         self.log.append(Arc::clone(&run));
         out.persist(RaftRecord::Append(Entries::one(run)));

@@ -10,6 +10,7 @@ use crate::base::id::NodeId;
 use crate::base::time::Instant;
 use crate::base::wire::Decode;
 use crate::cluster::net::CertificateOwner;
+use crate::cluster::node::backup::backup_of;
 use crate::cluster::node::clients::ServedConnection;
 use crate::cluster::node::inbox::{MemberInput, RequestSource};
 use crate::cluster::node::log::LogLevel;
@@ -256,6 +257,12 @@ async fn find(network: &Rc<MemberNetwork>, name: &str, address: &str) -> Result<
     let hello = agreement.hello;
     if hello.name != name {
         return Err(format!("{address} is {:?} and not {name:?}", hello.name));
+    }
+    // Its log begins behind a snapshot, which the leader would take for a part of its own log.
+    if !hello.formed && backup_of(hello.id).is_some() {
+        return Err(format!(
+            "{name:?} has a restored folder, which begins a new cluster: start it with an empty one"
+        ));
     }
     // Roles would no longer limit the clients that have this certificate.
     if let Some(CertificateOwner::Named(certified)) =

@@ -9,6 +9,7 @@ use crate::base::id::RequestId;
 use crate::base::time::Instant;
 use crate::cluster::net::{Agreement, HandshakeRefusal, Hello, KnownMember};
 use crate::cluster::node::MemberFailure;
+use crate::cluster::node::backup::backup_of;
 use crate::cluster::node::inbox::RequestSource;
 use crate::cluster::node::log::LogLevel;
 use crate::cluster::raft::{Membership, RaftRequest, WEIGHT};
@@ -22,6 +23,9 @@ impl Driver {
     /// Connects to the peers in the settings, until the log determines the members.
     pub(super) fn begin_forming(&mut self, now: Instant) {
         if self.work.membership.is_empty() {
+            if let Err(failure) = self.adopt_restored_peers() {
+                return self.fail(failure);
+            }
             for (name, address) in self.config.peers.clone() {
                 self.network.dial(&name, &address, None);
             }
@@ -29,6 +33,27 @@ impl Driver {
             self.form(now);
             self.show_awaited();
         }
+    }
+
+    /// Returns the fingerprint of the backup that this member was restored from, if it was.
+    fn backup(&self) -> Option<u64> {
+        backup_of(self.replica().id())
+    }
+
+    /// Makes the peers of a restore the initial members. The settings only correct their addresses.
+    fn adopt_restored_peers(&mut self) -> Result<(), MemberFailure> {
+        if self.backup().is_some() {
+            let mut initial = self.folder.read_restored()?;
+            for peer in &mut initial {
+                if let Some(address) = self.config.peers.get(&peer.name) {
+                    peer.address.clone_from(address);
+                }
+            }
+            self.config.peers =
+                initial.iter().map(|peer| (peer.name.clone(), peer.address.clone())).collect();
+            self.network.expect_peers(initial);
+        }
+        Ok(())
     }
 
     /// Warns if the other members look for this one at a port where it does not listen.
@@ -91,9 +116,15 @@ impl Driver {
     }
 
     /// Returns whether this member and a peer belong to different clusters: both have one, and neither knows
-    /// the other.
+    /// the other. Or this member has a backup, which the log of the peer's cluster does not continue.
     fn is_of_another_cluster(&self, hello: &Hello) -> bool {
         let own = self.replica().id();
+        if self.work.membership.is_empty() && hello.formed && self.backup().is_some() {
+            return !hello
+                .members
+                .iter()
+                .any(|known| known.id != own && backup_of(known.id) == self.backup());
+        }
         let is_formed = !self.work.membership.is_empty() && hello.formed;
         is_formed
             && !self.work.membership.contains(hello.id)
@@ -122,6 +153,14 @@ impl Driver {
             let text = format!("waits until client.members.add adds it to the cluster of {}", hello.name);
             self.log(LogLevel::Warning, text);
         }
+        if self.work.membership.is_empty() && !hello.formed && backup_of(hello.id) != self.backup() {
+            let text = format!(
+                "cannot form a cluster with {}, which begins with other data: restore all members from the same backup, \
+                 with the same --at, --above, --quota and --peers",
+                hello.name
+            );
+            self.network.log.once(LogLevel::Error, text);
+        }
         if self.config.audit.is_some() && version < CALLERS_FROM {
             let text = format!("writes no audit trail until {} uses format {CALLERS_FROM}", hello.name);
             self.network.log.once(LogLevel::Warning, text);
@@ -145,15 +184,16 @@ impl Driver {
         }
     }
 
-    /// Forms the cluster if this member's name sorts first, all other members are known, and none of them has
-    /// a cluster already.
+    /// Forms the cluster if this member's name sorts first, all other members are known and begin with the same data,
+    /// and none of them has a cluster already.
     fn form(&mut self, now: Instant) {
         // All members sort the same names, so only one of them forms the cluster. Without `peers`, this
         // member forms it alone.
         let first = self.config.peers.keys().next();
         let others = || self.config.peers.keys().filter(|name| **name != self.config.name);
         // If one of them has a cluster already, forming another would give two with the same members.
-        let all_met = others().all(|name| self.work.met.get(name).is_some_and(|hello| !hello.formed));
+        let is_ready = |hello: &Hello| !hello.formed && backup_of(hello.id) == self.backup();
+        let all_met = others().all(|name| self.work.met.get(name).is_some_and(is_ready));
         if first.is_some_and(|first| *first != self.config.name) || !all_met {
             return;
         }
@@ -180,9 +220,14 @@ impl Driver {
         if let HandshakeRefusal::NameTaken { name, id } = refusal
             && self.work.membership.is_empty()
         {
+            let after_restore = if self.backup().is_some() {
+                " with an empty folder. To restore the whole cluster again, first stop all members and restore each"
+            } else {
+                ""
+            };
             let complaint = format!(
                 "{name:?} is a member of the cluster already, with the id {id}, and {} does not have its \
-                 data: start it with its own data, or remove {name:?} from the cluster and add it again",
+                 data: start it with its own data, or remove {name:?} from the cluster and add it again{after_restore}",
                 self.folder.path().display()
             );
             self.fail(MemberFailure::Refused { complaint });

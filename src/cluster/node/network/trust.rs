@@ -24,6 +24,8 @@ pub(super) struct MemberTrust {
     pub(super) dialled: RefCell<BTreeMap<NodeId, CertificateOwner>>,
     /// Former members. They stay in the directory, as do members that were added while this one was away.
     pub(super) removed: RefCell<BTreeSet<NodeId>>,
+    /// The initial members of a restored cluster, whose roles are on before it is formed.
+    expected: RefCell<Vec<KnownMember>>,
     /// Signals that open connections must be checked again.
     pub(super) changed: Notify,
 }
@@ -40,6 +42,11 @@ impl MemberNetwork {
 
     pub(in crate::cluster::node) fn knows_roles(&self) -> bool {
         self.trust.knows_roles.get()
+    }
+
+    /// Lets these members connect until the cluster is formed.
+    pub(in crate::cluster::node) fn expect_peers(&self, initial: Vec<KnownMember>) {
+        self.trust.expected.replace(initial);
     }
 
     /// Notes whether roles are on.
@@ -99,6 +106,7 @@ impl MemberNetwork {
         };
         self.is_of_a_member(Some(certificate))
             || self.directory.borrow().values().any(|known| !self.is_removed(known.id) && has_it(known))
+            || (self.members.borrow().is_empty() && self.trust.expected.borrow().iter().any(has_it))
             // If all others were replaced meanwhile, only the settings can name them.
             || (!self.knows_roles() && self.given.contains_key(certificate.name()))
     }
