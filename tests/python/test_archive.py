@@ -347,6 +347,19 @@ def test_only_what_restoring_needs_is_kept(archived: Archive, tmp_path: Path) ->
     assert archived.restored(tmp_path / "new")[b"key"] == archived.member.kv["key"]
 
 
+def test_an_earlier_full_copy_is_kept_in_place_of_a_damaged_one(archived: Archive) -> None:
+    place = Place(str(archived.place))
+    archiver = archive.Archiver(archived.member, place, 3600, keep=-3600)  # so that all files are too old
+    archiver._note(archiver._copy())
+    revisions = []
+    for _ in range(2):
+        archived.member.kv["key"] = "1"
+        revisions.append(archiver._copy())
+    max(Path(archived.place).glob("full-*")).write_bytes(b"damage")
+    archiver._discard()
+    assert [copy.revision for copy in place.pieces()[0]] == revisions
+
+
 def test_fsspec_opens_the_place_of_an_archive(archived: Archive, tmp_path: Path) -> None:
     pytest.importorskip("fsspec")
     archived.place = f"file://{tmp_path / 'store' / 'archive'}"

@@ -554,7 +554,9 @@ class Archiver:
         limit = (time.time() - self._keep) * 1000
         copies, changes = self._place.pieces()
         copies = [piece for piece in copies if piece.time <= limit]
-        # The newest copy before the limit stays, because the states just after the limit follow from it.
+        # The newest intact copy before the limit stays, because the states just after the limit follow from it.
+        while len(copies) > 1 and not self._place.is_intact(copies[-1]):
+            copies.pop()
         oldest_kept = copies[-1].revision if copies else 0
         kept = tuple(revision for revision in self._noted.copies if revision >= oldest_kept)
         self._noted = self._noted._replace(copies=kept)

@@ -283,6 +283,10 @@ class Place:
             raise self._damaged(piece.name)
         return changes, readings
 
+    def is_intact(self, piece: Piece) -> bool:
+        """Return whether a file has the checksum in its name."""
+        return hashlib.sha256(self.read(piece.name) or b"").hexdigest() == piece.checksum
+
     def _content(self, piece: Piece) -> bytes:
         content = self.read(piece.name)
         if content is None:
