@@ -9,11 +9,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from waiting import TIMEOUT, eventually
 
 import coterie
 from coterie.__main__ import main
 from coterie._member.ports import free_ports
+
+from .waiting import TIMEOUT, eventually
 
 SECRET = b"s" * 32
 
