@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -14,7 +15,8 @@ import coterie
 from coterie.__main__ import main
 from coterie._member.ports import free_ports
 
-from .waiting import TIMEOUT, eventually
+sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
+from waiting import TIMEOUT, eventually
 
 SECRET = b"s" * 32
 
