@@ -5,7 +5,14 @@ use coterie_macros::Wire;
 use std::time::Duration;
 
 /// The newest version of the semantics of commands that this build knows.
-pub const SEMANTICS: u16 = 4;
+pub const SEMANTICS: u16 = 5;
+
+/// The first version of the semantics in which log entries set the quota.
+pub const LOGGED_QUOTA_FROM: u16 = 5;
+
+/// The version of the formats in which backups and whole snapshots are written, unless their semantics are later.
+/// Later versions have the same layout, and an earlier one lets more releases read them.
+pub const SNAPSHOT_LAYOUT: u16 = 4;
 
 /// The revision of the store, which grows with each change. An empty store is at revision 1.
 pub type Revision = u64;
@@ -32,6 +39,15 @@ pub struct LeaseChange {
     pub lease: LeaseId,
     /// The new properties of the lease; `None` if the lease has ended.
     pub terms: Option<LeaseTerms>,
+}
+
+/// History for which a state machine has no room.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct HistoryExcess {
+    /// The revision before which history should be dropped.
+    pub revision: Revision,
+    /// The latest revision, if the compaction can wait until watches have had time to deliver it.
+    pub awaited: Option<Revision>,
 }
 
 /// The response of a state machine to a command or a query.

@@ -261,9 +261,8 @@ def test_an_outage_during_a_computation_holds_up_neither_it_nor_those_who_wait(
 
 def test_a_cached_function_answers_when_the_store_is_full() -> None:
     with coterie.Cluster(1, quota=10_000) as cluster, cluster.connect(timeout=30) as client:
-        with contextlib.suppress(coterie.QuotaError):
-            while True:
-                client.kv["much"] = b"x" * 1000
+        with pytest.raises(coterie.QuotaError):
+            client.kv["much"] = bytes(20_000)
         assert client.cached("abs", ttl=600)(abs)(-1) == 1
 
 

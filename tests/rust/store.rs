@@ -7,10 +7,10 @@ use bytes::Bytes;
 use coterie::base::wire::{Decode, Encode, VERSION};
 use coterie::cluster::replica::{SnapshotPieces as _, StateMachine as _};
 use coterie::cluster::store::{
-    CommandAnswer, Compare, ComparedValue, Comparison, EntryField, EventKind, KeyEntry, KeyRange, LeaseTerms,
-    OperationResult, Put, PutLease, QueuePurpose, RangeQuery, ReadAt, Response, SEMANTICS, Sort,
-    SortDirection, Store, StoreAnswer, StoreCommand, StoreLimits, StoreOperation, StoreQuery, StoreRefusal,
-    WatchQuery, lock_key, place_key,
+    CommandAnswer, Compare, ComparedValue, Comparison, EntryField, EventKind, HistoryExcess, KeyEntry,
+    KeyRange, LeaseTerms, OperationResult, Put, PutLease, QueuePurpose, RangeQuery, ReadAt, Response,
+    SEMANTICS, Sort, SortDirection, Store, StoreAnswer, StoreCommand, StoreLimits, StoreOperation,
+    StoreQuery, StoreRefusal, WatchQuery, lock_key, place_key,
 };
 use proptest::collection::vec;
 use proptest::option;
@@ -762,30 +762,45 @@ fn a_quiet_watch_moves_on_with_history() {
     assert_eq!(log.store.take_watched(), [(7, StoreAnswer { revision: 21, reply })]);
 }
 
-/// If the history is too large, its older half is to be compacted. The latest versions are always kept.
+/// If the history is too large, its older half is to be compacted. The latest revisions wait for watches.
 #[test]
 fn history_that_weighs_too_much_is_to_go() {
     let mut log = Log::with(StoreLimits { quota: 80_000, ..StoreLimits::default() });
     assert!(log.store.upgrade(SEMANTICS));
-    for _ in 0..70 {
-        log.put("k", &"v".repeat(100));
-    }
-    assert_eq!(log.store.crowded(), None, "what came last is kept");
     for _ in 0..100 {
         log.put("k", &"v".repeat(100));
     }
-    assert_eq!(log.store.crowded(), Some(85));
-    log.store.compact(85);
+    assert_eq!(log.store.crowded(), Some(HistoryExcess { revision: 51, awaited: Some(101) }));
+    for _ in 0..70 {
+        log.put("k", &"v".repeat(100));
+    }
+    assert_eq!(log.store.crowded(), Some(HistoryExcess { revision: 86, awaited: None }));
+    log.store.compact(86);
     for n in 0..70 {
         log.put(&format!("{n}"), &"v".repeat(100));
     }
     assert_eq!(
         log.store.crowded(),
-        Some(163),
+        Some(HistoryExcess { revision: 164, awaited: None }),
         "present keys do not count, and history is as heavy as before"
     );
     log.store.compact(200);
     assert_eq!(log.store.crowded(), None);
+}
+
+#[test]
+fn history_that_is_about_to_fill_the_store_goes_at_once() {
+    // Under semantics 4, the latest revision is left for a client to compact.
+    for (semantics, revision) in [(4, 2), (5, 3)] {
+        let mut log = Log::with(StoreLimits { quota: 80_000, ..StoreLimits::default() });
+        assert!(log.store.upgrade(semantics));
+        log.put("k", &"v".repeat(75_000));
+        log.delete("k");
+        assert_eq!(log.store.crowded(), Some(HistoryExcess { revision, awaited: None }));
+        log.store.compact(revision);
+        assert_eq!(log.store.crowded(), None);
+        assert_eq!(log.run(StoreCommand::Compact { revision: 3 }), CommandAnswer::Compacted { revision: 3 });
+    }
 }
 
 #[test]

@@ -28,7 +28,7 @@ type Pinned = BTreeMap<String, String>;
 #[test]
 fn the_version_before_is_always_read() {
     assert_eq!(VERSION_MIN, FIRST, "when version 1 is given up, its pins go, too");
-    assert!((FIRST + 2..=FIRST + 3).contains(&VERSION));
+    assert!((FIRST + 4..=FIRST + 5).contains(&VERSION));
 }
 
 #[test]

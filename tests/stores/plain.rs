@@ -231,10 +231,11 @@ impl Plain {
                 if *revision > self.revision {
                     return Err(StoreRefusal::Future { revision: self.revision });
                 }
-                if *revision <= self.compacted {
+                if *revision > self.compacted {
+                    self.compact(*revision);
+                } else if self.semantics < 5 || *revision < self.revision {
                     return Err(StoreRefusal::Compacted { revision: self.compacted });
                 }
-                self.compact(*revision);
                 CommandAnswer::Compacted { revision: *revision }
             }
             StoreCommand::Acquire { name, lease, value, wait } => {

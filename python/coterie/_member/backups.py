@@ -51,6 +51,11 @@ def add(commands: Any) -> None:
         metavar="FILE",
         help="write only what differs from this full backup; restoring needs both files",
     )
+    backup.add_argument(
+        "--quota",
+        type=whole_number,
+        help="for a folder of an earlier release: the --quota with which its member ran",
+    )
     backup.add_argument("--cluster", help="the cluster's name (default coterie)")
     backup.add_argument("--timeout", type=positive, help="seconds for each step (default 30)")
     add_trust(backup)
@@ -160,6 +165,8 @@ def _back_up(chosen: argparse.Namespace, file: str) -> tuple[int, int, int]:
         )
     if chosen.accept_loss:
         raise ConfigError("--accept-loss is for a backup from a folder: a running cluster loses nothing")
+    if chosen.quota is not None:
+        raise ConfigError("--quota is for a backup from a folder: a running cluster knows its quota")
     timeout, cluster = chosen.timeout or 30.0, chosen.cluster or "coterie"
     core = open_core(chosen.data_dir, timeout, None, cluster, **trust(chosen), waits=False)
     try:
@@ -176,9 +183,14 @@ def _back_up_folder(chosen: argparse.Namespace, file: str) -> tuple[int, int, in
         if getattr(chosen, name) is not None:
             option = "--" + name.replace("_", "-")
             raise ConfigError(f"{option} is for a running cluster, and {chosen.data_dir} is a folder")
-    member = _coterie.StoppedMember(chosen.data_dir)
+    member = _coterie.StoppedMember(chosen.data_dir, chosen.quota)
     name, is_complete, term, index, revision = member.describe()
     print(f"{chosen.data_dir}: member {name!r}, revision {revision}, log up to entry {index} of term {term}")
+    if not member.knows_quota() and chosen.quota is None:
+        print(
+            "An earlier release wrote this folder without its quota, so 2 GiB is assumed. If the member ran with another "
+            "--quota, give that here, or the backup may have refused writes or lack acknowledged ones."
+        )
     if not is_complete:
         print(
             f"Writes that the other members acknowledged and {name!r} never received are not in this folder. If a majority of the "

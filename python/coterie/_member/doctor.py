@@ -316,7 +316,8 @@ def _store(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             "store full",
             None,
-            f"the store has reached its quota ({facts.store[4]:,} bytes), so it refuses writes that add data. Delete keys first",
+            f"the store has reached its quota ({facts.store[4]:,} bytes), so it refuses writes that add data. Delete keys first, "
+            "or restart the members with a greater --quota",
             'python -c "import coterie; c = coterie.connect(URL); c.compact(c.status().revision); c.disarm()"',
         )
     elif facts.store is not None and facts.reports:
@@ -382,7 +383,17 @@ def _usual(offsets: list[float]) -> float:
 
 
 def _settings(facts: Facts) -> Iterator[Finding]:
-    """Members that differ from most others in a setting that all must have in common."""
+    """Members that differ from most others in a setting that all must have in common, or from the cluster's quota."""
+    for report in facts.reports:
+        # Members of earlier releases report only the quota in effect.
+        if (wanted := report.get("quota_setting")) not in (None, report["quota"]):
+            yield Finding(
+                "different settings",
+                report["name"],
+                f"{report['name']} has --quota {wanted}, and the cluster's quota is {report['quota']}. The leader's option counts, once "
+                "all members use format 5. Give all members the same, or the quota changes with the leader",
+                f"coterie member {report['name']} … --quota {report['quota']}  # or restart the others with --quota {wanted}",
+            )
     for setting in ("quota", "read_lease"):
         usual = statistics.mode([told[setting] for told in facts.reports] or [None])
         for told in facts.reports:

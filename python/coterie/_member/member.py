@@ -81,8 +81,10 @@ class Member(Client):
     history : float or None, default 3600.0
         Seconds for which old revisions can be read, unless they take more than an eighth of `quota`; None:
         until a client compacts them.
-    quota : int, default 2 GiB
-        The greatest size of the store, in bytes; the same for all members.
+    quota : int, optional
+        The greatest size of the store, in bytes; by default the cluster keeps its quota, and a new one has 2 GiB.
+        The leader's value counts for the whole cluster, so give all members the same. To change the quota,
+        restart them one by one with the new value.
     segment_bytes : int, default 64 MiB
         The size of the journal's files, in bytes. Disk space for one file is reserved ahead, so choose a
         small value for a small disk. The same amount, but at most 16 MiB, is kept in reserve, so that the
@@ -162,7 +164,7 @@ class Member(Client):
         read_lease: float | None = None,
         grace: float | None = 0.03,
         history: float | None = 3600.0,
-        quota: int = 2 << 30,
+        quota: int | None = None,
         segment_bytes: int = 64 << 20,
         snapshot_entries: int = 100_000,
         format_version: int | None = None,

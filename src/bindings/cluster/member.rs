@@ -232,8 +232,15 @@ pub(in crate::bindings) struct StoppedMember(node::StoppedMember);
 #[pymethods]
 impl StoppedMember {
     #[new]
-    fn new(py: Python<'_>, data_dir: PathBuf) -> PyResult<Self> {
-        py.detach(|| node::StoppedMember::read(&data_dir)).map(Self).map_err(|error| start_error(py, &error))
+    fn new(py: Python<'_>, data_dir: PathBuf, quota: Option<u64>) -> PyResult<Self> {
+        py.detach(|| node::StoppedMember::read(&data_dir, quota))
+            .map(Self)
+            .map_err(|error| start_error(py, &error))
+    }
+
+    /// Return whether the folder says under which quota its log is applied.
+    fn knows_quota(&self) -> bool {
+        self.0.knows_quota
     }
 
     /// Return the member's name, whether its folder has all acknowledged writes, the term and the index of its

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::base::time::Instant;
-use crate::cluster::state::Revision;
+use crate::cluster::state::{HistoryExcess, Revision};
 
 /// When each of some revisions was reached here, recorded at intervals of a fraction of the time for which
 /// history is kept. Every member records them, because a leader may lead for a shorter time than history is kept. A
@@ -14,7 +14,14 @@ pub(crate) struct RevisionAges {
     leads: bool,
     revision: Revision,
     reached: VecDeque<(Instant, Revision)>,
+    /// History for which there is no room, and when it is dropped.
+    excess: Option<(Instant, HistoryExcess)>,
+    /// The latest revision that watches have had time to deliver.
+    delivered: Revision,
 }
+
+/// The time that watches get to deliver the latest revisions, before these are dropped for lack of room.
+const DELIVERY_TIME: Duration = Duration::from_secs(3);
 
 /// The number of intervals in the time for which history is kept.
 const PARTS: u32 = 64;
@@ -42,9 +49,29 @@ impl RevisionAges {
         self.revision = revision;
     }
 
-    /// Returns when the oldest recorded revision becomes old.
+    /// Notes history for which there is no room. Returns the revision before which to compact now, if any.
+    pub(crate) fn note_excess(&mut self, now: Instant, excess: HistoryExcess) -> Option<Revision> {
+        if !self.leads {
+            // The report is not repeated, and the leader may end before it has compacted.
+            self.excess = Some((now + DELIVERY_TIME, excess));
+            return None;
+        }
+        if excess.awaited.is_none() || excess.revision <= self.delivered {
+            self.excess = None;
+            return Some(excess.revision);
+        }
+        // A report that waits already keeps its time, or steady writes would put it off for ever. This one is
+        // granted as far as that time covers it.
+        let (_, waiting) = self.excess.get_or_insert((now + DELIVERY_TIME, excess));
+        waiting.revision = excess.revision.min(waiting.awaited.unwrap_or(excess.revision));
+        None
+    }
+
+    /// Returns when the oldest recorded revision becomes old, or history is dropped for lack of room.
     pub(crate) fn next_due(&self, kept: Option<Duration>) -> Option<Instant> {
-        self.reached.front().filter(|_| self.leads).zip(kept).map(|((at, _), kept)| *at + kept)
+        let kept = kept.filter(|_| self.leads)?;
+        let old = self.reached.front().map(|(at, _)| *at + kept);
+        old.into_iter().chain(self.excess.map(|(due, _)| due)).min()
     }
 
     /// Returns the latest revision that is old enough, and forgets it with the earlier ones.
@@ -54,6 +81,10 @@ impl RevisionAges {
         while let Some(&(_, revision)) = self.reached.front().filter(|(at, _)| *at + kept <= now) {
             self.reached.pop_front();
             old = Some(revision);
+        }
+        if let Some((_, excess)) = self.excess.take_if(|(due, _)| *due <= now) {
+            self.delivered = excess.awaited.unwrap_or(self.delivered);
+            old = old.max(Some(excess.revision));
         }
         old
     }
@@ -83,6 +114,22 @@ mod tests {
         assert_eq!(ages.next_due(kept), Some(at(114)));
         ages.lead(false);
         assert_eq!(ages.next_due(kept), None);
+    }
+
+    #[test]
+    fn recent_history_without_room_waits_for_watches_once_and_also_goes_under_a_new_leader() {
+        let kept = Some(Duration::from_secs(64));
+        let excess = |revision, latest| HistoryExcess { revision, awaited: Some(latest) };
+        let mut ages = RevisionAges::default();
+        assert_eq!(ages.note_excess(at(0), excess(5, 10)), None);
+        ages.lead(true);
+        assert_eq!(ages.note_excess(at(2), excess(12, 24)), None);
+        assert_eq!(ages.next_due(kept), Some(at(3)));
+        assert_eq!(ages.take_old(at(3), kept), Some(10), "later revisions have not waited");
+        assert_eq!(ages.note_excess(at(3), excess(17, 24)), None);
+        assert_eq!(ages.take_old(at(6), kept), Some(17));
+        assert_eq!(ages.note_excess(at(6), excess(21, 24)), Some(21));
+        assert_eq!(ages.note_excess(at(6), HistoryExcess { revision: 30, awaited: None }), Some(30));
     }
 
     #[test]

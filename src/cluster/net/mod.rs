@@ -68,6 +68,8 @@ pub const DIRECTORY: u8 = 3;
 /// A frame with a part of a large frame. The payloads of all parts together are the large frame. Other frames may
 /// come between them.
 const PART: u8 = 4;
+/// A frame with the quota under which the sender's log began, between peers. From version 5 on.
+pub const INITIAL_QUOTA: u8 = 5;
 
 /// The interval at which the end that has dialled sends a ping.
 pub const PING_EVERY: Duration = Duration::from_secs(5);

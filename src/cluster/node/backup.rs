@@ -130,13 +130,16 @@ pub struct StoppedMember {
     /// Whether the folder has all acknowledged writes, because no other member votes. Other voters may have
     /// acknowledged writes that this member has never received.
     pub is_complete: bool,
+    /// Whether the folder says under which quota its log is applied. That of an earlier release does not, before its
+    /// first snapshot.
+    pub knows_quota: bool,
     store: Store,
 }
 
 impl StoppedMember {
     /// Reads the folder of a stopped member. Applies all entries of its log, because those that it does not
-    /// know to be committed may have been acknowledged, too.
-    pub fn read(data_dir: &Path) -> Result<Self, StartError> {
+    /// know to be committed may have been acknowledged, too. `quota` is the one with which the member ran, for a folder that does not say.
+    pub fn read(data_dir: &Path, quota: Option<u64>) -> Result<Self, StartError> {
         let folder = DataFolder::find(data_dir)?;
         let unusable = |complaint: &str| MemberFailure::damaged(folder.path(), None, complaint);
         let card = folder.read_identity()?.ok_or_else(|| unusable("has no data: its member never ran"))?;
@@ -149,8 +152,14 @@ impl StoppedMember {
         let mut raft = Raft::new(card.id, settings).map_err(|invalid| unusable(invalid.complaint))?;
         let mut out = Outbox::new();
         raft.start(Instant::ZERO, Random::new(0), recovery.decode().map_err(journal)?, &mut out);
+        let (recorded, limits) = (folder.read_initial_quota()?, StoreLimits::default());
         // A snapshot carries the store's limits.
-        let store = Store::new(StoreLimits::default());
+        let knows_quota = recorded.is_some() || raft.snapshot().is_some();
+        if knows_quota && quota.is_some() {
+            let complaint = format!("{} has recorded its quota: leave this setting out", data_dir.display());
+            return Err(ConfigError { setting: "quota", complaint }.into());
+        }
+        let store = Store::new(StoreLimits { quota: recorded.or(quota).unwrap_or(limits.quota), ..limits });
         let mut machine = Machine::open(card.id, store, SessionLimits::default(), SnapshotStore::new());
         for effect in out.drain() {
             match effect {
@@ -175,7 +184,7 @@ impl StoppedMember {
         if let Some(damage) = damage {
             return Err(unusable(&format!("cannot be used: {damage}")).into());
         }
-        Ok(Self { name: card.name, last, is_complete, store: machine.into_state() })
+        Ok(Self { name: card.name, last, is_complete, knows_quota, store: machine.into_state() })
     }
 
     /// The revision of the store.

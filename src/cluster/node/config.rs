@@ -57,8 +57,9 @@ pub struct Config {
     /// The least time for which a revision of the store can be read. `None`: until a client compacts the
     /// history. Default 1 h.
     pub history: Option<Duration>,
-    /// The greatest size of the store, in bytes. All members must be given the same. Default 2 GiB.
-    pub quota: u64,
+    /// The greatest size of the store, in bytes, which this member sets for the cluster while it leads. `None`: the
+    /// cluster keeps its quota, and a new one has 2 GiB.
+    pub quota: Option<u64>,
     /// The size of a segment of the journal, in bytes. Default 64 MiB.
     pub segment_bytes: u64,
     /// The number of log entries after which a snapshot is made. Default 100,000.
@@ -157,7 +158,7 @@ impl Config {
             read_lease: None,
             grace: replica.grace,
             history: replica.history,
-            quota: store::StoreLimits::default().quota,
+            quota: None,
             segment_bytes: wal::WalSettings::default().segment_bytes,
             snapshot_entries: raft.snapshot_log_entries,
             snapshot_bytes: raft.snapshot_log_bytes,

@@ -5,6 +5,7 @@ mod callers;
 mod closing;
 mod forming;
 mod outages;
+mod quota;
 mod reads;
 mod report;
 
@@ -19,6 +20,7 @@ use tokio::task::{spawn_local, yield_now};
 use self::callers::HeldRequests;
 use self::closing::ClosingStage;
 use self::outages::OutageWatch;
+use self::quota::QuotaState;
 use self::reads::ReadLanes;
 use self::report::Observations;
 use super::clients::ServedConnection;
@@ -106,6 +108,7 @@ pub(super) struct MemberWork {
     roles_probe: Option<RequestId>,
     outages: OutageWatch,
     observations: Observations,
+    quota: QuotaState,
     /// When the new lines of the audit trail are written.
     audit_at: Option<Instant>,
     /// The leader that was logged last, with its term.
@@ -201,6 +204,7 @@ impl Driver {
         let (address, folder) = (self.network.address(), self.folder.path().display());
         self.log(LogLevel::Info, format!("starts at {address}, with the data in {folder}"));
         self.executor.start(now, random, records);
+        self.begin_quota();
         self.run_effects(now);
         self.begin_forming(now);
         self.publish(now);
@@ -216,7 +220,11 @@ impl Driver {
             // The commands name their callers, and only a member is believed.
             MemberInput::Message(from, ReplicaMessage::Forward { .. })
                 if self.network.has_roles() && self.network.is_removed(from) => {}
-            MemberInput::Message(from, message) => self.executor.receive(now, from, message),
+            MemberInput::Message(from, message) => {
+                self.adopt_initial_quota(from);
+                self.executor.receive(now, from, message);
+            }
+            MemberInput::InitialQuota(peer, bytes) => self.work.quota.note_initial(peer, bytes),
             MemberInput::Link(peer, link) => {
                 self.executor.link(now, peer, link);
                 self.show_members();
@@ -531,6 +539,7 @@ impl Driver {
             (store.bytes(), store.has_roles(), store.has_audit_lines())
         });
         self.network.set_roles(has_roles);
+        self.follow_quota();
         if has_lines && self.work.audit_at.is_none() {
             self.work.audit_at = Some(clock::now() + AUDIT_EVERY);
         }

@@ -4,6 +4,7 @@
 //!   LOCK            flock, and the process that holds it
 //!   member          who this is, and where others were last: checksummed, written beside and renamed
 //!   member.json     the same for people; nobody reads it back
+//!   quota           the quota under which the log began, checksummed; earlier releases did not write it
 //!   wal/            the journal, which rules
 //!   snap/           snapshots
 //!   audited         the number of the last line in the audit file, if there is one
@@ -53,8 +54,10 @@ pub(super) struct MemberIdentity {
     pub(super) members: Vec<KnownMember>,
 }
 
+const DAMAGED: &str = "is damaged; restore it, or remove this member and add it again with an empty folder";
 const MAGIC: &[u8; 8] = b"coterimb";
 const CARD: &str = "member";
+const QUOTA: &str = "quota";
 
 impl DataFolder {
     /// Opens and locks a folder, and reserves disk space in it. Creates the folder if it does not exist.
@@ -144,6 +147,28 @@ impl DataFolder {
         self.replace("member.json", card.to_json(version).as_bytes())
     }
 
+    /// Reads the quota under which the log began. Returns `None` if it was never written.
+    pub(super) fn read_initial_quota(&self) -> Result<Option<u64>, MemberFailure> {
+        let path = self.path.join(QUOTA);
+        let bytes = match fs::read(&path) {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(MemberFailure::storage(path, "could not be read", &error)),
+        };
+        match bytes.split_first_chunk() {
+            Some((quota, checksum)) if *checksum == crc32c::crc32c(quota).to_le_bytes() => {
+                Ok(Some(u64::from_le_bytes(*quota)))
+            }
+            _ => Err(MemberFailure::damaged(path, Some(0), DAMAGED)),
+        }
+    }
+
+    /// Writes the quota under which the log begins, durably.
+    pub(super) fn write_initial_quota(&self, quota: u64) -> Result<(), MemberFailure> {
+        let quota = quota.to_le_bytes();
+        self.replace(QUOTA, &[&quota[..], &crc32c::crc32c(&quota).to_le_bytes()].concat())
+    }
+
     fn replace(&self, name: &str, bytes: &[u8]) -> Result<(), MemberFailure> {
         let (path, beside) = (self.path.join(name), self.path.join(format!("{name}.new")));
         let written = self.reserve.cover(|| {
@@ -167,14 +192,13 @@ fn read_card(bytes: &[u8]) -> Result<MemberIdentity, String> {
         let sound = crc32c::crc32c(body) == u32::from_le_bytes(*checksum);
         sound.then_some((u16::from_le_bytes(*version), body))
     };
-    let damaged = "is damaged; restore it, or remove this member and add it again with an empty folder";
-    let (version, body) = parts().ok_or(damaged)?;
+    let (version, body) = parts().ok_or(DAMAGED)?;
     if !(VERSION_MIN..=VERSION).contains(&version) {
         return Err(format!(
             "is of version {version}, and this build reads {VERSION_MIN} to {VERSION}: start the build that wrote it"
         ));
     }
-    MemberIdentity::from_bytes(Bytes::copy_from_slice(body), version).map_err(|_| damaged.to_owned())
+    MemberIdentity::from_bytes(Bytes::copy_from_slice(body), version).map_err(|_| DAMAGED.to_owned())
 }
 
 impl MemberIdentity {

@@ -51,6 +51,8 @@ pub(super) enum MemberInput {
     Heard(NodeId),
     /// The clients of a peer need this time to connect again.
     PeerGrace(NodeId, Duration),
+    /// A peer's log began under this quota.
+    InitialQuota(NodeId, u64),
     /// A client needs this time to connect again.
     ClientGrace(Arc<ServedConnection>, Duration),
     /// The handshake with a peer is complete.

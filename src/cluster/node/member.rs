@@ -87,13 +87,14 @@ impl Member {
         // The number of this start is durable before any peer hears it. Peers tell the newer of two addresses
         // by it, so it must not be used twice.
         folder.write_card(&opened.card, checked.config.format_version)?;
-        Self::spawn(checked, folder, opened, listener, address)
+        let quota = opened.settle_initial_quota(&folder, &checked.config)?;
+        Self::spawn(checked, folder, (opened, quota), listener, address)
     }
 
     fn spawn(
         checked: Checked,
         folder: DataFolder,
-        opened: OpenedFolder,
+        (opened, quota): (OpenedFolder, u64),
         listener: StdListener,
         address: SocketAddr,
     ) -> Result<Self, StartError> {
@@ -101,7 +102,7 @@ impl Member {
         let Checked { config, replica, secret, tls, .. } = checked;
         let (id, name) = (card.id, config.name.clone());
         let executor = Executor::new(id, Replica::new(id, replica).map_err(ConfigError::from)?, wal);
-        let limits = StoreLimits { quota: config.quota, ..StoreLimits::default() };
+        let limits = StoreLimits { quota, ..StoreLimits::default() };
         let mut store = Store::new(limits);
         store.pace_watches();
         if audit.is_some() {
@@ -368,6 +369,21 @@ impl OpenedFolder {
             snapshots::tidy(&folder.snapshots(), None)?;
         }
         Ok(Self { files, wal, records, card, random, audit })
+    }
+
+    /// Returns the quota under which the log began, and must be applied again. The setting counts only if there is no log
+    /// yet, or if an earlier release has written it, and is recorded then.
+    fn settle_initial_quota(&self, folder: &DataFolder, config: &Config) -> Result<u64, MemberFailure> {
+        let has_log = self
+            .records
+            .iter()
+            .any(|record| matches!(record, RaftRecord::Append(_) | RaftRecord::Checkpoint(_)));
+        if let Some(quota) = folder.read_initial_quota()?.filter(|_| has_log) {
+            return Ok(quota);
+        }
+        let quota = config.quota.unwrap_or_else(|| StoreLimits::default().quota);
+        folder.write_initial_quota(quota)?;
+        Ok(quota)
     }
 
     /// Listens at the address in the settings. If their port is 0, uses the port of the first start.

@@ -35,13 +35,14 @@ use crate::base::wire::frame::{self, Frame};
 use crate::base::wire::{Encode, Malformed, VERSION_MIN};
 use crate::cluster::net::{
     Agreement, ConnectionParty, Counters, DIRECTORY, FrameReader, HANDSHAKE_TIMEOUT, HANDSHAKES_MAX,
-    HandshakeError, HandshakeRefusal, Hello, KnownMember, MESSAGE, MarkedDescriptor, NetworkStream,
-    OutgoingBytes, PEER_PAYLOAD_MAX, PING, PING_EVERY, PresentedCertificate, Priority, Receiving,
-    SILENCE_MAX, Secret, Sending, StreamEnd, Tls, accept, connect, dial_in, ping, prepare, reset_on_close,
-    with_each_secret,
+    HandshakeError, HandshakeRefusal, Hello, INITIAL_QUOTA, KnownMember, MESSAGE, MarkedDescriptor,
+    NetworkStream, OutgoingBytes, PEER_PAYLOAD_MAX, PING, PING_EVERY, PresentedCertificate, Priority,
+    Receiving, SILENCE_MAX, Secret, Sending, StreamEnd, Tls, accept, connect, dial_in, ping, prepare,
+    reset_on_close, with_each_secret,
 };
 use crate::cluster::raft::Membership;
 use crate::cluster::replica::ReplicaMessage;
+use crate::cluster::store::LOGGED_QUOTA_FROM;
 
 /// All connections of a member.
 pub(super) struct MemberNetwork {
@@ -78,6 +79,8 @@ pub(super) struct MemberNetwork {
     random: RefCell<Random>,
     /// The longest time that a client of this member needs to connect again, if it is longer than usual.
     grace: Cell<Duration>,
+    /// The quota under which this member's log began.
+    initial_quota: Cell<u64>,
 }
 
 /// A peer to which this member keeps a connection. It is dialled again when the connection ends.
@@ -171,6 +174,7 @@ impl MemberNetwork {
             sockets: Rc::default(),
             random: RefCell::new(random),
             grace: Cell::default(),
+            initial_quota: Cell::default(),
         })
     }
 
@@ -453,6 +457,7 @@ impl MemberNetwork {
         // The queued messages belong to the last connection, and may be encoded in another version.
         peer.out.clear();
         peer.version.set(version);
+        peer.out.push(Priority::Urgent, |out| self.write_initial_quota(version, out));
         peer.up.set(true);
         self.by_id.borrow_mut().insert(id, Rc::clone(peer));
         Counters::count(&self.shared.counters.connected);
@@ -489,6 +494,20 @@ impl MemberNetwork {
         let longest = self.clients.borrow().values().map(|client| client.grace()).max().unwrap_or_default();
         if self.grace.replace(longest) != longest {
             self.tell_peers(|version, out| ping(version, Some(longest), out));
+        }
+    }
+
+    /// Tells the peers, now and at the start of each connection, under which quota this member's log began.
+    pub(super) fn share_initial_quota(&self, bytes: u64) {
+        self.initial_quota.set(bytes);
+        self.tell_peers(|version, out| self.write_initial_quota(version, out));
+    }
+
+    fn write_initial_quota(&self, version: u16, out: &mut Vec<u8>) {
+        if version >= LOGGED_QUOTA_FROM {
+            frame::write_in(version, INITIAL_QUOTA, 0, out, |payload| {
+                self.initial_quota.get().encode(payload)
+            });
         }
     }
 
@@ -710,6 +729,7 @@ impl MemberNetwork {
         match frame.kind {
             MESSAGE => self.inbox.push(MemberInput::Message(from, frame.decode()?)),
             DIRECTORY => self.inbox.push(MemberInput::Told(frame.decode()?)),
+            INITIAL_QUOTA => self.inbox.push(MemberInput::InitialQuota(from, frame.decode()?)),
             PING => {
                 self.inbox.push(MemberInput::Heard(from));
                 // A ping may be empty: those of earlier releases are, and those that acknowledge progress.

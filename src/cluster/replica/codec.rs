@@ -28,6 +28,9 @@ pub enum LogCommand<'a> {
         /// The version of the semantics.
         semantics: u16,
     },
+    /// Sets the quota, in bytes. Proposed by the leader, when all members know
+    /// [`LOGGED_QUOTA_FROM`](crate::cluster::state::LOGGED_QUOTA_FROM).
+    Quota(u64),
 }
 
 /// The version of the encoding. A later version appears in a log only once every member knows it.
@@ -39,6 +42,7 @@ const CLOSE: u8 = 3;
 const EXPIRE: u8 = 4;
 const COMPACT: u8 = 5;
 const UPGRADE: u8 = 6;
+const QUOTA: u8 = 7;
 
 /// The greatest size of an entry without the state machine's command, in bytes: version, kind, and stamp.
 pub const HEADER_BYTES: usize = 2 + 3 * 8;
@@ -64,6 +68,7 @@ impl<'a> LogCommand<'a> {
             Self::Expire { lease, attachment } => write(EXPIRE, &[lease, attachment], &[]),
             Self::Compact(revision) => write(COMPACT, &[revision], &[]),
             Self::Upgrade { semantics } => write(UPGRADE, &[], &semantics.to_le_bytes()),
+            Self::Quota(bytes) => write(QUOTA, &[bytes], &[]),
         }
     }
 
@@ -96,6 +101,10 @@ impl<'a> LogCommand<'a> {
                 let semantics = rest.try_into().ok().map(u16::from_le_bytes)?;
                 Some(Self::Upgrade { semantics })
             }
+            (VERSION, QUOTA) => {
+                let (bytes, rest) = word(rest)?;
+                rest.is_empty().then_some(Self::Quota(bytes))
+            }
             _ => None,
         }
     }
@@ -109,7 +118,7 @@ impl<'a> LogCommand<'a> {
 
     /// Whether a client may send this command. The leader proposes the other commands, by its own clock.
     pub const fn is_of_clients(&self) -> bool {
-        !matches!(self, Self::Expire { .. } | Self::Compact(_) | Self::Upgrade { .. })
+        !matches!(self, Self::Expire { .. } | Self::Compact(_) | Self::Upgrade { .. } | Self::Quota(_))
     }
 }
 
@@ -134,6 +143,7 @@ mod tests {
             LogCommand::Expire { lease: 3, attachment: 12 },
             LogCommand::Compact(8),
             LogCommand::Upgrade { semantics: 2 },
+            LogCommand::Quota(1 << 40),
         ] {
             let mut bytes = Vec::new();
             command.encode(&mut bytes);

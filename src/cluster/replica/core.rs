@@ -352,12 +352,16 @@ impl Protocol for Replica {
                 let undecided = self.renewals.take_undecided();
                 self.decide_leases(undecided, out);
             }
-            ReplicaRequest::Crowded(revision) => {
+            ReplicaRequest::Crowded(excess) => {
+                self.update_leadership(now);
                 // Without `history`, only clients compact.
-                if self.raft.role() == RaftRole::Leader && self.settings.history.is_some() {
+                if self.settings.history.is_some()
+                    && let Some(revision) = self.ages.note_excess(now, excess)
+                {
                     self.propose_own(&LogCommand::Compact(revision));
                 }
             }
+            ReplicaRequest::Quota { present, wanted } => self.releases.quota = Some((present, wanted)),
             ReplicaRequest::Met { member, semantics } => self.releases.met(member, semantics),
             ReplicaRequest::Grace { member, grace } => {
                 self.leases.graces.insert(member, grace);

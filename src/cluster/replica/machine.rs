@@ -11,9 +11,9 @@ use super::{
 };
 use crate::base::id::NodeId;
 use crate::base::protocol::Application;
-use crate::base::wire::{Decode, Encode, Malformed, VERSION, WireReader};
+use crate::base::wire::{Decode, Encode, Malformed, WireReader};
 use crate::cluster::raft::{self, Entries, Index, Position, RunPayload, Snapshot, SnapshotId};
-use crate::cluster::state::{LeaseChange, LeaseId, Response, Revision};
+use crate::cluster::state::{HistoryExcess, LeaseChange, LeaseId, Response, Revision, SNAPSHOT_LAYOUT};
 
 /// A deterministic state machine to replicate. An implementation reads no clock, draws no random numbers and
 /// depends on no hash order, so that all members that have applied the same commands have the same state.
@@ -61,9 +61,14 @@ pub trait StateMachine {
         true
     }
 
-    /// Returns the revision before which history should be dropped for lack of space, if any.
-    fn crowded(&self) -> Option<Revision> {
+    /// Returns the history that should be dropped for lack of space, if any.
+    fn crowded(&self) -> Option<HistoryExcess> {
         None
+    }
+
+    /// Sets the greatest size of the state, in bytes. Called for a log entry, like a command.
+    fn set_quota(&mut self, bytes: u64) {
+        let _ = bytes;
     }
 
     /// Returns the version of the semantics in use; `None` if the machine has no versions.
@@ -121,8 +126,8 @@ pub struct Machine<S> {
     noted: Revision,
     /// The version of the semantics that was reported to the replica.
     told: Option<u16>,
-    /// The revision before which history should be dropped, as last reported to the replica.
-    crowded_until: Revision,
+    /// The history that should be dropped, as last reported to the replica.
+    excess: HistoryExcess,
     damage: Option<&'static str>,
 }
 
@@ -146,7 +151,7 @@ impl<S: StateMachine> Machine<S> {
             snapshots,
             noted: 0,
             told: None,
-            crowded_until: 0,
+            excess: HistoryExcess { revision: 0, awaited: None },
             damage: None,
         }
     }
@@ -325,6 +330,8 @@ impl<S: StateMachine> Machine<S> {
             }
             Some(LogCommand::Compact(revision)) => {
                 self.state.compact(revision);
+                // If that frees too little, the rest is reported, even if it was reported before.
+                self.excess = HistoryExcess::default();
                 EntryAnswer::Nothing
             }
             Some(LogCommand::Upgrade { semantics }) => {
@@ -334,6 +341,10 @@ impl<S: StateMachine> Machine<S> {
                     self.damage =
                         Some("the log was written by a later release than this build; start that release");
                 }
+                EntryAnswer::Nothing
+            }
+            Some(LogCommand::Quota(bytes)) => {
+                self.state.set_quota(bytes);
                 EntryAnswer::Nothing
             }
             // Every member decodes the same bytes, so all of them skip the entry and stay equal.
@@ -380,14 +391,16 @@ impl<S: StateMachine> Machine<S> {
     /// Reports the revision before which history should be dropped. Reports a further one only after an
     /// advance by half of the revisions that would be left.
     fn crowded(&mut self) -> Option<ReplicaRequest> {
-        let (revision, until) = (self.state.revision()?, self.state.crowded()?);
+        let (latest, excess, before) = (self.state.revision()?, self.state.crowded()?, self.excess);
+        let has_become_urgent = before.awaited.is_some() && excess.awaited.is_none();
         // Each report makes the leader propose an entry, which must not happen for every write to a crowded
         // store.
-        if until.saturating_sub(self.crowded_until) < (revision - until) / 2 {
+        let advance = excess.revision.saturating_sub(before.revision);
+        if !has_become_urgent && advance < ((latest - excess.revision) / 2).max(1) {
             return None;
         }
-        self.crowded_until = until;
-        Some(ReplicaRequest::Crowded(until))
+        self.excess = excess;
+        Some(ReplicaRequest::Crowded(excess))
     }
 
     /// Reports the semantics in use, if the replica does not know them yet.
@@ -409,7 +422,7 @@ impl<S: StateMachine> Machine<S> {
     /// because a damaged snapshot must never become the state.
     pub fn to_snapshot(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
-        VERSION.encode(&mut bytes);
+        SNAPSHOT_LAYOUT.max(self.state.semantics().unwrap_or(0)).encode(&mut bytes);
         self.sessions.encode(&mut bytes);
         bytes.extend_from_slice(&self.state.snapshot());
         xxh3_64(&bytes[SUMMED_FROM..]).encode(&mut bytes);

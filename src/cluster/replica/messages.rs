@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::base::id::{NodeId, RequestId};
 use crate::base::time::Instant;
 use crate::cluster::raft::{self, CommandBatch, Entries, Index, Term};
-use crate::cluster::state::{LeaseChange, LeaseId, Revision};
+use crate::cluster::state::{HistoryExcess, LeaseChange, LeaseId, Revision};
 
 /// The id of a client's session: the index of the entry that opened it, so that ids are unique (thesis §6.3).
 pub type SessionId = Index;
@@ -329,8 +329,8 @@ pub enum ReplicaRequest {
     },
     /// The application uses this version of the semantics from now on.
     WorksBy(u16),
-    /// The application has no room for the history before this revision.
-    Crowded(Revision),
+    /// The application has no room for this history.
+    Crowded(HistoryExcess),
     /// Reports changed leases of the application. Comes before the report that the entries which changed them
     /// are applied.
     Noted {
@@ -343,4 +343,11 @@ pub enum ReplicaRequest {
     },
     /// The application's state or disk is damaged: this member must not vote or lead until it is repaired.
     Damaged(&'static str),
+    /// Reports the application's quota, at the start and after each change.
+    Quota {
+        /// The quota in effect, in bytes.
+        present: u64,
+        /// The quota that this member sets while it leads, in bytes.
+        wanted: u64,
+    },
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use crate::base::id::NodeId;
 use crate::base::time::Instant;
 use crate::cluster::raft::Membership;
+use crate::cluster::state::LOGGED_QUOTA_FROM;
 
 /// The semantics of commands that each member knows. A committed command must mean the same on all members,
 /// so later semantics begin with a log entry, which is proposed only once every member knows them.
@@ -17,6 +18,8 @@ pub(super) struct MemberReleases {
     present: u16,
     /// When the switch may be proposed again, in case the entry was lost.
     pub(super) again_at: Instant,
+    /// The quota in effect, and the one that this member sets while it leads; `None` if the application has none.
+    pub(super) quota: Option<(u64, u64)>,
 }
 
 impl MemberReleases {
@@ -39,6 +42,18 @@ impl MemberReleases {
         })?;
         // Without a membership nobody was asked, and agreement would be vacuous.
         (!membership.is_empty()).then_some(all)
+    }
+
+    /// Returns the quota that the leader should set, if it is about to switch to the semantics `next`.
+    pub(super) fn quota_to_set(&self, next: Option<u16>) -> Option<u64> {
+        let (present, wanted) = self.quota?;
+        let is_due = if self.present >= LOGGED_QUOTA_FROM {
+            present != wanted
+        } else {
+            // Also if the leader's own stays, because until now each member had a quota of its own.
+            next >= Some(LOGGED_QUOTA_FROM)
+        };
+        is_due.then_some(wanted)
     }
 
     /// Returns the semantics that this member knows, if they are later than the present ones.

@@ -19,8 +19,9 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 use super::history::fold;
 use super::locks::LockQueues;
 use super::versions::{KeyOrigin, KeyVersion};
-use super::{KeyEntry, Revision, SEMANTICS, Store, StoreLimits};
+use super::{KeyEntry, Revision, Store, StoreLimits};
 use crate::base::wire::{Decode, Encode, Malformed, VERSION, WireReader, write_count};
+use crate::cluster::state::SNAPSHOT_LAYOUT;
 
 const MAGIC: &[u8; 8] = b"coterbak";
 const DIFFERENTIAL: &[u8; 8] = b"coterdif";
@@ -86,11 +87,11 @@ impl BackupPages {
     pub fn head(&self) -> Vec<u8> {
         // An empty store writes the header, so that a backup is read by the code that reads snapshots.
         let mut store = Store::new(StoreLimits::default());
-        store.locks = LockQueues::new(SEMANTICS);
+        store.locks = LockQueues::new(SNAPSHOT_LAYOUT);
         (store.history.revision, store.history.compacted) = (self.revision, self.revision);
         store.history.digest = self.digest;
         let mut header = Vec::new();
-        store.encode_header(VERSION, &mut header);
+        store.encode_header(SNAPSHOT_LAYOUT, &mut header);
         let mut head = MAGIC.to_vec();
         // Two hashes, because the header comes first in the file, but is known only after the pages were
         // hashed.
@@ -246,7 +247,7 @@ mod tests {
 
     fn store() -> Store {
         let mut store = Store::new(StoreLimits::default());
-        store.upgrade(SEMANTICS);
+        store.upgrade(SNAPSHOT_LAYOUT);
         for n in 0..10 {
             store.operate(n + 1, StoreCommand::Put(Put::new(text(&format!("k{}", n % 7)), text("v"))));
         }

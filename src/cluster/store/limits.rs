@@ -1,7 +1,7 @@
 //! The limits of a store.
 
-/// The limits of a store. All members of a cluster must be given the same, because the limits decide whether
-/// a command is applied. Snapshots carry them.
+/// The limits of a store. They decide whether a command is applied, so they are replicated state: all members of a
+/// cluster must begin with the same, only log entries change them, and snapshots carry them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreLimits {
     /// The greatest size of all entries and their history together, in bytes. A command that would exceed it

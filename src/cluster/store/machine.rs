@@ -16,10 +16,10 @@ use super::versions::{KeyHistory, KeyVersion};
 use super::watches::WaitingWatches;
 use super::{
     AuditLines, CALLERS_FROM, CommandAnswer, CommandTicket, Compare, ComparedValue, Comparison, Contents,
-    EntryField, KeyEntry, KeyEvent, KeyRange, LeaseChange, LeaseId, LeaseTerms, OperationResult, Put,
-    PutLease, QueuePurpose, ROLES_KEY, RangeQuery, ReadAt, Response, Revision, SEMANTICS, SortDirection,
-    StoreAnswer, StoreCommand, StoreLimits, StoreOperation, StoreQuery, StoreRefusal, StoreStatus,
-    WatchQuery, WatchToken,
+    EntryField, KeyEntry, KeyEvent, KeyRange, LOGGED_QUOTA_FROM, LeaseChange, LeaseId, LeaseTerms,
+    OperationResult, Put, PutLease, QueuePurpose, ROLES_KEY, RangeQuery, ReadAt, Response, Revision,
+    SEMANTICS, SortDirection, StoreAnswer, StoreCommand, StoreLimits, StoreOperation, StoreQuery,
+    StoreRefusal, StoreStatus, WatchQuery, WatchToken,
 };
 use crate::base::wire::{Decode, Encode};
 use std::collections::BTreeSet;
@@ -243,6 +243,14 @@ impl Store {
             StoreCommand::Grant { lease, ttl, home } => self.grant(index, lease, ttl, home),
             StoreCommand::Revoke { lease } => self.revoke(lease),
             StoreCommand::Attach { lease, home } => self.attach(index, lease, home),
+            // The leader may have compacted a large deletion already, and that must not fail who cleans up after it.
+            StoreCommand::Compact { revision }
+                if semantics >= LOGGED_QUOTA_FROM
+                    && revision == self.revision()
+                    && revision == self.compacted() =>
+            {
+                Ok(CommandAnswer::Compacted { revision })
+            }
             StoreCommand::Compact { revision } => self.compact_to(revision),
             StoreCommand::Acquire { name, lease, value, wait } => {
                 // Clients of the first release do not say whether they want a lock or an election.
@@ -545,7 +553,10 @@ impl Store {
     /// Refuses steps that would exceed the quota, and sets the alarm.
     #[inline]
     fn make_room(&mut self, steps: &[StoreOperation]) -> Result<(), StoreRefusal> {
+        let exempts_roles = self.semantics() >= LOGGED_QUOTA_FROM;
         let weight = |step: &StoreOperation| match step {
+            // An operator must be able to take the rights from a client that has filled the store.
+            StoreOperation::Put(put) if exempts_roles && put.key == ROLES_KEY => 0,
             StoreOperation::Put(put) => {
                 // An estimate that is part of the semantics: it decides which commands are refused, on all
                 // members alike.

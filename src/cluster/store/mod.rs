@@ -64,7 +64,9 @@ mod watches;
 /// around them have a version of their own, [`crate::base::wire::VERSION`].
 pub const VERSION: u16 = 1;
 
-pub use crate::cluster::state::{LeaseChange, LeaseId, LeaseTerms, Response, Revision, SEMANTICS};
+pub use crate::cluster::state::{
+    HistoryExcess, LOGGED_QUOTA_FROM, LeaseChange, LeaseId, LeaseTerms, Response, Revision, SEMANTICS,
+};
 pub use audit::{AuditHead, AuditLines, write_json_text};
 pub use backup::{
     BackupPages, RESTORED_BY, combine_backups, decode_backup, differential_backup, encode_backup,

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{LeaseChange, LeaseId, Response, Revision, SEMANTICS, Store};
+use super::{HistoryExcess, LOGGED_QUOTA_FROM, LeaseChange, LeaseId, Response, Revision, SEMANTICS, Store};
 use crate::base::wire::{Encode, Malformed};
 use crate::cluster::raft::Index;
 use crate::cluster::replica::{RequestToken, StateMachine};
@@ -10,9 +10,9 @@ use crate::cluster::replica::{RequestToken, StateMachine};
 /// The part of the quota that past versions may take up: an eighth.
 const HISTORY_PART: u64 = 8;
 
-/// The number of latest revisions that are kept whatever their size, because watches deliver them a moment
+/// The number of latest revisions that are not compacted at once while there is room, because watches deliver them a moment
 /// after they are committed.
-const REVISIONS_KEPT: u64 = 64;
+const REVISIONS_RECENT: u64 = 64;
 
 impl StateMachine for Store {
     fn apply(&mut self, index: Index, command: &Bytes) -> Response {
@@ -55,14 +55,29 @@ impl StateMachine for Store {
         let _ = self.compact_to(revision);
     }
 
-    fn crowded(&self) -> Option<Revision> {
-        let (revision, compacted) = (self.revision(), self.compacted());
+    fn crowded(&self) -> Option<HistoryExcess> {
+        let (quota, past) = (self.limits.quota, self.history.past_bytes());
+        let bound = quota / HISTORY_PART;
         // Version 1 compacts by itself, after a fixed number of revisions.
-        let is_crowded = self.semantics() > 1 && self.history.past_bytes() > self.limits.quota / HISTORY_PART;
+        if self.semantics() == 1 || past <= bound {
+            return None;
+        }
+        let (latest, compacted) = (self.revision(), self.compacted());
+        // Under earlier semantics, a client's compaction at the latest revision would be refused after the leader's.
+        let last = latest - u64::from(self.semantics() < LOGGED_QUOTA_FROM);
+        // Under the alarm nothing is added, so there is no hurry.
+        let room = if self.alarm { quota } else { quota.saturating_sub(self.bytes()) };
         // Half of the history at a time: the sizes of single revisions are not known, and if that frees too
-        // little, the next call asks for half of the rest.
-        let half = compacted + (revision - compacted) / 2;
-        (is_crowded && half > compacted && revision - half >= REVISIONS_KEPT).then_some(half)
+        // little, the next call asks for half of the rest. There is no time for that if history is about to fill
+        // the store.
+        let half = compacted + (latest - compacted).div_ceil(2);
+        let revision = if room < bound && past > quota / 2 { last } else { half.min(last) };
+        let can_wait = latest - revision < REVISIONS_RECENT && room >= 2 * bound;
+        (revision > compacted).then_some(HistoryExcess { revision, awaited: can_wait.then_some(latest) })
+    }
+
+    fn set_quota(&mut self, bytes: u64) {
+        self.limits.quota = bytes;
     }
 
     fn upgrade(&mut self, semantics: u16) -> bool {

@@ -20,8 +20,9 @@ use super::leases::StoreLease;
 use super::locks::LockQueues;
 use super::versions::{KeyHistory, KeyVersion};
 use super::{AuditHead, CALLERS_FROM, LeaseTerms, Revision, SEMANTICS, Store, StoreLimits};
-use crate::base::wire::{Decode, Encode, Malformed, VERSION, WireReader, write_count, write_range};
+use crate::base::wire::{Decode, Encode, Malformed, WireReader, write_count, write_range};
 use crate::cluster::replica::SnapshotPieces;
+use crate::cluster::state::SNAPSHOT_LAYOUT;
 use std::collections::BTreeSet;
 
 /// The first version of [`crate::base::wire`] whose snapshots contain the version of the semantics.
@@ -109,7 +110,7 @@ impl Store {
     /// Returns a snapshot of the whole present state.
     pub fn snapshot(&self) -> Vec<u8> {
         let mut out = Vec::new();
-        self.encode_header(VERSION, &mut out);
+        self.encode_header(SNAPSHOT_LAYOUT.max(self.semantics()), &mut out);
         for slot in self.history.after(None) {
             slot.encode_through(self.revision(), &mut out);
         }

@@ -433,7 +433,7 @@ class Client:
         Raises
         ------
         CompactedError
-            If the history before `revision` was discarded already.
+            If the history before `revision` was discarded already, unless `revision` is the present one.
         """
         revision = whole_number("revision", revision, 1)
         self._core.compact(revision, request_timeout(timeout, self._timeout))
@@ -445,7 +445,7 @@ class Client:
         ------
         QuotaError
             If the store is still too full. Delete keys and then `compact`, because the history counts towards
-            the quota.
+            the quota; or restart the members with a greater `quota`.
 
         Examples
         --------
@@ -456,9 +456,10 @@ class Client:
         ...     coterie.Member("a", listen="127.0.0.1:0", data_dir=folder, quota=10_000) as member,
         ... ):
         ...     try:
-        ...         while True:
-        ...             member.kv["much"] = b"x" * 1000  # each version stays in history
+        ...         for number in range(100):
+        ...             member.kv[f"much/{number}"] = b"x" * 1000
         ...     except coterie.QuotaError:
+        ...         deleted = member.kv.delete(prefix="much/")
         ...         member.compact(member.status().revision)
         ...         member.disarm()
         ...     member.kv["much"] = "no more"

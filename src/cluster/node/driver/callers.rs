@@ -169,7 +169,7 @@ impl Driver {
             MemberRequest::Command { .. } | MemberRequest::CloseSession(_) | MemberRequest::Change(_)
         );
         // A request also waits behind those that are held already, so that none passes an earlier one.
-        is_ordered && (!self.work.held.requests.is_empty() || !self.knows_semantics())
+        is_ordered && (!self.work.held.requests.is_empty() || !self.knows_semantics() || self.awaits_quota())
     }
 
     fn knows_semantics(&self) -> bool {
@@ -192,7 +192,7 @@ impl Driver {
     /// Goes on with the requests that were held, or ends those whose time is over. Returns whether there is anything to do.
     pub(super) fn release_held(&mut self, now: Instant) -> bool {
         let Some(until) = self.work.held.until else { return false };
-        let is_known = self.knows_semantics();
+        let is_known = self.knows_semantics() && !self.awaits_quota();
         if !is_known && now < until {
             return false;
         }

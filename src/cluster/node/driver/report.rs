@@ -122,6 +122,7 @@ impl Driver {
             ("watches", watches.to_string()),
             ("latency", seen.latency()),
             ("quota", quota.to_string()),
+            ("quota_setting", optional(config.quota)),
             ("read_lease", optional(config.read_lease.map(|lease| lease.as_secs_f64()))),
             ("election_timeout", config.election_timeout.as_secs_f64().to_string()),
             ("certificate_trouble", optional(self.network.certificate_trouble().map(quoted))),

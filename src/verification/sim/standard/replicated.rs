@@ -22,7 +22,7 @@ use crate::cluster::replica::{
     self, Machine, MemberAnswer, Replica, ReplicaError, ReplicaEvent, ReplicaMessage, ReplicaRequest,
     SessionLimits, SnapshotStore, StateMachine,
 };
-use crate::cluster::store::{Store, StoreLimits};
+use crate::cluster::store::{CALLERS_FROM, Store, StoreLimits};
 use crate::verification::check::ProgressJudge;
 
 pub use client::{StoreClient, StoreClientScript};
@@ -111,7 +111,9 @@ impl ReplicatedScenario {
         }
         let answer = self.clients.timeout * 2 + Duration::from_secs(4);
         let judge = ReplicatedJudge::new(StoreLimits::default(), progress, core, answer);
-        let settings = self.replica;
+        // A member that is alone logs its semantics, so later ones would change the digests that users have stored.
+        let settings =
+            replica::ReplicaSettings { semantics: self.replica.semantics.min(CALLERS_FROM), ..self.replica };
         World::with(self.world, move |id| make(id, settings.clone()), judge, callers)
     }
 }
