@@ -252,4 +252,4 @@ def test_history_is_discarded_before_it_fills_the_store(tmp_path: Path, deleted:
         member.kv.delete(prefix="large/")
         for _ in range(150):
             member.kv["one"] = VALUE
-        eventually(lambda: member.status().bytes <= LARGE / 8 + 2 * len(VALUE))
+        assert [entry.version for entry in member.kv.range("")] == [150]

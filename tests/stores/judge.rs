@@ -284,6 +284,7 @@ impl Judge {
             Some(Entry::Close(session)) => {
                 self.closed.insert(session);
             }
+            Some(Entry::Quota(_)) => unreachable!("no simulated member reports a quota"),
             Some(Entry::Open) | None => {}
         }
         Ok(())

@@ -636,7 +636,9 @@ pub enum StoreRefusal {
     },
     /// The store is full, or the command would exceed its quota. To write again, delete keys, compact history
     /// and disarm the alarm.
-    #[error("the store may hold at most {limit} bytes: delete keys, compact(), and then disarm()")]
+    #[error(
+        "the store may hold at most {limit} bytes: delete keys and compact(), or raise the quota; then disarm()"
+    )]
     #[tag(4)]
     Quota {
         /// The store's quota, in bytes.
