@@ -506,7 +506,7 @@ impl MemberNetwork {
     fn write_initial_quota(&self, version: u16, out: &mut Vec<u8>) {
         if version >= LOGGED_QUOTA_FROM {
             frame::write_in(version, INITIAL_QUOTA, 0, out, |payload| {
-                self.initial_quota.get().encode(payload)
+                self.initial_quota.get().encode(payload);
             });
         }
     }
