@@ -196,6 +196,19 @@ def test_recovery_does_what_was_decided(client: Client, stock: Database, sales: 
     assert stock.sold() == sales.sold() == [1, 3]
 
 
+@pytest.mark.parametrize("sales", ON_POSTGRES[:1], indirect=True)
+def test_recovery_works_in_a_full_store_and_leaves_a_living_process_alone(sales, monkeypatch):
+    with coterie.Cluster(1, quota=100_000, timeout=30) as cluster, cluster.connect(timeout=30) as other:
+        with cluster.connect(timeout=30) as client:
+            monkeypatch.setattr(coterie.DatabaseTransaction, "_hand_over", lambda *_: None)
+            lose_the_connections(client, 1, sales.connect())
+            with pytest.raises(coterie.QuotaError):
+                other.kv["ballast"] = bytes(200_000)
+            assert [part.outcome for part in coterie.recover(other, sales.connect())] == ["in progress"]
+        assert recover(other, sales.connect()) == ["committed"]
+    assert sales.sold() == [1]
+
+
 @pytest.mark.parametrize("sales", ON_POSTGRES, indirect=True)
 @pytest.mark.parametrize("statement", ["INSERT INTO sold VALUES (1)", "ROLLBACK"])
 def test_a_part_that_postgres_has_given_up_rolls_everything_back(

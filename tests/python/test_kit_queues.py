@@ -365,3 +365,31 @@ def test_a_waiting_get_outlasts_an_outage_but_not_its_timeout(monkeypatch: pytes
             jobs.get(timeout=0)
         with jobs.get(timeout=30) as job:
             assert (job.value, job.tries, errors) == (b"job", 1, [])
+
+
+def test_the_next_get_completes_a_give_back_that_has_failed(connect, monkeypatch):
+    def fail(*_):
+        raise coterie.UnavailableError("a planted outage")
+
+    jobs = connect().queue("jobs")
+    jobs.put("mail")
+    job = jobs.get()
+    with monkeypatch.context() as patch, pytest.raises(coterie.UnavailableError):  # noqa: PT012 - the patch is part of it
+        patch.setattr(jobs, "_change", fail)
+        job.give_back()
+    with jobs.get(timeout=30) as again:
+        assert (again.value, again.tries) == (job.value, 2)
+
+
+def test_a_job_that_awaits_a_cancelled_task_has_failed():
+    async def main():
+        async with coterie.aio.connect("memory:", timeout=30) as client:
+            jobs = client.queue("jobs", tries=1)
+            await jobs.put("mail")
+            with contextlib.suppress(asyncio.CancelledError):
+                async with await jobs.get():
+                    (heartbeat := asyncio.create_task(asyncio.sleep(60))).cancel()
+                    await heartbeat
+            return await jobs.failures()
+
+    assert asyncio.run(main()) == [b"mail"]

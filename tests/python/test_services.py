@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import fractions
 import os
 import random
 import threading
@@ -237,7 +238,7 @@ def test_a_cached_function_answers_in_an_outage_and_shares_again_after_it(
             closed(1)
         mortal.restart(0)
         with mortal.connect(timeout=30) as other:
-            assert other.cached("double", ttl=600)(lambda _: "shared")(7) == "shared"
+            assert other.cached("double", ttl=600)(lambda n: "shared")(7) == "shared"  # noqa: ARG005 - the same name
         until(lambda: double(7) == "shared")
         until(lambda: followers() <= before)
 
@@ -474,3 +475,15 @@ def test_random_calls_outages_and_compactions_agree_with_a_plain_model(
         for each in *shop.processes, shop.observer:
             each.client.close()
     until(lambda: followers() <= before)
+
+
+def test_a_result_of_other_parameters_or_of_a_class_that_is_gone_is_computed_again(monkeypatch):
+    with coterie.connect("memory:", timeout=30) as client:
+        cached = client.cached("price", ttl=600)
+        assert cached(lambda article, currency="usd": (article, currency))("tea", "usd") == ("tea", "usd")
+        assert cached(lambda article, currency="usd": None)("tea") == ("tea", "usd")
+        assert cached(lambda article, currency="eur": (article, currency))("tea", "eur") == ("tea", "eur")
+        assert cached(lambda currency, article="eur": (article, currency))("tea") == ("eur", "tea")
+        assert cached(lambda: fractions.Fraction(1))() == 1
+        monkeypatch.delattr(fractions, "Fraction")
+        assert cached(lambda: 2)() == 2

@@ -25,6 +25,7 @@ __all__ = [
     "Scopes",
     "adapt_core",
     "first_revision",
+    "is_shutdown",
     "owner",
     "run_beside",
     "run_later",
@@ -38,6 +39,13 @@ OPERATORS_WAIT: Final = False
 _LINGER = 1.0
 
 _To = tuple[_coterie.ClientQueue, "asyncio.Future[Any]"]
+
+
+def is_shutdown(error: BaseException) -> bool:
+    """Return whether an exception says that the caller is to stop, and not that its work has failed."""
+    if isinstance(error, asyncio.CancelledError) and (task := owner()) is not None:
+        return bool(task.cancelling())  # otherwise it comes from another task that this one has awaited
+    return not isinstance(error, Exception)
 
 
 def adapt_core(core: object, timeout: float) -> ClientCore:

@@ -28,6 +28,7 @@ __all__ = [
     "Scopes",
     "adapt_core",
     "first_revision",
+    "is_shutdown",
     "owner",
     "run_beside",
     "run_later",
@@ -54,6 +55,11 @@ def first_revision(core: ClientCore, start: int | None, timeout: float) -> int:
         return start
     present: int = core.range(*PRESENT, timeout)[3]
     return present + 1
+
+
+def is_shutdown(error: BaseException) -> bool:
+    """Return whether an exception says that the caller is to stop, and not that its work has failed."""
+    return not isinstance(error, Exception)
 
 
 class Scopes:
@@ -144,7 +150,7 @@ def _end_delays() -> None:
     for thread, end in [*_beside.items()]:
         if isinstance(end, _EndOfDelay):
             end()
-            thread.join(_JOIN_TIMEOUT)
+            _join(thread)
 
 
 def _end_beside() -> None:
@@ -154,6 +160,11 @@ def _end_beside() -> None:
     for thread, end in reversed([*_beside.items()]):
         if end is not None:
             end()
+        _join(thread)
+
+
+def _join(thread: Thread) -> None:
+    with contextlib.suppress(RuntimeError):  # another thread is about to start it, or has failed to
         # With a limit, because a request to a cluster that does not answer must not delay the exit for long.
         thread.join(_JOIN_TIMEOUT)
 

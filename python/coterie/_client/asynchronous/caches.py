@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import enum
 import functools
 import inspect
 import logging
@@ -24,6 +25,7 @@ from coterie.exceptions import (
     LockLostError,
     OverloadedError,
     QuotaError,
+    RequestError,
     StoppedError,
     UnavailableError,
     UnknownOutcomeError,
@@ -44,6 +46,7 @@ _LONGEST_COMPUTATION = 3600.0
 _LOCAL_RESULTS = 1024
 # Seconds between two attempts to reach the cluster in an outage.
 _RETRY_INTERVAL = 0.1
+_DATA = (int, float, str, bytes, tuple, frozenset, list, dict)
 # The errors with which a cached function answers all the same.
 _TROUBLE = (UnavailableError, UnknownOutcomeError, LockLostError, OverloadedError, QuotaError)
 
@@ -99,6 +102,7 @@ class _Cache:
         self._signature = None
         with contextlib.suppress(ValueError):  # some compiled functions have none
             self._signature = inspect.signature(function, follow_wrapped=False)
+        self._ending = _ending_of(function)
         # The process that waits for the cluster's return, if any: a forked child has to begin anew.
         self._waiting: int | None = None
         # The results that were computed meanwhile. It is replaced, not cleared, so that calls in progress cannot refill it.
@@ -120,6 +124,7 @@ class _Cache:
 
     async def call(self, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
         client, key = self._client(), self._key(args, named)
+        reader = _Reader(self._ending, self._ttl + self._stale)
         results: list[Any] = []
         is_started = False
 
@@ -127,11 +132,11 @@ class _Cache:
             nonlocal is_started
             is_started = True
             results.append(await self._function(*args, **named))
-            return f"{time.time()}\n".encode() + pickle.dumps(results[0])
+            return f"{time.time()}\n".encode() + pickle.dumps(results[0]) + reader.ending
 
         if self._waiting != os.getpid():
             try:
-                stored = await self._share(client, key, compute)
+                await self._share(client, key, compute, reader)
             except _TROUBLE as error:
                 if is_started and not results:  # the function's own error
                     raise
@@ -139,10 +144,10 @@ class _Cache:
                 if results:
                     return results[0]
             else:
-                return results[0] if results else _result_in(stored)
+                return results[0] if results else reader.result
         local = self._local
-        if _age_of(stored := local.get(key)) < self._ttl:
-            return _result_in(stored)
+        if reader.read(local.get(key)) < self._ttl:
+            return reader.result
         local[key] = await compute()
         for oldest in [*local][:-_LOCAL_RESULTS]:
             local.pop(oldest, None)
@@ -169,16 +174,17 @@ class _Cache:
             args, named = bound.args, bound.kwargs
         return self._home + _name_of(args, named)
 
-    async def _share(self, client: Client, key: str, compute: Callable[[], Any]) -> bytes | None:
-        """Return the stored result, after computing it if that falls to this call."""
-        while (age := _age_of(stored := await client.kv.get(key))) >= self._ttl:
+    async def _share(self, client: Client, key: str, compute: Callable[[], Any], reader: _Reader) -> None:
+        """Read the stored result, or compute and store it if that falls to this call."""
+        while (age := reader.read(await client.kv.get(key))) >= self._ttl:
             # On etcd, a lock has keys that begin with its name. They must not be among the results.
             lock, has_old = client.lock(f"coterie/lock/{key}"), age < self._ttl + self._stale
             # While one process computes, the others use the old result, or wait. A wait for a lock outlasts any
             # outage, so it has a limit, after which the read tells whether the cluster is there.
             if await lock.acquire(timeout=0 if has_old else client._timeout):
                 try:
-                    return await self._renew(client, key, compute)
+                    await self._renew(client, key, compute, reader)
+                    return
                 finally:
                     lock._request_seconds = min(
                         client._timeout, 1.0
@@ -187,26 +193,27 @@ class _Cache:
                     with contextlib.suppress(CoterieError):
                         await lock.release()
             if has_old:
-                break
-        return stored
+                return
 
-    async def _renew(self, client: Client, key: str, compute: Callable[[], Any]) -> bytes | None:
+    async def _renew(self, client: Client, key: str, compute: Callable[[], Any], reader: _Reader) -> None:
         # The previous holder of the lock may have stored a result meanwhile.
-        if _age_of(stored := await client.kv.get(key)) < self._ttl:
-            return stored
-        marker = key + _COMPUTING
+        if reader.read(await client.kv.get(key)) < self._ttl:
+            return
+        marker, stored = key + _COMPUTING, b""
         # With a time, as a result has it: `_delete_old` reads that, also in earlier releases.
         revision = await client.kv.put(marker, f"{time.time()}\n")
         write = client.kv.transaction().require(marker, mod_revision=revision).delete(marker)
         try:
-            await write.put(key, await compute()).commit()
-        except BaseException:
+            write.put(key, stored := await compute())
+            await write.commit()
+        except BaseException as error:
+            if isinstance(error, RequestError) and stored:  # it is too large, for instance
+                error.add_note(f"The result of a cached function could not be stored in {self._home}.")
             unmark = client.kv.transaction().require(marker, mod_revision=revision).delete(marker)
             with contextlib.suppress(RuntimeError):  # the program ends
                 run_beside(_commit, unmark)
             raise
         await _delete_old(client, self._home, key, self._ttl + self._stale)
-        return None
 
     def _wait_for_cluster(self, client: Client, error: Exception) -> None:
         """Let calls do without the cluster until it answers again, so that they do not each wait for their timeout."""
@@ -227,14 +234,37 @@ class _Cache:
             self._waiting, self._local = None, {}
 
 
+class _Reader:
+    """Reads stored results for one call."""
+
+    def __init__(self, ending: bytes, age_max: float) -> None:
+        self.ending, self._age_max = ending, age_max
+        self.result: Any = None
+
+    def read(self, stored: bytes | None) -> float:
+        """Set `result`, and return its age in seconds; infinity if there is none that this code can use."""
+        # A pickle ends with a full stop. Earlier releases store nothing behind it, and ignore what is there.
+        if (
+            stored is None
+            or (age := _age_of(stored)) >= self._age_max
+            or not stored.endswith((b".", self.ending))
+        ):
+            return inf
+        try:
+            self.result = pickle.loads(stored.partition(b"\n")[2])  # noqa: S301 - from clients of the same cluster
+        except Exception as error:  # noqa: BLE001 - as after a deployment that has renamed its class
+            _log.warning("a cached result cannot be unpickled, and is computed again: %r", error)
+            return inf
+        return age
+
+
 async def _commit(write: Transaction) -> None:
     await write.commit()
 
 
 def _is_same(value: Any, default: Any) -> bool:
     # Not `==`: 1 and True are different arguments. Other objects may be sentinels, which differ only in identity.
-    is_data = isinstance(default, int | float | str | bytes | tuple | frozenset | list | dict)
-    return value is default or (is_data and digest_of(value) == digest_of(default) != "")
+    return value is default or (isinstance(default, _DATA) and digest_of(value) == digest_of(default) != "")
 
 
 def _name_of(args: tuple[Any, ...], named: dict[str, Any]) -> str:
@@ -253,8 +283,18 @@ def _age_of(stored: bytes | None) -> float:
     return inf if stored is None else abs(time.time() - float(stored.partition(b"\n")[0]))
 
 
-def _result_in(stored: bytes | None) -> Any:
-    return pickle.loads((stored or b"").partition(b"\n")[2])  # noqa: S301 - from clients of the same cluster
+def _ending_of(function: Callable[..., Any]) -> bytes:
+    """Return the bytes that follow a function's results: with other parameters or defaults, a key means another call."""
+    try:
+        parameters = inspect.signature(function).parameters.values()
+    except ValueError:  # some compiled functions have none
+        return b""
+    # Other defaults, such as connections, may differ from process to process.
+    plain = (*_DATA, enum.Enum, type(None))
+    described = [
+        (each.name, digest_of(each.default) if isinstance(each.default, plain) else "") for each in parameters
+    ]
+    return f"\n{digest_of(described)}".encode()
 
 
 async def _delete_old(client: Client, home: str, key: str, age: float) -> None:

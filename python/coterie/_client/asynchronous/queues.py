@@ -35,7 +35,7 @@ from coterie._client.asynchronous.mirrors import Follower, Uncopied, persist
 from coterie._client.backlog import Backlog, StoredItem
 from coterie._client.holds import checked_ttl
 from coterie._client.keys import home_of
-from coterie._client.tasks import ClientCore, Mutex, run_beside, sleep
+from coterie._client.tasks import ClientCore, Mutex, is_shutdown, owner, run_beside, sleep
 from coterie._client.values import Entries, Entry, Event, Value
 from coterie.exceptions import (
     CoterieError,
@@ -143,7 +143,14 @@ class WorkItem(Uncopied):
             # repeated.
             self._is_over = True
             raise
+        except CoterieError:
+            self._queue._unended[self] = owner(), returned
+            raise
         self._is_over = True
+
+    def _end_beside(self, returned: StoredItem | None) -> None:
+        """End the item in the background: a variable of the worker's loop may refer to this object for ever."""
+        self._is_over = self._is_over or self._queue._finish_beside(self._stored, returned)
 
     def _check(self) -> None:
         if self._is_over:
@@ -160,13 +167,11 @@ class WorkItem(Uncopied):
             return
         returned = None
         if error is not None:
-            is_try = isinstance(error, Exception)
-            returned = self._queue._failed(self._stored) if is_try else _untried(self._stored)
+            returned = _untried(self._stored) if is_shutdown(error) else self._queue._failed(self._stored)
         try:
             await self._end(returned)
         except BaseException as problem:
-            # A variable of the worker's loop may refer to this object for ever, and nobody would end the item.
-            self._is_over = self._is_over or self._queue._finish_beside(self._stored, returned)
+            self._end_beside(returned)
             if error is None or not isinstance(problem, CoterieError):
                 raise
             error.add_note(f"giving the item back to the queue failed, too: {problem}")
@@ -241,6 +246,9 @@ class WorkQueue(Follower):
         # The items that tasks work on, and those whose claim was sent but not answered.
         self._taken: set[bytes] = set()
         self._claimed: set[bytes] = set()
+        # Items whose `done` or `give_back` has failed, with the caller and its wish. Its next `get` completes the call.
+        self._unended: weakref.WeakKeyDictionary[WorkItem, tuple[object, StoredItem | None]]
+        self._unended = weakref.WeakKeyDictionary()
         # The time at which a waiting task will look for items that have become due.
         self._alarm = inf
         self._shares_until = 0.0
@@ -305,6 +313,11 @@ class WorkQueue(Follower):
         wait = wait_timeout(timeout)
         end = inf if wait is None else time.monotonic() + wait
         self._check_usable()
+        for reference in (
+            self._unended.keyrefs() if self._unended else ()
+        ):  # a copy, as other threads add to it
+            if (item := reference()) is not None and self._unended[item][0] == owner():
+                item._end_beside(self._unended.pop(item)[1])
         await self._join()
         try:
             while (chosen := await self._choose(end)) is not None:

@@ -30,7 +30,7 @@ from coterie._client.databases import LAST_STEP, Grace, RecoveredPart, Threads
 from coterie._client.mapping import KeyValue
 from coterie._client.synchronous.drivers import Part, part_of
 from coterie._client.threads import Mutex, run_beside, sleep
-from coterie.exceptions import LockLostError, RequestError, UnavailableError, UnknownOutcomeError
+from coterie.exceptions import LockLostError, QuotaError, RequestError, UnavailableError, UnknownOutcomeError
 
 if TYPE_CHECKING:
     from coterie._client.synchronous import Client, Lock, Transaction
@@ -198,8 +198,8 @@ def recover(client: Client, *connections: Any, timeout: float = 60.0) -> list[Re
     ...         print(part.transaction, part.outcome)
     """
     parts, outcomes = _parts_of(client, connections), []
-    # One process at a time: then a part that has vanished was ended by somebody else.
-    with client.lock("coterie/recovery", timeout=timeout):
+
+    def end_all() -> None:
         for number, part in enumerate(parts):
             try:
                 part.open()
@@ -207,6 +207,18 @@ def recover(client: Client, *connections: Any, timeout: float = 60.0) -> list[Re
                     outcomes.append(RecoveredPart(name, number, _end(client, part, name, xid)))
             finally:
                 part.finish()
+
+    is_locked = False
+    try:
+        # One process at a time: then a part that has vanished was ended by somebody else.
+        with client.lock("coterie/recovery", timeout=timeout):
+            is_locked = True
+            end_all()
+    except QuotaError:
+        if is_locked:
+            raise
+        # A full store grants no lock, but the databases must not keep theirs until it has room.
+        end_all()
     return outcomes
 
 
@@ -227,11 +239,8 @@ def _end(client: Client, part: Part, name: str, xid: Any) -> Any:
     decision = client.kv.get(key)
     # With these two decisions, the coordinator has given the part up. Otherwise it may still be at work.
     if decision not in (_LEFT, _ROLL_BACK):
-        lock = _lock_of(client, coordinator)
-        if not lock.acquire(blocking=False):
+        if not _is_free(client, coordinator):
             return "in progress"
-        # From here on, its former holder cannot decide any more.
-        lock.release()
         # Read again: the coordinator may have decided after the first read, just before it died.
         decision = client.kv.get(key)
     is_committed = decision in (_COMMIT, _LEFT)
@@ -252,6 +261,21 @@ def _end(client: Client, part: Part, name: str, xid: Any) -> Any:
             f"the driver has reported the end of {name}, but tpc_recover still lists it: recover with another driver"
         )
     return "committed" if is_committed else "rolled back"
+
+
+def _is_free(client: Client, coordinator: str) -> bool:
+    """Return whether nobody holds a coordinator's lock. Then its former holder cannot decide any more."""
+    lock = _lock_of(client, coordinator)
+    try:
+        if not lock.acquire(blocking=False):
+            return False
+    except QuotaError:
+        if not client._url.startswith(("coterie", "memory")):
+            raise
+        # Members keep the holder and the waiters of a lock in these keys.
+        return not client.kv.count(f"\0queue/lock/coterie/coordinator/{coordinator}\0")
+    lock.release()
+    return True
 
 
 class DatabaseTransaction:
