@@ -34,7 +34,9 @@ def named(cluster: coterie.Cluster, user: str) -> bytes:
 
 
 def connect(cluster: coterie.Cluster, user: str) -> Client:
-    return coterie.connect(cluster.url, secret=named(cluster, user), timeout=PATIENCE)
+    # To the leader: a client that moves there sends its write again, and then a denial leaves the outcome unknown.
+    url = f"coterie://{cluster._addresses[cluster.wait_for_leader(PATIENCE)]}"
+    return coterie.connect(url, secret=named(cluster, user), timeout=PATIENCE)
 
 
 @pytest.fixture(scope="module")
