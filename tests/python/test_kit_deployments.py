@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import collections
 import copy
 import json
 import os
@@ -23,7 +24,7 @@ import pytest
 import coterie
 from coterie._client import replicas
 from coterie._client.fingerprints import fingerprint_of
-from coterie._client.pickles import copy_of, dumps, state_digest
+from coterie._client.pickles import copy_of, dumps, loads, state_digest
 from coterie._client.synchronous import calls
 from coterie.client import Client
 
@@ -51,7 +52,7 @@ def release(*changes: tuple[str, str], **names: Any) -> Any:
         assert old in source
         source = source.replace(old, new)
     scope = {"__name__": "bank", **names}
-    exec(source, scope)
+    exec(compile(source, "<string>", "exec", dont_inherit=True), scope)
     return scope["Account"]
 
 
@@ -135,12 +136,22 @@ def test_comments_modules_and_hashes_do_not_change_the_fingerprint() -> None:
         "fee = functools.singledispatch(lambda _: 0); fee.register(int, lambda _: {})",
         "class Fees:\n def get(self): return {}\nfee = Fees().get",
         "class fee: rates = dict(a={})",
+        "class fee(typing.NamedTuple): rate: int = {}",
+        "class fee:\n def __new__(cls): return {}",
+        "@dataclasses.dataclass\nclass fee: rate: int = dataclasses.field(default_factory=lambda: {})",
+        "class fee(pydantic.BaseModel): rate: int = {}",
+        "class fee(pydantic.BaseModel): rates: list[int] = [{}]",
+        "class fee(pydantic.BaseModel): rate: int = pydantic.Field(gt={})",
+        "class fee(pydantic.BaseModel): rate: int = pydantic.Field(default_factory=lambda: {})",
+        "class Rate(pydantic.BaseModel): buy: int = {}\nclass fee(pydantic.BaseModel): rates: list[Rate]",
         "@dataclasses.dataclass(frozen=True)\nclass Fees: rate: int\nfee = Fees({})",
     ],
 )
 def test_the_fingerprint_covers_code_and_constants_inside_other_values(definition: str) -> None:
     def fingerprint(number: int) -> str:
-        imports = "import collections, dataclasses, functools, re, types\n"
+        imports = "import collections, dataclasses, functools, re, types, typing\n"
+        if "pydantic" in definition:
+            imports += f"import {pytest.importorskip('pydantic').__name__}\n"
         return fingerprint_of(
             release(
                 ("FEE = 0", imports + definition.format(number)), ("+ FEE", "+ FEE + fee"), __name__=__name__
@@ -365,15 +376,205 @@ def test_a_migration_gets_the_values_of_removed_slots(connect: Connect) -> None:
     assert connect().object("account", release(slots, ("balance", "cents")), version=1).cents == 89_995
 
 
+def to_cents(prices: Any, _version: int) -> None:
+    prices["tea"] *= 100
+
+
+@pytest.mark.usefixtures("impatient")
+@pytest.mark.parametrize("replay", [False, True])
+@pytest.mark.parametrize("kind", [dict, collections.Counter, collections.OrderedDict])
+def test_a_migration_of_a_built_in_object_comes_after_all_calls(
+    connect: Connect, kind: type, replay: bool
+) -> None:
+    with connect() as client:
+        client.object("prices", kind)["tea"] = 3
+    client = connect()
+    new = client.object("prices", kind, version=1, migrate=to_cents, replay=replay)
+    assert dict(new) == {"tea": 300}
+    new["milk"] = 50
+    kill(client)
+    assert connect().object("prices", kind, version=1, migrate=to_cents) == kind(tea=300, milk=50)
+
+
+@pytest.mark.parametrize("migrate", [to_cents, None])
+def test_the_old_release_changes_a_dict_until_the_new_version_does(connect: Connect, migrate: Any) -> None:
+    old, unit = connect().object("prices", dict), 100 if migrate else 1
+    old["tea"] = 3
+    connect().object("prices", dict, version=1, migrate=migrate).close()
+    new = connect().object("prices", dict, version=1, migrate=migrate)
+    old["tea"] = 4
+    until(lambda: bool(new["tea"] == 4 * unit))
+    old["tea"] = 5
+    assert new.setdefault("tea") == 5 * unit
+    with pytest.raises(coterie.StoppedError, match="version 1"):
+        old["tea"] = 6
+    assert connect().object("prices", dict, version=1, migrate=migrate) == {"tea": 5 * unit}
+
+
+@pytest.mark.usefixtures("no_timer", "impatient")
+@pytest.mark.parametrize("versions", [(0, 1), (1, 0)], ids=["deployment", "rollback"])
+def test_replay_is_neither_advised_nor_done_across_a_migration(
+    connect: Connect, versions: tuple[int, int]
+) -> None:
+    def migrate(account: Any, _version: int) -> None:
+        account.balance *= 100
+
+    def opened(client: Client, version: int, **options: Any) -> Any:
+        return client.object(
+            "account", release(), version=version, migrate=migrate if version else None, **options
+        )
+
+    with opened(connect(), 0) as account:
+        account.withdraw(0)
+    account = opened(client := connect(), versions[0])
+    account._follower._save = lambda *_: None  # it is killed before it stores anything
+    balance = account.withdraw(100)
+    kill(client)
+    for replay in (False, True):
+        with pytest.raises(coterie.StoppedError, match=f"is intact.*version {versions[0]}") as raised:
+            opened(connect(), versions[1], replay=replay)
+        assert "replay=True" not in str(raised.value)
+    with opened(connect(), versions[0]) as account:
+        assert account.balance == balance
+    assert opened(connect(), 1).balance == {0: 90_000, 1: 99_900}[versions[0]]
+
+
+HEADS = {
+    "dataclass": "@dataclasses.dataclass(frozen=True, slots=True)\nclass Fees:",
+    "frozen": "@dataclasses.dataclass(frozen=True)\nclass Fees:",
+    "slots": "@dataclasses.dataclass(slots=True)\nclass Fees:",
+    "plain": "@dataclasses.dataclass\nclass Fees:",
+    "model": "import pydantic\nclass Fees(pydantic.BaseModel):",
+    "named tuple": "class Fees(typing.NamedTuple):",
+    "enum": "class Fees(enum.Enum):",
+    "flag": "class Fees(enum.IntFlag):",
+}
+DATACLASSES = ["dataclass", "frozen", "slots", "plain"]
+
+
 def release_with_fees(kind: str, fields: str, monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Install a module whose class `Fees` is pickled by position, and return that class."""
-    head = {
-        "dataclass": "@dataclasses.dataclass(frozen=True, slots=True)\nclass Fees:",
-        "named tuple": "class Fees(typing.NamedTuple):",
-    }[kind]
+    """Install a module with a class `Fees`, and return that class."""
+    if kind == "model":
+        pytest.importorskip("pydantic")
     monkeypatch.setitem(sys.modules, "fees", module := types.ModuleType("fees"))
-    exec(f"import dataclasses, typing\n{head} {fields}", vars(module))
+    exec(f"import dataclasses, enum, typing\n{HEADS[kind]} {fields}", vars(module))
     return module.Fees
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [*((old, new) for old in DATACLASSES for new in DATACLASSES), ("model", "model")]
+)
+def test_stored_values_keep_their_fields_and_get_the_defaults_of_new_ones(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch, old: str, new: str
+) -> None:
+    fields = "buy: int; sell: int"
+    kind = release_with_fees(old, fields, monkeypatch)
+    with connect().object("fees", list) as fees:
+        fees.extend([kind(buy=1, sell=2), kind])
+    factory = "[]" if new == "model" else "dataclasses.field(default_factory=list)"
+    for added in ("", f"; note: str = ''; tags: list = {factory}"):
+        kind = release_with_fees(new, fields + added, monkeypatch)
+        with connect().object("fees", list) as fees:
+            assert fees == [kind(buy=1, sell=2), kind]
+
+
+@pytest.mark.usefixtures("impatient")
+@pytest.mark.parametrize("kind", ["plain", "model"])
+def test_a_renamed_field_needs_a_migration_that_converts_it(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    def rename(fees: Any, _version: int) -> None:
+        fees[0].price = vars(fees[0]).pop("buy")
+
+    def replace(fees: Any, _version: int) -> Any:
+        return [renamed(price=vars(each)["buy"]) for each in fees]
+
+    with connect().object("fees", list) as fees:
+        fees.append(release_with_fees(kind, "buy: int = 0", monkeypatch)(buy=9))
+    renamed = release_with_fees(kind, "price: int = 0", monkeypatch)
+    for options in ({}, {"version": 1, "migrate": lambda *_: None}):
+        with pytest.raises(coterie.StoppedError, match=r"\['buy'\].*\['price'\]"):
+            connect().object("fees", list, **options)
+    for migrate in (rename, replace):
+        assert connect().object("fees", list, version=1, migrate=migrate)[0].price == 9
+
+
+@pytest.mark.parametrize("kind", ["enum", "flag"])
+def test_members_of_enums_keep_their_names(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    def values(*names: str) -> list[Any]:
+        fees = release_with_fees(kind, "; ".join(f"{name} = enum.auto()" for name in names), monkeypatch)
+        return [fees.SELL, *([fees.BUY | fees.SELL, fees(0)] if kind == "flag" else [])]
+
+    stored = values("BUY", "SELL")
+    assert pickle.loads(dumps(stored, list)) == stored  # as earlier releases read it
+    with connect().object("fees", dict) as fees:
+        fees.update(bank=stored, other=3)
+    expected = values("BUY", "KEEP", "SELL")
+    assert connect().object("fees", dict)["bank"] == expected
+    release_with_fees(kind, "BUY = 1; KEEP = 2", monkeypatch)
+    with connect().object("fees", dict) as fees:
+        with pytest.raises(coterie.StoppedError, match="no member 'SELL'"):
+            fees["bank"]
+        assert fees["other"] == 3
+
+
+def test_releases_with_other_fields_share_a_dict(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replicas, "COMMANDS_MIN", 2)
+    old_kind, old = release_with_fees("plain", "buy: int", monkeypatch), connect().object("fees", dict)
+    old["a"] = old_kind(1)
+    old_module, new_kind = (
+        sys.modules["fees"],
+        release_with_fees("plain", "buy: int; sell: int = 7", monkeypatch),
+    )
+    # The old process sleeps while the new one has its class installed.
+    with old._follower._changed, connect().object("fees", dict) as new:
+        new["b"] = new_kind(2, 3)
+        sys.modules["fees"] = old_module
+    old["c"] = old_kind(4)
+    old["d"] = old_kind(5)
+    new_kind = release_with_fees("plain", "buy: int; sell: int = 7", monkeypatch)
+    assert [*connect().object("fees", dict).values()] == [
+        new_kind(1),
+        new_kind(2, 3),
+        new_kind(4),
+        new_kind(5),
+    ]
+
+
+@pytest.mark.usefixtures("impatient")
+def test_a_release_that_lacks_a_stored_slot_or_field_is_told_to_deploy_the_newer_code(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    slots = "class Account:", "class Account:\n    __slots__ = ('balance',)"
+    with connect().object("account", release(slots, ("',)", "', 'n')"), ("= 1000", "= self.n = 1"))) as new:
+        new.withdraw(1)
+    with connect().object("fees", list) as fees:
+        fees.append(release_with_fees("named tuple", "buy: int; sell: int = 0", monkeypatch)(1))
+    release_with_fees("named tuple", "buy: int", monkeypatch)
+    for name, kind in {"account": release(slots), "fees": list}.items():
+        with pytest.raises(coterie.StoppedError, match=r"is intact.*deploy the newer code") as raised:
+            connect().object(name, kind)
+        assert "replay=True" not in str(raised.value)
+
+
+@pytest.mark.usefixtures("impatient")
+def test_a_new_version_does_not_sort_again_with_its_own_comparisons(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source = "\n buy: int\n def __lt__(self, other): return self.buy {} other.buy"
+    kind, old_module = release_with_fees("plain", source.format("<"), monkeypatch), sys.modules["fees"]
+    with connect().object("fees", list) as fees:
+        fees.extend([kind(2), kind(1)])
+        fees.sort()
+    release_with_fees("plain", source.format(">"), monkeypatch)
+    with pytest.raises(coterie.StoppedError, match=r"is intact.*Open and close it"):
+        connect().object("fees", list, version=1)
+    with monkeypatch.context() as patch:
+        patch.setitem(sys.modules, "fees", old_module)
+        connect().object("fees", list).close()
+    assert [each.buy for each in connect().object("fees", list, version=1)] == [1, 2]
 
 
 @pytest.mark.parametrize("kind", ["dataclass", "named tuple"])
@@ -414,6 +615,12 @@ def test_a_frozen_dataclass_with_slots_loses_a_field_only_by_a_migration(
         "fees", factory(sell=[]), version=1, migrate=lambda old, _: old.sell.extend(old.buy)
     )
     assert new.sell == [2, 5, 1]
+
+
+def test_values_that_were_stored_without_their_fields_can_get_slots(monkeypatch: pytest.MonkeyPatch) -> None:
+    stored = [pickle.dumps(release_with_fees(kind, "buy: int", monkeypatch)(1)) for kind in DATACLASSES]
+    kind = release_with_fees("dataclass", "buy: int", monkeypatch)
+    assert [loads(data, list) for data in stored] == [kind(1)] * len(DATACLASSES)
 
 
 def test_earlier_releases_can_unpickle_values_with_the_names_of_their_fields(
@@ -678,6 +885,10 @@ def test_what_924b318_has_stored_opens_whole(connect: Connect) -> None:
             assert account.balance == 1000 - count
         assert client.object(name, release(NEW_FEE)).withdraw(1) == 997 - count
         assert client.counter(name).add() == count + 16
+        migrated = client.object(
+            f"{name}:prices", dict, codec="json", version=1, migrate=lambda old, _: {"old": old}
+        )
+        assert migrated == {"old": {number % 2: (number,) for number in range(count)}}
         prices = client.object(f"{name}:prices", dict, codec="json")
         assert prices == {number % 2: (number,) for number in range(count)}
     assert client.object("results", dict)["order 1"] == "paid"

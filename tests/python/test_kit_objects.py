@@ -296,7 +296,25 @@ def test_only_changes_go_to_the_cluster(connect: Connect) -> None:
     assert (current.total(), current.accounts["ann"]) == (300, 100)
     with pytest.raises(AttributeError, match="safe"):
         current.safe  # noqa: B018 - it asks the cluster
-    assert client.status().revision > before
+    assert client.status().revision == before
+
+
+def test_linearizable_reads_work_in_a_full_store() -> None:
+    with coterie.Cluster(1, quota=100_000) as cluster, cluster.connect(timeout=30) as client:
+        prices = client.object("prices", dict, linearizable=True)
+        prices["tea"] = 3
+        with pytest.raises(coterie.QuotaError):
+            client.kv["much"] = bytes(100_000)
+        assert (prices["tea"], prices.get("milk"), len(prices)) == (3, None, 1)
+        client.delete("object", "prices")
+        with pytest.raises(coterie.StoppedError, match="was deleted"):
+            prices["tea"]
+
+
+def test_a_counter_is_its_number_in_a_text(connect: Connect) -> None:
+    hits = connect().counter("hits")
+    hits.add(1234)
+    assert (f"{hits}", f"{hits:,}", str(hits)) == ("1234", "1,234", "1234")
 
 
 def test_a_linearizable_read_sees_what_others_have_completed(connect: Connect) -> None:

@@ -17,6 +17,7 @@ from typing import Any
 
 from coterie._client.imports import changes_in, code_in, file_of, imports_in
 from coterie._client.pickles import digest_of
+from coterie._client.shapes import model_fields
 
 _CONSTANTS = (
     Number,
@@ -151,9 +152,9 @@ class _Reader:
                 # A public list or dict of a class is a constant, whatever its name.
                 (name, self._named(name, each, is_constant=name.isupper() or _is_table(name, each)))
                 for name, each in sorted(vars(value).items())
-                if isinstance(each, FunctionType) or not name.startswith("__")
+                if isinstance(each, FunctionType | staticmethod | classmethod) or not name.startswith("__")
             ]
-            return members, [self.describe("", base) for base in value.__bases__]
+            return members, self._fields(value), [self.describe("", base) for base in value.__bases__]
         cells = {}
         for name, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
             try:
@@ -181,6 +182,23 @@ class _Reader:
                 if self.is_own(kind.__module__)
             ],
         )
+
+    def _fields(self, kind: type) -> list[Any]:
+        """Describe what a class declares about its fields, and keeps neither in attributes nor in its methods' code."""
+        declared = [
+            *(field.default_factory for field in vars(kind).get("__dataclass_fields__", {}).values()),
+            *(getattr(field.default, "factory", None) for field in vars(kind).get("__attrs_attrs__", ())),
+        ]
+        fields = [self.describe("", each) for each in declared]
+        for name, field in model_fields(kind).items():
+            # Each instance gets a copy of the default, so it is a constant.
+            constants = name, field.default, field.validation_alias, *field.metadata
+            functions = field.default_factory, *(getattr(each, "func", None) for each in field.metadata)
+            fields += (
+                self.describe("FIELD", constants),
+                self.describe("", (*functions, *_classes_in([field.annotation]))),
+            )
+        return fields
 
     def _named(self, name: str, value: Any, names: Iterable[str] = (), *, is_constant: bool) -> Any:
         if is_constant:
@@ -221,6 +239,10 @@ def _classes_in_annotations(function: FunctionType) -> list[type]:
         hints = [*typing.get_type_hints(function).values()]
     except Exception:  # noqa: BLE001 - an annotation is any expression, and may name what only type checkers import
         return []
+    return _classes_in(hints)
+
+
+def _classes_in(hints: list[Any]) -> list[type]:
     for hint in hints:
         hints += [*typing.get_args(hint), *filter(None, [typing.get_origin(hint)])]  # visited, too
     # Sorted, because `typing` may return an equal union in another order from its cache.

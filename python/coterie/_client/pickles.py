@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import dataclasses
 import hashlib
 import io
 import json
@@ -11,8 +10,18 @@ import operator
 import pickle
 import sys
 from collections.abc import Callable
+from enum import Enum
 from typing import Any, Final, NoReturn
 
+from coterie._client.shapes import (
+    UNKNOWN,
+    Shape,
+    ShapeError,
+    ShapeUnpickler,
+    Unconverted,
+    reduced_by_name,
+    shape_of,
+)
 from coterie.exceptions import StoppedError
 
 #: Values that nobody can change, so that they need no copy.
@@ -25,58 +34,25 @@ class _Pickler(pickle.Pickler):
     def __init__(self, stream: io.BytesIO, kind: type) -> None:
         super().__init__(stream, 4)
         self._kind = kind
-        #: The fields of the classes whose instances are pickled by position.
-        self.fields: dict[str, list[str]] = {}
+        self.shapes: dict[str, Shape] = {}
 
     def persistent_id(self, value: Any) -> Any:
         if not isinstance(value, type):
             return None
         name = "" if value is self._kind else value.__qualname__
         is_at_home = value.__module__ == self._kind.__module__
-        if fields := _positional_fields(value):
-            self.fields[name if is_at_home else f"{value.__module__}:{name}"] = fields
+        if shape := shape_of(value):
+            self.shapes[name if is_at_home else f"{value.__module__}:{name}"] = shape
         return name if is_at_home else None
 
-
-def _positional_fields(kind: Any) -> list[str]:
-    """Return the fields of a named tuple or a frozen dataclass with slots, whose pickles lack their names."""
-    if isinstance(kind, type) and issubclass(kind, tuple):
-        return [*getattr(kind, "_fields", ())]
-    if getattr(getattr(kind, "__getstate__", None), "__module__", "") == "dataclasses":
-        return [field.name for field in dataclasses.fields(kind)]
-    return []
-
-
-def _by_names(kind: Any, stored: list[str] | None, *, is_whole: bool = False) -> Any:
-    """Return a class, or a stand-in that unpickles its instances by the names of their fields if those have changed."""
-    if stored is None or stored == _positional_fields(kind):
-        return kind
-
-    def new(_: type, *values: Any) -> Any:
-        return kind(**dict(zip(stored, values, strict=True)))
-
-    def set_state(instance: Any, values: list[Any]) -> None:
-        object.__setattr__(instance, "__class__", kind)
-        fields = dict(zip(stored, values, strict=True))
-        # The shared object itself gets new attributes from its factory.
-        for field in dataclasses.fields(kind) if dataclasses.is_dataclass(kind) and not is_whole else ():
-            if field.name in stored:
-                continue
-            if field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING:
-                raise TypeError(f"the new field {field.name!r} of {kind.__name__} has no default")
-            fields[field.name] = field.default_factory() if callable(field.default_factory) else field.default
-        for name, value in fields.items():
-            object.__setattr__(instance, name, value)
-
-    if issubclass(kind, tuple):
-        return type(kind.__name__, (), {"__new__": new})
-    return type(kind.__name__, (kind,), {"__slots__": (), "__setstate__": set_state})
+    def reducer_override(self, value: Any) -> Any:
+        return reduced_by_name(value) if isinstance(value, Enum) else NotImplemented
 
 
 class Unreadable:
     """Stands for a value whose class is not used here. It runs no code, and cannot be copied, compared or stored."""
 
-    name = ""
+    name, problem = "", "make its class importable"
     arguments: tuple[Any, ...]
     state: Any = None
 
@@ -88,42 +64,95 @@ class Unreadable:
     def __setstate__(self, state: Any) -> None:
         self.state = state
 
+    def __class_getitem__(cls, _member: str) -> Any:
+        return cls()
+
+    def __or__(self, _flag: object) -> Any:
+        return self
+
     def _ignore(self, *_: Any) -> None:
         pass
 
     def _refuse(self, *_: Any) -> NoReturn:
         raise StoppedError(
-            f"this process cannot unpickle a stored {self.name}: make its class importable, or replace or delete the entry"
+            f"this process cannot unpickle a stored {self.name}: {self.problem}, or replace or delete the entry"
         )
 
     __setitem__ = append = extend = _ignore
     __reduce_ex__ = __eq__ = __hash__ = _refuse
 
 
-class _Unpickler(pickle.Unpickler):
-    """Makes an `Unreadable` of each class whose module `imports` refuses. With `imports`, also of missing ones."""
+class _ChangedError(BaseException):
+    """The fast unpickler has met a class whose shape has changed."""
 
-    def __init__(self, data: bytes, kind: type, imports: Callable[[str], bool] | None = None) -> None:
-        super().__init__(io.BytesIO(data))
-        self._kind, self._imports = kind, imports
-        self._fields = json.loads(data.rpartition(b"\n")[2]) if data.endswith(b"}") else {}
+
+class _Classes:
+    """Finds classes for an unpickler.
+
+    Makes an `Unreadable` of each class whose module `imports` refuses. With `imports`, also of missing ones.
+    """
+
+    def __init__(
+        self,
+        data: bytes,
+        kind: type,
+        imports: Callable[[str], bool] | None = None,
+        unconverted: Unconverted | None = None,
+        problem: str = Unreadable.problem,
+    ) -> None:
+        super().__init__(io.BytesIO(data))  # type: ignore[call-arg]
+        self.whole, self._imports, self.unconverted, self._problem = kind, imports, unconverted, problem
+        self._shapes, self.changed = json.loads(shapes_in(data) or "{}"), dict[type, Shape]()
 
     def persistent_load(self, name: str) -> Any:
-        module = self._kind.__module__
+        module = self.whole.__module__
         if self._imports is not None and (name or not self._imports(module)):
             return self.find_class(module, name)
-        kind = operator.attrgetter(name)(sys.modules[module]) if name else self._kind
-        return _by_names(kind, self._fields.get(name), is_whole=not name)
+        return self._compared(operator.attrgetter(name)(sys.modules[module]) if name else self.whole, name)
 
     def find_class(self, module: str, name: str) -> Any:
-        stored = self._fields.get(name if module == self._kind.__module__ else f"{module}:{name}")
         try:
             if self._imports is None or self._imports(module):
-                return _by_names(super().find_class(module, name), stored)
+                kind = super().find_class(module, name)  # type: ignore[misc]
+                return self._compared(kind, name if module == self.whole.__module__ else f"{module}:{name}")
         except Exception:
             if self._imports is None:
                 raise
-        return type(Unreadable.__name__, (Unreadable,), {"name": f"{module}.{name}"})
+        return type(
+            Unreadable.__name__, (Unreadable,), {"name": f"{module}.{name}", "problem": self._problem}
+        )
+
+    def _compared(self, kind: Any, name: str) -> Any:
+        """Return a class, and note whether its shape has changed."""
+        shape = shape_of(kind) if isinstance(kind, type) else None
+        # Such a class would take the names in a stored dict for its values, also if it had no shape before.
+        stored = self._shapes.get(name, UNKNOWN if shape and shape[0] == "list" else shape)
+        if stored == shape:
+            return kind
+        forms = {stored[0], shape[0] if shape else ""}
+        if len(forms) > 1 and forms & {"enum", "tuple", "model"}:
+            raise ShapeError(f"{kind.__name__} was another kind of class when its values were stored")
+        if shape is not None:
+            if not isinstance(self, ShapeUnpickler):
+                raise _ChangedError
+            self.changed[kind] = stored
+        return kind
+
+
+class _Unpickler(_Classes, pickle.Unpickler):
+    pass
+
+
+class _FittingUnpickler(_Classes, ShapeUnpickler):
+    pass
+
+
+def _unpickle(*arguments: Any) -> Any:
+    try:
+        return _Unpickler(*arguments).load()
+    except _ChangedError:
+        pass
+    return _FittingUnpickler(*arguments).load()
 
 
 # What a digest does not take as it is pickled.
@@ -187,29 +216,39 @@ def dumps(value: Any, kind: type) -> bytes:
         return pickle.dumps(value)  # a call with plain arguments: the same, and much faster
     stream = io.BytesIO()
     (pickler := _Pickler(stream, kind)).dump(value)
-    if pickler.fields:  # after the end of the pickle, where earlier releases do not look
-        stream.write(b"\n" + json.dumps(pickler.fields).encode())
+    if pickler.shapes:  # after the end of the pickle, where earlier releases do not look
+        stream.write(b"\n" + json.dumps(pickler.shapes, sort_keys=True).encode())
     return stream.getvalue()
 
 
-def loads(data: bytes, kind: type) -> Any:
+def shapes_in(data: bytes) -> bytes:
+    """Return the part of the result of `dumps` that has the shapes of the classes."""
+    return data[data.rfind(b"\n") + 1 :] if data.endswith(b"}") else b""
+
+
+def loads(data: bytes, kind: type, unconverted: Unconverted | None = None) -> Any:
     """Return the value for its bytes, which a client of the same cluster has written."""
     try:
-        if data.endswith(b"."):  # no names of fields follow
+        if (
+            data.endswith(b".") and pickle.STACK_GLOBAL not in data
+        ):  # no shapes follow, and it imports nothing
             return pickle.loads(data)  # noqa: S301 - as above
     except pickle.UnpicklingError:  # it refers to a class of the module of `kind`
         pass
-    return _Unpickler(data, kind).load()
+    return _unpickle(data, kind, None, unconverted)
 
 
-def loads_partly(data: bytes, kind: type) -> Any:
-    """Return a value in which an `Unreadable` stands for each part that cannot be unpickled."""
+def loads_partly(data: bytes, kind: type, unconverted: Unconverted | None, error: Exception) -> Any:
+    """Return a value in which an `Unreadable` stands for each part that cannot be unpickled. `loads` has raised `error`."""
+    problem = Unreadable.problem
+    if isinstance(error, ShapeError):
+        problem = f"{error}; deploy the newer code if a later release has stored it, or migrate it"
     try:
-        return _Unpickler(data, kind, lambda _: True).load()
+        return _unpickle(data, kind, lambda _: True, unconverted, problem)
     except Exception:  # noqa: BLE001 - a class is there, but refuses what was stored
-        return _Unpickler(
-            data, kind, lambda module: module.partition(".")[0] in sys.stdlib_module_names
-        ).load()
+        return _unpickle(
+            data, kind, lambda module: module.partition(".")[0] in sys.stdlib_module_names, None, problem
+        )
 
 
 def loads_number(data: bytes, kind: type) -> Any:

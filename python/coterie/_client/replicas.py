@@ -10,8 +10,9 @@ import logging
 import math
 import operator
 import re
+import zlib
 from collections import Counter
-from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, ValuesView
+from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Sequence, ValuesView
 from types import MemberDescriptorType
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -19,6 +20,7 @@ from coterie._client import pickles, plain
 from coterie._client.arguments import applying, refused, whole_number
 from coterie._client.fingerprints import fingerprint_of
 from coterie._client.pickles import IMMUTABLE, copy_of, digest_of as digest_of, state_digest  # noqa: PLC0414 - exported
+from coterie._client.shapes import ShapeError, Unconverted
 from coterie.exceptions import ConfigError, StoppedError
 
 log = logging.getLogger("coterie.client")
@@ -223,6 +225,12 @@ class Snapshot(NamedTuple):
         match = re.search(r"-n([0-9a-f]+)-e", self.folder)
         return set(json.loads(bytes.fromhex(match[1]))) if match else None
 
+    @property
+    def shapes(self) -> str:
+        """A checksum of the shapes of the classes in the state; "" if it has no such classes."""
+        match = re.search(r"-s([0-9a-f]+)-", self.folder)
+        return match[1] if match else ""
+
     def header(self) -> str:
         """Return the header as it is stored."""
         return json.dumps(self._asdict())
@@ -233,8 +241,30 @@ def tag_of(name: str) -> str:
     return name.rstrip("/").rpartition("/")[2].partition(".")[2]
 
 
+def _version_of(tag: str) -> int:
+    return int(tag.partition(".")[0] or 0)
+
+
+_STORE_IT = "Open and close it once with the code that has changed it last"
+_REPLAY_IT = f"{_STORE_IT}, or open it with replay=True to repeat its latest calls with this code"
+_DEPLOY = "If a later release has changed it, deploy the newer code. Otherwise make the stored classes importable, and convert what has changed with version and migrate"
+
+
 class CannotFollowError(Exception):
-    """A call cannot be applied here, or a snapshot cannot be read. A later snapshot may help."""
+    """A call cannot be applied here, or a snapshot cannot be read. A later snapshot may help, or else the remedy."""
+
+    def __init__(self, reason: str, remedy: str = _REPLAY_IT) -> None:
+        super().__init__(reason)
+        self.remedy = remedy
+
+
+class _Unmigrated(NamedTuple):
+    """A stored state of an earlier version, and that version's commands since."""
+
+    version: int
+    data: bytes
+    declared: set[str] | None
+    commands: list[bytes]
 
 
 class Replica:
@@ -278,6 +308,11 @@ class Replica:
         self._declared = set(_attributes(self.state))
         #: Whether the calls of any code are applied, as well as this code can.
         self.is_forced = False
+        #: Whether only earlier versions have changed the object. They may go on, so this process must not store it.
+        self.is_of_earlier_version = False
+        # What `migrate` has to be given until this version changes the object, and whether `state` lacks some of it.
+        self._unmigrated: _Unmigrated | None = None
+        self._needs_migration = False
         # Whether the state may contain values that this process cannot read.
         self._is_partial = False
         self.commands, self.interval = 0, COMMANDS_MIN
@@ -341,8 +376,17 @@ class Replica:
         CannotFollowError
             If this process cannot be sure to give them the effect that they had for their caller.
         """
-        if self.is_foreign(tag) and not self.is_forced:
+        if _version_of(tag) != self._version:
+            self._check_other_version(tag, batch)
+            self.is_of_earlier_version |= not self.commands
+            if self._migrate is not None:
+                self._add_before_migration(batch)
+                return []
+        elif self.is_foreign(tag) and not self.is_forced:
             raise CannotFollowError("its latest calls were made with other code of its class")
+        elif self.is_of_earlier_version:
+            self.migrate()
+            self.is_of_earlier_version, self._unmigrated = False, None
         before, outcomes = self.commands // self.interval, []
         for call in [self._decoded(command) for command in unpacked(batch)]:
             outcome = self._apply(revision, *call)
@@ -364,28 +408,74 @@ class Replica:
             self._digests[self.commands] = self._digest()
         return outcomes
 
-    def _decoded(self, command: bytes) -> tuple[str, tuple[Any, ...], dict[str, Any]]:
+    def _check_other_version(self, tag: str, batch: bytes) -> None:
+        """Raise `CannotFollowError` unless this process may repeat these calls of another version."""
+        version = _version_of(tag)
+        reason = f"its latest calls were made with other code, in version {version}"
+        if version > self._version:
+            raise CannotFollowError(
+                reason, f"This process has version={self._version}: deploy the newer code"
+            )
+        # The methods of a built-in class are the same in all versions.
+        is_same = self.tag.endswith(".") and not tag.partition(".")[2]
+        if is_same:
+            calls = [self._decoded(command, Unconverted()) for command in unpacked(batch)]
+            is_same = self.is_forced or not self._runs_comparisons(calls)
+        if self._migrate is not None:
+            # Releases before tags did not store the initial state.
+            if is_same and not (tag or self.commands or self._unmigrated or self.state):
+                self._unmigrated = _Unmigrated(0, self.saved(), None, [])
+            # This code's methods are written for the state after the migration, and the calls for the one before.
+            if not is_same or self._unmigrated is None or self._unmigrated.version != version:
+                raise CannotFollowError(f"{reason}, and must come before the migration", _STORE_IT)
+        elif not (self.is_forced or (is_same and (self.is_of_earlier_version or not self.commands))):
+            raise CannotFollowError(reason)
+
+    def _runs_comparisons(self, calls: list[tuple[str, tuple[Any, ...], dict[str, Any]]]) -> bool:
+        """Return whether calls of a list or a deque compare more than plain data, and so run the program's code."""
+        methods, values = {call[0] for call in calls}, [value for call in calls for value in call[1]]
+        if not (issubclass(self.kind, Sequence) and methods & {"remove", "sort"}):
+            return False
+        if "sort" in methods:
+            old = self._unmigrated
+            values += self.state if old is None else self._before_migration(old, Unconverted())
+        return any(type(value) not in IMMUTABLE and pickles.copier_of(value) is None for value in values)
+
+    def _add_before_migration(self, batch: bytes) -> None:
+        commands = [*unpacked(batch)]
+        self.commands += len(commands)
+        assert self._unmigrated is not None  # noqa: S101 - see _check_other_version
+        self._unmigrated.commands.extend(commands)
+        self._needs_migration = True
+
+    def _decoded(
+        self, command: bytes, unconverted: Unconverted | None = None
+    ) -> tuple[str, tuple[Any, ...], dict[str, Any]]:
         try:
-            method, args, named = self._load(command, is_call=True)
+            method, args, named = self._load(command, unconverted, is_call=True)
             _check_method(self.kind, method)
         except Exception as error:
             # Skipping a command would let this copy differ from all others.
-            if not self.is_forced:
+            is_misfit = isinstance(error, ShapeError)
+            if is_misfit or not self.is_forced:
                 raise CannotFollowError(
-                    f"this process cannot read or make one of its calls ({error})"
+                    f"this process cannot read or make one of its calls ({error})",
+                    _DEPLOY if is_misfit else _REPLAY_IT,
                 ) from error
             log.warning("replay=True skips a call of %r: %s", self.name, error)
             return "__getattribute__", ("__class__",), {}
         return method, args, named
 
-    def _load(self, data: bytes, *, is_call: bool) -> Any:
+    def _load(self, data: bytes, unconverted: Unconverted | None = None, *, is_call: bool) -> Any:
         try:
+            if unconverted is not None and self._codec == "pickle":
+                return pickles.loads(data, self.kind, unconverted)
             return self._loads(data, self.kind)
-        except Exception:
+        except Exception as error:
             # A dict never looks into its values, so only the entry with such a value needs to fail.
             if self.kind is not dict or self._codec != "pickle":
                 raise
-            value = pickles.loads_partly(data, self.kind)
+            value = pickles.loads_partly(data, self.kind, unconverted, error)
             if is_call and value[0] in ("__setitem__", "setdefault"):
                 hash(value[1][0])
             elif is_call and (value[0] not in ("update", "__ior__") or {*map(type, value[1])} - {dict}):
@@ -399,7 +489,7 @@ class Replica:
         # While the name is set, this thread's requests to the cluster are refused.
         applying.name = f"{self.name!r}.{method}"
         try:
-            value = self._call(method, args, named)
+            value = self._call(self.state, method, args, named)
             # The body of a generator runs only when somebody iterates over it, and that must happen everywhere.
             return Outcome(iter(list(value)) if isinstance(value, Iterator) else value, None)
         except BaseException as error:  # noqa: BLE001 - the same in all processes, and raised in the one that has called
@@ -427,11 +517,24 @@ class Replica:
         data = self.saved()
         self.state_bytes, self._digests[self.commands] = len(data), self._digest()
         interval = max(COMMANDS_MIN, len(data) // _BYTES_PER_COMMAND)
+        if shapes := self._shapes_in(data):
+            unique += f"-s{shapes}"
         if self.has_code:
             unique += f"-n{json.dumps(sorted(self._declared)).encode().hex()}"
         # With leading zeros, the order of the folders is that of the revisions, on which their deletion relies.
         folder = f"state/{revision:020}-{unique}-e{self._errors + len(self._failed)}.{self.tag}/"
         return Snapshot(revision, self.commands, interval, self._digests[self.commands], folder), data
+
+    def _shapes_in(self, data: bytes) -> str:
+        shapes = self._codec == "pickle" and pickles.shapes_in(data)
+        return f"{zlib.crc32(shapes):x}" if shapes else ""
+
+    def _has_other_shapes(self, snapshot: Snapshot) -> bool:
+        """Return whether the writer of a snapshot may have other fields or members in the classes of the values."""
+        try:
+            return bool(snapshot.shapes) and snapshot.shapes != self._shapes_in(self.saved())
+        except ConfigError:
+            return False
 
     def adopt(self, snapshot: Snapshot) -> bool:
         """Note that some process has saved a state, and return whether the state here was the same at that moment.
@@ -451,10 +554,12 @@ class Replica:
         self._errors, self._failed = snapshot.errors, later
         if self.is_foreign(tag) or (tag and errors != snapshot.errors):
             return False
+        if self.is_of_earlier_version:
+            return False
         # A process that has gone on since has a digest only if it expected the snapshot.
         digest = self._digest() if is_present else self._digests.get(snapshot.commands)
         if digest and snapshot.digest and digest != snapshot.digest and not self._is_partial:
-            if not self.commands:
+            if not self.commands or self._has_other_shapes(snapshot):
                 return False
             raise StoppedError(
                 f"{self.name!r} differs between processes, because a method (or what creates the object) does not do the same in all of them: {' or '.join(called)}; it must not use the time, random numbers, files or other things of one process: pass them as arguments"
@@ -488,7 +593,7 @@ class Replica:
     def restore(self, snapshot: Snapshot, data: bytes) -> None:
         """Replace the state with that of a snapshot."""
         tag = tag_of(snapshot.folder)
-        version = int(tag.partition(".")[0] or 0)
+        version = _version_of(tag)
         if version > self._version:
             raise StoppedError(
                 f"{self.name!r} is stored in version {version}, and this process has version={self._version}: deploy the newer code"
@@ -496,38 +601,68 @@ class Replica:
         self._is_partial = False
         migrates = version < self._version and self._migrate is not None
         try:
-            state = self._load_for_migration(data) if migrates else self._load(data, is_call=False)
+            state = (
+                self._load_for_migration(data, Unconverted()) if migrates else self._load(data, is_call=False)
+            )
         except Exception as error:
-            raise CannotFollowError(f"its stored state cannot be read here ({error})") from error
-        if (declared := snapshot.declared) is None:
-            declared = set(_attributes(state))
-        if migrates:
-            state, declared = self._migrated(state, version, declared)
-        if tag != self.tag:
-            declared = self._complete(state, version, declared, is_migrated=migrates)
-        self.state, self._declared = state, declared
+            raise CannotFollowError(f"its stored state cannot be read here ({error})", _DEPLOY) from error
+        if not migrates:
+            declared = set(_attributes(state)) if snapshot.declared is None else snapshot.declared
+            if tag != self.tag:
+                declared = self._complete(state, version, declared, is_migrated=False)
+            self.state, self._declared = state, declared
+        # The migration waits for the calls that follow the snapshot.
+        self._unmigrated = _Unmigrated(version, data, snapshot.declared, []) if migrates else None
+        self._needs_migration, self.is_of_earlier_version = migrates, version < self._version
         self.commands, self.interval = snapshot.commands, snapshot.interval
         self.state_bytes, self._log_bytes, self._digests, self._called = len(data), 0, {}, {}
         self._errors, self._failed, self.doubted = snapshot.errors, [], 0
 
-    def _load_for_migration(self, data: bytes) -> Any:
-        try:
-            return self._load(data, is_call=False)
-        except AttributeError:  # a stored attribute has no slot any more
-            return self._loads(data, _with_dict(self.kind))
+    def migrate(self) -> None:
+        """Bring the state up to date with what an earlier version has stored and called."""
+        if not self._needs_migration or (old := self._unmigrated) is None:
+            return
+        state, declared = self._migrated(old)
+        self._declared = self._complete(state, old.version, declared, is_migrated=True)
+        self.state, self._needs_migration = state, False
 
-    def _migrated(self, state: Any, version: int, declared: set[str]) -> tuple[Any, set[str]]:
-        """Return the state after `migrate`, and those declared attributes that it has not removed."""
-        before, loaded_kind = set(_attributes(state)), type(state)
+    def _before_migration(self, old: _Unmigrated, unconverted: Unconverted) -> Any:
+        """Return a new copy of the state as the earlier version has it."""
+        state = self._load_for_migration(old.data, unconverted)
+        for command in old.commands:
+            try:
+                self._call(state, *self._decoded(command, unconverted))
+            except (*LOCAL_ERRORS, CannotFollowError, StoppedError) as error:
+                raise StoppedError(
+                    f"{self.name!r} is intact, but a call of version {old.version} has raised {error!r} here. {_STORE_IT}"
+                ) from error
+            except Exception:  # noqa: BLE001, S112 - its caller has got the same exception
+                continue
+        return state
+
+    def _load_for_migration(self, data: bytes, unconverted: Unconverted) -> Any:
         try:
-            if self._migrate is not None and (migrated := self._migrate(state, version)) is not None:
+            return self._load(data, unconverted, is_call=False)
+        except (AttributeError, ShapeError):  # a stored attribute has no slot any more
+            if not copyreg._slotnames(self.kind):  # type: ignore[attr-defined]
+                raise
+            return pickles.loads(data, _with_dict(self.kind), unconverted)
+
+    def _migrated(self, old: _Unmigrated) -> tuple[Any, set[str]]:
+        """Return the state after `migrate`, and those declared attributes that it has not removed."""
+        state = self._before_migration(old, unconverted := Unconverted())
+        before, loaded_kind = set(_attributes(state)), type(state)
+        declared = before if old.declared is None else old.declared
+        try:
+            if self._migrate is not None and (migrated := self._migrate(state, old.version)) is not None:
                 state = migrated
+            unconverted.check()
             if loaded_kind is not self.kind and type(state) is _with_dict(self.kind):
                 vars(state).clear()
                 state = self._loads(self._dumps(state, loaded_kind), self.kind)
         except Exception as error:
             raise StoppedError(
-                f"migrate has failed for version {version} of {self.name!r}, which is unchanged: {error!r}"
+                f"migrate has failed for version {old.version} of {self.name!r}, which is unchanged: {error!r}"
             ) from error
         return state, declared - (before - _attributes(state).keys())
 
@@ -551,13 +686,13 @@ class Replica:
 
     def read(self, name: str, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
         """Return what a method returns that changes nothing, or the value of an attribute."""
-        return self.outside(self._call(name, args, named))
+        return self.outside(self._call(self.state, name, args, named))
 
-    def _call(self, name: str, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
+    def _call(self, state: Any, name: str, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
         is_set_pop = name == "pop" and class_attribute(self.kind, name) is set.pop
-        if is_set_pop and self.state and not (args or named):
-            return _pop(self.state, self.kind.__module__)
-        found = getattr(self.state, name)
+        if is_set_pop and state and not (args or named):
+            return _pop(state, self.kind.__module__)
+        found = getattr(state, name)
         return found(*args, **named) if callable(found) and class_attribute(self.kind, name) else found
 
     def outside(self, value: Any) -> Any:
@@ -626,5 +761,12 @@ class Tally:
     def __int__(self) -> int:
         return self.value
 
-    def __repr__(self) -> str:
+    @reads
+    def __format__(self, specification: str) -> str:
+        return format(self.value, specification)
+
+    @reads
+    def __str__(self) -> str:
         return str(self.value)
+
+    __repr__ = __str__

@@ -12,6 +12,8 @@ The effect of a call must not change with a deployment, so only the code that ha
 - The key `writer` has the tag of the code that may add calls. Other code empties it, which stops all callers, waits
   until its copy is current, and sets its own tag together with its call. So the calls since the latest snapshot have
   one tag, and the log never has a call that its own caller cannot apply.
+- The methods of a built-in class are the same in all versions. So a later version applies the calls of an earlier one
+  to the stored state, and migrates the result. It stores nothing until its own first call has stopped the others.
 - Objects with code of their own are saved soon after a change, when they are closed, and before each call returns
   while other code is in use. So calls outlive their code only if all its processes are killed right after a change.
 """
@@ -103,8 +105,10 @@ class ObjectFollower(Follower):
         self._stored = -1
         # The key `writer` as it was seen last: its value and its revision.
         self._writer: tuple[bytes | None, int] = None, 0
-        # If this copy is behind: the revision that a snapshot must contain, why, and since when.
-        self._behind, self._reason, self._behind_since = 0, "", 0.0
+        # If this copy is behind: the revision that a snapshot must contain, why, what helps, and since when.
+        self._behind, self._reason, self._remedy, self._behind_since = 0, "", "", 0.0
+        # Until the object is open, the copy may lack calls that a migration has to see.
+        self._is_open = False
         # The calls that the latest snapshot does not contain.
         self._calls: list[Entry] = []
         self._needs_read = False
@@ -284,8 +288,7 @@ class ObjectFollower(Follower):
     def _stuck(self) -> StoppedError:
         return StoppedError(
             f"{self._replica.name!r} is intact, but this process cannot follow it: {self._reason}, and no process has stored a state "
-            "that helps. Open and close it once with the code that has changed it last, or open it with replay=True to repeat its "
-            "latest calls with this code"
+            f"that helps. {self._remedy}"
         )
 
     def _check(self) -> None:
@@ -303,6 +306,24 @@ class ObjectFollower(Follower):
             if is_stored and type(value) in IMMUTABLE and not self._behind:
                 self.attributes[name] = value
             return value
+
+    async def read_latest(self, shared: object, name: str, args: Any, named: dict[str, Any]) -> Any:
+        """Return what `read` does, when the copy contains all changes that were completed before. It writes nothing."""
+        check_not_applying()
+        super()._check()
+        entries = await self._kv.range(self._prefix, keys_only=True)
+        created = next((entry.create_revision for entry in entries if entry.key == self._kind_key), 0)
+        if self._created not in (0, created) and self._created <= entries.revision:
+            raise self._deletion()
+        await self._catch_up(max((entry.mod_revision for entry in entries), default=0))
+        value = self.read(name, args, named)
+        return shared if value is WHOLE else value
+
+    async def _catch_up(self, revision: int) -> None:
+        if self._behind:
+            with contextlib.suppress(AuthError, QuotaError):
+                await self._ask_for_snapshot()
+        await self._reach(revision)
 
     def read_item(self, key: Any) -> Any:
         """Return the value for a key of a dict, and remember it."""
@@ -341,14 +362,17 @@ class ObjectFollower(Follower):
                 # Another process may have been first, with another kind. Reading the key checks that.
                 await self._read()
             if replay:
+                if self._behind:  # by something that no replay helps with
+                    raise self._stuck()
                 await self._reach(await self._ask_for_snapshot(stops_callers=True))
                 self._replica.is_forced = False
-                await self._store()
             elif self._behind:
-                revision = self._revision
-                with contextlib.suppress(AuthError, QuotaError):
-                    await self._ask_for_snapshot()
-                await self._reach(revision)
+                await self._catch_up(self._revision)
+            with self._changed:
+                self._is_open = True
+                self._replica.migrate()
+            if replay:
+                await self._store()
             self._check()
         except BaseException:
             self._close(repr(self._replica.name))
@@ -424,6 +448,8 @@ class ObjectFollower(Follower):
             if entries.revision > self._revision:
                 self._install(entries)
                 self._revision = entries.revision
+            if self._is_open:
+                self._replica.migrate()
             self._changed.notify_all()
             return True
 
@@ -433,7 +459,7 @@ class ObjectFollower(Follower):
         try:
             self._replica.restore(snapshot, data)
         except CannotFollowError as error:
-            self._fall_behind(snapshot.revision + 1, str(error))
+            self._fall_behind(snapshot.revision + 1, error)
         else:
             self._behind, self.is_troubled = 0, self._failure is not None
             calls, self._calls = self._calls, []
@@ -448,10 +474,10 @@ class ObjectFollower(Follower):
                 reply.give((Outcome(None, UnknownOutcomeError(message)), None))
         self._calls = [entry for entry in self._calls if entry.mod_revision > snapshot.revision]
 
-    def _fall_behind(self, revision: int, reason: str) -> None:
+    def _fall_behind(self, revision: int, error: CannotFollowError) -> None:
         if not self._behind:
             self._behind_since = time.monotonic()
-        self._behind, self._reason, self.is_troubled = revision, reason, True
+        self._behind, self._reason, self._remedy, self.is_troubled = revision, str(error), error.remedy, True
         self._forget_reads()
 
     def _install(self, entries: Entries) -> None:
@@ -471,6 +497,8 @@ class ObjectFollower(Follower):
                 self._take_entry(event.entry)
             elif event.key == self._kind_key:  # other keys are deleted when a snapshot contains their calls
                 raise self._deletion()
+        if self._is_open:
+            self._replica.migrate()
 
     def _take_entry(self, entry: Entry) -> None:
         if entry.key == self._kind_key:
@@ -493,7 +521,9 @@ class ObjectFollower(Follower):
         if self._replica.is_foreign(tag_of(snapshot.folder)):
             self._mixed_until = time.monotonic() + _MIXED
         if not self._behind and not self._replica.adopt(snapshot):
-            self._fall_behind(snapshot.revision, "its stored state differs from the one here")
+            self._fall_behind(
+                snapshot.revision, CannotFollowError("its stored state differs from the one here")
+            )
         self._needs_read = self._needs(snapshot) and bool(self._behind)
 
     def _deletion(self) -> StoppedError:
@@ -518,7 +548,7 @@ class ObjectFollower(Follower):
                 revision, batch, is_ours=key in self._replies, tag=tag_of(key.decode(errors="replace"))
             )
         except CannotFollowError as error:
-            self._fall_behind(revision, str(error))
+            self._fall_behind(revision, error)
             return
         replies = self._replies.pop(key, [])
         # Other processes cannot apply these calls, so none of them returns before a snapshot contains it.
@@ -546,12 +576,13 @@ class ObjectFollower(Follower):
             return None
 
     def _has_unsaved_calls(self) -> bool:
-        return self._replica.commands > max(self._stored, 0) and not self._behind and self._failure is None
+        may_store = not (self._behind or self._replica.is_of_earlier_version) and self._failure is None
+        return may_store and self._replica.commands > max(self._stored, 0)
 
     def _is_dirty(self) -> bool:
         return (
             (self._has_unsaved_calls() or bool(self._replies))
-            and self._replica.has_code
+            and (self._replica.has_code or time.monotonic() < self._mixed_until)
             and self._failure is None
         )
 

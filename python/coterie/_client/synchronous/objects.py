@@ -104,12 +104,11 @@ def _call(shared: SharedObject, name: str, /, *args: Any, **named: Any) -> Any:
     args = tuple(map(_plain, args))
     if named:
         named = {key: _plain(each) for key, each in named.items()}
-    if shared._reads_locally and is_read(follower._replica.kind, name):
+    if is_read(follower._replica.kind, name):
+        if not shared._reads_locally:
+            return follower.read_latest(shared, name, args, named)
         value = follower.read(name, args, named)
         return shared if value is WHOLE else value
-    if class_attribute(follower._replica.kind, name) is None:
-        # A linearizable read of an attribute goes through the log like a change.
-        name, args = "__getattribute__", (name,)
     return follower.change(shared, name, args, named)
 
 
@@ -167,6 +166,10 @@ def _class_for(kind: type, *, reads_locally: bool) -> type[SharedObject]:
     """Return a class of shared objects with the methods and operators of `kind`."""
     # Python looks up operators in the class, and never asks `__getattr__` for them.
     operators = {name: _operator(name) for name in OPERATORS if class_attribute(kind, name) is not None}
+    # Only if they are marked as reads, because printing an object must not change it.
+    for name in ("__format__", "__str__") if reads_locally or OPERATORS_WAIT else ():
+        if class_attribute(kind, name) is not None and is_read(kind, name):
+            operators[name] = _operator(name)
     methods = {
         name: _method(kind, name)
         for name in dir(kind)

@@ -1,0 +1,207 @@
+"""Stored values whose class has changed. Fields and members of enums are matched by their names.
+
+A pickle alone does not allow that: it has the values of a named tuple by position, and does not tell a field from
+another attribute. So `pickles` stores the shape of each class beside it.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import dataclasses
+import functools
+import gc
+import operator
+import pickle
+import weakref
+import zlib
+from collections.abc import Callable
+from enum import Enum, Flag
+from typing import Any, ClassVar
+
+#: How a class pickles its instances, and then the names of its fields. An enum has a checksum of its members instead.
+Shape = list[str]
+#: For values that were stored without a shape.
+UNKNOWN: Shape = ["unknown"]
+
+
+class ShapeError(Exception):
+    """A stored value does not fit its class."""
+
+
+@functools.lru_cache(1024)
+def shape_of(kind: type) -> Shape | None:
+    """Return the shape of an enum, a named tuple, a dataclass or a pydantic model; None for other classes."""
+    if issubclass(kind, Enum):
+        members = [
+            (name, each.value if isinstance(each.value, int | float | str) else None)
+            for name, each in kind.__members__.items()
+        ]
+        return ["enum", str(zlib.crc32(ascii(members).encode()))]
+    if issubclass(kind, tuple):
+        return ["tuple", *kind._fields] if hasattr(kind, "_fields") else None
+    restorer = getattr(getattr(kind, "__setstate__", None), "__module__", None)
+    if restorer == "pydantic.main":
+        return ["model", *defaults_of(kind)]
+    # A class with its own way of pickling answers for its stored values.
+    is_pickled_as_usual = all(
+        getattr(kind, name) is getattr(object, name) for name in ("__reduce__", "__reduce_ex__")
+    )
+    if not (dataclasses.is_dataclass(kind) and is_pickled_as_usual):
+        return None
+    if restorer == "dataclasses":  # frozen, and with slots
+        return ["list", *defaults_of(kind)]
+    if restorer is None and kind.__getstate__ is object.__getstate__:
+        return ["slots" if _slots(kind) else "dict", *defaults_of(kind)]
+    return None
+
+
+def model_fields(kind: type) -> dict[str, Any]:
+    """Return pydantic's descriptions of the fields of a class; none if it is not one of pydantic's."""
+    fields = vars(kind).get("__pydantic_fields__", vars(kind).get("model_fields"))
+    return fields if isinstance(fields, dict) and hasattr(kind, "__pydantic_validator__") else {}
+
+
+def defaults_of(kind: Any) -> dict[str, Callable[[], Any] | None]:
+    """Return the fields of a class, each with a function that returns its default if it has one."""
+
+    def constant(value: Any) -> Callable[[], Any] | None:
+        return None if value is dataclasses.MISSING else lambda: value
+
+    if issubclass(kind, tuple):
+        return {name: constant(kind._field_defaults.get(name, dataclasses.MISSING)) for name in kind._fields}
+    defaults = {
+        field.name: field.default_factory if callable(field.default_factory) else constant(field.default)
+        for field in (dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else ())
+    }
+    return defaults | {
+        name: None if field.is_required() else functools.partial(field.get_default, call_default_factory=True)
+        for name, field in model_fields(kind).items()
+        if name in defaults or not dataclasses.is_dataclass(kind)
+    }
+
+
+def _slots(kind: type) -> list[str]:
+    return copyreg._slotnames(kind)  # type: ignore[attr-defined, no-any-return]
+
+
+def reduced_by_name(member: Enum) -> Any:
+    """Return how to pickle a member of an enum by its name, in a way that needs no code of ours to be read."""
+    kind = type(member)
+    if kind.__members__.get(member._name_) is member:
+        return operator.getitem, (kind, member._name_)
+    if isinstance(member, Flag):
+        parts = [each for each in type(member).__members__.values() if each.value and each in member]
+        # Not the names of combinations, to which a later release may add.
+        parts = [each for each in parts if each.value.bit_count() == 1]
+        if parts and functools.reduce(operator.or_, parts) == member:
+            return functools.reduce, (operator.or_, parts)
+    return NotImplemented
+
+
+class Unconverted:
+    """The values that do not fit their classes, and that a migration has to convert or to drop."""
+
+    def __init__(self) -> None:
+        self._values: list[tuple[weakref.ref[Any], list[str], list[str], str]] = []
+
+    def add(self, value: Any, removed: list[str], missing: list[str], reason: str) -> None:
+        """Note a value with the attributes that it has to lose, and those that it has to get."""
+        self._values.append((weakref.ref(value), removed, missing, reason))
+
+    def check(self) -> None:
+        """Raise `ShapeError` if one of the values still exists, and does not fit."""
+        if self._reason():
+            gc.collect()  # a dropped value may be part of a cycle
+        if reason := self._reason():
+            raise ShapeError(reason)
+
+    def _reason(self) -> str:
+        for reference, removed, missing, reason in self._values:
+            if (value := reference()) is not None and (
+                vars(value).keys() & removed or not all(hasattr(value, name) for name in missing)
+            ):
+                return reason
+        return ""
+
+
+class ShapeUnpickler(pickle._Unpickler):
+    """Fits values to classes whose shape has changed. It is the slow unpickler, because only that one has hooks."""
+
+    stack: list[Any]
+    #: The stored shapes of those classes.
+    changed: dict[type, Shape]
+    #: The class of the shared object, which gets new attributes from its factory.
+    whole: type
+    #: Takes the values that do not fit, before a migration.
+    unconverted: Unconverted | None
+
+    def _reduce(self) -> None:
+        function, arguments = self.stack[-2:]
+        if function is operator.getitem and isinstance(kind := arguments[0], type) and kind in self.changed:
+            if arguments[1] not in kind.__members__:  # type: ignore[attr-defined]
+                raise ShapeError(f"{kind.__name__} has no member {arguments[1]!r}")
+        self._usual[pickle.REDUCE[0]](self)
+
+    def _new(self) -> None:
+        kind, arguments = self.stack[-2:]
+        if (stored := self.changed.get(kind)) is None or stored[0] != "tuple":
+            self._usual[pickle.NEWOBJ[0]](self)
+            # No state follows for a dataclass without fields.
+            if stored in (["dict"], ["slots"]):
+                self.stack.append({})
+                self._build()
+            return
+        values = self._fitted(kind, dict(zip(stored[1:], arguments, strict=True)))
+        self.stack[-2:] = [tuple.__new__(kind, [values[name] for name in kind._fields])]
+
+    def _build(self) -> None:
+        instance, state = self.stack[-2:]
+        kind = type(instance)
+        stored = self.changed.get(kind)
+        if stored is None or stored[0] == "tuple" or (stored is UNKNOWN and isinstance(state, list)):
+            self._usual[pickle.BUILD[0]](self)
+            return
+        self.stack.pop()
+        if stored[0] == "model":
+            instance.__setstate__(state | {"__dict__": self._fitted(kind, state["__dict__"], instance)})
+            return
+        if stored[0] == "list":
+            state = dict(zip(stored[1:], state, strict=True))
+        elif isinstance(state, tuple):  # the attributes, and the slots
+            state = (state[0] or {}) | state[1]
+        for name, value in self._fitted(kind, state, instance).items():
+            if name in _slots(kind) or not hasattr(instance, "__dict__"):
+                object.__setattr__(instance, name, value)
+            else:
+                vars(instance)[name] = value
+
+    def _fitted(self, kind: type, values: dict[str, Any], instance: Any = None) -> dict[str, Any]:
+        """Return the stored attributes of a value with the defaults of its new fields, or raise `ShapeError`."""
+        stored, defaults = self.changed[kind][1:] or [*values], defaults_of(kind)
+        removed = [name for name in stored if name in values and name not in defaults]
+        added = [name for name in defaults if name not in stored and name not in values]
+        has_dict = hasattr(instance, "__dict__")
+        if removed and not has_dict:
+            raise ShapeError(f"a stored {kind.__name__} has the fields {removed}, which its class lacks")
+        if kind is self.whole:
+            return values
+        missing = [name for name in added if defaults[name] is None]
+        # Probably a field has another name, and its default would take the place of the stored value.
+        if missing or (added and removed):
+            reason = (
+                f"a stored {kind.__name__} has the fields {removed}, and its class has {added} instead"
+                if removed
+                else f"the new fields {missing} of {kind.__name__} have no default"
+            )
+            if self.unconverted is None or not (has_dict and hasattr(instance, "__weakref__")):
+                raise ShapeError(reason)
+            self.unconverted.add(instance, removed, missing, reason)
+        return values | {name: default() for name in added if (default := defaults[name]) is not None}
+
+    _usual: ClassVar[dict[int, Any]] = pickle._Unpickler.dispatch
+    dispatch: ClassVar[dict[int, Any]] = {
+        **_usual,
+        pickle.REDUCE[0]: _reduce,
+        pickle.NEWOBJ[0]: _new,
+        pickle.BUILD[0]: _build,
+    }
