@@ -311,6 +311,16 @@ def test_linearizable_reads_work_in_a_full_store() -> None:
             prices["tea"]
 
 
+def test_a_linearizable_read_is_awaited_in_an_event_loop() -> None:
+    async def main() -> None:
+        async with coterie.aio.connect("memory:", timeout=30) as client:
+            current = await client.object("prices", dict, linearizable=True)
+            await (await client.object("prices", dict)).update(tea=3)
+            assert await current.get("tea") == 3
+
+    asyncio.run(main())
+
+
 def test_a_counter_is_its_number_in_a_text(connect: Connect) -> None:
     hits = connect().counter("hits")
     hits.add(1234)

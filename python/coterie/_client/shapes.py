@@ -15,7 +15,7 @@ import pickle
 import weakref
 import zlib
 from collections.abc import Callable
-from enum import Enum, Flag
+from enum import Enum, EnumType, Flag
 from typing import Any, ClassVar
 
 #: How a class pickles its instances, and then the names of its fields. An enum has a checksum of its members instead.
@@ -42,17 +42,18 @@ def shape_of(kind: type) -> Shape | None:
     restorer = getattr(getattr(kind, "__setstate__", None), "__module__", None)
     if restorer == "pydantic.main":
         return ["model", *defaults_of(kind)]
+    if not dataclasses.is_dataclass(kind):
+        return None
     # A class with its own way of pickling answers for its stored values.
     is_pickled_as_usual = all(
         getattr(kind, name) is getattr(object, name) for name in ("__reduce__", "__reduce_ex__")
     )
-    if not (dataclasses.is_dataclass(kind) and is_pickled_as_usual):
-        return None
+    form = None
     if restorer == "dataclasses":  # frozen, and with slots
-        return ["list", *defaults_of(kind)]
-    if restorer is None and kind.__getstate__ is object.__getstate__:
-        return ["slots" if _slots(kind) else "dict", *defaults_of(kind)]
-    return None
+        form = "list"
+    elif restorer is None and kind.__getstate__ is object.__getstate__:
+        form = "slots" if _slots(kind) else "dict"
+    return [form, *defaults_of(kind)] if form and is_pickled_as_usual else None
 
 
 def model_fields(kind: type) -> dict[str, Any]:
@@ -137,9 +138,10 @@ class ShapeUnpickler(pickle._Unpickler):
 
     def _reduce(self) -> None:
         function, arguments = self.stack[-2:]
-        if function is operator.getitem and isinstance(kind := arguments[0], type) and kind in self.changed:
-            if arguments[1] not in kind.__members__:  # type: ignore[attr-defined]
-                raise ShapeError(f"{kind.__name__} has no member {arguments[1]!r}")
+        if function is operator.getitem and isinstance(arguments[0], EnumType):
+            kind, name = arguments
+            if name not in kind.__members__:
+                raise ShapeError(f"{kind.__name__} has no member {name!r}")
         self._usual[pickle.REDUCE[0]](self)
 
     def _new(self) -> None:

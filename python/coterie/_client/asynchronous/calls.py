@@ -362,10 +362,7 @@ class ObjectFollower(Follower):
                 # Another process may have been first, with another kind. Reading the key checks that.
                 await self._read()
             if replay:
-                if self._behind:  # by something that no replay helps with
-                    raise self._stuck()
-                await self._reach(await self._ask_for_snapshot(stops_callers=True))
-                self._replica.is_forced = False
+                await self._finish_replay()
             elif self._behind:
                 await self._catch_up(self._revision)
             with self._changed:
@@ -381,6 +378,12 @@ class ObjectFollower(Follower):
             self._save_soon()
         self._keep()
         return self
+
+    async def _finish_replay(self) -> None:
+        if self._behind:  # by something that no replay helps with
+            raise self._stuck()
+        await self._reach(await self._ask_for_snapshot(stops_callers=True))
+        self._replica.is_forced = False
 
     async def is_current(self) -> bool:
         """Return whether an open counter can serve as a newly opened one, and let it catch up if so."""

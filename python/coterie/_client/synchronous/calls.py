@@ -362,10 +362,7 @@ class ObjectFollower(Follower):
                 # Another process may have been first, with another kind. Reading the key checks that.
                 self._read()
             if replay:
-                if self._behind:  # by something that no replay helps with
-                    raise self._stuck()
-                self._reach(self._ask_for_snapshot(stops_callers=True))
-                self._replica.is_forced = False
+                self._finish_replay()
             elif self._behind:
                 self._catch_up(self._revision)
             with self._changed:
@@ -381,6 +378,12 @@ class ObjectFollower(Follower):
             self._save_soon()
         self._keep()
         return self
+
+    def _finish_replay(self) -> None:
+        if self._behind:  # by something that no replay helps with
+            raise self._stuck()
+        self._reach(self._ask_for_snapshot(stops_callers=True))
+        self._replica.is_forced = False
 
     def is_current(self) -> bool:
         """Return whether an open counter can serve as a newly opened one, and let it catch up if so."""
