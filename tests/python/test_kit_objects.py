@@ -321,6 +321,17 @@ def test_a_linearizable_read_is_awaited_in_an_event_loop() -> None:
     asyncio.run(main())
 
 
+def test_a_call_is_not_sent_if_its_copy_stops_meanwhile(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = connect().object("names", list)
+    names.append("ann")
+    monkeypatch.setattr(names._follower, "_keep", lambda: names._follower._close("'names'"))
+    with pytest.raises(coterie.StoppedError, match="is closed"):
+        names.append("bob")
+    assert connect().object("names", list) == ["ann"]
+
+
 def test_a_counter_is_its_number_in_a_text(connect: Connect) -> None:
     hits = connect().counter("hits")
     hits.add(1234)

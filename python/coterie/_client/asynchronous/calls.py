@@ -185,6 +185,7 @@ class ObjectFollower(Follower):
         self._replies[key] = replies = [reply for _, reply in batch]
         value = packed(command for command, _ in batch)
         try:
+            super()._check()  # a copy that has stopped just now would give these callers no reply
             revision = await self._append(key, value)
         except CoterieError as error:
             self._replies.pop(key, None)
