@@ -296,7 +296,46 @@ def test_only_changes_go_to_the_cluster(connect: Connect) -> None:
     assert (current.total(), current.accounts["ann"]) == (300, 100)
     with pytest.raises(AttributeError, match="safe"):
         current.safe  # noqa: B018 - it asks the cluster
-    assert client.status().revision > before
+    assert client.status().revision == before
+
+
+def test_linearizable_reads_work_in_a_full_store() -> None:
+    with coterie.Cluster(1, quota=100_000) as cluster, cluster.connect(timeout=30) as client:
+        prices = client.object("prices", dict, linearizable=True)
+        prices["tea"] = 3
+        with pytest.raises(coterie.QuotaError):
+            client.kv["much"] = bytes(100_000)
+        assert (prices["tea"], prices.get("milk"), len(prices)) == (3, None, 1)
+        client.delete("object", "prices")
+        with pytest.raises(coterie.StoppedError, match="was deleted"):
+            prices["tea"]
+
+
+def test_a_linearizable_read_is_awaited_in_an_event_loop() -> None:
+    async def main() -> None:
+        async with coterie.aio.connect("memory:", timeout=30) as client:
+            current = await client.object("prices", dict, linearizable=True)
+            await (await client.object("prices", dict)).update(tea=3)
+            assert await current.get("tea") == 3
+
+    asyncio.run(main())
+
+
+def test_a_call_is_not_sent_if_its_copy_stops_meanwhile(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = connect().object("names", list)
+    names.append("ann")
+    monkeypatch.setattr(names._follower, "_keep", lambda: names._follower._close("'names'"))
+    with pytest.raises(coterie.StoppedError, match="is closed"):
+        names.append("bob")
+    assert connect().object("names", list) == ["ann"]
+
+
+def test_a_counter_is_its_number_in_a_text(connect: Connect) -> None:
+    hits = connect().counter("hits")
+    hits.add(1234)
+    assert (f"{hits}", f"{hits:,}", str(hits)) == ("1234", "1,234", "1234")
 
 
 def test_a_linearizable_read_sees_what_others_have_completed(connect: Connect) -> None:
