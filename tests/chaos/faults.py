@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
-from coterie.client import Client
+from coterie.client import Client, MemberInfo
 from coterie.exceptions import CoterieError
 from machines import EndedError, Group, Machine
 from proxy import CLIENT, Link
@@ -300,17 +300,20 @@ class Faults:
                 _add(client, machine, self._group.address(machine))
 
 
-def _remove(client: Client, machine: Machine) -> None:
-    def is_gone() -> bool:
-        return all(member.name != machine.name for member in client.members)
+def _listed(client: Client, machine: Machine) -> list[MemberInfo]:
+    """Return the members with a machine's name."""
+    # The list is that of the client's member, which may lag. A linearizable read makes it catch up.
+    client.kv.get("any key")
+    return [member for member in client.members if member.name == machine.name]
 
-    _change(machine, lambda: client.members.remove(machine.name), is_gone)
+
+def _remove(client: Client, machine: Machine) -> None:
+    _change(machine, lambda: client.members.remove(machine.name), lambda: not _listed(client, machine))
 
 
 def _add(client: Client, machine: Machine, address: str) -> None:
     def is_there(*, votes: bool = False) -> bool:
-        found = [member for member in client.members if member.name == machine.name]
-        return any(not votes or member.vote is not None for member in found)
+        return any(not votes or member.vote is not None for member in _listed(client, machine))
 
     _change(machine, lambda: client.members.add(machine.name, address), is_there)
     _change(machine, lambda: client.members.promote(machine.name), lambda: is_there(votes=True))

@@ -170,7 +170,7 @@ def test_a_revision_of_more_than_64_mebibytes_is_archived_and_restored(archived:
         kv[key] = "x"
     archived.start()
     archived.catch_up()
-    assert kv.delete(prefix="large/") == len(keys)
+    assert kv.delete(prefix="large/", timeout=PATIENCE) == len(keys)
     archived.catch_up()
     [copy], _ = Place(place).pieces()
     assert keys <= Place(place).read_copy(copy).keys()
