@@ -238,7 +238,7 @@ def test_a_cached_function_answers_in_an_outage_and_shares_again_after_it(
             closed(1)
         mortal.restart(0)
         with mortal.connect(timeout=30) as other:
-            assert other.cached("double", ttl=600)(lambda n: "shared")(7) == "shared"  # noqa: ARG005 - the same name
+            assert other.cached("double", ttl=600)(lambda n: "shared")(7) == "shared"
         until(lambda: double(7) == "shared")
         until(lambda: followers() <= before)
 

@@ -264,8 +264,7 @@ class Client:
             Returns the object as it is before the first change, such as a class. The first change stores what it has
             returned.
         linearizable
-            Whether calls that only read see all changes that any process has completed before. They then take as
-            long as a change. By default each process reads its own copy, which contains at least the changes that
+            Whether calls that only read see all changes that any process has completed before. Each then asks the cluster, and writes nothing. By default each process reads its own copy, which contains at least the changes that
             this process has made.
         codec
             How calls and the object are stored; the same in all processes. ``"json"`` allows only plain data (numbers,
