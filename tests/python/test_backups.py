@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import sys
 import threading
 import time
 from contextlib import ExitStack
@@ -13,6 +14,9 @@ import pytest
 import coterie
 from coterie.__main__ import main
 from coterie._member.ports import free_ports
+
+sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
+from waiting import eventually
 
 SECRET = b"s" * 32
 
@@ -256,3 +260,28 @@ def test_a_differential_backup_is_small_and_comes_back_with_its_full_one(
     assert main([*restore, "--base", full]) == 0
     with coterie.Member("b", listen="127.0.0.1:0", data_dir=tmp_path / "b") as member:
         assert list(member.kv.range()) == expected
+
+
+def test_an_intact_member_stops_when_the_others_have_lost_what_it_has_applied(tmp_path):
+    peers = dict(zip("abc", free_addresses(3), strict=True))
+
+    def start(name):
+        settings = {"listen": peers[name], "peers": peers, "data_dir": tmp_path / name, "timeout": 30}
+        return coterie.Member(name, snapshot_entries=10 if name == "c" else 100_000, **settings)
+
+    with start("c") as c, start("a") as a, start("b") as b:
+        for number in range(40):
+            c.kv[f"key {number}"] = f"value {number:02}"
+        assert a.kv["key 39"] == b.kv["key 39"]
+        eventually(lambda: list((tmp_path / "c" / "snap").glob("*.snap")))
+    for name in "ab":
+        [journal] = (tmp_path / name / "wal").glob("*.wal")
+        with journal.open("r+b") as file:
+            file.seek(file.read(1 << 20).index(b"value 00"))
+            file.write(b"damage")
+        command("accept-loss", tmp_path / name)
+    with start("a") as a, start("b"):
+        a.kv["new"] = "acknowledged"
+        with pytest.raises(coterie.CoterieError, match="writes that the leader lacks"), start("c") as c:
+            eventually(c._raise_if_failed)
+        assert a.kv["new"] == b"acknowledged"

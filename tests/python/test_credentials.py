@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import json
 import shutil
@@ -202,10 +203,38 @@ def test_a_revoked_certificate_ends_open_connections_and_opens_no_new_ones(tmp_p
         replace(authority.file, f"{root}  {revocations}")
         with pytest.raises(ConfigError, match="at the start of a line"):
             members.connect("a", tls=tls["bob"])
+        authority.file.write_bytes(root.encode() + base64.b64decode("".join(revocations.splitlines()[1:-1])))
+        with pytest.raises(ConfigError, match="has binary data"):
+            members.connect("a", tls=tls["bob"])
         (tmp_path / "new").mkdir()
         replace(authority.file, root + revocations + Authority(tmp_path / "new").file.read_text())
         with pytest.raises(ConfigError, match="give the new authority another name"):
             members.connect("a", tls=tls["bob"])
+
+
+@needs_openssl
+def test_a_revoked_intermediate_is_not_trusted_although_the_authoritys_file_has_it(tmp_path):
+    authority = Authority(tmp_path)
+    tls, (intermediate, _, _) = (
+        authority.issue("a"),
+        authority.issue("middle", extensions="basicConstraints=CA:TRUE"),
+    )
+    authority.run(f"req -new {authority.new_key('ann')} -subj /CN=ann -out request")
+    (tmp_path / "extensions").write_text("extendedKeyUsage=clientAuth")
+    authority.run(
+        "x509 -req -in request -CA middle.pem -CAkey middle.key -CAcreateserial -extfile extensions -out ann.pem"
+    )
+    root, ann = (
+        (tmp_path / "ca.pem").read_text(),
+        (tmp_path / "ann.pem", tmp_path / "ann.key", tmp_path / "ca.pem"),
+    )
+    replace(authority.file, root + intermediate.read_text())
+    with Members(tmp_path, "a") as members:
+        members.start("a", tls=tls)
+        assert members.connect("a", tls=ann).kv.get("x") is None
+        revocations = authority.revoke("middle")
+        replace(authority.file, root + intermediate.read_text() + revocations)
+        assert is_refused(lambda: members.connect("a", tls=ann).kv.get("x"))
 
 
 @needs_openssl

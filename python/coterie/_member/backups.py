@@ -334,6 +334,10 @@ def run_accept_loss(chosen: argparse.Namespace) -> int:
     where = f"before {path}" if offset == 0 else f"at byte {offset} of {path}"
     print(f"the journal was cut off {where}; all later writes of this member are lost")
     print(
+        "If another member's folder is intact, it may be the only one with these writes, and a leader without them overwrites "
+        "it. Before you start any member, save it: `coterie backup FOLDER FILE --accept-loss`. Restoring that file loses least."
+    )
+    print(
         "Unless another member has them, the cluster issues their revisions and fencing tokens again. To go on with greater tokens, "
         f"do not start the members, but make a new cluster: `coterie backup {shlex.quote(chosen.data_dir)} FILE`, then `coterie "
         "restore FILE …`. Otherwise reset the greatest token that each protected resource has stored.\n"

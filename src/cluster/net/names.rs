@@ -106,6 +106,17 @@ pub(super) fn issuer_of_list(list: &[u8]) -> Option<&[u8]> {
     signed_fields(list).filter(|(tag, _)| *tag == SEQUENCE_TAG).nth(1).map(|(_, issuer)| issuer)
 }
 
+/// Returns whether a revocation list names a certificate. The list's signature is not checked.
+pub(super) fn revokes(list: &[u8], certificate: &[u8]) -> bool {
+    let mut fields = signed_fields(certificate).filter(|(tag, _)| *tag != VERSION_TAG);
+    let [serial, _, issuer] = [(); 3].map(|()| fields.next().unwrap_or_default().1);
+    // The entries follow the algorithm and the issuer, and each begins with a serial number.
+    let entries = signed_fields(list).filter(|(tag, _)| *tag == SEQUENCE_TAG).nth(2).unwrap_or_default().1;
+    issuer_of_list(list) == Some(issuer)
+        && elements(entries)
+            .any(|(_, entry)| elements(entry).next().is_some_and(|(_, number)| number == serial))
+}
+
 /// Returns the fields of a certificate or a revocation list: a sequence whose first element is the signed part.
 fn signed_fields(der: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
     let signed = elements(der).next().and_then(|(_, whole)| elements(whole).next());

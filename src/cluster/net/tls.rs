@@ -144,7 +144,12 @@ impl Tls {
             error => key.unreadable(PARTS[1], &error),
         })?;
         let mut roots = RootCertStore::empty();
+        let listed: Vec<_> = CertificateRevocationListDer::pem_slice_iter(&contents[2]).flatten().collect();
         for root in authority.certificates(PARTS[2], &contents[2])? {
+            // An intermediate certificate in this file would be trusted without a look at the lists.
+            if listed.iter().any(|list| names::revokes(list, &root)) {
+                continue;
+            }
             roots.add(root).map_err(|_| authority.unreadable(PARTS[2], &"has a damaged certificate"))?;
         }
         let (lists, roots) = (authority.revocation_lists(&contents[2], &roots)?, Arc::new(roots));
@@ -244,18 +249,22 @@ impl Pem {
         roots: &RootCertStore,
     ) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
         let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(bytes).collect();
-        let lists = lists.map_err(|error| self.unreadable(PARTS[2], &error))?;
+        let lists = lists
+            .map_err(|_| self.unreadable(PARTS[2], &"has a revocation list that is damaged or cut off"))?;
         // The verifier would go by the first list of an issuer, and silently ignore the newer one.
         let issuers: BTreeSet<_> = lists.iter().map(|list| names::issuer_of_list(list)).collect();
         // It would also check a list with the key of any authority of that name, and then refuse all that it has issued.
-        let has_namesakes = |issuer: &Option<&[u8]>| {
-            let named = roots.roots.iter().filter(|root| Some(&*root.subject) == *issuer);
+        let has_namesakes = |issuer: Option<&[u8]>| {
+            let named = roots.roots.iter().filter(|root| Some(&*root.subject) == issuer);
             named.map(|root| &*root.subject_public_key_info).collect::<BTreeSet<_>>().len() > 1
         };
         let label = b"BEGIN X509 CRL";
-        let why = if bytes.windows(label.len()).filter(|window| window == label).count() > lists.len() {
+        // DER begins with these bytes, which are no text.
+        let why = if bytes.windows(2).any(|pair| matches!(pair, [0x30, 0x81..=0x83])) {
+            "has binary data: convert a revocation list to PEM with `openssl crl -inform DER`"
+        } else if bytes.windows(label.len()).filter(|window| window == label).count() > lists.len() {
             "has a revocation list that does not begin at the start of a line"
-        } else if issuers.iter().any(has_namesakes) {
+        } else if issuers.iter().copied().any(has_namesakes) {
             "has a revocation list, and two authorities of its issuer's name: give the new authority another name"
         } else if issuers.len() < lists.len() {
             "has two revocation lists of one issuer: keep only the newest"

@@ -220,6 +220,17 @@ impl Driver {
             // The commands name their callers, and only a member is believed.
             MemberInput::Message(from, ReplicaMessage::Forward { .. })
                 if self.network.has_roles() && self.network.is_removed(from) => {}
+            MemberInput::Message(_, ReplicaMessage::Raft(ref message))
+                if self.replica().raft().is_contradicted_by(message) =>
+            {
+                let (name, folder) = (&self.config.name, self.folder.path().display());
+                let complaint = format!(
+                    "{name:?} has committed writes that the leader lacks, as after `coterie accept-loss` on the others. \
+                     Save them with `coterie backup {folder} FILE --accept-loss`. Then restore that file on all \
+                     members, or remove {name:?} from the cluster and add it again with an empty folder"
+                );
+                self.fail(MemberFailure::Refused { complaint });
+            }
             MemberInput::Message(from, message) => {
                 self.adopt_initial_quota(from);
                 self.executor.receive(now, from, message);

@@ -71,6 +71,21 @@ impl Raft {
         }
     }
 
+    /// Returns whether a leader's append contradicts the committed entries of this log. That happens only after a
+    /// majority has lost entries from its disks, and this member's state would then differ for good.
+    pub fn is_contradicted_by(&self, message: &RaftMessage) -> bool {
+        let RaftMessage::Append { term, previous, entries, .. } = message else { return false };
+        let differs = |index: Index, term| match self.log.term_at(index) {
+            Some(own) => own != term,
+            // Within the snapshot, only an upper bound of the terms is known.
+            None => term > self.log.base().term,
+        };
+        let committed_runs = || entries.runs().iter().take_while(|run| run.first <= self.commit);
+        *term >= self.hard.term
+            && (previous.index <= self.commit && differs(previous.index, previous.term)
+                || committed_runs().any(|run| differs(run.last().min(self.commit), run.term)))
+    }
+
     /// Returns whether the log has this entry. Committed entries are the same on all members.
     pub(super) fn has(&self, entry: Position) -> bool {
         entry.index <= self.commit || self.log.term_at(entry.index) == Some(entry.term)

@@ -221,7 +221,8 @@ impl Driver {
             && self.work.membership.is_empty()
         {
             let after_restore = if self.backup().is_some() {
-                " with an empty folder. To restore the whole cluster again, first stop all members and restore each"
+                " with an empty folder. To restore the whole cluster again, first stop all members and restore each; \
+                 if you have done so, one of the others still runs on its folder from before"
             } else {
                 ""
             };
