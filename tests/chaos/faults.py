@@ -22,7 +22,7 @@ from proxy import CLIENT, Link
 # How long a change of the members may take, on a machine that is busy.
 CHANGE_PATIENCE = 60.0
 # The size of the disk (a tmpfs) that one member gets if it can be mounted: enough for journal and snapshots.
-DISK_BYTES = 96 << 20
+DISK_BYTES = 256 << 20
 
 
 # Faults that must happen alone. To replace a member, a majority must be healthy, and a client must reach the

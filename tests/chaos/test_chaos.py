@@ -36,7 +36,8 @@ SEED = int(os.environ.get("COTERIE_CHAOS_SEED") or secrets.randbelow(1 << 32))
 FEATURES = ("grace", "read lease", "tls", "operations")
 READ_LEASE = 0.03
 # New journal files and snapshots come every few seconds, so that crashes hit those moments, too.
-SETTINGS = {"segment_bytes": 1 << 20, "snapshot_entries": 500, "history": 60.0}
+# No member lives long enough to discard history by its age, so in a long run the quota has to bound the snapshots.
+SETTINGS = {"segment_bytes": 1 << 20, "snapshot_entries": 500, "history": 60.0, "quota": 160 << 20}
 
 
 @pytest.mark.timeout(SECONDS * 2 + 300)
