@@ -307,9 +307,10 @@ def test_an_archive_belongs_to_one_cluster(archived: Archive, tmp_path: Path) ->
 
 
 def test_changes_that_the_cluster_has_discarded_are_a_gap_that_is_told(
-    archived: Archive, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    archived: Archive, tmp_path: Path, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     archived.start()
+    archived.member.kv["unchanged"] = "1"
     archived.member.kv["key"] = "1"
     archived.catch_up()
     archived.stop()
@@ -325,6 +326,7 @@ def test_changes_that_the_cluster_has_discarded_are_a_gap_that_is_told(
     assert problem.startswith(f"the changes after revision {before}, up to revision ")
     assert main(["archive", "verify", str(archived.place), "--accept-gaps"]) == 0
     assert archived.restored(tmp_path / "after")[b"key"] == b"2"
+    assert f"--at {before} has them" in caplog.text
     assert archived.restored(tmp_path / "before", str(before))[b"key"] == b"1"
     words = ["restore", str(archived.place), "--data-dir", str(tmp_path / "gap"), "--name", "new"]
     assert main([*words, "--at", str(before + 1)]) == 1
@@ -437,6 +439,31 @@ def test_a_cluster_whose_store_is_full_is_archived(
             archived.stop(signal.SIGKILL)
 
 
+def test_a_standby_waits_and_takes_over_while_the_store_is_full(tmp_path: Path) -> None:
+    with coterie.Member(
+        "a", listen="127.0.0.1:0", data_dir=tmp_path / "a", secret=SECRET, quota=10_000
+    ) as member:
+        member.kv.put_many({"one": "1", "two": "2"})
+        with pytest.raises(coterie.QuotaError):
+            member.kv["large"] = bytes(20_000)
+        first, standby = Archive(tmp_path, member), Archive(tmp_path, member)
+        first.start()
+        try:
+            first.wait_for(member.status().revision)
+            standby.start()
+            eventually(lambda: "waits for another process" in standby.log())
+            member.kv.delete("one")
+            first.wait_for(member.status().revision)
+            assert first.log().count("archives without a lock") == 1
+            first.stop(signal.SIGKILL)
+            member.kv.delete("two")
+            standby.wait_for(member.status().revision)
+        finally:
+            first.stop(signal.SIGKILL)
+            standby.stop(signal.SIGKILL)
+    assert restoring.verify(str(first.place))[0] == []
+
+
 def test_an_archive_knows_its_cluster_after_all_keys_were_deleted_in_its_absence(archived: Archive) -> None:
     archived.start()
     archived.catch_up()
@@ -463,9 +490,12 @@ def test_a_first_copy_without_a_note_is_taken_up_and_other_files_without_one_are
     assert restoring.verify(str(archived.place))[0] == []
 
 
-@pytest.mark.parametrize("later_writes", [0, 60])
+@pytest.mark.parametrize(
+    ("later_writes", "evidence"),
+    [(0, "history"), (60, "history"), (60, "own key"), (60, "keys"), (60, "refusal")],
+)
 def test_an_archive_is_not_continued_by_a_cluster_that_has_lost_its_last_writes(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], later_writes: int
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], later_writes: int, evidence: str
 ) -> None:
     def start() -> coterie.Member:
         return coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path / "a", secret=SECRET)
@@ -477,6 +507,7 @@ def test_an_archive_is_not_continued_by_a_cluster_that_has_lost_its_last_writes(
             archived.catch_up()
             for number in range(20):
                 member.kv[f"old/{number}"] = f"value {number:03}"
+            archived.wait_for(member.status().revision)
         finally:
             archived.stop()
     [journal] = (tmp_path / "a" / "wal").iterdir()
@@ -488,8 +519,20 @@ def test_an_archive_is_not_continued_by_a_cluster_that_has_lost_its_last_writes(
     with start() as member:
         for number in range(later_writes):
             member.kv[f"new/{number}"] = "1"
-        with pytest.raises(coterie.ConfigError, match="writes that the cluster has lost"):
-            archive.Archiver(member, place, 3600, None).run()
+
+        def assert_refused() -> None:
+            with pytest.raises(coterie.ConfigError, match="writes that the cluster has lost"):
+                archive.Archiver(member, place, 3600, None).run()
+
+        if evidence == "refusal":
+            assert_refused()
+        if evidence in ("own key", "refusal"):
+            member.kv.delete(prefix="new/")
+        if evidence in ("keys", "refusal"):
+            member.kv.put_many({entry.key: entry.value for entry in member.kv.range("coterie/archive")})
+        if evidence != "history":
+            member.compact(member.status().revision)
+        assert_refused()
     assert place.pieces() == files
     assert b"old/19" in restoring.extract(str(archived.place), None)[1]
 

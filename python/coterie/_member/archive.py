@@ -13,7 +13,7 @@ import time
 import uuid
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from coterie._client.rules import ROLES_KEY
 from coterie._client.synchronous import Client, Lock, Watch, connect
@@ -27,9 +27,11 @@ from coterie._member.archive_files import (
     Piece,
     Place,
     Reading,
+    decode_state,
     milliseconds,
 )
 from coterie._member.reports import ARCHIVE
+from coterie._member.restoring import state_at
 from coterie.exceptions import (
     CompactedError,
     ConfigError,
@@ -65,6 +67,8 @@ _SAMPLED_FILES = 20
 _PAUSE, _PAUSE_MAX = 1.0, 10.0
 # Seconds for each step of a full copy.
 _TIMEOUT = 30.0
+# The file that notes a refusal, because the cluster discards the history that shows its loss.
+_DIVERGED = ".diverged"
 # What passes by itself. A compaction may overtake a full copy.
 _OUTAGES = (CompactedError, LockLostError, OverloadedError, UnavailableError, UnknownOutcomeError)
 
@@ -230,16 +234,20 @@ class _Samples:
     def are_in(self, client: Client) -> bool:
         """Return whether a cluster has had these changes, as far as it keeps its history."""
         for revision, change in [*self._writes, *self._deletions]:
-            # If the next changes are discarded, too, the archive goes on with a full copy.
-            with contextlib.suppress(CompactedError):
+            try:
                 entry = client.kv.entry(change.key, revision=revision)
-                if entry is None or entry.lease:
-                    if change.value is not None:
-                        return False
-                elif (entry.mod_revision, entry.value) != (change.revision, change.value) or (
-                    change.version not in (0, entry.version)
-                ):
+            except CompactedError:
+                # Without the history, only a key that has not changed since says how it was.
+                entry = client.kv.entry(change.key)
+                if entry is None or entry.mod_revision > revision:
+                    continue
+            if entry is None or entry.lease:
+                if change.value is not None:
                     return False
+            elif (entry.mod_revision, entry.value) != (change.revision, change.value) or (
+                change.version not in (0, entry.version)
+            ):
+                return False
         return True
 
 
@@ -285,28 +293,41 @@ class Archiver:
     @contextlib.contextmanager
     def _turn(self) -> Iterator[Lock | None]:
         """Wait until no other process archives. Yield the lock; None if the cluster is too full to store one."""
-        cluster = self._identify()
-        # The doctor also tells by this lock whether a process archives.
-        lock = self._client.lock(f"{ARCHIVE}{cluster}")
         with contextlib.ExitStack() as held:
-            try:
-                if not lock.acquire(timeout=_PAUSE):
-                    _log.info(
-                        "waits for the archive's lock, which another process has, or an earlier connection for some seconds"
-                    )
-                    lock.acquire()
-            except QuotaError:
-                while self._is_locked():
-                    time.sleep(_PAUSE)
-                # Two processes that both get here write the same changes twice, which restoring allows for.
-                _log.warning("the cluster's store is full: archives without a lock until it has room")
-                is_held = False
-            else:
-                # Its `__exit__` releases it without hiding an exception of the block.
-                held.push(lock)
-                is_held = True
+            while True:
+                cluster = self._identify()
+                # The doctor also tells by this lock whether a process archives.
+                lock = self._client.lock(f"{ARCHIVE}{cluster}")
+                with contextlib.suppress(QuotaError):
+                    if not lock.acquire(timeout=_PAUSE):
+                        _log.info(
+                            "waits for the archive's lock, which another process has, or an earlier connection for some seconds"
+                        )
+                        lock.acquire()
+                    # Its `__exit__` releases it without hiding an exception of the block.
+                    held.push(lock)
+                    is_held = True
+                    break
+                if self._claim(held):
+                    # Another process may have begun the archive meanwhile.
+                    cluster, is_held = self._identify(), False
+                    break
             self._resume(cluster)
             yield lock if is_held else None
+
+    def _claim(self, held: contextlib.ExitStack) -> bool:
+        """Wait for the turn while the cluster is too full to store a lock. Return False if it has room first."""
+        has_waited = False
+        # An object store has no locks. Two processes then write the same changes twice, which restoring allows for.
+        while self._is_locked() or not self._place.claim(held):
+            if not has_waited:
+                _log.info("waits for another process, which archives")
+            has_waited = True
+            time.sleep(_PAUSE)
+            if not self._client.status().alarm:
+                return False
+        _log.warning("the cluster's store is full: archives without a lock until it has room")
+        return True
 
     def _is_locked(self) -> bool:
         return bool(self._client.kv.count(f"\0queue/lock/{ARCHIVE}"))
@@ -345,6 +366,9 @@ class Archiver:
         made = max((copy.time / 1000 for copy in copies), default=-math.inf)
         self._copied = time.monotonic() - (time.time() - made)
         if noted is not None:
+            was_refused = self._place.read(_DIVERGED) == b"%d" % noted.revision
+            if was_refused and self._client.status().compacted > noted.revision:
+                self._refuse()
             self._samples = _Samples.of(self._place, [*changes, *copies])
             # A process that was killed may have written a file, and not noted it.
             self._check_history(max([noted.revision, *(piece.revision for piece in [*changes, *copies])]))
@@ -367,10 +391,26 @@ class Archiver:
     def _check_history(self, revision: int) -> None:
         """Refuse to go on if the cluster has lost writes that the archive has, which ends with this revision."""
         if self._readings.take(_TIMEOUT) < revision or not self._samples.are_in(self._client):
-            raise ConfigError(
-                f"{self._place.address} has writes that the cluster has lost, by `coterie accept-loss` or because older copies "
-                "of its folders were put back. Keep that archive, from which they can be restored, and use a new place"
-            )
+            self._refuse()
+
+    def _check_copy(self, content: bytes) -> None:
+        """Refuse a full copy after a gap, unless the archive has those of its keys that were last changed before the gap."""
+        try:
+            archived = state_at(self._place, self._noted.revision)
+        except ConfigError:
+            return  # damage is for `verify` to report, and a new copy is needed all the more
+        for key, change in decode_state(content)[1].items():
+            # Files of earlier releases lack the other fields.
+            if change.revision <= self._noted.revision and archived.get(key, ())[:3] != change[:3]:
+                self._refuse()
+
+    def _refuse(self) -> NoReturn:
+        with contextlib.suppress(StorageError, ConfigError):
+            self._place.write(_DIVERGED, b"%d" % self._place.identity().revision)
+        raise ConfigError(
+            f"{self._place.address} has writes that the cluster has lost, by `coterie accept-loss` or because older copies "
+            "of its folders were put back. Keep that archive, from which they can be restored, and use a new place"
+        )
 
     # Following
 
@@ -448,13 +488,12 @@ class Archiver:
                     self._discard()
 
     def _skip_gap(self, cause: CompactedError) -> None:
-        after = self._noted.revision
+        after, revision = self._noted.revision, self._copy(follows_gap=True)
         _log.error(
             "the changes after revision %d are lost for the archive, which goes on with a new full copy: %s",
             after,
             cause,
         )
-        revision = self._copy()
         # Before the note, so that a process that is killed in between finds the gap again.
         self._store({GAP_KEY: f"after revision {after}, up to revision {revision}"})
         self._noted = self._noted._replace(gaps=(*self._noted.gaps, (after, revision)))
@@ -507,7 +546,7 @@ class Archiver:
         self._readings.forget(readings)
         self._note(revision, is_checked=True)
 
-    def _copy(self) -> int:
+    def _copy(self, *, follows_gap: bool = False) -> int:
         """Add a full copy, and return its revision."""
         self._check_place()
         with tempfile.TemporaryDirectory() as directory:
@@ -515,6 +554,8 @@ class Archiver:
             revision: int = self._client._core.backup(str(file), _TIMEOUT)[0]
             content = file.read_bytes()
         self._check_history(self._noted.revision)
+        if follows_gap:
+            self._check_copy(content)
         self._place.add_copy(revision, content)
         self._copied = time.monotonic()
         self._noted = self._noted._replace(copies=(*self._noted.copies, revision))

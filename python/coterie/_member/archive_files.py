@@ -5,6 +5,7 @@
     identity                              which cluster this is, how far the archive goes, its full copies, and its gaps
     full-0-REVISION-TIME-SUM              a backup, as `coterie backup` writes it
     changes-AFTER-REVISION-TIME-SUM       the changes after one revision, up to another one: compressed lines of JSON
+    .diverged                             the archive's revision when a cluster was refused, because it had lost writes
 
 TIME is when the file was written, in milliseconds, by the clock of the machine that archives. SUM is the SHA-256 of the
 content. So a damaged or exchanged file is found by its name, and a missing one by the gap between the revisions of its
@@ -18,8 +19,10 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import fcntl
 import hashlib
 import json
+import os
 import re
 import threading
 import time
@@ -177,6 +180,20 @@ class Place:
         self._accessing = outcome
         finish(timeout)
         return outcome.result()
+
+    def claim(self, held: contextlib.ExitStack) -> bool:
+        """Lock a directory until `held` closes. Return False if another process has it, and True where there are no locks."""
+        if not self.is_local:
+            return True
+        self._access(lambda: make_directories(Path(self._path), 0o700))
+        descriptor = self._access(lambda: os.open(self._path, os.O_RDONLY))
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            os.close(descriptor)
+            return not isinstance(error, BlockingIOError)
+        held.callback(os.close, descriptor)
+        return True
 
     def names(self) -> list[str]:
         """Return the names of all files."""

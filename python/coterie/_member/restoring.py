@@ -20,17 +20,31 @@ _CATCHING_UP = 60_000
 
 def extract(address: str, at: str | None) -> tuple[int, dict[bytes, Change]]:
     """Return the revision for a time or a revision (None: the latest), and the last change of each key that exists then."""
-    archive = _Archive(address)
+    archive = _Archive(Place(address))
     if at is None:
         revision = archive.end
+        for after, _ in archive.identity.gaps[-1:]:
+            if archive.copies and archive.copies[0].revision <= after:
+                _log.warning(
+                    "%s has a gap after revision %d. If the cluster lost writes then, as by `coterie accept-loss`, the latest "
+                    "state lacks them, and --at %d has them",
+                    archive.place.address,
+                    after,
+                    after,
+                )
     else:
         revision = int(at) if at.isdecimal() else archive.revision_at(_parse_time(at))
     return revision, archive.state(revision)
 
 
+def state_at(place: Place, revision: int) -> dict[bytes, Change]:
+    """Return the last change of each key that exists at a revision."""
+    return _Archive(place).state(revision)
+
+
 def verify(address: str, *, accepts_gaps: bool = False) -> tuple[list[str], str]:
     """Read all files of an archive as a restore does. Return what is missing or damaged, and what can be restored."""
-    archive = _Archive(address)
+    archive = _Archive(Place(address))
     place, copies, problems = archive.place, archive.copies, []
     for piece in [*copies, *archive.changes]:
         try:
@@ -65,8 +79,8 @@ def verify(address: str, *, accepts_gaps: bool = False) -> tuple[list[str], str]
 class _Archive:
     """The files that an archive has at one moment."""
 
-    def __init__(self, address: str) -> None:
-        self.place = Place(address)
+    def __init__(self, place: Place) -> None:
+        self.place = place
         # Before the listing, because a running archiver writes a file before `identity` promises it.
         self.identity = self.place.identity()
         self.copies, self.changes = self.place.pieces()
