@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import sys
 from collections.abc import Iterator
@@ -13,6 +14,7 @@ import pytest
 
 import coterie
 from coterie.__main__ import main
+from coterie._member import figures
 from coterie._member.ports import free_ports
 
 sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
@@ -40,6 +42,12 @@ class Restores:
             shutil.rmtree(self.directory / name, ignore_errors=True)
             words = ["--data-dir", str(self.directory / name), "--name", name, "--peers", peers, *options]
             assert main(["restore", str(self.directory / "backup"), *words]) == 0
+
+    def ask(self, command: str, names: str, *options: str) -> int:
+        (self.directory / "secret").write_bytes(SECRET)
+        url = "coterie://" + ",".join(self.peers[name] for name in names)
+        trust = ["--secret-file", str(self.directory / "secret")]
+        return main([command, url, "--timeout", str(TIMEOUT), *trust, *options])
 
     def start(self, name: str, **settings: Any) -> coterie.Member:
         settings = {"listen": self.peers.get(name, "127.0.0.1:0"), "secret": SECRET} | settings
@@ -135,3 +143,106 @@ def test_members_with_certificates_form_a_cluster_from_a_backup_with_roles(resto
         restores.start(name, tls=tuple(directory / "tls" / it for it in files[name])) for name in "abc"
     ]
     assert [member.kv["saved"] for member in members] == [b"1"] * 3
+
+
+def test_the_doctors_advice_saves_the_writes_of_an_old_member_that_returns(
+    restores: Restores, capsys: pytest.CaptureFixture[str]
+) -> None:
+    old = [restores.start(name, peers=restores.peers) for name in "abc"]
+    old[0].kv["today"] = "only on a"
+    assert "today" in old[0].kv
+    for member in old:
+        member.close()
+    address = restores.peers.pop("a")
+    restores.restore("bc")
+    restores.peers["a"] = address
+    assert [member.kv["saved"] for member in [*map(restores.start, "bc")]] == [b"1"] * 2
+    returned, file = restores.start("a"), restores.directory / "rescued"
+    capsys.readouterr()
+    assert restores.ask("doctor", "abc", "--json") == 1
+    finding = json.loads(capsys.readouterr().out)["findings"][0]
+    assert (finding["fault"], finding["member"]) == ("separate clusters", "a")
+    assert "which has no leader now: one of the two was made by a restore" in finding["text"]
+    assert restores.ask("backup", "a", str(file)) == 1
+    assert "another cluster answers" in capsys.readouterr().err
+    assert not file.exists()
+    assert restores.ask("backup", "abc", str(file)) == 0
+    returned.close()
+    values = {"FOLDER": str(restores.directory / "a"), "FILE": str(file)}
+    assert main([values.get(word, word) for word in finding["command"].partition("#")[0].split()[1:]]) == 0
+    assert b"only on a" in file.read_bytes()
+
+
+def test_status_has_the_table_and_the_figures_of_one_cluster(
+    restores: Restores, capsys: pytest.CaptureFixture[str]
+) -> None:
+    restores.start("a").kv["a"] = "1"
+    # With its later term, this cluster is the one in the table.
+    for _ in range(2):
+        with restores.start("b") as member:
+            member.kv["b"] = "1"
+    restores.start("b").kv["b"] = "1"
+    for names in ("ab", "ba"):
+        capsys.readouterr()
+        assert restores.ask("status", names, "--json") == 0
+        printed = json.loads(capsys.readouterr().out)
+        assert [member["id"] for member in printed["members"]] == [printed["status"]["member"]]
+    restores.ask("status", "ab")
+    assert "runs, but belongs to another cluster" in capsys.readouterr().out
+
+
+def test_status_says_that_a_member_waits_to_form_a_cluster(
+    restores: Restores, capsys: pytest.CaptureFixture[str]
+) -> None:
+    restores.restore("a")
+    restores.start("a")
+    capsys.readouterr()
+    assert restores.ask("status", "a", "--timeout", "3") == 1
+    [line] = capsys.readouterr().out.splitlines()
+    assert "waits for the other members" in line
+
+
+def test_a_restore_above_the_quota_is_reported_until_the_store_has_room_and_is_disarmed(
+    restores: Restores, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with restores.start("old") as old:
+        # With keys this small, the file is furthest below the size of the store.
+        old.kv.put_many({str(number): "" for number in range(100)})
+        quota = old.status().bytes - 1
+    restores.back_up()
+    restores.peers = {"a": restores.peers["a"]}
+    restores.restore("a", "--quota", str(quota))
+    assert f"the quota is {quota:,}" in capsys.readouterr().err
+
+    def advice() -> str:
+        assert restores.ask("status", "a", "--check") == 1
+        assert "the store is full" in capsys.readouterr().out
+        restores.ask("doctor", "a", "--json")
+        findings = json.loads(capsys.readouterr().out)["findings"]
+        return next(it["command"] for it in findings if it["fault"] == "store full")
+
+    with restores.start("a") as member:
+        eventually(lambda: "quota" in figures.complaint(member))
+        assert "--quota" in advice()
+        for refused in (member.disarm, lambda: member.kv.put("x", "1")):
+            with pytest.raises(coterie.QuotaError):
+                refused()
+    with restores.start("a", quota=10 * quota) as member:
+        with pytest.raises(coterie.QuotaError, match=str(10 * quota)):
+            member.kv["x"] = "1"
+        assert advice().endswith('connect(URL).disarm()"')
+        member.disarm()
+        assert restores.ask("status", "a", "--check") == 0
+
+
+def test_the_doctor_names_the_format_that_holds_back_a_new_quota(
+    restores: Restores, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with restores.start("a", quota=10_000, format_version=4) as member:
+        member.kv["x"] = "1"
+    restores.start("a", quota=20_000, format_version=4).kv["x"] = "2"
+    capsys.readouterr()
+    restores.ask("doctor", "a", "--json")
+    findings = json.loads(capsys.readouterr().out)["findings"]
+    [command] = [it["command"] for it in findings if it["fault"] == "different settings"]
+    assert command.endswith("without --format-version")

@@ -9,21 +9,25 @@ import logging
 import shlex
 import sys
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from coterie import _coterie
-from coterie._client.urls import open_core
+from coterie._client.urls import member_addresses, open_core
+from coterie._client.values import members_of
 from coterie._durable import write_durably
 from coterie._member import archive, restoring
 from coterie._member.archive_files import IDENTITY_KEY, Place, decode_state, encode_state
 from coterie._member.command import add_trust, peers_of, positive, trust, whole_number
-from coterie.exceptions import ConfigError, StorageError
+from coterie.exceptions import ConfigError, StorageError, UnavailableError
 
 # What a restore adds to the revision: `RESTORED_BY` in `src/cluster/store/backup.rs`.
 _RESTORED_BY = 10**12
 # With that, revisions stay far from the end of 64 bits.
 _ABOVE_MAX = 1 << 62
+# The part of the quota from which on a backup may fill the store, where each key takes some bytes more than in the file.
+_FILLING = 2 / 3
 
 
 def add(commands: Any) -> None:
@@ -170,11 +174,41 @@ def _back_up(chosen: argparse.Namespace, file: str) -> tuple[int, int, int]:
     if chosen.quota is not None:
         raise ConfigError("--quota is for a backup from a folder: a running cluster knows its quota")
     timeout, cluster = chosen.timeout or 30.0, chosen.cluster or "coterie"
-    core = open_core(chosen.data_dir, timeout, None, cluster, **trust(chosen), waits=False)
-    try:
+
+    def connect(url: str, *, stays: bool = True) -> contextlib.closing[_coterie.ClientCore]:
+        return contextlib.closing(
+            open_core(url, timeout, None, cluster, **trust(chosen), waits=False, stays=stays)
+        )
+
+    def members_at(url: str) -> set[int]:
+        with connect(url) as core:
+            return {member.id for member in members_of(core.members(timeout))}
+
+    with connect(chosen.data_dir, stays=False) as core:
+        if chosen.data_dir.startswith("coterie:"):
+            core.store_status(timeout)  # after which the client is with a cluster that has a majority
+            _check_cluster(chosen.data_dir, {it.id for it in members_of(core.members(timeout))}, members_at)
         return core.backup(file, timeout)
-    finally:
-        core.close()
+
+
+def _check_cluster(url: str, serving: set[int], members_at: Callable[[str], set[int]]) -> None:
+    """Refuse a cluster to which none of the addresses belongs.
+
+    A client leaves a member without a leader for that member's peers, at whose addresses a restored cluster may run by now.
+    """
+    has_stranger = False
+    # All addresses at once come first, so that a silent member costs no time-out.
+    for each in (url, *(f"coterie://{address}" for address in member_addresses(url))):
+        with contextlib.suppress(UnavailableError):
+            members = members_at(each)
+            if members & serving:
+                return
+            has_stranger |= bool(members)
+    if has_stranger:
+        raise ConfigError(
+            f"no backup was written: {url} has no majority, and another cluster answers at the addresses of its peers. To save "
+            "this member's keys, stop it, and name its folder in place of the address"
+        )
 
 
 def _back_up_folder(chosen: argparse.Namespace, file: str) -> tuple[int, int, int]:
@@ -250,12 +284,19 @@ def run_restore(chosen: argparse.Namespace) -> int:
             file = Path(folder, "full")
             file.write_bytes(content)
         revision = _coterie.restore(file, chosen.data_dir, chosen.cluster, chosen.name, peers, chosen.quota)
+        size = Path(file).stat().st_size
     print(
         f"{chosen.data_dir} is ready: start the member {chosen.name!r} with it. The store begins at revision {revision}"
     )
     if len(peers) > 1:
         print(
             "The new cluster serves once all its members are restored and run. This folder cannot join an existing cluster."
+        )
+    if size > _FILLING * chosen.quota:
+        print(
+            f"coterie restore: warning: the keys take about {size:,} bytes, and the quota is {chosen.quota:,}. All are restored, but "
+            "the store is full or nearly full from the start: start all members with a greater --quota",
+            file=sys.stderr,
         )
     _warn_of_tokens(chosen, revision, is_archive=is_archive)
     return 0

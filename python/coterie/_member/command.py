@@ -44,7 +44,9 @@ def add(commands: Any) -> None:
     status = commands.add_parser("status", help="show the members and the leader")
     _add_cluster(status, timeout=5.0)
     status.add_argument(
-        "--check", action="store_true", help="exit with status 1 if a member or a majority does not answer"
+        "--check",
+        action="store_true",
+        help="exit with status 1 if a member or a majority does not answer, or the store is full",
     )
     add_trust(status)
     status.set_defaults(run=run_status)
@@ -285,10 +287,10 @@ def run_status(chosen: argparse.Namespace) -> int:
     """Run `coterie status`: print a table or JSON."""
     from coterie._member import status  # noqa: PLC0415 - see above
 
-    silent = status.show(chosen, trust(chosen))
-    if not (chosen.check and silent):
+    complaints = status.show(chosen, trust(chosen))
+    if not (chosen.check and complaints):
         return 0
-    print(f"coterie status: no answer from {', '.join(silent)}", file=sys.stderr)
+    print(f"coterie status: {'; '.join(complaints)}", file=sys.stderr)
     return 1
 
 

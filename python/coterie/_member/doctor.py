@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from coterie._client.values import MemberInfo
 from coterie._member.chains import path_of
 from coterie._member.examination import REFUSALS, Facts, Silence, gather
-from coterie._member.reports import ARCHIVE
+from coterie._member.reports import ARCHIVE, Report, is_full
 
 # Days before it expires from which on a certificate is a finding.
 _WARNED_DAYS = 30
@@ -27,6 +27,8 @@ _NEARLY = 0.8
 _SLOW_SYNC, _HANGING_SYNC = 0.2, 2.0
 # Seconds by which a clock may differ from the others.
 _SKEW = 1.0
+# The format from which on the quota can change: `LOGGED_QUOTA_FROM` in `src/cluster/store`.
+_LOGGED_QUOTA_FROM = 5
 _RENEW = (
     "coterie certs FOLDER NAME=HOST  # or your own authority; then replace the files, which needs no restart"
 )
@@ -273,31 +275,34 @@ def _strangers(facts: Facts) -> Iterator[Finding]:
     for address, answer in facts.answers.items():
         if not answer.members or answer.id in members:
             continue
-        is_apart = members.isdisjoint(member.id for member in answer.members)
-        has_same_names = {each.name for each in answer.members} == {each.name for each in facts.members}
-        if is_apart and has_same_names and len(answer.members) > 1:
-            yield Finding(
-                "separate clusters",
-                answer.name,
-                f"{answer.name} ({address}) has members of the same names as the others have, but belongs to another cluster: it was "
-                "part of the cluster before a restore, or of another restore",
-                f"coterie member {answer.name} --data-dir EMPTY_FOLDER …  # in its place, after `client.members.remove`; then add it again",
-            )
-        elif is_apart:
-            yield Finding(
-                "separate clusters",
-                answer.name,
-                f"{answer.name} ({address}) is a cluster of its own, because it was first started without the others in its --peers. "
-                "Both clusters accept writes, and neither has those of the other",
-                f"coterie backup coterie://{address} FILE  # then stop it, and add it again with an empty folder",
-            )
-        else:
+        if not members.isdisjoint(member.id for member in answer.members):
             yield Finding(
                 "removed",
                 answer.name,
                 f"{answer.name} ({address}) still runs, but was removed from the cluster: it serves no requests",
-                "kill PID  # on its machine; to add it again, start it with an empty folder",
+                "kill PID  # on its machine; to add it again, start it with a new folder",
             )
+            continue
+        names = [member.name for member in facts.members]
+        # Restored members have even ids, except those of earlier releases, which only the common names give away.
+        is_restored = any(id & 1 == 0 for id in (answer.id, *members)) or (
+            len(answer.members) > 1 and any(member.name in names for member in answer.members)
+        )
+        cause = (
+            "one of the two was made by a restore"
+            if is_restored
+            else "they were first started without each other in their --peers"
+        )
+        state = "has no leader now" if answer.leader is None else "accepts writes"
+        yield Finding(
+            "separate clusters",
+            answer.name,
+            f"{answer.name} ({address}) does not belong to the cluster of {', '.join(names)}, but to another one, which {state}: "
+            f"{cause}. Its folder may have the only copy of some writes, so do not delete or empty it. Save its keys, and decide "
+            f"which cluster to keep. To add {answer.name} to the other one, move its folder aside, and start it with a new one",
+            # Not by its address: a member without a majority serves no backup.
+            f"coterie backup FOLDER FILE --accept-loss  # on its machine, after you have stopped {answer.name}; the folder keeps its data",
+        )
 
 
 def _moved(facts: Facts) -> Iterator[Finding]:
@@ -326,24 +331,55 @@ def _late(facts: Facts) -> Iterator[Finding]:
             )
 
 
+def _pinned_quota(facts: Facts) -> Iterator[Finding]:
+    """Members whose --format-version holds back the quota that all were given."""
+    for report in _pinned(facts):
+        yield Finding(
+            "different settings",
+            report["name"],
+            f"all members have --quota {report['quota_setting']}, but the cluster's quota stays {report['quota']} while "
+            f"{report['name']} has --format-version {report['format']}. Remove that option, once you no longer need to go back to "
+            "the earlier release",
+            f"coterie member {report['name']} …  # restart it without --format-version",
+        )
+
+
+def _pinned(facts: Facts) -> list[Report]:
+    # Members of earlier releases report only the quota in effect.
+    wanted = {report.get("quota_setting") for report in facts.reports}
+    if len(wanted) > 1 or None in wanted:
+        return []
+    return [it for it in facts.reports if it["format"] < _LOGGED_QUOTA_FROM and it["quota"] not in wanted]
+
+
 def _store(facts: Facts) -> Iterator[Finding]:
-    if facts.store is not None and facts.store[5]:
+    if facts.store is None:
+        return
+    size, alarm = facts.store[4:6]
+    quota = min((report["quota"] for report in facts.reports), default=None)
+    usage = f"the store has {size:,} " + (f"of the {quota:,} bytes of its quota" if quota else "bytes")
+    if alarm and quota and size <= _NEARLY * quota:
         yield Finding(
             "store full",
             None,
-            f"the store has reached its quota ({facts.store[4]:,} bytes), so it refuses writes that add data. Delete keys first, "
-            "or restart the members with a greater --quota",
-            'python -c "import coterie; c = coterie.connect(URL); c.compact(c.status().revision); c.disarm()"',
+            f"{usage}, so it has room. But it was full, and refuses writes that add data until it is disarmed",
+            'python -c "import coterie; coterie.connect(URL).disarm()"',
         )
-    elif facts.store is not None and facts.reports:
-        size, quota = facts.store[4], min(told["quota"] for told in facts.reports)
-        if size > _NEARLY * quota:
-            yield Finding(
-                "store nearly full",
-                None,
-                f"the store has {size:,} of the {quota:,} bytes of its quota. When it is full, it refuses writes that add data",
-                'python -c "import coterie; print(coterie.connect(URL).kv.count(PREFIX))"  # to find keys to delete',
-            )
+    elif is_full(size, quota, alarm=alarm):
+        yield Finding(
+            "store full",
+            None,
+            f"{usage}, and is full: it refuses writes that add data. Raise the quota. Or delete keys and compact, which discards "
+            "their history, also for an archive that has not caught up. After either, call client.disarm()",
+            f"coterie member NAME … --quota {2 * max(size, quota or 0)}  # restart the members one by one, if they have that much memory",
+        )
+    elif quota and size > _NEARLY * quota:
+        yield Finding(
+            "store nearly full",
+            None,
+            f"{usage}. When it is full, it refuses writes that add data",
+            'python -c "import coterie; print(coterie.connect(URL).kv.count(PREFIX))"  # to find keys to delete',
+        )
 
 
 def _disk(facts: Facts) -> Iterator[Finding]:
@@ -399,8 +435,7 @@ def _usual(offsets: list[float]) -> float:
 
 def _settings(facts: Facts) -> Iterator[Finding]:
     """Members that differ from most others in a setting that all must have in common, or from the cluster's quota."""
-    for report in facts.reports:
-        # Members of earlier releases report only the quota in effect.
+    for report in () if _pinned(facts) else facts.reports:
         if (wanted := report.get("quota_setting")) not in (None, report["quota"]):
             yield Finding(
                 "different settings",
@@ -539,6 +574,7 @@ _RULES: tuple[Callable[[Facts], Iterator[Finding]], ...] = (
     _cut_off,
     _one_way,
     _slow_disk,
+    _pinned_quota,
     _store,
     _disk,
     _files,

@@ -37,7 +37,9 @@ def complaint(member: Member) -> str:
     """Return why a member cannot carry out a write now; an empty text if it can."""
     try:
         member._raise_if_failed()
-        is_full = member._core.store_status(_TIMEOUT)[5]
+        size, alarm = member._core.store_status(_TIMEOUT)[4:6]
+        report = reports.report(member._core, _TIMEOUT) or {}
     except CoterieError as error:
         return f"{member.name}: {error}"
+    is_full = reports.is_full(size, report.get("quota"), alarm=alarm)
     return f"{member.name}: the store has reached its quota" if is_full else ""

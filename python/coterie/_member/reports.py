@@ -41,6 +41,11 @@ def report(core: ClientCore, timeout: float, first_record: int = NO_RECORDS) -> 
     return told
 
 
+def is_full(size: int, quota: int | None, *, alarm: bool) -> bool:
+    """Return whether a store refuses new data. After a restore or with a lower quota, only the next write raises the alarm."""
+    return alarm or (quota is not None and size >= quota)
+
+
 def archive_state(core: ClientCore, timeout: float) -> ArchiveState | None:
     """Return the state of the cluster's archive; None if there is none, or if this client may not know."""
 

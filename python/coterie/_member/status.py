@@ -13,10 +13,12 @@ from coterie._client.rules import ROLES_KEY
 from coterie._client.synchronous import Client
 from coterie._client.urls import member_addresses, open_core
 from coterie._client.values import MemberInfo, Status
+from coterie._member.reports import is_full, report
 from coterie.exceptions import AuthError, CoterieError, UnavailableError
 
 # The fields that are ids. JSON has them also as text, because JavaScript and jq round numbers above 2**53.
 _IDS = ("id", "cluster", "member", "leader")
+_FULL = "the store is full, and refuses writes that add data"
 
 
 class _Answer(NamedTuple):
@@ -30,10 +32,12 @@ class _Answer(NamedTuple):
     committed: int
     applied: int
     members: list[MemberInfo]
+    # None if its release does not report it.
+    quota: int | None
 
 
 def show(chosen: argparse.Namespace, trust: dict[str, Any]) -> list[str]:
-    """Print the members of a cluster as a table or as JSON. Return the names of those that do not answer.
+    """Print the members of a cluster as a table or as JSON. Return what `--check` complains of.
 
     Without a majority, the exception about the missing leader is raised after that.
     """
@@ -42,20 +46,21 @@ def show(chosen: argparse.Namespace, trust: dict[str, Any]) -> list[str]:
         core = open_core(url, chosen.timeout, None, chosen.cluster, **trust, waits=False, stays=stays)
         return Client(url, core, chosen.timeout)
 
-    status, keys, trouble = None, "", None
     with connect(chosen.url) as client:
         # The list needs no majority, so the table is printed in an outage, too.
         members = list(client.members)
-        try:
-            status, keys = client.status(), _keys(client)
-        except UnavailableError as error:
-            trouble = error
+        status, keys, trouble = _figures(client)
     given = [] if chosen.url.startswith("memory:") else member_addresses(chosen.url)
     addresses = [*given, *(member.address for member in members)]
     answers = _ask_all(partial(connect, stays=True), addresses)
     # The member that answered first may be behind, or removed: then it never learns of that.
     latest = max(answers.values(), key=lambda it: (it.leads, it.term, it.committed), default=None)
     members = sorted(latest.members if latest else members, key=lambda member: member.name)
+    if latest and status and all(member.id != status.member for member in members):
+        # The addresses lead to two clusters, and the figures must be of the one in the table.
+        address = next(address for address, answer in answers.items() if answer is latest)
+        with connect(f"coterie://{address}", stays=True) as client:
+            status, keys, trouble = _figures(client)
     # Another member may listen at a member's address by now.
     own = [answers.get(member.address) for member in members]
     logs = [
@@ -63,25 +68,52 @@ def show(chosen: argparse.Namespace, trust: dict[str, Any]) -> list[str]:
         for member, it in zip(members, own, strict=True)
     ]
     silent = [member.name for member, log in zip(members, logs, strict=True) if log is None]
+    complaints = [f"no answer from {', '.join(silent)}"] if silent else []
+    if status and is_full(status.bytes, latest.quota if latest else None, alarm=status.alarm):
+        complaints.append(_FULL)
     if chosen.json:
         applied = [log and log[1] for log in logs]
         found = [_fields(member) | {"applied": each} for member, each in zip(members, applied, strict=True)]
         print(json.dumps({"status": status and _fields(status), "members": found}))
         if trouble is not None:
             raise trouble
-        return silent
-    _print_table(members, logs, status)
-    for address, answer in answers.items():
-        if all(member.id != answer.id for member in members):
-            print(f"{answer.name} ({address}) runs, but was removed, or belongs to another cluster")
+        return complaints
+    if members:
+        _print_table(members, logs, status)
+    _print_others(members, answers)
     if status is None:
-        if 2 * len(silent) >= len(members):
+        if members and 2 * len(silent) >= len(members):
             print(
                 "If these members are lost for good, `coterie backup --help` says how to go on without them."
             )
         raise trouble or UnavailableError("no leader answers")
     print(f"term {status.term}, revision {status.revision}: {keys}{status.bytes:,} bytes")
-    return silent
+    if _FULL in complaints:
+        print(f"{_FULL}: `coterie doctor` says what to do")
+    return complaints
+
+
+def _figures(client: Client) -> tuple[Status | None, str, UnavailableError | None]:
+    """Return the status and the number of keys, or why there are none."""
+    try:
+        return client.status(), _keys(client), None
+    except UnavailableError as error:
+        return None, "", error
+
+
+def _print_others(members: list[MemberInfo], answers: dict[str, _Answer]) -> None:
+    """Name those that answer, but are no members."""
+    ids = {member.id for member in members}
+    for address, answer in answers.items():
+        if answer.id in ids:
+            continue
+        if not answer.members:
+            state = "waits for the other members in its --peers, or to be added to their cluster"
+        elif ids.isdisjoint(member.id for member in answer.members):
+            state = "belongs to another cluster: `coterie doctor` says what to do"
+        else:
+            state = "was removed"
+        print(f"{answer.name} ({address}) runs, but {state}")
 
 
 def _print_table(
@@ -140,7 +172,10 @@ def _ask(connect: Callable[[str], Client], address: str) -> _Answer | None:
             _, id, name, _, term, leader, (last, committed, applied, _) = client._core.member_status(
                 client._timeout
             )
-            return _Answer(id, name, leader == id, term, last, committed, applied, list(client.members))
+            quota = (report(client._core, client._timeout) or {}).get("quota")
+            return _Answer(
+                id, name, leader == id, term, last, committed, applied, list(client.members), quota
+            )
     except CoterieError:
         return None
 
