@@ -215,7 +215,7 @@ def test_a_restore_above_the_quota_is_reported_until_the_store_has_room_and_is_d
     assert f"the quota is {quota:,}" in capsys.readouterr().err
 
     def advice() -> str:
-        assert restores.ask("status", "a", "--check") == 1
+        assert restores.ask("status", "a", "--check") == 0, "it is about members, for rolling restarts"
         assert "the store is full" in capsys.readouterr().out
         restores.ask("doctor", "a", "--json")
         findings = json.loads(capsys.readouterr().out)["findings"]

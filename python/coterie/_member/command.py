@@ -46,7 +46,7 @@ def add(commands: Any) -> None:
     status.add_argument(
         "--check",
         action="store_true",
-        help="exit with status 1 if a member or a majority does not answer, or the store is full",
+        help="exit with status 1 if a member or a majority does not answer",
     )
     add_trust(status)
     status.set_defaults(run=run_status)

@@ -18,7 +18,6 @@ from coterie.exceptions import AuthError, CoterieError, UnavailableError
 
 # The fields that are ids. JSON has them also as text, because JavaScript and jq round numbers above 2**53.
 _IDS = ("id", "cluster", "member", "leader")
-_FULL = "the store is full, and refuses writes that add data"
 
 
 class _Answer(NamedTuple):
@@ -69,8 +68,6 @@ def show(chosen: argparse.Namespace, trust: dict[str, Any]) -> list[str]:
     ]
     silent = [member.name for member, log in zip(members, logs, strict=True) if log is None]
     complaints = [f"no answer from {', '.join(silent)}"] if silent else []
-    if status and is_full(status.bytes, latest.quota if latest else None, alarm=status.alarm):
-        complaints.append(_FULL)
     if chosen.json:
         applied = [log and log[1] for log in logs]
         found = [_fields(member) | {"applied": each} for member, each in zip(members, applied, strict=True)]
@@ -88,8 +85,8 @@ def show(chosen: argparse.Namespace, trust: dict[str, Any]) -> list[str]:
             )
         raise trouble or UnavailableError("no leader answers")
     print(f"term {status.term}, revision {status.revision}: {keys}{status.bytes:,} bytes")
-    if _FULL in complaints:
-        print(f"{_FULL}: `coterie doctor` says what to do")
+    if is_full(status.bytes, latest.quota if latest else None, alarm=status.alarm):
+        print("the store is full, and refuses writes that add data: `coterie doctor` says what to do")
     return complaints
 
 
