@@ -285,3 +285,22 @@ def test_an_intact_member_stops_when_the_others_have_lost_what_it_has_applied(tm
         with pytest.raises(coterie.CoterieError, match="writes that the leader lacks"), start("c") as c:
             eventually(c._raise_if_failed)
         assert a.kv["new"] == b"acknowledged"
+
+
+def test_a_stray_cluster_of_one_member_is_not_saved_in_place_of_the_real_one(tmp_path, capsys):
+    (tmp_path / "secret").write_bytes(SECRET)
+    stray, *addresses = free_addresses(3)
+    peers = dict(zip("bc", addresses, strict=True))
+    with ExitStack() as stack:
+        for name, address in {"a": stray, **peers}.items():
+            settings = {"listen": address, "data_dir": tmp_path / name, "secret": SECRET, "timeout": 30}
+            member = stack.enter_context(
+                coterie.Member(name, **settings, **({"peers": peers} if name in peers else {}))
+            )
+        member.kv["key"] = "value"
+        url = f"coterie://{','.join([stray, *addresses])}"
+        is_saved = (
+            main(["backup", url, str(tmp_path / "backup"), "--secret-file", str(tmp_path / "secret")]) == 0
+        )
+    output = capsys.readouterr()
+    assert ("1 key" in output.out) if is_saved else ("names two clusters" in output.err)

@@ -20,7 +20,7 @@ from coterie._durable import write_durably
 from coterie._member import archive, restoring
 from coterie._member.archive_files import IDENTITY_KEY, Place, decode_state, encode_state
 from coterie._member.command import add_trust, peers_of, positive, trust, whole_number
-from coterie.exceptions import ConfigError, StorageError, UnavailableError
+from coterie.exceptions import AuthError, ConfigError, StorageError, UnavailableError
 
 # What a restore adds to the revision: `RESTORED_BY` in `src/cluster/store/backup.rs`.
 _RESTORED_BY = 10**12
@@ -196,9 +196,19 @@ def _check_cluster(url: str, serving: set[int], members_at: Callable[[str], set[
 
     A client leaves a member without a leader for that member's peers, at whose addresses a restored cluster may run by now.
     """
-    has_stranger = False
+    addresses, has_stranger = member_addresses(url), False
+    # A member that has lost its folder and was started without peers is a new, empty cluster.
+    for address in addresses if len(serving) < len(addresses) else ():
+        try:
+            members = members_at(f"coterie://{address}")
+        except (AuthError, UnavailableError):
+            continue
+        if len(members) > len(serving) and members.isdisjoint(serving):
+            raise ConfigError(
+                f"no backup was written: {url} names two clusters. Leave out the stray member, which `coterie doctor` names"
+            )
     # All addresses at once come first, so that a silent member costs no time-out.
-    for each in (url, *(f"coterie://{address}" for address in member_addresses(url))):
+    for each in (url, *(f"coterie://{address}" for address in addresses)):
         with contextlib.suppress(UnavailableError):
             members = members_at(each)
             if members & serving:
@@ -378,6 +388,7 @@ def run_accept_loss(chosen: argparse.Namespace) -> int:
         "If another member's folder is intact, it may be the only one with these writes, and a leader without them overwrites "
         "it. Before you start any member, save it: `coterie backup FOLDER FILE --accept-loss`. Restoring that file loses least."
     )
+    print("Restart all clients: their watches and local copies may have the lost writes.")
     print(
         "Unless another member has them, the cluster issues their revisions and fencing tokens again. To go on with greater tokens, "
         f"do not start the members, but make a new cluster: `coterie backup {shlex.quote(chosen.data_dir)} FILE`, then `coterie "

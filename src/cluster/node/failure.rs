@@ -66,15 +66,15 @@ impl MemberFailure {
             WalError::Rotten { segment, offset, what } => {
                 let complaint = format!(
                     "is damaged at byte {offset}, where there should be {what}: while a majority of the other members \
-                     works, remove this member from the cluster and add it again with an empty folder. Otherwise restore the \
-                     file from a copy, or accept the loss of all later writes: coterie accept-loss {}",
+                     works, remove this member from the cluster and add it again with an empty folder. Otherwise restore all \
+                     members from a backup, best one of an intact member's folder, or accept the loss of all later writes: coterie accept-loss {}",
                     folder.parent().unwrap_or(folder).display()
                 );
                 Self::damaged(folder.join(segment), Some(*offset), complaint)
             }
             WalError::Missing { segment } => {
                 let complaint = "is missing: remove this member from the cluster and add it again with an empty folder, or \
-                                 restore the file";
+                                 put this very file back; an older copy would lose acknowledged writes";
                 Self::damaged(folder.join(segment), None, complaint)
             }
             WalError::UnknownVersion { segment, version } => {

@@ -55,7 +55,7 @@ pub(super) struct MemberIdentity {
     pub(super) members: Vec<KnownMember>,
 }
 
-const DAMAGED: &str = "is damaged; restore it, or remove this member and add it again with an empty folder";
+const DAMAGED: &str = "is damaged; remove this member and add it again with an empty folder";
 const MAGIC: &[u8; 8] = b"coterimb";
 const CARD: &str = "member";
 const RESTORED: &str = "restored";

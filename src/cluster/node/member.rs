@@ -342,7 +342,7 @@ impl OpenedFolder {
             // The identity file is written after the first record of the journal. So the journal was lost,
             // and with it the votes and entries that this member has promised to keep.
             (None, Some(_)) => {
-                let complaint = "has no journal any more, though the member had one: restore it, or remove this member \
+                let complaint = "has no journal any more, though the member had one: remove this member \
                                  from the cluster and add it again with an empty folder";
                 return Err(MemberFailure::damaged(folder.wal(), None, complaint).into());
             }
