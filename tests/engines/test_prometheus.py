@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
-from urllib.error import URLError
+from urllib.error import HTTPError, URLError
 from urllib.request import urlopen
 
 import pytest
@@ -64,7 +64,9 @@ def ask(url: str) -> Any:
     try:
         with urlopen(url, timeout=PATIENCE) as answer:
             return json.load(answer)["data"]
-    except URLError:
+    except URLError as error:
+        if isinstance(error, HTTPError):
+            error.close()
         return {}  # it has not started yet
 
 

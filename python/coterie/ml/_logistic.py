@@ -174,7 +174,10 @@ class LogisticRegression(
                 latest[free.tobytes()] = (
                     loss / total + penalty @ free**2 / 2,
                     slope[is_free] / total + penalty * free,
-                    *(one[np.ix_(kept, kept)] / total + np.diag(penalty) for one in curved),
+                    *(
+                        _definite(one[np.ix_(kept, kept)] / total + np.diag(penalty), outputs)
+                        for one in curved
+                    ),
                 )
             return latest[free.tobytes()]
 
@@ -204,6 +207,18 @@ class LogisticRegression(
         coef[is_free] = found.x
         # Adding the same row to all classes changes no probability; the smallest coefficients are the ones without it.
         return coef if outputs == 1 else coef - coef.mean(axis=0)
+
+
+def _definite(hessian: Any, outputs: int) -> Any:
+    """Add curvature along the steps that change all classes alike, and so no probability.
+
+    The gradient has no part along them, so Newton's step stays the same. For a singular Hessian, the search for that
+    step may never end in older SciPy.
+    """
+    if outputs == 1:
+        return hessian
+    scales = np.diag(hessian).reshape(outputs, -1).mean(axis=0)
+    return hessian + np.kron(np.ones((outputs, outputs)), np.diag(scales / outputs))
 
 
 def _counted(labels: Any, weight: Any) -> tuple[Any, Any]:
