@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 import re
@@ -116,6 +117,8 @@ class _Reader:
 
     def _instance(self, name: str, value: Any) -> Any:
         kind, contents = type(value), list[Any]()
+        if _is_alias(value):
+            return None if self._is_repeated(value) else self._annotation(value)
         if is_own := self.is_own(kind.__module__):
             contents.append(self.describe("", kind))
         if isinstance(value, _CONSTANTS) or name.isupper():
@@ -196,9 +199,25 @@ class _Reader:
             functions = field.default_factory, *(getattr(each, "func", None) for each in field.metadata)
             fields += (
                 self.describe("FIELD", constants),
-                self.describe("", (*functions, *_classes_in([field.annotation]))),
+                self.describe("", functions),
+                self._annotation(field.annotation),
+            )
+        for name, private in vars(kind).get("__private_attributes__", {}).items():
+            fields += (
+                self.describe("FIELD", (name, private.default)),
+                self.describe("", private.default_factory),
             )
         return fields
+
+    def _annotation(self, hint: Any) -> Any:
+        """Describe the classes in a type, and the validators and constraints that `Annotated` adds to its parts."""
+        metadata = [each for part in _parts_of([hint]) for each in getattr(part, "__metadata__", ())]
+        metadata = [inner for each in metadata for inner in getattr(each, "metadata", [each])]  # of a `Field`
+        functions = [each.func for each in metadata if hasattr(each, "func")]
+        # Sorted for the same reason as the classes.
+        functions.sort(key=lambda each: getattr(each, "__qualname__", ""))
+        constraints = sorted(digest_of(each, self._home) or type(each).__name__ for each in metadata)
+        return constraints, self.describe("", (*functions, *_classes_in([hint])))
 
     def _named(self, name: str, value: Any, names: Iterable[str] = (), *, is_constant: bool) -> Any:
         if is_constant:
@@ -242,9 +261,23 @@ def _classes_in_annotations(function: FunctionType) -> list[type]:
     return _classes_in(hints)
 
 
-def _classes_in(hints: list[Any]) -> list[type]:
+def _is_alias(value: Any) -> bool:
+    return type(value).__name__ == "TypeAliasType"  # of `typing` or of `typing_extensions`
+
+
+def _parts_of(hints: list[Any]) -> list[Any]:
+    aliases = set()
     for hint in hints:
         hints += [*typing.get_args(hint), *filter(None, [typing.get_origin(hint)])]  # visited, too
+        if _is_alias(hint) and hint not in aliases:
+            aliases.add(hint)
+            with contextlib.suppress(Exception):  # its value may name what only type checkers import
+                hints.append(hint.__value__)
+    return hints
+
+
+def _classes_in(hints: list[Any]) -> list[type]:
+    hints = _parts_of(hints)
     # Sorted, because `typing` may return an equal union in another order from its cache.
     return sorted((hint for hint in hints if isinstance(hint, type)), key=lambda kind: kind.__qualname__)
 

@@ -49,6 +49,39 @@ class _Pickler(pickle.Pickler):
         return reduced_by_name(value) if isinstance(value, Enum) else NotImplemented
 
 
+class _ShapeFinder(_Pickler):
+    """Only collects shapes, so it accepts classes that cannot be imported."""
+
+    def persistent_id(self, value: Any) -> Any:
+        super().persistent_id(value)
+        return "" if isinstance(value, type) else None
+
+
+class _ResultPickler(pickle.Pickler):
+    """Writes what `pickle.loads` can read, with members of enums by name, and collects the shapes."""
+
+    def __init__(self, stream: io.BytesIO) -> None:
+        super().__init__(stream, 4)
+        self.shapes: dict[str, Shape] = {}
+
+    def reducer_override(self, value: Any) -> Any:
+        if isinstance(value, type) and (shape := shape_of(value)):
+            self.shapes[f"{value.__module__}:{value.__qualname__}"] = shape
+        return reduced_by_name(value) if isinstance(value, Enum) else NotImplemented
+
+
+class _ResultUnpickler(pickle.Unpickler):
+    def __init__(self, data: bytes) -> None:
+        super().__init__(io.BytesIO(data))
+        self._shapes = json.loads(shapes_in(data))
+
+    def find_class(self, module: str, name: str) -> Any:
+        kind = super().find_class(module, name)
+        if isinstance(kind, type) and shape_of(kind) != self._shapes.get(f"{module}:{name}"):
+            raise ShapeError(f"{name} had other fields or members")
+        return kind
+
+
 class Unreadable:
     """Stands for a value whose class is not used here. It runs no code, and cannot be copied, compared or stored."""
 
@@ -103,6 +136,7 @@ class _Classes:
         super().__init__(io.BytesIO(data))  # type: ignore[call-arg]
         self.whole, self._imports, self.unconverted, self._problem = kind, imports, unconverted, problem
         self._shapes, self.changed = json.loads(shapes_in(data) or "{}"), dict[type, Shape]()
+        self.keys: dict[int, tuple[Any, set[Any]]] = {}
 
     def persistent_load(self, name: str) -> Any:
         module = self.whole.__module__
@@ -219,6 +253,27 @@ def dumps(value: Any, kind: type) -> bytes:
     if pickler.shapes:  # after the end of the pickle, where earlier releases do not look
         stream.write(b"\n" + json.dumps(pickler.shapes, sort_keys=True).encode())
     return stream.getvalue()
+
+
+def dumps_result(value: Any) -> bytes:
+    """Return the result of a cached function as a pickle, followed by the shapes of its classes."""
+    (pickler := _ResultPickler(stream := io.BytesIO())).dump(value)
+    return stream.getvalue() + b"\n" + json.dumps(pickler.shapes).encode()
+
+
+def loads_result(data: bytes) -> Any:
+    """Return the value for the bytes of `dumps_result`, or for a bare pickle. Raise `ShapeError` if a class has changed."""
+    if shapes_in(data):
+        return _ResultUnpickler(data).load()
+    return pickle.loads(data)  # noqa: S301 - from clients of the same cluster
+
+
+def shapes_of(values: list[Any], kind: type = object) -> dict[str, Shape]:
+    """Return the shapes of the classes in some values, named as `dumps` names them."""
+    if IMMUTABLE.issuperset(map(type, values)):
+        return {}
+    (finder := _ShapeFinder(io.BytesIO(), kind)).dump(values)
+    return finder.shapes
 
 
 def shapes_in(data: bytes) -> bytes:

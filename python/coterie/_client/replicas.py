@@ -12,7 +12,17 @@ import operator
 import re
 import zlib
 from collections import Counter
-from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Sequence, ValuesView
+from collections.abc import (
+    Callable,
+    Generator,
+    ItemsView,
+    Iterable,
+    Iterator,
+    KeysView,
+    MappingView,
+    Sequence,
+    ValuesView,
+)
 from types import MemberDescriptorType
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -20,8 +30,8 @@ from coterie._client import pickles, plain
 from coterie._client.arguments import applying, refused, whole_number
 from coterie._client.fingerprints import fingerprint_of
 from coterie._client.pickles import IMMUTABLE, copy_of, digest_of as digest_of, state_digest  # noqa: PLC0414 - exported
-from coterie._client.shapes import ShapeError, Unconverted
-from coterie.exceptions import ConfigError, StoppedError
+from coterie._client.shapes import Shape, ShapeError, Unconverted
+from coterie.exceptions import ConfigError, StoppedError, UnknownOutcomeError
 
 log = logging.getLogger("coterie.client")
 
@@ -145,6 +155,29 @@ def _iterates(kind: type, name: str, first: Any) -> bool:
     if issubclass(kind, set) or not (name in _ITERATING or (name == "__setitem__" and type(first) is slice)):
         return False
     # A method of the user's own may want a set, and gets it unchanged.
+    return _is_built_in(kind, name)
+
+
+def _takes_iterables(kind: type, name: str) -> bool:
+    return (name.endswith("update") or _iterates(kind, name, None)) and _is_built_in(kind, name)
+
+
+def _compared_arguments(kind: type, method: str, args: tuple[Any, ...]) -> list[Any]:
+    """Return the parts of its arguments that a method of a built-in class compares with the object's contents."""
+    if issubclass(kind, Sequence):
+        return [*args] if method == "remove" else []
+    if not (issubclass(kind, dict) and args):
+        return [*args]
+    if method not in _ITERATING:
+        return [args[0]]
+    if isinstance(args[0], dict):
+        return [*args[0]]
+    if isinstance(args[0], list | tuple) and not issubclass(kind, Counter):
+        return [pair[0] if type(pair) in (list, tuple) and pair else pair for pair in args[0]]
+    return [*args]
+
+
+def _is_built_in(kind: type, name: str) -> bool:
     home = next(base for base in kind.__mro__ if name in vars(base)).__module__
     return home in ("array", "builtins", "collections", "collections.abc")
 
@@ -322,6 +355,8 @@ class Replica:
         self._errors, self._failed = 0, list[int]()
         #: The latest command of another process that has raised an exception here, perhaps unlike there.
         self.doubted = 0
+        #: The latest command whose effect may depend on the fields of a class, so that not all code can repeat it.
+        self.compared = 0
         # By the number of commands.
         self._digests: dict[int, str] = {}
         # The methods that were called since the last snapshot, each with the latest revision.
@@ -348,6 +383,9 @@ class Replica:
     def command(self, method: str, args: tuple[Any, ...], named: dict[str, Any]) -> bytes:
         """Return a call of a method as bytes."""
         _check_method(self.kind, method)
+        if not IMMUTABLE.issuperset(map(type, args)) and _takes_iterables(self.kind, method):
+            # These cannot be pickled.
+            args = tuple(list(each) if isinstance(each, Generator | MappingView) else each for each in args)
         if args and isinstance(args[-1], (set, frozenset)) and _iterates(self.kind, method, args[0]):
             args = (*args[:-1], list(args[-1]))  # a set has another order in each process
         if self.kind is Tally and method == "add":
@@ -363,6 +401,48 @@ class Replica:
                 f"the arguments of {method} cannot be sent to other processes: {error}"
             ) from error
         return command
+
+    def check_call(self, command: bytes) -> None:
+        """Raise `StoppedError` if a call of this process needs a value that it cannot read."""
+        if not self._is_partial:
+            return
+        method, args, _ = call = self._loads(command, self.kind)
+        if method == "popitem":
+            copy_of(next(reversed(self.state.values()), None))
+        elif method in ("pop", "setdefault") and args:
+            copy_of(self.state.get(args[0]))
+        if self._compared_shapes(command, call):
+            copy_of(self.state)  # other code may need a snapshot from this process
+
+    def _compared_shapes(
+        self, command: bytes, call: tuple[str, tuple[Any, ...], dict[str, Any]]
+    ) -> dict[str, Shape]:
+        """Return the shapes here of the classes with fields whose instances a call may compare."""
+        if self._codec != "pickle" or not pickles.shapes_in(command):
+            return {}
+        method, args, named = call
+        values = (
+            _compared_arguments(self.kind, method, args)
+            if self.tag.endswith(".")
+            else [*args, *named.values()]
+        )
+        return {
+            name: shape for name, shape in pickles.shapes_of(values, self.kind).items() if shape[0] != "enum"
+        }
+
+    def _check_fields(
+        self, command: bytes, call: tuple[str, tuple[Any, ...], dict[str, Any]], remedy: str = _REPLAY_IT
+    ) -> bool:
+        """Return whether a call may compare fields. Raise `CannotFollowError` if its caller has other ones."""
+        shapes = self._compared_shapes(command, call)
+        stored = json.loads(pickles.shapes_in(command)) if shapes and not self.is_forced else {}
+        for name in shapes.keys() & stored.keys():
+            if shapes[name][1:] != stored[name][1:]:
+                raise CannotFollowError(
+                    f"{call[0]} was called with other fields in {name or self.kind.__name__}, so other values may be equal here",
+                    remedy,
+                )
+        return bool(shapes)
 
     def is_foreign(self, tag: str) -> bool:
         """Return whether other code has made a call or a snapshot. Without a tag, nothing but the version tells."""
@@ -388,7 +468,13 @@ class Replica:
             self.migrate()
             self.is_of_earlier_version, self._unmigrated = False, None
         before, outcomes = self.commands // self.interval, []
-        for call in [self._decoded(command) for command in unpacked(batch)]:
+        calls, compares = [], False
+        for command in unpacked(batch):
+            calls.append(self._decoded(command))
+            compares |= self._check_fields(command, calls[-1])
+        if compares:
+            self.compared = self.commands + len(calls)
+        for call in calls:
             outcome = self._apply(revision, *call)
             if outcome.error is not None and tag and self.has_code:
                 self._failed.append(self.commands)
@@ -420,6 +506,8 @@ class Replica:
         is_same = self.tag.endswith(".") and not tag.partition(".")[2]
         if is_same:
             calls = [self._decoded(command, Unconverted()) for command in unpacked(batch)]
+            for command, call in zip(unpacked(batch), calls, strict=True):
+                self._check_fields(command, call, _STORE_IT)
             is_same = self.is_forced or not self._runs_comparisons(calls)
         if self._migrate is not None:
             # Releases before tags did not store the initial state.
@@ -502,6 +590,9 @@ class Replica:
             return outcome
         try:
             return Outcome(self.outside(outcome.value), outcome.error)
+        except StoppedError as error:  # which would say that nothing has changed
+            message = f"the call has taken effect in {self.name!r}, but its result is lost: {error}"
+            return Outcome(None, UnknownOutcomeError(message))
         except BaseException as error:  # noqa: BLE001 - it concerns only the caller
             return Outcome(None, error)
 
@@ -616,7 +707,7 @@ class Replica:
         self._needs_migration, self.is_of_earlier_version = migrates, version < self._version
         self.commands, self.interval = snapshot.commands, snapshot.interval
         self.state_bytes, self._log_bytes, self._digests, self._called = len(data), 0, {}, {}
-        self._errors, self._failed, self.doubted = snapshot.errors, [], 0
+        self._errors, self._failed, self.doubted, self.compared = snapshot.errors, [], 0, 0
 
     def migrate(self) -> None:
         """Bring the state up to date with what an earlier version has stored and called."""

@@ -6,6 +6,7 @@ another attribute. So `pickles` stores the shape of each class beside it.
 
 from __future__ import annotations
 
+import copy
 import copyreg
 import dataclasses
 import functools
@@ -14,7 +15,7 @@ import operator
 import pickle
 import weakref
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from enum import Enum, EnumType, Flag
 from typing import Any, ClassVar
 
@@ -41,7 +42,9 @@ def shape_of(kind: type) -> Shape | None:
         return ["tuple", *kind._fields] if hasattr(kind, "_fields") else None
     restorer = getattr(getattr(kind, "__setstate__", None), "__module__", None)
     if restorer == "pydantic.main":
-        return ["model", *defaults_of(kind)]
+        model: Any = kind
+        extra = ["**"] if model.model_config.get("extra") == "allow" else []
+        return ["model", *defaults_of(kind), *model.__private_attributes__, *extra]
     if not dataclasses.is_dataclass(kind):
         return None
     # A class with its own way of pickling answers for its stored values.
@@ -79,6 +82,17 @@ def defaults_of(kind: Any) -> dict[str, Callable[[], Any] | None]:
         for name, field in model_fields(kind).items()
         if name in defaults or not dataclasses.is_dataclass(kind)
     }
+
+
+def _validated(kind: Any, state: dict[str, Any], name: str) -> Any:
+    """Return what a pydantic model makes of the value of one field, or raise `ShapeError`."""
+    try:
+        # In a copy, because the validators of the whole model run too, and have seen the other fields before.
+        (model := kind.__new__(kind)).__setstate__(copy.deepcopy(state))
+        kind.__pydantic_validator__.validate_assignment(model, name, vars(model)[name])
+    except Exception as error:
+        raise ShapeError(f"the new field {name!r} of {kind.__name__} cannot be validated: {error}") from error
+    return vars(model)[name]
 
 
 def _slots(kind: type) -> list[str]:
@@ -129,6 +143,9 @@ class ShapeUnpickler(pickle._Unpickler):
     """Fits values to classes whose shape has changed. It is the slow unpickler, because only that one has hooks."""
 
     stack: list[Any]
+    metastack: list[list[Any]]
+    #: Each dict and set by its id, with the keys that it has got.
+    keys: dict[int, tuple[Any, set[Any]]]
     #: The stored shapes of those classes.
     changed: dict[type, Shape]
     #: The class of the shared object, which gets new attributes from its factory.
@@ -142,7 +159,35 @@ class ShapeUnpickler(pickle._Unpickler):
             kind, name = arguments
             if name not in kind.__members__:
                 raise ShapeError(f"{kind.__name__} has no member {name!r}")
+        elif getattr(function, "__reduce__", None) in (set.__reduce__, frozenset.__reduce__):
+            self._check_distinct(set(), arguments[0])
         self._usual[pickle.REDUCE[0]](self)
+
+    def _set_item(self) -> None:
+        self._check_distinct(self.stack[-3], [self.stack[-2]])
+        self._usual[pickle.SETITEM[0]](self)
+
+    def _set_items(self) -> None:
+        self._check_distinct(self.metastack[-1][-1], self.stack[::2])
+        self._usual[pickle.SETITEMS[0]](self)
+
+    def _add_items(self) -> None:
+        self._check_distinct(self.metastack[-1][-1], self.stack)
+        self._usual[pickle.ADDITEMS[0]](self)
+
+    def _frozenset(self) -> None:
+        self._check_distinct(set(), self.stack)
+        self._usual[pickle.FROZENSET[0]](self)
+
+    def _check_distinct(self, container: Any, keys: Iterable[Any]) -> None:
+        """Raise `ShapeError` if a dict or a set would merge keys that were distinct for their writer."""
+        if not isinstance(container, dict | set):
+            return
+        _, earlier = self.keys.setdefault(id(container), (container, set()))
+        for key in keys:
+            if key in earlier:
+                raise ShapeError(f"two stored keys are equal with the fields of this code: {key!r}")
+            earlier.add(key)
 
     def _new(self) -> None:
         kind, arguments = self.stack[-2:]
@@ -165,7 +210,7 @@ class ShapeUnpickler(pickle._Unpickler):
             return
         self.stack.pop()
         if stored[0] == "model":
-            instance.__setstate__(state | {"__dict__": self._fitted(kind, state["__dict__"], instance)})
+            self._build_model(instance, state)
             return
         if stored[0] == "list":
             state = dict(zip(stored[1:], state, strict=True))
@@ -176,6 +221,33 @@ class ShapeUnpickler(pickle._Unpickler):
                 object.__setattr__(instance, name, value)
             else:
                 vars(instance)[name] = value
+
+    def _build_model(self, model: Any, stored: dict[str, Any]) -> None:
+        kind, config = type(model), model.model_config
+        fields, extra = model_fields(kind), dict(stored["__pydantic_extra__"] or {})
+        promoted = {name: extra.pop(name) for name in fields if name in extra}
+        values = self._fitted(kind, stored["__dict__"] | promoted, model)
+        private = dict(stored["__pydantic_private__"] or {})
+        for name, attribute in kind.__private_attributes__.items():
+            if name in private or name in self.changed[kind]:
+                continue
+            if (factory := attribute.default_factory) is not None:
+                takes_data = getattr(attribute, "default_factory_takes_validated_data", False)
+                private[name] = factory(values | private) if takes_data else factory()
+            elif type(attribute.default).__name__ != "PydanticUndefinedType":
+                private[name] = copy.deepcopy(attribute.default)
+        state = stored | {
+            "__dict__": values,
+            "__pydantic_extra__": extra if extra or config.get("extra") == "allow" else None,
+            "__pydantic_private__": private if private or kind.__private_attributes__ else None,
+        }
+        for name, field in fields.items():
+            validates = (
+                config.get("validate_default") if field.validate_default is None else field.validate_default
+            )
+            if name in promoted or (validates and name in values and name not in stored["__dict__"]):
+                values[name] = _validated(kind, state, name)
+        model.__setstate__(state)
 
     def _fitted(self, kind: type, values: dict[str, Any], instance: Any = None) -> dict[str, Any]:
         """Return the stored attributes of a value with the defaults of its new fields, or raise `ShapeError`."""
@@ -198,7 +270,13 @@ class ShapeUnpickler(pickle._Unpickler):
             if self.unconverted is None or not (has_dict and hasattr(instance, "__weakref__")):
                 raise ShapeError(reason)
             self.unconverted.add(instance, removed, missing, reason)
-        return values | {name: default() for name in added if (default := defaults[name]) is not None}
+        values, fields = dict(values), model_fields(kind)
+        for name in added:
+            if getattr(fields.get(name), "default_factory_takes_validated_data", False):
+                values[name] = fields[name].default_factory(values)
+            elif (default := defaults[name]) is not None:
+                values[name] = default()
+        return values
 
     _usual: ClassVar[dict[int, Any]] = pickle._Unpickler.dispatch
     dispatch: ClassVar[dict[int, Any]] = {
@@ -206,4 +284,8 @@ class ShapeUnpickler(pickle._Unpickler):
         pickle.REDUCE[0]: _reduce,
         pickle.NEWOBJ[0]: _new,
         pickle.BUILD[0]: _build,
+        pickle.SETITEM[0]: _set_item,
+        pickle.SETITEMS[0]: _set_items,
+        pickle.ADDITEMS[0]: _add_items,
+        pickle.FROZENSET[0]: _frozenset,
     }

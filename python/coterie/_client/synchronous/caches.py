@@ -8,7 +8,6 @@ import functools
 import inspect
 import logging
 import os
-import pickle
 import time
 import weakref
 from collections.abc import Awaitable, Callable
@@ -17,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from coterie._client.arguments import refused, seconds
 from coterie._client.keys import home_of
-from coterie._client.replicas import digest_of
+from coterie._client.pickles import digest_of, dumps_result, loads_result, shapes_of
 from coterie._client.threads import OPERATORS_WAIT, run_beside, sleep
 from coterie.exceptions import (
     ConfigError,
@@ -110,7 +109,7 @@ class _Cache:
 
     def invalidate(self, /, *args: Any, **named: Any) -> None:
         """Delete the result for these arguments, in all processes. One that is being computed is not stored."""
-        key, self._local = self._key(args, named), {}
+        key, self._local = self._key(args, named)[0], {}
         self._client().kv.transaction().delete(key).delete(key + _COMPUTING).commit()
 
     def delete(self) -> None:
@@ -123,8 +122,10 @@ class _Cache:
         self._is_closed, self._local = True, {}
 
     def call(self, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        client, key = self._client(), self._key(args, named)
-        reader = _Reader(self._ending, self._ttl + self._stale)
+        client, (key, arguments) = self._client(), self._key(args, named)
+        # A key has a member of an enum by its value, so with other members it may mean another call.
+        ending = self._ending + _shapes_digest(arguments)
+        reader = _Reader(ending, self._ttl + self._stale)
         results: list[Any] = []
         is_started = False
 
@@ -132,7 +133,7 @@ class _Cache:
             nonlocal is_started
             is_started = True
             results.append(self._function(*args, **named))
-            return f"{time.time()}\n".encode() + pickle.dumps(results[0]) + reader.ending
+            return f"{time.time()}\n".encode() + dumps_result(results[0]) + reader.ending
 
         if self._waiting != os.getpid():
             try:
@@ -159,8 +160,8 @@ class _Cache:
             raise StoppedError("this cached function or its client is closed, or belongs to another process")
         return client
 
-    def _key(self, args: tuple[Any, ...], named: dict[str, Any]) -> str:
-        """Return one key for all spellings of a call, or `invalidate` would miss some."""
+    def _key(self, args: tuple[Any, ...], named: dict[str, Any]) -> tuple[str, list[Any]]:
+        """Return one key for all spellings of a call, or `invalidate` would miss some, and the arguments in it."""
         if self._signature is not None:
             bound = self._signature.bind(*args, **named)
             parameters = [self._signature.parameters[name] for name in bound.arguments]
@@ -172,7 +173,7 @@ class _Cache:
                     ):
                         del bound.arguments[each.name]
             args, named = bound.args, bound.kwargs
-        return self._home + _name_of(args, named)
+        return self._home + _name_of(args, named), [*args, *named.values()]
 
     def _share(self, client: Client, key: str, compute: Callable[[], Any], reader: _Reader) -> None:
         """Read the stored result, or compute and store it if that falls to this call."""
@@ -251,8 +252,8 @@ class _Reader:
         ):
             return inf
         try:
-            self.result = pickle.loads(stored.partition(b"\n")[2])  # noqa: S301 - from clients of the same cluster
-        except Exception as error:  # noqa: BLE001 - as after a deployment that has renamed its class
+            self.result = loads_result(stored.partition(b"\n")[2].removesuffix(self.ending))
+        except Exception as error:  # noqa: BLE001 - as after a deployment that has changed its class
             _log.warning("a cached result cannot be unpickled, and is computed again: %r", error)
             return inf
         return age
@@ -288,13 +289,21 @@ def _ending_of(function: Callable[..., Any]) -> bytes:
     try:
         parameters = inspect.signature(function).parameters.values()
     except ValueError:  # some compiled functions have none
-        return b""
+        return b"\n-"
     # Other defaults, such as connections, may differ from process to process.
     plain = (*_DATA, enum.Enum, type(None))
     described = [
         (each.name, digest_of(each.default) if isinstance(each.default, plain) else "") for each in parameters
     ]
-    return f"\n{digest_of(described)}".encode()
+    defaults = [
+        each.default for each in parameters if isinstance(each.default, plain) and digest_of(each.default)
+    ]
+    return f"\n{digest_of(described)}".encode() + _shapes_digest(defaults)
+
+
+def _shapes_digest(values: list[Any]) -> bytes:
+    shapes = shapes_of(values)
+    return digest_of(sorted(shapes.items())).encode() if shapes else b""
 
 
 def _delete_old(client: Client, home: str, key: str, age: float) -> None:

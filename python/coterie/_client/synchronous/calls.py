@@ -16,6 +16,8 @@ The effect of a call must not change with a deployment, so only the code that ha
   to the stored state, and migrates the result. It stores nothing until its own first call has stopped the others.
 - Objects with code of their own are saved soon after a change, when they are closed, and before each call returns
   while other code is in use. So calls outlive their code only if all its processes are killed right after a change.
+- Equality depends on the fields of a class, which the tag need not cover. So only processes with the caller's fields
+  apply a call that may compare its arguments, and it is saved like a call of the program's own code.
 """
 
 from __future__ import annotations
@@ -135,6 +137,7 @@ class ObjectFollower(Follower):
         self._keep()
         command, reply = self._replica.command(method, args, named), Reply()
         with self._changed:
+            self._replica.check_call(command)
             self._unsent.append((command, reply))
             is_first, self._is_sending = not self._is_sending, True
         # The first caller sends its call itself, which saves a switch. What has piled up meanwhile is sent in
@@ -223,6 +226,8 @@ class ObjectFollower(Follower):
         (writer, since), tag = self._writer, self._replica.tag.encode()
         if self._revision < since or self._behind:
             self._reach(since)
+        if behind := self._behind:  # the snapshot that was asked for may be unreadable here
+            self._reach(behind)
         conditions = [("mod_revision", "==", self._writer_key, False, since)]
         steps: list[tuple[str, Any, Any]] = [("put", key, value)]
         if writer != tag:
@@ -547,11 +552,15 @@ class ObjectFollower(Follower):
     def _call(self, key: bytes, revision: int, batch: bytes) -> None:
         """Apply commands. If they came from this process, the callers get the outcomes, and one a state to save."""
         self._forget_reads()
+        commands = self._replica.commands
         try:
             outcomes = self._replica.apply(
                 revision, batch, is_ours=key in self._replies, tag=tag_of(key.decode(errors="replace"))
             )
         except CannotFollowError as error:
+            # The caller of this call may in turn be waiting for a state with the calls before it.
+            if commands == self._replica.commands and self._has_unsaved_comparisons():
+                self._save_beside(revision - 1)
             self._fall_behind(revision, error)
             return
         replies = self._replies.pop(key, [])
@@ -579,6 +588,21 @@ class ObjectFollower(Follower):
             log.warning("the calls of %r stay in the cluster: %s", self._replica.name, error)
             return None
 
+    def _save_beside(self, revision: int) -> None:
+        def save(snapshot: Snapshot, data: bytes) -> None:
+            with contextlib.suppress(CoterieError):  # the calls stay, and nothing is lost
+                self._save(snapshot, data)
+
+        if (saved := self._snapshot(revision)) is not None:
+            with contextlib.suppress(RuntimeError):  # the program ends
+                run_beside(save, *saved)
+
+    def _has_unsaved_comparisons(self) -> bool:
+        return self._replica.compared > max(self._stored, 0) and self._has_unsaved_calls()
+
+    def _depends_on_code(self) -> bool:
+        return self._replica.has_code or self._has_unsaved_comparisons()
+
     def _has_unsaved_calls(self) -> bool:
         may_store = not (self._behind or self._replica.is_of_earlier_version) and self._failure is None
         return may_store and self._replica.commands > max(self._stored, 0)
@@ -586,13 +610,13 @@ class ObjectFollower(Follower):
     def _is_dirty(self) -> bool:
         return (
             (self._has_unsaved_calls() or bool(self._replies))
-            and (self._replica.has_code or time.monotonic() < self._mixed_until)
+            and (self._depends_on_code() or time.monotonic() < self._mixed_until)
             and self._failure is None
         )
 
     def _save_soon(self, *, is_asked: bool = False) -> None:
         """Save the state in the background, after a while or, if another process waits for it, at once."""
-        if self._save_now is None and self._has_unsaved_calls() and (is_asked or self._replica.has_code):
+        if self._save_now is None and self._has_unsaved_calls() and (is_asked or self._depends_on_code()):
             with contextlib.suppress(RuntimeError):  # the program ends
                 self._save_now = run_later(self._delay(), self._save_later)
         if is_asked and self._save_now is not None:
