@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import collections
+import contextlib
 import copy
 import json
 import os
@@ -25,6 +26,7 @@ import coterie
 from coterie._client import replicas
 from coterie._client.fingerprints import fingerprint_of
 from coterie._client.pickles import copy_of, dumps, loads, state_digest
+from coterie._client.shapes import ShapeError
 from coterie._client.synchronous import calls
 from coterie.client import Client
 
@@ -141,6 +143,14 @@ def test_comments_modules_and_hashes_do_not_change_the_fingerprint() -> None:
         "@dataclasses.dataclass\nclass fee: rate: int = dataclasses.field(default_factory=lambda: {})",
         "class fee(pydantic.BaseModel): rate: int = {}",
         "class fee(pydantic.BaseModel): rates: list[int] = [{}]",
+        "class fee(pydantic.BaseModel): _rate: int = {}",
+        "class fee(pydantic.BaseModel): _rate: int = pydantic.PrivateAttr(default_factory=lambda: {})",
+        "class fee(pydantic.BaseModel): rates: list[typing.Annotated[int, pydantic.Field(gt={})]]",
+        (
+            "from typing_extensions import TypeAliasType\n"
+            "Cents = TypeAliasType('Cents', typing.Annotated[int, pydantic.AfterValidator(lambda _: {})])\n"
+            "class fee(pydantic.BaseModel): rate: Cents"
+        ),
         "class fee(pydantic.BaseModel): rate: int = pydantic.Field(gt={})",
         "class fee(pydantic.BaseModel): rate: int = pydantic.Field(default_factory=lambda: {})",
         "class Rate(pydantic.BaseModel): buy: int = {}\nclass fee(pydantic.BaseModel): rates: list[Rate]",
@@ -559,15 +569,16 @@ def test_a_release_that_lacks_a_stored_slot_or_field_is_told_to_deploy_the_newer
         assert "replay=True" not in str(raised.value)
 
 
-@pytest.mark.usefixtures("impatient")
+@pytest.mark.usefixtures("impatient", "no_timer")
 def test_a_new_version_does_not_sort_again_with_its_own_comparisons(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     source = "\n buy: int\n def __lt__(self, other): return self.buy {} other.buy"
     kind, old_module = release_with_fees("plain", source.format("<"), monkeypatch), sys.modules["fees"]
-    with connect().object("fees", list) as fees:
-        fees.extend([kind(2), kind(1)])
-        fees.sort()
+    fees = (client := connect()).object("fees", list)
+    fees.extend([kind(2), kind(1)])
+    fees.sort()
+    kill(client)
     release_with_fees("plain", source.format(">"), monkeypatch)
     with pytest.raises(coterie.StoppedError, match=r"is intact.*Open and close it"):
         connect().object("fees", list, version=1)
@@ -615,6 +626,193 @@ def test_a_frozen_dataclass_with_slots_loses_a_field_only_by_a_migration(
         "fees", factory(sell=[]), version=1, migrate=lambda old, _: old.sell.extend(old.buy)
     )
     assert new.sell == [2, 5, 1]
+
+
+class Tags(set):
+    """Is pickled in another way than a set."""
+
+
+@pytest.mark.parametrize(
+    "container",
+    [
+        set,
+        frozenset,
+        dict.fromkeys,
+        collections.Counter,
+        collections.OrderedDict.fromkeys,
+        Tags,
+    ],
+)
+def test_a_release_that_lacks_a_field_does_not_merge_keys(
+    monkeypatch: pytest.MonkeyPatch, container: Any
+) -> None:
+    kind = release_with_fees("frozen", "buy: int; sell: int = 0", monkeypatch)
+    distinct, equal = (dumps([container([kind(1, 1), kind(buy, 2)])], list) for buy in (2, 1))
+    release_with_fees("frozen", "buy: int", monkeypatch)
+    assert len(loads(distinct, list)[0]) == 2
+    with pytest.raises(ShapeError, match="two stored keys are equal"):
+        loads(equal, list)
+
+
+@pytest.mark.parametrize(
+    ("factory", "method", "arguments", "compares"),
+    [
+        (list, "remove", lambda value: [value], True),
+        (list, "sort", lambda _: [], True),
+        (list, "append", lambda value: [value], False),
+        (set, "discard", lambda value: [value], True),
+        (dict, "pop", lambda value: [value, None], True),
+        (dict, "update", lambda value: [[(value, 1)]], True),
+        (dict, "update", lambda value: [[(1, value)]], False),
+        (dict, "__setitem__", lambda value: [1, value], False),
+        (release(), "withdraw", lambda value: [value], True),
+    ],
+)
+def test_a_call_that_compares_values_is_repeated_only_with_the_same_fields(
+    monkeypatch: pytest.MonkeyPatch, factory: Any, method: str, arguments: Any, compares: bool
+) -> None:
+    value = release_with_fees("frozen", "buy: int", monkeypatch)(1)
+    caller = replicas.Replica("fees", lambda: [value] if factory is list else factory())
+    command = caller.command(method, tuple(arguments(value)), {})
+    batch = replicas.packed([caller.with_sorted_shapes(command) if method == "sort" else command])
+    caller.apply(1, batch, is_ours=True, tag=caller.tag)
+    assert caller.compared == compares
+    value = release_with_fees("frozen", "buy: int; sell: int = 0", monkeypatch)(1)
+    other = replicas.Replica("fees", lambda: [value] if factory is list else factory())
+    with contextlib.suppress(replicas.CannotFollowError):
+        other.apply(1, batch, is_ours=False, tag=caller.tag)
+    assert other.commands == (not compares)
+
+
+REMOVER = """
+import coterie, dataclasses, sys
+@dataclasses.dataclass
+class Job:
+    name: str
+    {field}
+with coterie.connect(sys.argv[1], secret=bytes.fromhex(sys.argv[2]), timeout=30) as client:
+    jobs, barrier = client.object("jobs", list, linearizable=True), client.barrier("step", 2)
+    if "tier" in Job.__dataclass_fields__:
+        jobs.extend([Job("old", 1), Job("new", 1), Job("new"), Job("old")] * 3)
+    for _ in range(3):
+        barrier.wait(timeout=30)
+        jobs.remove(Job({name!r}))
+    barrier.wait(timeout=30)
+    print([(job.name, job.tier) for job in jobs])
+"""
+
+
+def test_two_releases_with_other_fields_remove_at_the_same_time_and_agree() -> None:
+    sources = REMOVER.format(field="", name="old"), REMOVER.format(field="tier: int = 0", name="new")
+    with coterie.Cluster(1) as cluster, ThreadPoolExecutor() as pool:
+        commands = [[sys.executable, "-c", each, cluster.url, cluster.secret.hex()] for each in sources]
+        outputs = [*pool.map(lambda each: subprocess.check_output(each, text=True, timeout=90), commands)]
+    expected = [("new", 1), ("new", 1), ("old", 0), ("old", 1), ("new", 1), ("old", 0)]
+    assert outputs == [f"{expected}\n"] * 2
+
+
+@pytest.mark.usefixtures("no_timer")
+def test_a_dict_whose_keys_have_fields_is_stored_when_it_is_closed(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with connect().object("fees", dict) as fees:
+        fees[release_with_fees("frozen", "buy: int", monkeypatch)(1)] = 5
+    kind = release_with_fees("frozen", "buy: int; sell: int = 0", monkeypatch)
+    assert connect().object("fees", dict) == {kind(1): 5}
+
+
+def test_an_entry_that_cannot_be_read_is_not_popped(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with connect().object("fees", dict) as fees:
+        fees["bank"] = release_with_fees("enum", "BUY = 1; SELL = 2", monkeypatch).SELL
+    release_with_fees("enum", "BUY = 1", monkeypatch)
+    fees = connect().object("fees", dict)
+    for pop in (fees.popitem, lambda: fees.pop("bank")):
+        with pytest.raises(coterie.StoppedError, match="no member 'SELL'"):
+            pop()
+        assert "bank" in fees
+    # As if the entry had arrived after the check.
+    monkeypatch.setattr(replicas.Replica, "check_call", lambda *_: None)
+    with pytest.raises(coterie.UnknownOutcomeError, match="has taken effect"):
+        fees.pop("bank")
+
+
+@pytest.mark.usefixtures("impatient")
+def test_a_process_that_cannot_read_the_stored_state_sends_no_call(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old, new = connect().object("fees", dict), connect().object("fees", dict)
+
+    def refuse(*_: Any, **__: Any) -> None:
+        raise ShapeError("Fees has no member 'SELL'")
+
+    monkeypatch.setattr(old._follower._replica, "_load", refuse)
+    new["bank"] = 1
+    until(lambda: old._follower._behind)
+    # The snapshot arrives while the process waits for it.
+    monkeypatch.setattr(old._follower, "_patience", lambda: 0 if old._follower._stored == 1 else 30)
+    with pytest.raises(coterie.StoppedError, match="is intact"):
+        old["other"] = 2
+    assert connect().object("fees", dict) == {"bank": 1}
+
+
+@pytest.mark.parametrize("frozen", [False, True])
+@pytest.mark.parametrize(
+    ("config", "added", "stored"),
+    [
+        ("extra='allow'", "sell: int = 0", {"sell": "2"}),
+        ("validate_default=True", "sell: float = '1.5'", {}),
+        ("", "_seen: list = pydantic.PrivateAttr(default_factory=list); _rate: int = 2; _unset: int", {}),
+        ("", "sell: int = pydantic.Field(default_factory=lambda data: data['buy'] * 2)", {}),
+        ("", "model_config = dict(extra='allow')", {}),
+    ],
+)
+def test_a_stored_model_equals_one_that_the_new_release_makes(
+    monkeypatch: pytest.MonkeyPatch, config: str, added: str, stored: dict[str, Any], frozen: bool
+) -> None:
+    fields = f"buy: int; model_config = dict(frozen={frozen}, {config})"
+    data = dumps([release_with_fees("model", fields, monkeypatch)(buy=1, **stored)], list)
+    expected = release_with_fees("model", f"{fields}; {added}", monkeypatch)(buy=1, **stored)
+    assert loads(data, list)[0].__getstate__() == expected.__getstate__()
+
+
+def test_built_in_methods_take_generators_and_views(connect: Connect) -> None:
+    prices, numbers, names = (connect().object(kind.__name__, kind) for kind in (dict, list, set))
+    prices.update({"tea": 1}.items())
+    numbers.extend(2 * each for each in prices.values())
+    names.update(prices.keys(), (each for each in "a"))
+    assert (prices, numbers, names) == ({"tea": 1}, [2], {"tea", "a"})
+    with pytest.raises(coterie.ConfigError, match="cannot pickle"):
+        numbers.append(each for each in "a")
+
+
+def test_a_cached_result_is_computed_again_when_its_classes_or_those_of_its_arguments_change(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, computed = connect(), []
+    named = client.cached("named", ttl=600)(lambda member: member.name)
+    for fields in ("BUY = 1; SELL = 2", "SELL = 1; BUY = 2"):
+        assert named(release_with_fees("enum", fields, monkeypatch).BUY) == "BUY"
+        assert named(sys.modules["fees"].Fees.SELL) == "SELL"
+
+    @client.cached("made", ttl=600)
+    def made() -> Any:
+        computed.append(make(sys.modules["fees"].Fees))
+        return computed[-1]
+
+    for kind, fields, make in [
+        ("enum", "BUY = 1", lambda fees: fees.BUY),
+        ("enum", "SELL = 1; BUY = 2", lambda fees: fees.BUY),
+        ("plain", "buy: int = 1", lambda fees: fees()),
+        ("model", "buy: int = 1", lambda fees: fees()),
+        ("model", "buy: int = 1; sell: int = 2", lambda fees: fees()),
+    ]:
+        expected = make(release_with_fees(kind, fields, monkeypatch))
+        assert made() == made() == expected
+        [entry] = client.kv.range("coterie/cached/made/")
+        assert pickle.loads(entry.value.partition(b"\n")[2]) == expected  # as earlier releases read it
+    assert len(computed) == 5
 
 
 def test_values_that_were_stored_without_their_fields_can_get_slots(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from decimal import Decimal
 from typing import Any
 
 import pytest
@@ -201,6 +202,12 @@ def test_a_result_that_was_begun_before_an_invalidation_is_not_stored(client: Cl
         return read
 
     assert [price(), price()] == [3, 4]
+
+
+def test_equal_arguments_with_other_pickles_have_their_own_results(client: Client) -> None:
+    shown = client.cached("shown", ttl=600)(repr)
+    values = [1, 1.0, Decimal("1.5"), Decimal("1.50"), {"a": 1, "b": 2}, {"b": 2, "a": 1}]
+    assert [*map(shown, values)] == [*map(repr, values)]
 
 
 def test_a_function_that_fails_is_called_once_and_leaves_no_key(client: Client) -> None:

@@ -250,9 +250,14 @@ def dumps(value: Any, kind: type) -> bytes:
         return pickle.dumps(value)  # a call with plain arguments: the same, and much faster
     stream = io.BytesIO()
     (pickler := _Pickler(stream, kind)).dump(value)
-    if pickler.shapes:  # after the end of the pickle, where earlier releases do not look
-        stream.write(b"\n" + json.dumps(pickler.shapes, sort_keys=True).encode())
-    return stream.getvalue()
+    return with_shapes(stream.getvalue(), pickler.shapes)
+
+
+def with_shapes(data: bytes, shapes: dict[str, Shape]) -> bytes:
+    """Return a pickle with more shapes. They come after its end, where earlier releases do not look."""
+    if present := shapes_in(data):
+        data, shapes = data[: -len(present) - 1], json.loads(present) | shapes
+    return data + b"\n" + json.dumps(shapes, sort_keys=True).encode() if shapes else data
 
 
 def dumps_result(value: Any) -> bytes:

@@ -36,6 +36,8 @@ from coterie.exceptions import ConfigError, StoppedError, UnknownOutcomeError
 log = logging.getLogger("coterie.client")
 
 _F = TypeVar("_F", bound=Callable[..., Any])
+# The name of a method, and its arguments.
+_Call = tuple[str, tuple[Any, ...], dict[str, Any]]
 
 _BITWISE = ["and", "or", "xor", "lshift", "rshift"]
 _ARITHMETIC = ["add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "matmul", *_BITWISE]
@@ -402,6 +404,12 @@ class Replica:
             ) from error
         return command
 
+    def with_sorted_shapes(self, command: bytes) -> bytes:
+        """Return a call of `sort` with the shapes of the elements, which it compares although they are no arguments."""
+        if self.kind is not list or self._codec != "pickle":
+            return command
+        return pickles.with_shapes(command, pickles.shapes_of(self.state, list))
+
     def check_call(self, command: bytes) -> None:
         """Raise `StoppedError` if a call of this process needs a value that it cannot read."""
         if not self._is_partial:
@@ -414,13 +422,13 @@ class Replica:
         if self._compared_shapes(command, call):
             copy_of(self.state)  # other code may need a snapshot from this process
 
-    def _compared_shapes(
-        self, command: bytes, call: tuple[str, tuple[Any, ...], dict[str, Any]]
-    ) -> dict[str, Shape]:
+    def _compared_shapes(self, command: bytes, call: _Call) -> dict[str, Shape]:
         """Return the shapes here of the classes with fields whose instances a call may compare."""
         if self._codec != "pickle" or not pickles.shapes_in(command):
             return {}
         method, args, named = call
+        if self.kind is list and method == "sort":
+            return pickles.shapes_of(self.state, list)  # with enums, whose order may be that of their numbers
         values = (
             _compared_arguments(self.kind, method, args)
             if self.tag.endswith(".")
@@ -430,9 +438,7 @@ class Replica:
             name: shape for name, shape in pickles.shapes_of(values, self.kind).items() if shape[0] != "enum"
         }
 
-    def _check_fields(
-        self, command: bytes, call: tuple[str, tuple[Any, ...], dict[str, Any]], remedy: str = _REPLAY_IT
-    ) -> bool:
+    def _check_fields(self, command: bytes, call: _Call, remedy: str = _REPLAY_IT) -> bool:
         """Return whether a call may compare fields. Raise `CannotFollowError` if its caller has other ones."""
         shapes = self._compared_shapes(command, call)
         stored = json.loads(pickles.shapes_in(command)) if shapes and not self.is_forced else {}
@@ -468,13 +474,7 @@ class Replica:
             self.migrate()
             self.is_of_earlier_version, self._unmigrated = False, None
         before, outcomes = self.commands // self.interval, []
-        calls, compares = [], False
-        for command in unpacked(batch):
-            calls.append(self._decoded(command))
-            compares |= self._check_fields(command, calls[-1])
-        if compares:
-            self.compared = self.commands + len(calls)
-        for call in calls:
+        for call in self._calls_in(batch):
             outcome = self._apply(revision, *call)
             if outcome.error is not None and tag and self.has_code:
                 self._failed.append(self.commands)
@@ -493,6 +493,16 @@ class Replica:
             self._log_bytes = 0
             self._digests[self.commands] = self._digest()
         return outcomes
+
+    def _calls_in(self, batch: bytes) -> list[_Call]:
+        """Return the calls to apply next, or raise `CannotFollowError` before any of them has an effect."""
+        calls, compares = [], False
+        for command in unpacked(batch):
+            calls.append(self._decoded(command))
+            compares |= self._check_fields(command, calls[-1])
+        if compares:
+            self.compared = self.commands + len(calls)
+        return calls
 
     def _check_other_version(self, tag: str, batch: bytes) -> None:
         """Raise `CannotFollowError` unless this process may repeat these calls of another version."""
@@ -519,7 +529,7 @@ class Replica:
         elif not (self.is_forced or (is_same and (self.is_of_earlier_version or not self.commands))):
             raise CannotFollowError(reason)
 
-    def _runs_comparisons(self, calls: list[tuple[str, tuple[Any, ...], dict[str, Any]]]) -> bool:
+    def _runs_comparisons(self, calls: list[_Call]) -> bool:
         """Return whether calls of a list or a deque compare more than plain data, and so run the program's code."""
         methods, values = {call[0] for call in calls}, [value for call in calls for value in call[1]]
         if not (issubclass(self.kind, Sequence) and methods & {"remove", "sort"}):
@@ -536,9 +546,7 @@ class Replica:
         self._unmigrated.commands.extend(commands)
         self._needs_migration = True
 
-    def _decoded(
-        self, command: bytes, unconverted: Unconverted | None = None
-    ) -> tuple[str, tuple[Any, ...], dict[str, Any]]:
+    def _decoded(self, command: bytes, unconverted: Unconverted | None = None) -> _Call:
         try:
             method, args, named = self._load(command, unconverted, is_call=True)
             _check_method(self.kind, method)

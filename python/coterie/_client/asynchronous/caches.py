@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 from coterie._client.arguments import refused, seconds
 from coterie._client.keys import home_of
 from coterie._client.pickles import digest_of, dumps_result, loads_result, shapes_of
+from coterie._client.shapes import ShapeError
 from coterie._client.tasks import OPERATORS_WAIT, run_beside, sleep
 from coterie.exceptions import (
     ConfigError,
@@ -253,7 +254,9 @@ class _Reader:
             return inf
         try:
             self.result = loads_result(stored.partition(b"\n")[2].removesuffix(self.ending))
-        except Exception as error:  # noqa: BLE001 - as after a deployment that has changed its class
+        except ShapeError:
+            return inf
+        except Exception as error:  # noqa: BLE001 - as after a deployment that has renamed its class
             _log.warning("a cached result cannot be unpickled, and is computed again: %r", error)
             return inf
         return age

@@ -138,6 +138,8 @@ class ObjectFollower(Follower):
         command, reply = self._replica.command(method, args, named), Reply()
         with self._changed:
             self._replica.check_call(command)
+            if method == "sort":
+                command = self._replica.with_sorted_shapes(command)
             self._unsent.append((command, reply))
             is_first, self._is_sending = not self._is_sending, True
         # The first caller sends its call itself, which saves a switch. What has piled up meanwhile is sent in
