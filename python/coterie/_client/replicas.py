@@ -19,7 +19,6 @@ from collections.abc import (
     Iterable,
     Iterator,
     KeysView,
-    MappingView,
     Sequence,
     ValuesView,
 )
@@ -387,7 +386,10 @@ class Replica:
         _check_method(self.kind, method)
         if not IMMUTABLE.issuperset(map(type, args)) and _takes_iterables(self.kind, method):
             # These cannot be pickled.
-            args = tuple(list(each) if isinstance(each, Generator | MappingView) else each for each in args)
+            args = tuple(
+                list(each) if isinstance(each, Generator | KeysView | ItemsView | ValuesView) else each
+                for each in args
+            )
         if args and isinstance(args[-1], (set, frozenset)) and _iterates(self.kind, method, args[0]):
             args = (*args[:-1], list(args[-1]))  # a set has another order in each process
         if self.kind is Tally and method == "add":
