@@ -636,6 +636,7 @@ def test_a_consumer_that_is_interrupted_before_its_turn_can_still_take_the_item(
     for consumer in (jobs, rival):
         with pytest.raises(queue.Empty):
             consumer.get(timeout=0)
+    until(lambda: len(jobs._backlog.consumers) == 2)
     jobs.put("job")
     with monkeypatch.context() as patch:
         patch.setattr("coterie._client.synchronous.queues.sleep", interrupt)

@@ -198,12 +198,12 @@ def _check_cluster(url: str, serving: set[int], members_at: Callable[[str], set[
     """
     addresses, has_stranger = member_addresses(url), False
     # A member that has lost its folder and was started without peers is a new, empty cluster.
-    for address in addresses if len(serving) < len(addresses) else ():
+    for address in addresses if len(serving) == 1 < len(addresses) else ():
         try:
             members = members_at(f"coterie://{address}")
         except (AuthError, UnavailableError):
             continue
-        if len(members) > len(serving) and members.isdisjoint(serving):
+        if len(members) > 1 and members.isdisjoint(serving):
             raise ConfigError(
                 f"no backup was written: {url} names two clusters. Leave out the stray member, which `coterie doctor` names"
             )

@@ -22,6 +22,7 @@ _COMPILED: dict[str, Callable[..., None]] = {
     "datetime_as_string": lambda arr, unit=None, timezone="naive", casting="same_kind": None,
     "dot": lambda a, b, out=None: None,
     "empty_like": lambda prototype, /, dtype=None, order="K", subok=True, shape=None, *, device=None: None,
+    "fromstring": lambda string, dtype=float, count=-1, *, sep, like=None: None,
     "inner": lambda a, b, /: None,
     "is_busday": lambda dates, weekmask="1111100", holidays=None, busdaycal=None, out=None: None,
     "lexsort": lambda keys, axis=-1: None,
