@@ -245,7 +245,7 @@ test-fuzz: ## each fuzz target for a moment, on random input
 
 .PHONY: test-doctor
 test-doctor: set-up wheel ## on a quiet machine: each planted fault with the doctor's seconds, and 100 healthy clusters
-	COTERIE_DOCTOR_THOROUGH=1 $(BIN)/python -m pytest -s tests/python/test_doctor.py
+	COTERIE_DOCTOR_THOROUGH=1 $(BIN)/python -m pytest -s tests/python/cluster/operations/test_doctor.py
 
 FUZZ_SECONDS ?= 60
 .PHONY: fuzz
@@ -260,12 +260,12 @@ test-upgrade: set-up-tests wheel ## open what each release has stored, and repla
 ARRAY_EXAMPLES ?= 100000
 .PHONY: search-arrays
 search-arrays: set-up wheel ## random expressions of arrays against NumPy, for longer than the tests do (ARRAY_EXAMPLES=100000)
-	COTERIE_ARRAY_EXAMPLES=$(ARRAY_EXAMPLES) $(BIN)/python -m pytest -s --timeout=0 tests/python/test_array_laws.py
+	COTERIE_ARRAY_EXAMPLES=$(ARRAY_EXAMPLES) $(BIN)/python -m pytest -s --timeout=0 tests/python/array/test_laws.py
 
 SOAK_SECONDS ?= 60
 .PHONY: soak-pool
 soak-pool: set-up wheel ## pools with killed workers, and pools that are opened, nested and dropped, SOAK_SECONDS each
-	COTERIE_SOAK_SECONDS=$(SOAK_SECONDS) $(BIN)/python -m pytest -s tests/python/test_pool_failures_soak.py tests/python/test_pool_soak.py
+	COTERIE_SOAK_SECONDS=$(SOAK_SECONDS) $(BIN)/python -m pytest -s tests/python/pool/test_failures_soak.py tests/python/pool/test_soak.py
 
 ENGINE_TESTS ?= tests/engines
 .PHONY: engines
@@ -283,7 +283,7 @@ engines-lowest: test-lowest
 
 .PHONY: test-scientific
 test-scientific: $(VENV)/.scientific wheel ## pools beside 25 scientific packages; installs several gigabytes
-	$(BIN)/python -m pytest tests/python/test_pool_libraries.py
+	$(BIN)/python -m pytest tests/python/pool/test_libraries.py
 
 COVERED ?= tests/python
 .PHONY: coverage

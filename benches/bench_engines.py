@@ -27,7 +27,7 @@ import urllib3
 from kazoo.client import KazooClient
 
 import coterie
-from coterie._member.ports import free_ports
+from coterie._base.ports import free_ports
 
 SECONDS = 0.5
 

@@ -47,8 +47,8 @@ from members.syncobj import SyncObjs
 
 import coterie
 import coterie.aio
-from coterie._client.databases import Threads
-from coterie._member.ports import free_ports
+from coterie._base.ports import free_ports
+from coterie._cluster.recipes.databases import Threads
 
 Contest = dict[str, Callable[[], float]]
 Work = Callable[[int, list[Any]], None]

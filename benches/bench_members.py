@@ -31,7 +31,7 @@ from members.etcd import Etcd, build_load, find_server
 from members.ours import Ours
 from members.syncobj import SyncObjs
 
-from coterie._member.ports import free_ports
+from coterie._base.ports import free_ports
 
 Told = dict[str, float]
 Contest = dict[str, Callable[[], Told]]

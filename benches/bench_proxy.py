@@ -29,7 +29,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from statistics import median
 
-from coterie._member.ports import free_ports
+from coterie._base.ports import free_ports
 
 TICKS = os.sysconf("SC_CLK_TCK")
 WORK = {

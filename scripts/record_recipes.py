@@ -2,7 +2,7 @@
 
     OLD/bin/python scripts/record_recipes.py > tests/data/recipes-RELEASE.json
 
-`tests/python/test_kit_deployments.py` opens them.
+`tests/python/cluster/recipes/test_deployments.py` opens them.
 """
 
 import base64

@@ -12,12 +12,12 @@ import coterie
 
 # Modules that need pytest, joblib, NumPy, scikit-learn, Dask or kazoo.
 OPTIONAL = (
-    "coterie._pytest",
+    "coterie.testing._plugin",
     "coterie.joblib",
     "coterie.array",
     "coterie.ml",
-    "coterie._engines.dask_plugin",
-    "coterie._engines.zookeeper_session",
+    "coterie._pool.remote.dask_plugin",
+    "coterie._cluster.backends.zookeeper.session",
 )
 
 

@@ -15,8 +15,8 @@ install() { $python -m pip install --quiet --no-compile "$@"; }
 pins=$($python scripts/lowest.py array dask etcd metrics ml ray redis zookeeper)
 echo "Python $($python -c 'import platform; print(platform.python_version())'):" $pins
 install "$wheel" $pins --group test
-$python -m pytest -q -n 2 tests/python/test_array_names.py tests/python/test_ml.py tests/python/test_metrics.py \
-    tests/python/test_pool_initializer.py tests/python/test_stored_releases.py -k 'not accepts_the_class'
+$python -m pytest -q -n 2 tests/python/array/test_names.py tests/python/ml/test_ml.py tests/python/test_metrics.py \
+    tests/python/pool/test_initializer.py tests/python/test_stored_releases.py -k 'not accepts_the_class'
 $python -m pytest -q tests/engines/test_locks.py tests/engines/test_clusters.py tests/engines/test_local_ray.py \
     -k 'greater_token or give_what_they_give_here or test_local_ray'
 
@@ -24,4 +24,4 @@ $python -m pytest -q tests/engines/test_locks.py tests/engines/test_clusters.py 
 pins="$($python scripts/lowest.py array sklearn) zarr<3"
 echo "$pins"
 install $pins
-$python -m pytest -q tests/python/test_joblib.py tests/python/test_zarr_versions.py
+$python -m pytest -q tests/python/pool/test_joblib.py tests/python/array/test_zarr_versions.py

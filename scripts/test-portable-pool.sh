@@ -18,4 +18,4 @@ rm -rf "$dist"
 "$tools/bin/python" -m pip --python "$environment/bin/python" install --quiet --force-reinstall --no-deps "$dist"/*.whl
 "$environment/bin/python" -c 'from coterie._coterie import PoolCore
 assert PoolCore.is_portable(), "this build has the pools of Linux"'
-"$environment/bin/python" -m pytest tests/python/test_pool*.py tests/python/test_executor.py tests/python/test_aio.py "$@"
+"$environment/bin/python" -m pytest tests/python/pool "$@"

@@ -1,7 +1,7 @@
 """Compare the client for threads with the code generated from the one for event loops; --write updates it.
 
-The two clients differ only in how they wait, so `_client/synchronous` is generated from
-`_client/asynchronous`. What really differs is in `_client/tasks.py` and `_client/threads.py`.
+The two clients differ only in how they wait, so each directory `synchronous` in `_cluster` is generated
+from `asynchronous` beside it. What really differs is in `tasks.py` and `threads.py` of `_cluster/client`.
 """
 
 import argparse
@@ -11,13 +11,12 @@ import subprocess
 import sysconfig
 from pathlib import Path
 
-CLIENT = Path("python/coterie/_client")
-SOURCE, TARGET = CLIENT / "asynchronous", CLIENT / "synchronous"
+SOURCES = sorted(Path("python/coterie/_cluster").glob("*/asynchronous/*.py"))
 
 RULES = [
     (
-        "The client for event loops. `scripts/unasync.py` writes the one for threads from it, into `synchronous`.",
-        "The client for threads. `scripts/unasync.py` writes it from the one for event loops, in `asynchronous`.",
+        "For event loops. `scripts/unasync.py` generates `synchronous` from this directory.",
+        "For threads. `scripts/unasync.py` generates this directory from `asynchronous`.",
     ),
     # Text in docstrings. These rules come first, because later rules change some of the words.
     (
@@ -35,12 +34,14 @@ RULES = [
         ". Made by `coterie.connect`; threads may share it.",
     ),
     (r"again, with the methods of `asyncio\.Lock`", "again, with the methods of `threading.RLock`"),
-    (r"\b(an )?`asyncio\.(Lock|Event)", lambda found: f"{'a ' if found[1] else ''}`threading.{found[2]}"),
-    (r"\b(t|T)asks?\b", lambda found: found[0].replace("ask", "hread")),
+    (r"\b(an )?`asyncio\.(Lock|Event)", lambda match: f"{'a ' if match[1] else ''}`threading.{match[2]}"),
+    (r"\b(t|T)asks?\b", lambda match: match[0].replace("ask", "hread")),
     # Code. In the client for threads, keys are also a mapping.
     (r"asynchronous\.keyvalue import KeyValue", "mapping import KeyValue"),
-    (r"_client\.asynchronous", "_client.synchronous"),
-    (r"_client\.tasks", "_client.threads"),
+    (r"\.asynchronous\b", ".synchronous"),
+    (r"client\.tasks", "client.threads"),
+    (r'@public\("coterie\.aio"\)\n(?=class KeyValue\b)', ""),
+    (r'@public\("coterie\.aio"\)(?!\nclass DatabaseTransaction\b)', '@public("coterie.client")'),
     (r"coterie\.aio", "coterie"),
     (r"\basync (def|with|for) ", r"\1 "),
     (r"`async with`", "`with`"),
@@ -55,7 +56,7 @@ def main() -> str | None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--write", action="store_true")
     write = parser.parse_args().write
-    written = {TARGET / source.name: translated(source) for source in sorted(SOURCE.glob("*.py"))}
+    written = {twin(source): translated(source) for source in SOURCES}
     behind = []
     for path, text in written.items():
         committed = path.read_text() if path.exists() else ""
@@ -63,7 +64,7 @@ def main() -> str | None:
             continue
         behind.append(str(path))
         if write:
-            TARGET.mkdir(exist_ok=True)
+            path.parent.mkdir(exist_ok=True)
             path.write_text(text)
         else:
             lines = difflib.unified_diff(
@@ -72,7 +73,12 @@ def main() -> str | None:
             print("\n".join(lines))
     if write or not behind:
         return None
-    return f"behind {SOURCE}: {', '.join(behind)}; `make fix` writes them"
+    return f"out of date: {', '.join(behind)}; `make fix` writes them"
+
+
+def twin(source: Path) -> Path:
+    """The file that is generated from a source file."""
+    return source.parent.with_name("synchronous") / source.name
 
 
 def translated(source: Path) -> str:
@@ -82,17 +88,17 @@ def translated(source: Path) -> str:
     )
     for pattern, replacement in RULES:
         text = re.sub(pattern, replacement, text)
-    for command in (["check", "--select=I,UP028", "--fix", "--unsafe-fixes"], ["format"]):
+    for command in (["check", "--select=I,F401,UP028", "--fix", "--unsafe-fixes"], ["format"]):
         ruff = [Path(sysconfig.get_path("scripts")) / "ruff", *command, "--quiet"]
-        ruff += ["--stdin-filename", TARGET / source.name, "-"]
+        ruff += ["--stdin-filename", twin(source), "-"]
         text = subprocess.run(ruff, input=text, capture_output=True, text=True, check=True).stdout
     return text
 
 
-def example(found: re.Match[str]) -> str:
+def example(match: re.Match[str]) -> str:
     """An example without its event loop: the body of `main` alone."""
-    indent, lines = found[1], []
-    for line in found[0].splitlines():
+    indent, lines = match[1], []
+    for line in match[0].splitlines():
         code = line.removeprefix(indent)
         if code in (">>> import asyncio", ">>> async def main():", ">>> asyncio.run(main())"):
             continue

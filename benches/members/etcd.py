@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from coterie._member.ports import free_ports
+from coterie._base.ports import free_ports
 
 HERE = Path(__file__).resolve().parent.parent
 

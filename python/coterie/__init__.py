@@ -22,12 +22,35 @@
 - `CoterieError` and its subclasses: the exceptions.
 """
 
+# A module imports only from the rows below its own, and nothing imports this file. `tests/python/test_imports.py` reads
+# both tables, and checks every import that runs, also inside functions.
+#
+#   __main__
+#   _cli                               the commands
+#   joblib  metrics  ml  testing       adapters to joblib, Prometheus, scikit-learn and pytest
+#   aio  array  bag  client  textbook
+#   _cluster  balance  sim
+#   _pool  check  raft  ring
+#   protocol
+#   _base                              sizes, types, addresses, durable writes
+#   _coterie  exceptions               `_coterie` is the compiled module: see `src/lib.rs`
+#
+# Inside `_cluster`:
+#
+#   operations                         doctor, archive, audit, certificates
+#   member                             `Member`, `Cluster`
+#   connect                            `connect`, `Client`
+#   backends  recipes                  etcd, Redis, ZooKeeper, files; objects, queues, services, caches
+#   client                             keys, watches, leases, locks, elections
+
 from __future__ import annotations
 
 import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from coterie import client as client
+from coterie._base import former
 from coterie.exceptions import (
     AuthError,
     CompactedError,
@@ -59,7 +82,6 @@ if TYPE_CHECKING:
         bag as bag,
         balance as balance,
         check as check,
-        client as client,
         joblib as joblib,
         protocol as protocol,
         raft as raft,
@@ -68,20 +90,20 @@ if TYPE_CHECKING:
         testing as testing,
         textbook as textbook,
     )
-    from coterie._client.databases import RecoveredPart as RecoveredPart
-    from coterie._client.fence import Fence as Fence
-    from coterie._client.synchronous import (
+    from coterie._cluster.client.fence import Fence as Fence
+    from coterie._cluster.connect.synchronous import (
         DatabaseTransaction as DatabaseTransaction,
         connect as connect,
         recover as recover,
         transaction as transaction,
     )
-    from coterie._commit import (
+    from coterie._cluster.member.cluster import Cluster as Cluster
+    from coterie._cluster.member.member import Member as Member
+    from coterie._cluster.recipes.commit import (
         three_phase_commit as three_phase_commit,
         two_phase_commit as two_phase_commit,
     )
-    from coterie._member.cluster import Cluster as Cluster
-    from coterie._member.member import Member as Member
+    from coterie._cluster.recipes.databases import RecoveredPart as RecoveredPart
     from coterie._pool.executor import Executor as Executor, Future as Future
     from coterie._pool.outcome import Outcome as Outcome
     from coterie._pool.pool import Pool as Pool
@@ -133,29 +155,29 @@ __all__ = [
 ]
 
 # Names that are imported on first use, and their modules.
-_LATER = {
-    "Cluster": "coterie._member.cluster",
+_HOMES = {
+    "Cluster": "coterie._cluster.member.cluster",
     "ConsistentHash": "coterie.ring",
-    "DatabaseTransaction": "coterie._client.synchronous",
+    "DatabaseTransaction": "coterie._cluster.connect.synchronous",
     "Executor": "coterie._pool.executor",
-    "Fence": "coterie._client.fence",
+    "Fence": "coterie._cluster.client.fence",
     "Future": "coterie._pool.executor",
-    "Member": "coterie._member.member",
+    "Member": "coterie._cluster.member.member",
     "Outcome": "coterie._pool.outcome",
     "Pool": "coterie._pool.pool",
-    "RecoveredPart": "coterie._client.databases",
+    "RecoveredPart": "coterie._cluster.recipes.databases",
     "TaskTimeoutError": "coterie._pool.timeouts",
-    "connect": "coterie._client.synchronous",
+    "connect": "coterie._cluster.connect.synchronous",
     "mapreduce": "coterie.bag._mapreduce",
-    "recover": "coterie._client.synchronous",
-    "three_phase_commit": "coterie._commit",
-    "transaction": "coterie._client.synchronous",
-    "two_phase_commit": "coterie._commit",
+    "recover": "coterie._cluster.connect.synchronous",
+    "three_phase_commit": "coterie._cluster.recipes.commit",
+    "transaction": "coterie._cluster.connect.synchronous",
+    "two_phase_commit": "coterie._cluster.recipes.commit",
 }
 if sys.platform not in ("linux", "darwin"):
-    _LATER |= dict.fromkeys(("Executor", "Future", "Pool"), "coterie._pool.elsewhere")
+    _HOMES |= dict.fromkeys(("Executor", "Future", "Pool"), "coterie._pool.unsupported")
 # Modules that need other packages. `dir` leaves them out, for tools that import every name.
-_NEEDING = ("array", "joblib")
+_OPTIONAL_MODULES = ("array", "joblib")
 _MODULES = (
     "aio",
     "bag",
@@ -171,22 +193,24 @@ _MODULES = (
     "textbook",
 )
 
+former.install()
+
 
 def __getattr__(name: str) -> Any:
     # The compiled module is loaded on first use, so that `import coterie` stays fast. Pytest imports the
     # plugins of all installed packages at every start, and must not pay for unused features.
-    if name in _MODULES or name in _NEEDING:
+    if name in _MODULES or name in _OPTIONAL_MODULES:
         return import_module(f"coterie.{name}")
-    if name in _LATER:
-        found: Any = getattr(import_module(_LATER[name]), name)
+    if name in _HOMES:
+        value: Any = getattr(import_module(_HOMES[name]), name)
     elif name == "__version__":
         # From the compiled module: reading the package's metadata would take milliseconds.
-        found = import_module("coterie._coterie").version()
+        value = import_module("coterie._coterie").version()
     else:
         raise AttributeError(f"module 'coterie' has no attribute {name!r}")
     # The next access finds the name without this function.
-    globals()[name] = found
-    return found
+    globals()[name] = value
+    return value
 
 
 def __dir__() -> list[str]:

@@ -8,8 +8,8 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
-from coterie import __version__, _proxy_command
-from coterie._member import access, backups, command, options
+from coterie import __version__
+from coterie._cli import access, backups, command, options, proxy as _proxy_command
 from coterie.exceptions import CoterieError
 
 __all__ = ["main"]
@@ -98,7 +98,7 @@ def _run_completion(shell: str, commands: Any) -> int:
 
 def _run_demo(chosen: argparse.Namespace) -> int:
     # Imported here, because the tour imports many modules that other commands do not need.
-    from coterie import _demo  # noqa: PLC0415 - see the line above
+    from coterie._cli import demo as _demo  # noqa: PLC0415 - see the line above
 
     _demo.run(plain=chosen.plain)
     return 0

@@ -14,31 +14,44 @@
 
 from __future__ import annotations
 
-from coterie._client.replicas import reads
-from coterie._client.rules import Rights
-from coterie._client.steps import Steps
-from coterie._client.synchronous import (
-    Client,
-    ClusterBarrier,
-    Election,
-    KeyLease,
-    KeyValue,
-    Lock,
-    Lost,
-    Members,
-    Mirror,
-    RLock,
-    Roles,
-    RWLock,
-    Semaphore,
-    Service,
-    SharedObject,
-    Transaction,
-    Watch,
-    WorkItem,
-    WorkQueue,
-)
-from coterie._client.values import Entries, Entry, Event, Leader, MemberInfo, Status, TransactionResult
+from typing import TYPE_CHECKING
+
+from coterie._base.exports import import_on_use
+
+if TYPE_CHECKING:
+    from coterie._cluster.client.rules import Rights
+    from coterie._cluster.client.steps import Steps
+    from coterie._cluster.client.values import (
+        Entries,
+        Entry,
+        Event,
+        Leader,
+        MemberInfo,
+        Status,
+        TransactionResult,
+    )
+    from coterie._cluster.connect.synchronous import (
+        Client,
+        ClusterBarrier,
+        Election,
+        KeyLease,
+        KeyValue,
+        Lock,
+        Lost,
+        Members,
+        Mirror,
+        RLock,
+        Roles,
+        RWLock,
+        Semaphore,
+        Service,
+        SharedObject,
+        Transaction,
+        Watch,
+        WorkItem,
+        WorkQueue,
+    )
+    from coterie._cluster.recipes.replicas import reads
 
 __all__ = [
     "Client",
@@ -71,6 +84,19 @@ __all__ = [
     "WorkQueue",
     "reads",
 ]
+
+# `coterie` always loads this module, because the classes are pickled under their names here.
+_VALUES = ("Entries", "Entry", "Event", "Leader", "MemberInfo", "Status", "TransactionResult")
+__getattr__ = import_on_use(
+    __name__,
+    dict.fromkeys(__all__, "coterie._cluster.connect.synchronous")
+    | dict.fromkeys(_VALUES, "coterie._cluster.client.values")
+    | {
+        "Rights": "coterie._cluster.client.rules",
+        "Steps": "coterie._cluster.client.steps",
+        "reads": "coterie._cluster.recipes.replicas",
+    },
+)
 
 
 def __dir__() -> list[str]:

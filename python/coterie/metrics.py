@@ -25,14 +25,14 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple, Self, TypeAlias
 from urllib.parse import parse_qs
 
-from coterie._client.arguments import address as checked_address, refused
-from coterie._member import figures
-from coterie._member.member import Member
+from coterie._cluster.client.arguments import address as checked_address, refused
+from coterie._cluster.member import figures
+from coterie._cluster.member.member import Member
 from coterie._pool.asynchronous import Pool as AsyncPool
 from coterie._pool.executor import Executor
 from coterie._pool.pool import Pool
-from coterie._proxy import Proxy
 from coterie.balance import Balancer
+from coterie.balance._proxy import Proxy
 from coterie.exceptions import ConfigError
 
 __all__ = ["MetricsServer", "register", "serve"]

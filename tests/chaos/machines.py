@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import Any
 
 import coterie
+from coterie._base.ports import free_ports
+from coterie._cluster.operations.certificates import HERE, issue
 from coterie._coterie import named_secret
-from coterie._member.certificates import HERE, issue
-from coterie._member.ports import free_ports
 from proxy import Proxy
 from records import Records
 from workload import Plan

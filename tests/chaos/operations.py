@@ -17,8 +17,8 @@ from typing import Any
 
 import coterie
 from coterie.__main__ import main
-from coterie._member import audit, restoring
-from coterie._member.archive_files import OWN_KEYS
+from coterie._cluster.operations import audit, restoring
+from coterie._cluster.operations.archive_files import OWN_KEYS
 from coterie.client import Client, Entry
 from machines import PATIENCE, Group
 

@@ -20,7 +20,7 @@ import urllib3
 from kazoo.client import KazooClient
 from kazoo.handlers.threading import KazooTimeoutError
 
-from coterie._member.ports import free_ports
+from coterie._base.ports import free_ports
 
 sys.path.insert(0, str(Path(__file__).parent))
 sys.path.insert(0, str(Path(__file__).parents[1] / "chaos"))

@@ -16,7 +16,7 @@ from typing import Any, Self
 
 import pytest
 
-from coterie._member.ports import free_ports
+from coterie._base.ports import free_ports
 
 psycopg = pytest.importorskip("psycopg", reason="`make engines` installs it")
 PROGRAMS = Path(__file__).parents[2] / ".venv/engines"

@@ -204,7 +204,7 @@ def dask_scheduler(_: Callable[[], int]) -> tuple[str, Callable[[], None]]:
 
 def ray_head(free_port: Callable[[], int]) -> tuple[str, Callable[[], None]]:
     port, client = free_port(), free_port()
-    program = f"from coterie._engines import local_ray; local_ray.serve(2, {port}, {client})"
+    program = f"from coterie._pool.remote import local_ray; local_ray.serve(2, {port}, {client})"
     process = subprocess.Popen(
         [sys.executable, "-c", program],
         # gRPC's fork handlers sometimes crash the process that Ray starts for a new client.

@@ -132,7 +132,7 @@ def test_a_transaction_is_one_write_of_the_cluster(
     client: coterie.client.Client, databases: tuple[Postgres, Postgres], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     goes_on = threading.Event()
-    monkeypatch.setattr("coterie._client.synchronous.databases.sleep", lambda _: goes_on.wait(60))
+    monkeypatch.setattr("coterie._cluster.recipes.synchronous.databases.sleep", lambda _: goes_on.wait(60))
     with databases[0].connect() as one, databases[1].connect() as other:
         move(client, one, other)
         before = client.kv.range("coterie/transaction/")
@@ -219,7 +219,7 @@ def test_a_cancellation_at_any_step_leaves_nothing_to_recover(
 def test_a_cancelled_task_leaves_a_database_that_hangs_to_recovery(
     cluster: coterie.Cluster, databases: tuple[Postgres, Postgres], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("coterie._client.databases._GRACE", 0.01)
+    monkeypatch.setattr("coterie._cluster.recipes.databases._GRACE", 0.01)
 
     async def main() -> None:
         async with opened(cluster, databases) as (client, one, other):
@@ -292,7 +292,7 @@ def test_the_timeout_bounds_the_wait_for_a_silent_cluster(databases: tuple[Postg
 def test_a_silent_cluster_does_not_swallow_a_cancellation(
     databases: tuple[Postgres, Postgres], monkeypatch: pytest.MonkeyPatch, delay: float
 ) -> None:
-    monkeypatch.setattr("coterie._client.databases._GRACE", 0.2)
+    monkeypatch.setattr("coterie._cluster.recipes.databases._GRACE", 0.2)
 
     async def work(client: Any, *connections: Any) -> None:
         async with asyncio.timeout(None) as limit, coterie.aio.transaction(client, *connections):
@@ -324,7 +324,7 @@ def test_a_cancelled_task_waits_only_once_for_a_database_that_hangs(
     databases: tuple[Postgres, Postgres],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("coterie._client.databases._GRACE", 0.2)
+    monkeypatch.setattr("coterie._cluster.recipes.databases._GRACE", 0.2)
 
     async def main() -> None:
         async with opened(cluster, databases) as (awaited, one, other):
@@ -470,7 +470,9 @@ def test_other_engines_keep_decisions_too(
             move(client, one, other)
             with monkeypatch.context() as patch:
                 patch.setattr(psycopg.Connection, "tpc_commit", psycopg.Connection.close)
-                patch.setattr("coterie._client.synchronous.databases._Coordinator.forget", lambda *_: None)
+                patch.setattr(
+                    "coterie._cluster.recipes.synchronous.databases._Coordinator.forget", lambda *_: None
+                )
                 move(client, one, other)  # as if its process had died after the decision
         with databases[0].connect() as one, databases[1].connect() as other:
             assert [part.outcome for part in coterie.recover(client, one, other)] == ["in progress"] * 2

@@ -328,7 +328,7 @@ def test_whoever_saw_the_file_before_it_was_written_takes_no_token_away(
         with client.lock("new") as lock:
             first = lock.token
         # This stands for a process that looked at the file's size before anything was written.
-        monkeypatch.setattr("coterie._engines.files._size", lambda _: 0)
+        monkeypatch.setattr("coterie._cluster.backends.files._size", lambda _: 0)
         with client.lock("new") as lock:
             assert lock.token > first
 

@@ -18,9 +18,9 @@ import pytest
 import redis
 
 import coterie
-from coterie._engines import redis_keys
-from coterie._engines.engine import now
-from coterie._engines.zookeeper_batch import Transaction
+from coterie._cluster.backends.core import now
+from coterie._cluster.backends.redis import keys as redis_keys
+from coterie._cluster.backends.zookeeper.batch import Transaction
 from proxy import Link
 
 Server = Any  # the class is in conftest.py, which tests cannot import

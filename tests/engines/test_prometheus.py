@@ -19,7 +19,7 @@ import pytest
 
 import coterie
 from coterie import metrics
-from coterie._member.ports import free_ports
+from coterie._base.ports import free_ports
 
 PATIENCE = 60.0
 ROOT = Path(__file__).parents[2]

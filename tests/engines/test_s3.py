@@ -14,7 +14,7 @@ from urllib.request import Request, urlopen
 import pytest
 
 import coterie
-from coterie._member.ports import free_ports
+from coterie._base.ports import free_ports
 
 pytest.importorskip("s3fs")
 moto = pytest.importorskip("moto.server")

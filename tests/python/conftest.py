@@ -21,7 +21,7 @@ import threadpoolctl
 from hypothesis import HealthCheck, settings
 
 import coterie
-from coterie import _options
+from coterie.testing import _options
 
 # No example fails because the machine is busy.
 settings.register_profile("patient", deadline=None, suppress_health_check=[HealthCheck.too_slow])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import doctest
+import inspect
 import pkgutil
 import re
 from importlib import import_module
@@ -16,14 +17,28 @@ import coterie.array
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").glob("*.md"))]
 # Modules that need packages which these tests do not install.
-OPTIONAL = ("coterie._engines.dask_plugin", "coterie._engines.zookeeper_session")
+OPTIONAL = ("coterie._pool.remote.dask_plugin", "coterie._cluster.backends.zookeeper.session")
 OPTIONS = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
 # What the page of a package imports for all of its examples.
 IMPORTED = {"coterie.array": {"da": coterie.array}}
 
 
+class Finder(doctest.DocTestFinder):
+    """Finds a class in the file that defines it, although its `__module__` is a public module.
+
+    It overrides a private method of `doctest`. Without that method, the guard below misses the example of `Pool.map`.
+    """
+
+    def _from_module(self, module, thing):
+        if isinstance(thing, type) and module.__file__.endswith(".py"):
+            return bool(
+                re.search(rf"^ *class {thing.__name__}\b", inspect.getsource(module), flags=re.MULTILINE)
+            )
+        return super()._from_module(module, thing)
+
+
 def doctests() -> list[doctest.DocTest]:
-    finder = doctest.DocTestFinder(exclude_empty=True)
+    finder = Finder(exclude_empty=True)
     names = ["coterie", *(module.name for module in pkgutil.walk_packages(coterie.__path__, "coterie."))]
     found = [
         test
@@ -72,6 +87,6 @@ def test_page(place: str, code: CodeType, tmp_path: Path, monkeypatch: pytest.Mo
 
 
 def test_the_guard_sees_examples_and_blocks() -> None:
-    assert len(doctests()) >= 7
+    assert any(test.name.endswith(".Pool.map") for test in doctests())
     assert sum(place.startswith("README.md") for place, _ in blocks()) >= 1
     assert sum(place.startswith("docs/") for place, _ in blocks()) >= 40

@@ -11,7 +11,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from coterie._member.ports import free_ports
+from coterie._base.ports import free_ports
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 

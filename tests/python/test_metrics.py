@@ -18,7 +18,7 @@ import pytest
 
 import coterie
 from coterie import balance, metrics
-from coterie._member.ports import free_ports
+from coterie._base.ports import free_ports
 
 PATIENCE = 60.0
 MONITORING = Path(__file__).parents[2] / "examples" / "monitoring"

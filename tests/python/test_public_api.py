@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import dataclasses
 import inspect
+import pickle
 import re
+import subprocess
+import sys
+import typing
 from types import ModuleType
 
 import coterie
@@ -34,6 +39,27 @@ def test_every_public_name_is_documented_with_an_example(public_module: ModuleTy
             bare.append(f"{name}: no docstring with an example")
         bare += [f"{name}.{method}: no docstring" for method in undocumented_methods(thing)]
     assert not bare
+
+
+def test_classes_are_pickled_under_their_public_names(public_module: ModuleType) -> None:
+    for name in public_module.__all__:
+        kind = getattr(public_module, name)
+        if inspect.isclass(kind) and kind.__module__.startswith("coterie"):
+            assert "._" not in kind.__module__ or kind.__module__ == _coterie.__name__, kind
+            assert pickle.loads(pickle.dumps(kind)) is kind
+            if dataclasses.is_dataclass(kind) or issubclass(kind, tuple):
+                assert not [hint for hint in typing.get_type_hints(kind).values() if isinstance(hint, str)]
+
+
+def test_values_are_sent_by_name_though_the_program_imports_only_the_package() -> None:
+    program = """
+import cloudpickle, coterie
+with coterie.Cluster(1) as cluster, coterie.connect(cluster.url, secret=cluster.secret) as client:
+    print(cloudpickle.dumps(type(client.status())))
+"""
+    pickled = subprocess.check_output([sys.executable, "-c", program], text=True)
+    assert "coterie.client" in pickled
+    assert "cloudpickle" not in pickled
 
 
 def test_completion_offers_what_is_public(public_module: ModuleType) -> None:

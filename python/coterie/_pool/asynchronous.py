@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sized
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, ParamSpec, TypeVar, overload
 
+from coterie._base.exports import public
 from coterie._pool import pool as synchronous, progress as bars, stats as statistics
 from coterie._pool.functions import ONE, STAR
 from coterie._pool.outcome import Outcome
@@ -157,6 +158,7 @@ class AsyncResults(AsyncIterator[R], Generic[R]):
         self._results._cancel()
 
 
+@public("coterie.aio")
 class Pool:
     """A pool of workers for asyncio: `coterie.Pool`, with coroutines in place of the methods that wait.
 

@@ -25,6 +25,7 @@ from multiprocessing.pool import MaybeEncodingError, RemoteTraceback  # type: ig
 from types import TracebackType
 from typing import Any, Literal, ParamSpec, TypedDict, TypeVar, Unpack
 
+from coterie._base.exports import public
 from coterie._pool import cpus, stats as statistics
 from coterie._pool.functions import ONE, STAR
 from coterie._pool.pool import Pool
@@ -40,6 +41,7 @@ class BrokenWorkerError(WorkerDiedError, BrokenProcessPool):
     """A worker died while it ran a call. Unlike in `concurrent.futures`, only that call's future fails."""
 
 
+@public("coterie")
 class Future(concurrent.futures.Future[R]):
     """The future that `Executor.submit` returns: it can be cancelled even while its call runs.
 
@@ -203,6 +205,7 @@ def _with_options_of(pool: Callable[..., None]) -> Callable[[Callable[P, None]],
     return show
 
 
+@public("coterie")
 class Executor(concurrent.futures.Executor):
     """A `concurrent.futures.Executor` on a `Pool`: calls return futures.
 

@@ -5,9 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Generic, TypeVar, cast
 
+from coterie._base.exports import public
+
 R = TypeVar("R")
 
 
+@public("coterie")
 @dataclass(frozen=True)
 class Outcome(Generic[R]):
     """The outcome of one item: its value or its error.

@@ -18,6 +18,7 @@ from multiprocessing.context import BaseContext
 from multiprocessing.reduction import ForkingPickler
 from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeVar, cast, overload
 
+from coterie._base.exports import public
 from coterie._coterie import PoolCore, PoolFunction, PoolJob, PoolMap
 from coterie._pool import cpus, forks, progress as bars
 from coterie._pool.chunks import Chunks, is_constant
@@ -47,11 +48,12 @@ if TYPE_CHECKING:
     from concurrent import futures
     from typing import Self
 
-    # Imported only where they are used: dataclasses and hashlib take longer to load than a worker takes to
-    # start.
-    from coterie._engines.clusters import Elsewhere
     from coterie._pool import stats as statistics
     from coterie._pool.outcome import Outcome
+
+    # Imported only where they are used: dataclasses and hashlib take longer to load than a worker takes to
+    # start.
+    from coterie._pool.remote.clusters import Elsewhere
     from coterie._pool.seeds import Seeds
 
 
@@ -82,6 +84,7 @@ class Listener(Protocol):
 _open: set[tuple[Starter | Late, Relay | None]] = set()
 
 
+@public("coterie")
 class Pool:
     """A pool of workers that run functions in parallel: a drop-in replacement for `multiprocessing.Pool`.
 
@@ -196,7 +199,7 @@ class Pool:
         _check(dict(locals()))
         self._cluster: Elsewhere | None = None
         if engine is not None:
-            from coterie._engines.clusters import Elsewhere  # noqa: PLC0415 - few need one
+            from coterie._pool.remote.clusters import Elsewhere  # noqa: PLC0415 - few need one
 
             self._cluster = Elsewhere(engine, processes, retries, initializer, tuple(initargs), name)
             processes = self._cluster.size

@@ -8,10 +8,12 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
+
+from coterie._base.exports import import_on_use as _import_on_use
 
 if TYPE_CHECKING:
-    from coterie._client.asynchronous import (
+    from coterie._cluster.connect.asynchronous import (
         Client as Client,
         ClusterBarrier as ClusterBarrier,
         DatabaseTransaction as DatabaseTransaction,
@@ -65,19 +67,12 @@ __all__ = [
     "transaction",
 ]
 
-
-def __getattr__(name: str) -> Any:
-    # Imported on first use: a program that needs the pool may not need the client, and the other way round.
-    if name not in __all__:
-        raise AttributeError(f"module 'coterie.aio' has no attribute {name!r}")
-    if name == "Pool" and sys.platform not in ("linux", "darwin"):
-        from coterie._pool import elsewhere as home  # noqa: PLC0415
-    elif name == "Pool":
-        from coterie._pool import asynchronous as home  # noqa: PLC0415
-    else:
-        from coterie._client import asynchronous as home  # type: ignore[no-redef]  # noqa: PLC0415
-    globals()[name] = found = getattr(home, name)
-    return found
+# A program that needs the pool may not need the client, and the other way round.
+__getattr__ = _import_on_use(
+    __name__,
+    dict.fromkeys(__all__, "coterie._cluster.connect.asynchronous")
+    | {"Pool": f"coterie._pool.{'asynchronous' if sys.platform in ('linux', 'darwin') else 'unsupported'}"},
+)
 
 
 def __dir__() -> list[str]:

@@ -55,6 +55,7 @@ from numpy import (
     uint64,
 )
 
+from coterie._base.exports import publish_classes as _publish_classes
 from coterie.array import (
     _array,
     _blocks,
@@ -161,3 +162,5 @@ else:
 
 
 del TYPE_CHECKING  # so that completion does not offer it
+
+_publish_classes(__name__)

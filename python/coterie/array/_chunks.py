@@ -10,7 +10,7 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
-from coterie._sizes import parse_bytes
+from coterie._base.sizes import parse_bytes
 
 # For each axis the lengths of its chunks; nan where a length is not known yet.
 Chunks: TypeAlias = tuple[tuple[Any, ...], ...]

@@ -17,8 +17,8 @@ from typing import Any, TypeVar, cast
 
 import numpy as np
 
+from coterie._base.sizes import parse_bytes
 from coterie._coterie import ArrayNode
-from coterie._sizes import parse_bytes
 from coterie.array import _chunks
 from coterie.array._base import Array, from_node, new_array
 

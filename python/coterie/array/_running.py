@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from coterie._base.sizes import parse_bytes
 from coterie._coterie import array_compute, array_explain
 from coterie._pool import cpus, progress as bars
-from coterie._sizes import parse_bytes
 from coterie.array import _calls
 from coterie.array._base import Array
 from coterie.array._deferred import Filtered, Masked, Run, _each, is_masked, node, settle

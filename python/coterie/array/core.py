@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from coterie._sizes import parse_bytes
+from coterie._base.sizes import parse_bytes
 from coterie.array import _chunks
 from coterie.array._array import Array, _limited  # noqa: F401 - `Array` is here as in dask, too
 from coterie.array._blocks import aligned, blockwise, lengths_of, map_blocks

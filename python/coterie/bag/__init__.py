@@ -10,6 +10,7 @@ Examples
 [('to', 2), ('be', 2)]
 """
 
+from coterie._base.exports import publish_classes as _publish_classes
 from coterie.bag._bag import (
     Bag,
     Item,
@@ -40,3 +41,5 @@ __all__ = [
     "read_text",
     "zip",
 ]
+
+_publish_classes(__name__)

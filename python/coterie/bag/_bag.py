@@ -11,7 +11,7 @@ import random
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Literal, Self, TypeAlias, Unpack
 
-from coterie._sizes import parse_bytes
+from coterie._base.sizes import parse_bytes
 from coterie.bag import _elements as each, _files, _keys as keys
 from coterie.bag._explained import explained
 from coterie.bag._known import Lines

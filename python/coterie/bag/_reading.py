@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from operator import methodcaller
 from typing import Any
 
-from coterie._sizes import parse_bytes
+from coterie._base.sizes import parse_bytes
 from coterie.bag import _files
 from coterie.bag._bag import Bag, _positive
 from coterie.bag._known import Lines

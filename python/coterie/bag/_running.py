@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
-from coterie._sizes import parse_bytes
+from coterie._base.sizes import parse_bytes
 from coterie.bag._tasks import Run
 from coterie.exceptions import ConfigError
 

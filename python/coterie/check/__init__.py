@@ -16,6 +16,7 @@ values. After a violation, the verdict shows the few operations that conflict, a
 # ruff: noqa: F403 - each module says in its `__all__` what is public
 from __future__ import annotations
 
+from coterie._base.exports import publish_classes as _publish_classes
 from coterie.check import _models
 from coterie.check._history import History, Operation
 from coterie.check._models import *
@@ -28,3 +29,6 @@ __all__ += _models.__all__
 
 def __dir__() -> list[str]:
     return sorted(__all__)
+
+
+_publish_classes(__name__)

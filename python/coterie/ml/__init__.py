@@ -25,6 +25,7 @@ except ModuleNotFoundError as error:
         "coterie.ml needs scikit-learn: pip install 'coterie[ml]'", name="sklearn"
     ) from error
 
+from coterie._base.exports import publish_classes as _publish_classes
 from coterie.ml._clusters import KMeans
 from coterie.ml._components import PCA
 from coterie.ml._least_squares import LinearRegression
@@ -41,3 +42,5 @@ __all__ = [
     "accuracy_score",
     "train_test_split",
 ]
+
+_publish_classes(__name__)

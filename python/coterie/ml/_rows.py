@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
 
+from coterie._base.sizes import parse_bytes
 from coterie._coterie import array_part, array_steps
-from coterie._sizes import parse_bytes
 from coterie.array import Array, _calls, _chunks, compute, from_array
 from coterie.array._deferred import Filtered, is_deferred, node
 from coterie.array._elsewhere import _task, _work

@@ -24,6 +24,7 @@ True
 # ruff: noqa: F403 - each module says in its `__all__` what is public
 from __future__ import annotations
 
+from coterie._base.exports import publish_classes as _publish_classes
 from coterie.sim import _faults
 from coterie.sim._diagram import Diagram
 from coterie.sim._faults import *
@@ -38,3 +39,6 @@ __all__ += _faults.__all__
 
 def __dir__() -> list[str]:
     return sorted(__all__)
+
+
+_publish_classes(__name__)

@@ -8,7 +8,7 @@ from math import inf, isfinite
 from typing import TYPE_CHECKING, Any, cast
 
 from coterie import _coterie
-from coterie._typing import check_int
+from coterie._base.types import check_int
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:

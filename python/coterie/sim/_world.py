@@ -13,7 +13,7 @@ from math import inf, isfinite
 from typing import Any, Literal, Self
 
 from coterie import _coterie
-from coterie._typing import check_int
+from coterie._base.types import check_int
 from coterie.exceptions import ConfigError, InvariantViolated, StoppedError, UnknownNodeError
 from coterie.protocol import Answer
 from coterie.raft import Membership, Node, Run, requests

@@ -30,6 +30,7 @@ Examples
 # ruff: noqa: F403 - each module says in its `__all__` what is public
 from __future__ import annotations
 
+from coterie._base.exports import publish_classes as _publish_classes
 from coterie.textbook import _commit, _ledger, _nodes, _paxos, _raft, _raft_roles
 from coterie.textbook._commit import *
 from coterie.textbook._ledger import *
@@ -49,3 +50,6 @@ __all__ += _raft_roles.__all__
 
 def __dir__() -> list[str]:
     return sorted(__all__)
+
+
+_publish_classes(__name__)

@@ -15,7 +15,7 @@ from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
-from coterie._typing import check_int
+from coterie._base.types import check_int
 from coterie.exceptions import ConfigError, UnknownNodeError
 from coterie.sim._diagram import drawing, story, terminal
 from coterie.sim._diagram.choice import Choice, choose
@@ -80,8 +80,6 @@ class Diagram:
         0.003450         |             |             # @ Stored
              ...  55 more, not shown
     """
-
-    __module__ = "coterie.sim"
 
     def __init__(
         self,

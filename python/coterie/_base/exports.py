@@ -1,0 +1,50 @@
+"""How public modules export the names that private modules define."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Mapping
+from importlib import import_module
+from typing import Any, ForwardRef, TypeVar
+
+_Class = TypeVar("_Class", bound=type)
+
+
+def public(module: str) -> Callable[[_Class], _Class]:
+    """Make a class print and pickle under its name in a public module, so that its file can move.
+
+    That module must be loaded whenever the class is: cloudpickle sends a class by value otherwise.
+    """
+
+    def publish(kind: _Class) -> _Class:
+        # `typing.get_type_hints` would look for the names in annotations in the public module.
+        annotations: dict[str, Any] = kind.__annotations__
+        for name, hint in annotations.items():
+            text = hint.__forward_arg__ if isinstance(hint, ForwardRef) else hint
+            if isinstance(text, str):
+                annotations[name] = ForwardRef(text, module=kind.__module__, is_class=True)
+        kind.__module__ = module
+        return kind
+
+    return publish
+
+
+def publish_classes(package: str) -> None:
+    """Apply `public` to each class in a package's ``__all__`` that one of its private modules defines."""
+    for name in sys.modules[package].__all__:
+        kind = getattr(sys.modules[package], name)
+        if isinstance(kind, type) and kind.__module__.startswith(f"{package}._"):
+            public(package)(kind)
+
+
+def import_on_use(module: str, homes: Mapping[str, str]) -> Callable[[str], Any]:
+    """The ``__getattr__`` of a module that imports each name from its home when it is first used."""
+
+    def load(name: str) -> Any:
+        if name not in homes:
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        value = getattr(import_module(homes[name]), name)
+        setattr(sys.modules[module], name, value)
+        return value
+
+    return load

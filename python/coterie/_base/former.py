@@ -1,0 +1,49 @@
+"""The private modules of earlier releases, which their pickles name."""
+
+from __future__ import annotations
+
+import sys
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+# A former module or package, and the modules in which its names are now, all below `coterie`. The first match counts.
+_HOMES = {
+    "_client.asynchronous": ("aio",),
+    "_client": ("client", ""),
+    "_commit": ("",),
+    "_diagram": ("sim._diagram.choice", "sim._diagram.story", "sim"),
+    "_histories": ("check",),
+    "_member": ("",),
+    "_proxy": ("balance",),
+}
+
+
+class FormerModules:
+    """An import hook, asked last, that makes each former module from the homes of its names."""
+
+    def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
+        for former, homes in _HOMES.items():
+            if f"{name}.".startswith(f"coterie.{former}."):
+                return ModuleSpec(name, self, loader_state=homes, is_package=True)  # type: ignore[arg-type]
+        return None
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        def search(name: str) -> Any:
+            for home in () if name.startswith("__") else spec.loader_state:
+                if (value := getattr(import_module(f"coterie.{home}".rstrip(".")), name, None)) is not None:
+                    return value
+            raise AttributeError(f"module {spec.name!r} has no attribute {name!r}")
+
+        module = ModuleType(spec.name)
+        vars(module)["__getattr__"] = search
+        return module
+
+    def exec_module(self, module: ModuleType) -> None:
+        pass
+
+
+def install() -> None:
+    """Let the former modules be imported."""
+    sys.meta_path.append(FormerModules())

@@ -1,0 +1,194 @@
+"""The command `coterie status`."""
+
+from __future__ import annotations
+
+import argparse
+import json
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any, NamedTuple
+
+from coterie._cluster.client.rules import ROLES_KEY
+from coterie._cluster.client.values import MemberInfo, Status
+from coterie._cluster.connect.synchronous import Client
+from coterie._cluster.connect.urls import member_addresses, open_core
+from coterie._cluster.member.reports import is_full, report
+from coterie.exceptions import AuthError, CoterieError, UnavailableError
+
+# The fields that are ids. JSON has them also as text, because JavaScript and jq round numbers above 2**53.
+_IDS = ("id", "cluster", "member", "leader")
+
+
+class _Answer(NamedTuple):
+    """What a member says about itself, its log and the others."""
+
+    id: int
+    name: str
+    leads: bool
+    term: int
+    last: int
+    committed: int
+    applied: int
+    members: list[MemberInfo]
+    # None if its release does not report it.
+    quota: int | None
+
+
+def show(chosen: argparse.Namespace, trust: dict[str, Any]) -> list[str]:
+    """Print the members of a cluster as a table or as JSON. Return what `--check` complains of.
+
+    Without a majority, the exception about the missing leader is raised after that.
+    """
+
+    def connect(url: str, *, stays: bool = False) -> Client:
+        core = open_core(url, chosen.timeout, None, chosen.cluster, **trust, waits=False, stays=stays)
+        return Client(url, core, chosen.timeout)
+
+    with connect(chosen.url) as client:
+        # The list needs no majority, so the table is printed in an outage, too.
+        members = list(client.members)
+        status, keys, trouble = _figures(client)
+    given = [] if chosen.url.startswith("memory:") else member_addresses(chosen.url)
+    addresses = [*given, *(member.address for member in members)]
+    answers = _ask_all(partial(connect, stays=True), addresses)
+    # The member that answered first may be behind, or removed: then it never learns of that.
+    latest = max(answers.values(), key=lambda it: (it.leads, it.term, it.committed), default=None)
+    members = sorted(latest.members if latest else members, key=lambda member: member.name)
+    if latest and status and all(member.id != status.member for member in members):
+        # The addresses lead to two clusters, and the figures must be of the one in the table.
+        address = next(address for address, answer in answers.items() if answer is latest)
+        with connect(f"coterie://{address}", stays=True) as client:
+            status, keys, trouble = _figures(client)
+    # Another member may listen at a member's address by now.
+    own = [answers.get(member.address) for member in members]
+    logs = [
+        (it.last, it.applied) if it and it.id == member.id else None
+        for member, it in zip(members, own, strict=True)
+    ]
+    silent = [member.name for member, log in zip(members, logs, strict=True) if log is None]
+    complaints = [f"no answer from {', '.join(silent)}"] if silent else []
+    if chosen.json:
+        applied = [log and log[1] for log in logs]
+        found = [_fields(member) | {"applied": each} for member, each in zip(members, applied, strict=True)]
+        print(json.dumps({"status": status and _fields(status), "members": found}))
+        if trouble is not None:
+            raise trouble
+        return complaints
+    if members:
+        _print_table(members, logs, status)
+    _print_others(members, answers)
+    if status is None:
+        if members and 2 * len(silent) >= len(members):
+            print(
+                "If these members are lost for good, `coterie backup --help` says how to go on without them."
+            )
+        raise trouble or UnavailableError("no leader answers")
+    print(f"term {status.term}, revision {status.revision}: {keys}{status.bytes:,} bytes")
+    if is_full(status.bytes, latest.quota if latest else None, alarm=status.alarm):
+        print("the store is full, and refuses writes that add data: `coterie doctor` says what to do")
+    return complaints
+
+
+def _figures(client: Client) -> tuple[Status | None, str, UnavailableError | None]:
+    """Return the status and the number of keys, or why there are none."""
+    try:
+        return client.status(), _keys(client), None
+    except UnavailableError as error:
+        return None, "", error
+
+
+def _print_others(members: list[MemberInfo], answers: dict[str, _Answer]) -> None:
+    """Name those that answer, but are no members."""
+    ids = {member.id for member in members}
+    for address, answer in answers.items():
+        if answer.id in ids:
+            continue
+        if not answer.members:
+            state = "waits for the other members in its --peers, or to be added to their cluster"
+        elif ids.isdisjoint(member.id for member in answer.members):
+            state = "belongs to another cluster: `coterie doctor` says what to do"
+        else:
+            state = "was removed"
+        print(f"{answer.name} ({address}) runs, but {state}")
+
+
+def _print_table(
+    members: list[MemberInfo], logs: list[tuple[int, int] | None], status: Status | None
+) -> None:
+    rows = [("name", "address", "role", "id", "log")]
+    for member, log in zip(members, logs, strict=True):
+        rows.append((member.name, member.address, _role(member), _hex(member.id), _progress(status, log)))
+    widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]
+    for row in rows:
+        print("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
+
+
+def counted(number: int, noun: str, plural: str = "") -> str:
+    """Return a number with its noun."""
+    return f"{number:,} {noun if number == 1 else plural or f'{noun}s'}"
+
+
+def _fields(value: MemberInfo | Status) -> dict[str, Any]:
+    fields = value._asdict()
+    ids = {f"{name}_hex": fields[name] for name in _IDS if name in fields}
+    return fields | {name: None if id is None else _hex(id) for name, id in ids.items()}
+
+
+def _hex(id: int) -> str:
+    return f"{id:016x}"
+
+
+def _keys(client: Client) -> str:
+    """Return the number of keys for the last line; nothing if roles may hide some from this user."""
+    try:
+        client.kv.entry(ROLES_KEY)  # which only administrators may
+        return f"{counted(client.kv.count(), 'key')}, "
+    except AuthError:
+        return ""
+
+
+def _ask_all(connect: Callable[[str], Client], addresses: list[str]) -> dict[str, _Answer]:
+    """Return the answers from these addresses, and from all members that they name."""
+    answers: dict[str, _Answer] = {}
+    asked = {""}  # the address of a member that serves only its own process
+    while addresses := sorted({*addresses} - asked):
+        asked |= {*addresses}
+        # All at once, so that silent members cost one time-out in all.
+        with ThreadPoolExecutor(len(addresses)) as threads:
+            results = zip(addresses, threads.map(partial(_ask, connect), addresses), strict=True)
+            answers |= {address: answer for address, answer in results if answer}
+        addresses = [member.address for answer in answers.values() for member in answer.members]
+    return answers
+
+
+def _ask(connect: Callable[[str], Client], address: str) -> _Answer | None:
+    try:
+        with connect(f"coterie://{address}") as client:
+            # Unlike `client.status`, this needs no majority.
+            _, id, name, _, term, leader, (last, committed, applied, _) = client._core.member_status(
+                client._timeout
+            )
+            quota = (report(client._core, client._timeout) or {}).get("quota")
+            return _Answer(
+                id, name, leader == id, term, last, committed, applied, list(client.members), quota
+            )
+    except CoterieError:
+        return None
+
+
+def _progress(status: Status | None, log: tuple[int, int] | None) -> str:
+    if log is None:
+        return "no answer"
+    last, applied = log
+    if status is None:
+        # A member that has just started applies its log once there is a leader, so `applied` says little.
+        return f"answers, has {counted(last, 'entry', 'entries')}"
+    behind = status.committed - applied
+    return "up to date" if behind <= 0 else f"{counted(behind, 'entry', 'entries')} behind"
+
+
+def _role(member: MemberInfo) -> str:
+    if member.leads:
+        return "leader"
+    return "observer" if member.vote is None else "voter"

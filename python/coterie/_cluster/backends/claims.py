@@ -1,0 +1,104 @@
+"""How callers wait for a lock of another service, through outages, and leave nothing behind."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from math import inf
+from typing import Any
+
+from coterie._cluster.backends.core import STOP_EVERY, key_bytes, now, should_stop, value_bytes
+from coterie._cluster.backends.renewals import Chores, Renewals, RenewedHold
+from coterie._cluster.backends.server import Server
+from coterie.exceptions import CoterieError, UnavailableError
+
+# Seconds that a caller whose time is over may spend on giving up its claim.
+_LEAVE_TIMEOUT = 0.5
+
+
+class Claim(ABC):
+    """What one caller does to acquire a lock. Each method may be called again after an outage."""
+
+    @abstractmethod
+    def attempt(self, timeout: float) -> RenewedHold | None:
+        """Ask for the lock, and return it; None if it is held elsewhere."""
+
+    @abstractmethod
+    def wait(self, until: float) -> None:
+        """Wait until the lock may be free, or until `until`."""
+
+    @abstractmethod
+    def withdraw(self, timeout: float) -> None:
+        """Free on the server whatever the attempts may have left there."""
+
+
+class Claims(Server):
+    """The base class of engines with a server that grants locks for a time."""
+
+    def __init__(self, hosts: str, timeout: float, files: Sequence[str] = ()) -> None:
+        super().__init__(hosts, timeout, files)
+        self.renewals, self.chores = Renewals(self._renew), Chores()
+
+    @abstractmethod
+    def _renew(self, hold: Any, timeout: float) -> None:
+        """Renew a lock, and record whether it is still held."""
+
+    @abstractmethod
+    def _claim(self, name: bytes, value: bytes, ttl: float, *, elects: bool) -> Claim:
+        """Return a claim to a lock or an election. Nothing is sent yet."""
+
+    def acquire(
+        self,
+        name: str | bytes,
+        value: bytes | str,
+        ttl: float,
+        wait: float | None,
+        timeout: float,
+        *,
+        purpose: str = "lock",
+        stop: threading.Event | None = None,
+    ) -> RenewedHold | None:
+        """Acquire a lock; return None if it was held elsewhere for `wait` seconds, or if `stop` was set."""
+        until = inf if wait is None else now() + wait
+        claim = self._claim(key_bytes(name), value_bytes(value), ttl, elects=self.elects(purpose))
+        answered = False
+        try:
+            while True:
+                # Do not wait for answers beyond the caller's time.
+                limit = min(timeout, max(0.0, until - now())) if wait else timeout
+                try:
+                    answered = False
+                    hold = claim.attempt(limit)
+                    if hold is not None:
+                        return hold
+                    answered = True
+                    if not should_stop(until, stop):
+                        # The wait cannot be interrupted, so it ends from time to time for a look at `stop`.
+                        claim.wait(until if stop is None else min(until, now() + STOP_EVERY))
+                except UnavailableError:
+                    # A caller that waits tries again through an outage. For one that does not, None would
+                    # wrongly say that the lock is held.
+                    if wait == 0:
+                        raise
+                if should_stop(until, stop):
+                    break
+        except BaseException:
+            # An interrupted caller must not wait for a server that may not answer.
+            self.chores.add(claim.withdraw)
+            raise
+        # If the server answers, leave at once, so that the claim does not block others after this call has
+        # returned.
+        if answered:
+            with contextlib.suppress(CoterieError):
+                claim.withdraw(_LEAVE_TIMEOUT)
+                return None
+        self.chores.add(claim.withdraw)
+        return None
+
+    def close(self) -> None:
+        """Release all locks, and close the client."""
+        # First, because a closed client sends no requests.
+        self.renewals.release_all()
+        super().close()

@@ -1,0 +1,121 @@
+"""Keys, transactions and watches in etcd. Coterie shows etcd's own revisions."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from coterie._cluster.backends.core import Found, covered, key_bytes, key_range, now, value_bytes
+from coterie._cluster.backends.etcd.server import EtcdServer, text_of
+from coterie._cluster.backends.etcd.watch import EtcdWatch, found
+from coterie._cluster.backends.keys import Keys
+from coterie._cluster.backends.records import Compare, Step, condition
+from coterie._cluster.client.threads import PRESENT
+from coterie.exceptions import AuthError, CompactedError
+
+# The greatest number of entries in one answer.
+_PAGE = 10_000
+
+_COMPARISONS = {"==": "EQUAL", "!=": "NOT_EQUAL", ">": "GREATER", "<": "LESS"}
+_TARGETS = {"value": "VALUE", "version": "VERSION", "create_revision": "CREATE", "mod_revision": "MOD"}
+
+
+def key_question(low: bytes, high: bytes | None) -> dict[str, str]:
+    """Return the request fields for all keys from `low` on and before `high`."""
+    if high in (b"", b"\0"):  # an empty range; in etcd these ends have special meanings
+        low = high = b"\1"
+    # Keys in etcd are not empty, and the end "\0" stands for no end.
+    return {"key": text_of(low or b"\0"), "range_end": text_of(b"\0" if high is None else high)}
+
+
+class EtcdKeys(EtcdServer, Keys):
+    """The key-value store of an etcd cluster."""
+
+    def entry(self, key: str | bytes, revision: int | None, timeout: float) -> Found | None:
+        """Return the entry of a key; None if the key does not exist."""
+        question = {"key": text_of(key_bytes(key)), "revision": str(revision or 0)}
+        entries = self.request("kv/range", question, timeout).get("kvs", [])
+        return found(entries[0]) if entries else None
+
+    def put(self, key: str | bytes, value: Any, lease: int, timeout: float) -> int:
+        """Set a key, which is deleted with its lease unless that is 0, and return the revision."""
+        if not lease:
+            return super().put(key, value, lease, timeout)
+        question = {"key": text_of(key_bytes(key)), "value": text_of(value_bytes(value)), "lease": str(lease)}
+        return int(self.request("kv/put", question, timeout, changes=True)["header"]["revision"])
+
+    def range(self, *question: Any) -> tuple[list[Found], bool, int, int]:
+        """Return entries, whether there are more, the number of all entries, and the revision."""
+        start, end, prefix, limit, descending, keys_only, count_only, revision, timeout = question
+        asked: dict[str, Any] = key_question(*key_range(start, end, prefix=prefix))
+        asked |= {"limit": str(min(limit or _PAGE, _PAGE)), "revision": str(revision or 0)}
+        asked |= {"keys_only": keys_only, "count_only": count_only}
+        if descending:
+            asked |= {"sort_order": "DESCEND", "sort_target": "KEY"}
+        try:
+            told = self.request("kv/range", asked, timeout)
+        except AuthError:
+            if question[:-1] != PRESENT:
+                raise
+            # A user who may read only some keys can still learn the revision, perhaps a slightly earlier one.
+            told = self.request("kv/txn", {}, timeout)
+        entries = [found(entry) for entry in told.get("kvs", [])]
+        return entries, told.get("more", False), int(told.get("count", 0)), int(told["header"]["revision"])
+
+    def _commit(
+        self, compares: Sequence[Compare], success: Sequence[Step], failure: Sequence[Step], timeout: float
+    ) -> tuple[bool, list[Any], int]:
+        question = {
+            "compare": [_condition(*condition(*compare)) for compare in compares],
+            "success": [_step(*step) for step in success],
+            "failure": [_step(*step) for step in failure],
+        }
+        until = now() + timeout
+        self.knock(timeout)
+        # Not repeated once it was sent: etcd cannot tell a copy from a new transaction.
+        told = self.request("kv/txn", question, until - now(), changes=True, repeatable=False)
+        succeeded = told.get("succeeded", False)
+        steps, results = success if succeeded else failure, list[Any]()
+        for (kind, _, _), answer in zip(steps, told.get("responses", []), strict=True):
+            [result] = answer.values()
+            if kind == "get":
+                results.append([found(entry) for entry in result.get("kvs", [])])
+            else:
+                results.append(None if kind == "put" else int(result.get("deleted", 0)))
+        return succeeded, results, int(told["header"]["revision"])
+
+    def compact(self, revision: int, timeout: float) -> None:
+        """Discard the history before a revision."""
+        self.request("kv/compaction", {"revision": str(revision)}, timeout)
+
+    def watch(self, key: str | bytes, prefix: bool, start: int | None, previous: bool) -> EtcdWatch:
+        """Return a watch of keys, from a revision or from now on."""
+        question = key_question(*covered(key, prefix=prefix))
+        return EtcdWatch(self, {**question, "prev_kv": previous}, start)
+
+    def _begins(self, question: dict[str, Any]) -> int:
+        watch = EtcdWatch(self, {"key": question.get("key", "AA==")}, 1)
+        try:
+            watch.next(self.timeout)
+        except CompactedError as error:  # only watches say where the history begins
+            return error.revision
+        finally:
+            watch.close()
+        return 0
+
+
+def _condition(what: str, comparison: str, key: bytes, expected: Any) -> dict[str, str]:
+    return {
+        "key": text_of(key),
+        "result": _COMPARISONS[comparison],
+        "target": _TARGETS[what],
+        what: text_of(expected) if what == "value" else str(expected),
+    }
+
+
+def _step(kind: str, key: str | bytes, more: Any) -> dict[str, dict[str, str]]:
+    name = key_bytes(key)
+    if kind == "put":
+        return {"request_put": {"key": text_of(name), "value": text_of(value_bytes(more))}}
+    question = key_question(*key_range(name, None, prefix=True)) if more else {"key": text_of(name)}
+    return {"request_delete_range" if kind == "delete" else "request_range": question}

@@ -1,0 +1,211 @@
+"""Locks and elections in etcd, with the same keys as etcd's own clients, so that both exclude each other.
+
+To acquire a lock, a client creates the key `name/lease`. It holds the lock as soon as no older key of this
+form exists. The revision that created the key is the fencing token. When the client's process no longer
+renews the lease, etcd lets the lease expire and deletes the key.
+"""
+
+from __future__ import annotations
+
+import functools
+import threading
+from math import ceil
+from typing import Any
+
+from coterie._cluster.backends.core import Found, now
+from coterie._cluster.backends.etcd.keys import EtcdKeys, key_question
+from coterie._cluster.backends.etcd.server import text_of
+from coterie._cluster.backends.etcd.watch import found
+from coterie._cluster.backends.queues import Queues, Ticket
+from coterie._cluster.backends.renewals import CLOSE_TIMEOUT, DRIFT, RenewedHold
+from coterie.exceptions import CompactedError, CoterieError, RequestError, StoppedError, UnavailableError
+
+# Seconds after which a waiting client checks the queue itself, in case the server has lost the history.
+_LOOK_EVERY = 10.0
+
+
+class _Lease:
+    """A lease in etcd, which expires unless it is renewed. Successive locks with an equal ttl reuse leases."""
+
+    def __init__(self, id: int, wanted: int, ttl: float, until: float) -> None:
+        self.id, self.wanted, self.ttl, self.until = id, wanted, ttl, until
+        # Whether a request that names it was repeated: a late copy could still create a key with it.
+        self.is_doubtful = False
+
+
+class _EtcdHold(RenewedHold):
+    """A place in a lock's queue, held or waiting, as long as its lease is renewed."""
+
+    def __init__(self, core: EtcdCore, lease: _Lease, key: bytes, token: int, asked: float) -> None:
+        super().__init__(core, key, token, lease.ttl, asked)
+        self._etcd, self.of = core, lease
+        self.lease = lease.id
+        # A lease that is used again has less time left than a new one, and needs its renewal earlier.
+        self.holds_until(lease.until)
+        self.renew_at = min(self.renew_at, lease.until - lease.ttl * 2 / 3)
+
+    def free(self, timeout: float) -> bool:
+        freed = self._etcd.free(self.key, self.token, timeout)
+        # Only if the key is known to be gone: the next lock with this lease could have the same key.
+        if freed:
+            self._etcd.reuse(self.of)
+        return freed
+
+
+class _EtcdTicket(Ticket):
+    """A claim to a place whose key names a lease, so that a repeated request finds the same key."""
+
+    def __init__(self, core: EtcdCore, queue: bytes, value: bytes, ttl: float) -> None:
+        super().__init__(core, queue, value, ttl)
+        self._etcd = core
+        self._lease: _Lease | None = None
+
+    def take(self, timeout: float) -> tuple[RenewedHold, list[Found] | None]:
+        until = now() + timeout
+        if self._lease is not None and self._lease.until <= now():
+            # Its key would block the next one until etcd notices that the lease has expired.
+            self._etcd.chores.add(functools.partial(self._etcd.revoke, self._lease))
+            self._lease = None
+        while True:
+            if self._lease is None:
+                self._lease = self._etcd.lend(self.ttl, max(0.0, until - now()))
+            try:
+                taken = self._etcd.take_place(self.queue, self.value, self._lease, until - now())
+            except RequestError as error:
+                if "lease not found" not in str(error):
+                    raise
+                self._lease = None  # it expired in an outage, or etcd has lost its data
+                if now() >= until:
+                    raise UnavailableError(f"the lease expired while etcd did not answer: {error}") from error
+            else:
+                self._lease = None
+                return taken
+
+    def drop(self, timeout: float) -> None:
+        if self._lease is not None:
+            self._etcd.revoke(self._lease, timeout)
+            self._lease = None
+
+
+class EtcdCore(EtcdKeys, Queues):
+    """The core of a client for etcd, with the methods of `coterie._coterie.ClientCore` that etcd supports."""
+
+    def __init__(self, url: str, timeout: float, tls: Any) -> None:
+        super().__init__(url, timeout, tls)
+        self._leasing, self._free_leases = threading.Lock(), list[_Lease]()
+
+    def _claim(self, name: bytes, value: bytes, ttl: float, *, elects: bool) -> Ticket:
+        return _EtcdTicket(self, self._queue_of(name, elects=elects), value, ttl)
+
+    def lend(self, ttl: float, timeout: float) -> _Lease:
+        """Return an unused lease for this `ttl` with at least half of its time left, or a new one."""
+        # Leases in etcd last whole seconds.
+        wanted, asked = ceil(ttl), now()
+        with self._leasing:
+            for lease in self._free_leases:
+                if lease.wanted == wanted and lease.until - asked > lease.ttl / 2:
+                    self._free_leases.remove(lease)
+                    return lease
+        told = self.request("lease/grant", {"TTL": str(wanted)}, timeout)
+        granted = float(told["TTL"])
+        # The server may grant more than was asked for. The time counts from the request, which is no later
+        # than the server's own start.
+        return _Lease(int(told["ID"]), wanted, granted, asked + granted * (1 - DRIFT))
+
+    def reuse(self, lease: _Lease) -> None:
+        """Keep a lease that is no longer used, for the next lock."""
+        if lease.is_doubtful:
+            self.chores.add(functools.partial(self.revoke, lease), lease.until)
+            return
+        with self._leasing:
+            self._free_leases = [*(free for free in self._free_leases if free.until > now()), lease]
+
+    def revoke(self, lease: _Lease, timeout: float) -> None:
+        """End a lease, which deletes its keys."""
+        try:
+            self.request("lease/revoke", {"ID": str(lease.id)}, timeout)
+        except RequestError as error:
+            if "lease not found" not in str(error):
+                raise
+
+    def places(self, queue: bytes, timeout: float) -> list[Found]:
+        return _places(queue, self.request("kv/range", _place_question(queue), timeout))
+
+    def take_place(
+        self, queue: bytes, value: bytes, lease: _Lease, timeout: float
+    ) -> tuple[_EtcdHold, list[Found]]:
+        """Take the last place in a queue, and return it with all places."""
+        asked = now()
+        key = queue + b"/%x" % lease.id
+        listing = {"request_range": _place_question(queue)}
+        put = {"request_put": {"key": text_of(key), "value": text_of(value), "lease": str(lease.id)}}
+        # If the first answer was lost, the repeated transaction finds the key that it has created.
+        absent = {"key": text_of(key), "target": "CREATE", "result": "EQUAL", "create_revision": "0"}
+        question = {"compare": [absent], "success": [put, listing], "failure": [listing]}
+        troubles = self.troubles
+        try:
+            told = self.request("kv/txn", question, timeout)
+        finally:
+            # The count also rises with requests of other threads, which at worst costs a lease.
+            lease.is_doubtful = lease.is_doubtful or troubles != self.troubles
+        places = _places(queue, told["responses"][-1]["response_range"])
+        token = next(entry[2] for entry in places if entry[0] == key)
+        place = _EtcdHold(self, lease, key, token, asked)
+        self.renewals.add(place)
+        return place, places
+
+    def await_change(self, place: Found, until: float) -> None:
+        # From the revision after the one that was read, so that a deletion in between is seen.
+        watch, until = self.watch(place[0], False, place[3] + 1, False), min(until, now() + _LOOK_EVERY)
+        try:
+            while events := watch.next(max(0.0, until - now())):
+                # Only a deletion ends the wait: the owner may also have set the key again.
+                if not all(is_put for is_put, _, _ in events):
+                    return
+        except (CompactedError, StoppedError):
+            pass  # the place may have been given up in history that was discarded or lost
+        finally:
+            watch.close()
+
+    def _renew(self, hold: Any, timeout: float) -> None:
+        asked = now()
+        told = self.request("lease/keepalive", {"ID": str(hold.lease)}, timeout)
+        # Check the key as well, because an operator may have deleted it without revoking the lease.
+        held = int(told["result"].get("TTL", 0)) > 0 and self.entry(hold.key, None, timeout) is not None
+        hold.renewed(asked, held=held)
+        hold.of.until = asked + hold.ttl * (1 - DRIFT)
+
+    def free(self, key: bytes, token: int, timeout: float) -> bool:
+        """Delete the key of a place in a queue, and return whether it existed."""
+        name, revision = text_of(key), str(token)
+        # The revision keeps a late copy of this request from deleting a later place with the same lease and
+        # key.
+        same = {"key": name, "target": "CREATE", "result": "EQUAL", "create_revision": revision}
+        question = {"compare": [same], "success": [{"request_delete_range": {"key": name}}]}
+        return bool(self.request("kv/txn", question, timeout).get("succeeded", False))
+
+    def close(self) -> None:
+        """Release all locks, and close the client."""
+        self.renewals.release_all()
+        for lease in self._free_leases:
+            try:
+                self.revoke(lease, CLOSE_TIMEOUT)
+            except CoterieError:
+                # The other leases expire by themselves, and waiting for each would delay the close.
+                break
+        super().close()
+
+
+def _place_question(name: bytes) -> dict[str, str]:
+    # The byte "0" follows "/", so this is the range of all keys with that prefix.
+    return key_question(name + b"/", name + b"0")
+
+
+def _places(name: bytes, told: dict[str, Any]) -> list[Found]:
+    """Return the holder of a lock and the waiting clients, in order.
+
+    Keys of other locks, whose names begin with this name and a slash, are left out.
+    """
+    entries = [found(entry) for entry in told.get("kvs", [])]
+    places = [entry for entry in entries if entry[5] and entry[0] == name + b"/%x" % entry[5]]
+    return sorted(places, key=lambda entry: entry[2])

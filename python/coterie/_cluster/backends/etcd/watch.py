@@ -1,0 +1,254 @@
+"""Watches of etcd, through the JSON gateway of its members."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import socket
+import threading
+import time
+from base64 import b64decode
+from collections import deque
+from math import inf
+from typing import Any
+from urllib.parse import urlsplit
+
+from coterie._cluster.backends.core import Event, Found, now
+from coterie._cluster.backends.etcd.server import EtcdServer, OldLoginError
+from coterie._cluster.backends.server import PAUSE, NoAnswer
+from coterie._cluster.backends.tls import tls_context
+from coterie.exceptions import CompactedError
+
+# Seconds without data after which a watch asks for a sign of life, and seconds that one may take.
+_QUIET, _SILENT = 0.5, 3.0
+# The least time for opening a connection, in seconds, even if the caller has less left.
+_OPENING = 0.5
+
+
+def found(entry: dict[str, str]) -> Found:
+    """Convert an entry from the JSON gateway, which omits fields that are zero or empty."""
+    created, modified, version, lease = (
+        int(entry.get(name, 0)) for name in ("create_revision", "mod_revision", "version", "lease")
+    )
+    return b64decode(entry["key"]), b64decode(entry.get("value", "")), created, modified, version, lease
+
+
+class Stream:
+    """The connection of one watch.
+
+    The body of its request never ends, so that the client can ask the member for progress. A member answers
+    before the end of a request only if the connection will not be used again, hence ``Connection: close``.
+    This is written with sockets, because HTTP libraries read the answer only after the whole request.
+    """
+
+    def __init__(self, server: EtcdServer, member: str, headers: dict[str, str], limit: float) -> None:
+        self._server = server
+        where = urlsplit(member)
+        self._socket = socket.create_connection((where.hostname, where.port), limit)
+        try:
+            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if where.scheme == "https":
+                self._socket = tls_context(server.files).wrap_socket(
+                    self._socket, server_hostname=where.hostname
+                )
+            sent = {
+                "Host": where.netloc,
+                "Connection": "close",
+                "Transfer-Encoding": "chunked",
+                # The member ends the watch when it has lost the others, and would miss events.
+                "Grpc-Metadata-Hasleader": "true",
+                **headers,
+            }
+            lines = ["POST /v3/watch HTTP/1.1", *(f"{name}: {value}" for name, value in sent.items())]
+            self._socket.sendall("\r\n".join([*lines, "", ""]).encode())
+        except BaseException:
+            self._socket.close()
+            raise
+        self._received, self._status, self._line = b"", 0, b""
+        self._heard_at, self._asked_at = now(), inf
+
+    def send(self, request: dict[str, Any]) -> None:
+        """Send a part of the request."""
+        text = json.dumps(request).encode()
+        self._socket.sendall(b"%x\r\n%s\r\n" % (len(text), text))
+
+    def receive(self, limit: float) -> list[Any]:
+        """Return the answers that arrive within `limit` seconds.
+
+        Raises `NoAnswer` when the connection has ended or gone silent.
+        """
+        until = now() + limit
+        while True:
+            left = until - now()
+            # A time-out of 0 would make the socket non-blocking, and raise another exception.
+            self._socket.settimeout(max(0.001, min(left, _QUIET)))
+            try:
+                data = self._socket.recv(1 << 16)
+            except TimeoutError:
+                self._ask_for_life()
+                if now() >= until:
+                    return []
+                continue
+            if not data:
+                raise NoAnswer("the connection has ended", sent=True)
+            self._heard_at, self._asked_at = now(), inf
+            self._received += data
+            if answers := self._answers():
+                return answers
+
+    def _ask_for_life(self) -> None:
+        if now() - self._asked_at > _SILENT:
+            raise NoAnswer("the connection has gone silent", sent=True)
+        # A member does not answer as long as it has not caught up, so ask again and again.
+        if now() - self._heard_at >= _QUIET * 0.9:
+            # The silence counts from the first question that has no answer.
+            self._asked_at = min(self._asked_at, now())
+            self.send({"progress_request": {}})
+
+    def _answers(self) -> list[Any]:
+        """Take the complete answers from the data: each is a line of JSON in the chunks of the body."""
+        if not self._status:
+            head, end, rest = self._received.partition(b"\r\n\r\n")
+            if not end:
+                return []
+            self._status, self._received = int(head.split(b" ", 2)[1]), rest
+        while b"\r\n" in self._received:
+            size, _, rest = self._received.partition(b"\r\n")
+            length = int(size, 16)
+            # A chunk ends with a line break that its size does not include.
+            if len(rest) < length + 2:
+                break
+            self._line += rest[:length]
+            self._received = rest[length + 2 :]
+            if not length:
+                raise NoAnswer("the member has ended the watch", sent=True)
+        *lines, self._line = self._line.split(b"\n")
+        told = [self._server.answer(self._status, line, {}) for line in lines if line]
+        return [each.get("result", each) for each in told]
+
+    def interrupt(self) -> None:
+        """End the connection for a thread that waits for data."""
+        with contextlib.suppress(OSError):
+            # Closing the socket would not wake a thread in `recv`.
+            self._socket.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        """End the connection."""
+        self._socket.close()
+
+    def __del__(self) -> None:
+        # A watch may be forgotten without being closed.
+        if hasattr(self, "_socket"):
+            self._socket.close()
+
+
+class EtcdWatch:
+    """A watch of keys, like `coterie._coterie.ClientWatch`. It reads when it is asked for events."""
+
+    def __init__(self, server: EtcdServer, question: dict[str, Any], start: int | None) -> None:
+        self._server, self._question, self._next = server, question, start
+        # The latest revision up to which the member says that it has sent all events.
+        self._reached, self._earlier = 0, 1
+        self._stream: Stream | None = None
+        self._told: deque[Any] = deque()
+        self._closed = False
+        self._reading = threading.Lock()
+
+    @property
+    def next_revision(self) -> int | None:
+        """The revision from which a new watch would miss no event; None while it is unknown."""
+        return self._next
+
+    def next(self, timeout: float | None) -> list[Event] | None:
+        """Wait for the next events, and return them.
+
+        Returns an empty list after `timeout` seconds, and None when the watch or the client was closed.
+        """
+        until = inf if timeout is None else now() + timeout
+        with self._reading:
+            while not self._closed and not self._server.is_closed():
+                try:
+                    if not self._told:
+                        self._told.extend(self._open(until).receive(min(max(0.0, until - now()), 1.0)))
+                    while self._told:
+                        if events := self._events(self._told.popleft()):
+                            return events
+                except (NoAnswer, OldLoginError, OSError) as error:
+                    self._end_stream()
+                    self._server.handle(error)
+                    time.sleep(min(PAUSE, max(0.0, until - now())))
+                except BaseException:
+                    self._end_stream()
+                    raise
+                if now() >= until:
+                    return []
+        self._end_stream()
+        return None
+
+    def _open(self, until: float) -> Stream:
+        if self._stream is None:
+            # What the old connection has left unread is sent again, from `_next` on.
+            self._told.clear()
+            self._reached = 0
+            limit = max(_OPENING, min(self._server.timeout, until - now()))
+            self._stream = self._server.logged_in(
+                limit, lambda member, headers: Stream(self._server, member, headers, limit)
+            )
+            # Begin one revision earlier: members tell no progress to a watch that begins in the future.
+            start = 0 if self._next is None else max(1, self._next - self._earlier)
+            self._earlier = 1
+            self._stream.send({"create_request": {**self._question, "start_revision": str(start)}})
+        return self._stream
+
+    def _end_stream(self) -> None:
+        stream, self._stream = self._stream, None
+        if stream is not None:
+            stream.close()
+
+    def _events(self, told: dict[str, Any]) -> list[Event]:
+        """Return the events of an answer, and note how far the watch has come."""
+        if told.get("canceled"):
+            if "compact_revision" in told:
+                begins = int(told["compact_revision"])
+                if self._next is not None and begins <= self._next:
+                    self._earlier = 0  # only the revision before the first one is missing
+                    self._end_stream()
+                    return []
+                raise CompactedError(
+                    f"the requested revision was compacted; history begins at revision {begins}",
+                    revision=begins,
+                )
+            raise self._server.refusal(0, told.get("cancel_reason", "etcd ended the watch"), {})
+        revision = int(told["header"]["revision"])
+        if self._next is None:
+            self._next = revision + 1
+        elif told.get("created") and revision + 1 < self._next:  # or only this member is behind the others
+            present = self._server.request("kv/range", {"key": "AA=="}, self._server.timeout)
+            self._server.check_age(int(present["header"]["revision"]), self._next - 1)
+        # Sort the events of a revision by key, as Coterie's members do.
+        events = [event for event in map(_event, told.get("events", [])) if event[1][3] >= self._next]
+        events.sort(key=lambda event: (event[1][3], event[1][0]))
+        if events:
+            self._next = max(self._next, events[-1][1][3] + 1)
+        elif told.get("watch_id") == "-1" and self._stream is not None:
+            # Nothing was missed up to this revision, even if it is compacted soon. Members before 3.4.25 and
+            # 3.5.8 may send this before the last events, so it counts when a second answer has come.
+            if revision > self._reached:
+                self._stream.send({"progress_request": {}})
+            self._next, self._reached = max(self._next, self._reached + 1), revision
+        return events
+
+    def close(self) -> None:
+        """End the watch."""
+        self._closed = True
+        stream = self._stream
+        if stream is not None:
+            stream.interrupt()
+        if self._reading.acquire(blocking=False):  # else the waiting thread does it
+            self._end_stream()
+            self._reading.release()
+
+
+def _event(event: dict[str, Any]) -> Event:
+    previous = found(event["prev_kv"]) if "prev_kv" in event else None
+    return event.get("type") != "DELETE", found(event["kv"]), previous

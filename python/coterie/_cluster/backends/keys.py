@@ -1,0 +1,126 @@
+"""The common base of the engines with a key-value store. Every change is a transaction."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Sequence
+from typing import Any
+
+from coterie._cluster.backends.core import Engine, Found, key_bytes, key_range, value_bytes
+from coterie._cluster.backends.records import STEPS_MAX, Compare, Step
+from coterie.exceptions import RequestError
+
+
+class TooLargeError(RequestError):
+    """A change is larger than the server accepts; nothing changed."""
+
+
+class Keys(Engine):
+    """An engine with a key-value store."""
+
+    serves = "keys, watches, locks and elections"
+    #: How many keys, and how many bytes of keys and values, `put_many` sets in one transaction.
+    puts_at_once, bytes_at_once = STEPS_MAX, 500_000
+
+    @abstractmethod
+    def entry(self, key: str | bytes, revision: int | None, timeout: float) -> Found | None:
+        """Return the entry of a key; None if the key does not exist."""
+
+    @abstractmethod
+    def _commit(
+        self, compares: Sequence[Compare], success: Sequence[Step], failure: Sequence[Step], timeout: float
+    ) -> tuple[bool, list[Any], int]:
+        """Run the steps in `success` if all conditions hold, else those in `failure`.
+
+        Returns whether the conditions held, the results of the steps, and the revision.
+        """
+
+    def _names(self, low: bytes, high: bytes | None, timeout: float) -> list[bytes]:
+        """Return the keys from `low` on and before `high`."""
+        entries = self.range(low, high, False, None, False, True, False, None, timeout)[0]
+        return [entry[0] for entry in entries]
+
+    def get(self, key: str | bytes, timeout: float) -> bytes | None:
+        """Return the value of a key; None if the key does not exist."""
+        entry = self.entry(key, None, timeout)
+        return None if entry is None else entry[1]
+
+    def put(self, key: str | bytes, value: Any, _lease: int, timeout: float) -> int:
+        """Set a key, and return the revision."""
+        return self._commit([], [("put", key, value)], [], timeout)[2]
+
+    def put_many(self, items: Sequence[tuple[str | bytes, Any]], timeout: float) -> list[int]:
+        """Set many keys in transactions of limited size, which each may take `timeout`; return the revisions."""
+        # A transaction may not set a key twice, so only its last value is sent.
+        latest = {key_bytes(key): value_bytes(value) for key, value in items}
+        revisions, some, size = list[int](), list[Step](), 0
+        for key, value in latest.items():
+            if some and (len(some) == self.puts_at_once or size + len(key) + len(value) > self.bytes_at_once):
+                revisions += self._in_pieces(some, timeout)[1]
+                some, size = [], 0
+            some.append(("put", key, value))
+            size += len(key) + len(value)
+        return revisions + (self._in_pieces(some, timeout)[1] if some else [])
+
+    def _in_pieces(self, steps: Sequence[Step], timeout: float) -> tuple[list[Any], list[int]]:
+        """Run steps in one transaction, or in several if the server refuses one of this size.
+
+        Returns the results and the revisions.
+        """
+        try:
+            _, results, revision = self._commit([], steps, [], timeout)
+        except TooLargeError:
+            if len(steps) == 1:
+                raise
+            half = len(steps) // 2
+            some, others = self._in_pieces(steps[:half], timeout), self._in_pieces(steps[half:], timeout)
+            return some[0] + others[0], some[1] + others[1]
+        return results, [revision]
+
+    def delete(self, key: str | bytes, prefix: bool, timeout: float) -> int:
+        """Delete a key, or all keys with a prefix, and return their number.
+
+        If they are too many for one transaction, the keys that exist now are deleted in several, which each may
+        take `timeout`.
+        """
+        name = key_bytes(key)
+        try:
+            count: int = self._commit([], [("delete", name, prefix)], [], timeout)[1][0]
+        except TooLargeError:
+            if not prefix:
+                raise
+            return self._delete_each(self._names(*key_range(name, None, prefix=True), timeout), timeout)
+        return count
+
+    def _delete_each(self, names: Sequence[bytes], timeout: float) -> int:
+        """Delete keys in several transactions, which each may take `timeout`, and return their number."""
+        steps: list[Step] = [("delete", each, False) for each in names]
+        pieces = [steps[at : at + self.puts_at_once] for at in range(0, len(steps), self.puts_at_once)]
+        return sum(sum(self._in_pieces(piece, timeout)[0]) for piece in pieces)
+
+    def compare_and_swap(
+        self, key: str | bytes, expected: Any, revision: int | None, value: Any, timeout: float
+    ) -> bool:
+        """Set or delete a key if its value or revision is as expected, and return whether it was."""
+        compare: Compare = ("value", "==", key, False, expected)
+        # A missing key has revision 0, so one condition serves for an entry and for a key that must not
+        # exist.
+        if expected is None:
+            compare = ("mod_revision", "==", key, False, revision or 0)
+        step = ("delete", key, False) if value is None else ("put", key, value)
+        return self._commit([compare], [step], [], timeout)[0]
+
+    def _refuse_history(self, revision: int | None) -> None:
+        if revision is not None:
+            self.refuse("reads at an older revision")
+
+    def transaction(
+        self, compares: Sequence[Compare], success: Sequence[Step], failure: Sequence[Step], timeout: float
+    ) -> tuple[bool, list[Any], int]:
+        """Run a transaction of a user, with the same limits for conditions and steps as in members."""
+        for part in (compares, success, failure):
+            if len(part) > STEPS_MAX:
+                raise RequestError(
+                    f"the transaction has {len(part)} conditions or steps; at most {STEPS_MAX} are allowed"
+                )
+        return self._commit(compares, success, failure, timeout)

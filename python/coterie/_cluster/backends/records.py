@@ -1,0 +1,118 @@
+"""Revisions of keys for services without revisions, such as Redis and ZooKeeper.
+
+The service stores a record for each key, and a record of the changes of each recent revision.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Sequence
+from math import inf
+from typing import Any, Protocol
+
+from coterie._cluster.backends.core import Event, Found, covered, is_within, key_bytes, now, value_bytes
+from coterie.exceptions import CompactedError, ConfigError, RequestError
+
+#: A key with its record after the change and before the change. A missing record is empty.
+Change = tuple[bytes, bytes, bytes]
+#: A condition of the client's interface: the property, the operator, the key, whether the key is a prefix, and the
+#: expected value.
+Compare = tuple[str, str, str | bytes, bool, Any]
+#: A checked condition: the property, the operator, the key, and the expected value.
+Condition = tuple[str, str, bytes, Any]
+#: A step: ``put``, ``get`` or ``delete``, the key, and the value or whether the key is a prefix.
+Step = tuple[str, Any, Any]
+
+#: The greatest number of conditions or steps in a transaction, as in Coterie's members.
+STEPS_MAX = 128
+
+
+def found(key: bytes, record: bytes) -> Found:
+    """Return the entry for a key and its record, which is ``created modified version value``."""
+    created, modified, version, value = record.split(b" ", 3)
+    return key, value, int(created), int(modified), int(version), 0
+
+
+def packed(changes: Iterable[Change]) -> bytes:
+    """Return the changes of a revision as bytes."""
+    return b"".join(struct.pack(">III", *map(len, change)) + b"".join(change) for change in changes)
+
+
+def _unpacked(changes: bytes) -> Iterable[Change]:
+    at = 0
+    while at < len(changes):
+        key, after, before = struct.unpack_from(">III", changes, at)
+        at += 12
+        middle, last = at + key, at + key + after
+        yield changes[at:middle], changes[middle:last], changes[last : last + before]
+        at = last + before
+
+
+def condition(what: str, comparison: str, key: str | bytes, _prefix: bool, expected: Any) -> Condition:
+    """Check a condition of the client's interface, and convert it."""
+    if comparison not in ("==", "!=", "<", ">"):
+        raise ConfigError(f"comparison is {comparison!r}; it must be '==', '!=', '<' or '>'")
+    return what, comparison, key_bytes(key), value_bytes(expected) if what == "value" else int(expected)
+
+
+def check_steps(steps: Sequence[Step]) -> None:
+    """Raise an exception if two steps change the same key. Deleting a key twice is allowed."""
+    written = [key_bytes(key) for kind, key, _ in steps if kind == "put"]
+    if b"" in written:
+        raise RequestError("a key must not be empty")
+    taken = [covered(key, prefix=more) for kind, key, more in steps if kind == "delete"]
+    if len(set(written)) < len(written) or any(is_within(key, *each) for each in taken for key in written):
+        raise RequestError("two steps of a transaction change the same key")
+
+
+class Changes(Protocol):
+    """An engine that stores the changes of the latest revisions."""
+
+    def changes_after(self, revision: int, seconds: float) -> list[tuple[int, bytes]]:
+        """Return the revisions after `revision` with their changes; an empty list if `seconds` pass first."""
+
+    def is_closed(self) -> bool:
+        """Return whether the client was closed."""
+
+
+class RecordWatch:
+    """A watch of the keys from `low` on and before `high`, like `coterie._coterie.ClientWatch`."""
+
+    def __init__(self, keys: Changes, low: bytes, high: bytes | None, start: int, *, previous: bool) -> None:
+        self._keys, self._low, self._high, self._previous = keys, low, high, previous
+        # An empty store is at revision 1, so its first change makes revision 2.
+        self.next_revision = max(2, start)
+        self._closed = False
+
+    def next(self, timeout: float | None) -> list[Event] | None:
+        """Wait for the next events, and return them.
+
+        Returns an empty list after `timeout` seconds, and None when the watch or the client was closed.
+        """
+        until = inf if timeout is None else now() + timeout
+        while not self._closed and not self._keys.is_closed():
+            left = until - now()
+            events: list[Event] = []
+            for revision, changes in self._keys.changes_after(self.next_revision - 1, max(0.0, left)):
+                # Each revision has a record, so a gap means that the oldest ones were discarded.
+                if revision != self.next_revision:
+                    raise CompactedError(
+                        f"the requested revision was compacted; history begins at revision {revision}",
+                        revision=revision,
+                    )
+                self.next_revision += 1
+                # By key within a revision, as Coterie's members send them.
+                events += sorted(self._events(revision, changes), key=lambda event: event[1][0])
+            if events or left <= 0:
+                return events
+        return None
+
+    def _events(self, revision: int, changes: bytes) -> Iterable[Event]:
+        for key, after, before in _unpacked(changes):
+            if is_within(key, self._low, self._high):
+                entry = found(key, after) if after else (key, b"", 0, revision, 0, 0)
+                yield bool(after), entry, found(key, before) if before and self._previous else None
+
+    def close(self) -> None:
+        """End the watch."""
+        self._closed = True

@@ -1,0 +1,358 @@
+"""Keys, transactions and watches in Redis. Lua scripts maintain revisions like those of Coterie's store.
+
+A hash stores the keys and values, a sorted set the order of the keys, a counter the revision, and a stream
+the changes of the latest revisions. Each change has an id in the stream. If an answer was lost and the change
+is sent again, the script finds the id and does not repeat the change.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+from typing import Any
+
+from coterie._cluster.backends.core import Found, covered, key_bytes, key_range, now, value_bytes
+from coterie._cluster.backends.keys import Keys
+from coterie._cluster.backends.records import Compare, RecordWatch, Step, check_steps, condition, found
+from coterie._cluster.backends.redis.server import LOOK_EVERY, RedisServer
+from coterie._cluster.backends.server import LARGE, NoAnswer
+from coterie.exceptions import RequestError, UnknownOutcomeError
+
+#: The number of past revisions that a watch can still read, and the greatest size of their changes in bytes.
+HISTORY, HISTORY_BYTES = 10_000, 100_000_000
+# How many keys, and how many bytes of their values, one script deletes at most.
+_DELETIONS, _DELETED_BYTES = 1_000, 1_000_000
+_NAMES = b"coterie:names"
+_RECORDS = b"coterie:keys"
+_REVISION = b"coterie:revision"
+_CHANGES = b"coterie:changes"
+_WRITTEN = b"coterie:written"
+#: The prefixes of the keys of locks and elections, and of the lists on which clients wait for them.
+LOCK, ELECTION, FREED = b"coterie:lock:", b"coterie:election:", b"coterie:freed:"
+
+# A replica refuses this deletion, although no such key exists. So nobody reads old values from a server that was the
+# primary before.
+_ONLY_PRIMARY = "redis.call('DEL', 'coterie:none')"
+# The key of a lock appears as a record, so that transactions can require that it is held.
+_READ = """
+local function is_lock(key)
+    return string.sub(key, 1, 13) == 'coterie:lock:' or string.sub(key, 1, 17) == 'coterie:election:'
+end
+local function read(records, key)
+    if not is_lock(key) then return redis.call('HGET', records, key) end
+    local held = redis.call('GET', key)
+    if not held then return false end
+    local _, stop, token = string.find(held, '^%S+ (%d+) ')
+    return token .. ' ' .. token .. ' 1 ' .. string.sub(held, stop + 1)
+end
+"""
+
+_ENTRY = _ONLY_PRIMARY + _READ + "return read(KEYS[1], KEYS[2])"
+
+# A record is "created modified version value". `order` compares bytes, because Lua compares strings by the
+# server's locale.
+_COMMIT = (
+    _READ
+    + """
+local names, records, counter, changes, written = unpack(KEYS)
+local at = 0
+local function argument() at = at + 1; return ARGV[at] end
+local function digits(number) return string.format('%.0f', number) end
+
+local id, seen = argument(), argument()
+if seen == '' then
+    -- The first copy may arrive after a repeated one, from a connection that the client has given up.
+    if redis.call('EXISTS', 'coterie:repeated:' .. id) == 1 then return redis.error_reply('LATE') end
+else
+    -- A full server refuses `SET` as the first change of a script, and then nothing could be deleted.
+    ONLY_PRIMARY
+    redis.call('SET', 'coterie:repeated:' .. id, '', 'PX', 600000)
+    local oldest = redis.call('XRANGE', changes, '-', '+', 'COUNT', 1)[1]
+    for _, change in ipairs(redis.call('XRANGE', changes, digits(seen + 1), '+')) do
+        if change[2][2] == id then return cmsgpack.unpack(change[2][4]) end
+    end
+    local forgotten = oldest and tonumber(string.match(oldest[1], '^%d+')) or 2
+    if forgotten > math.max(2, seen + 1) then return redis.error_reply('FORGOTTEN') end
+end
+
+local function parts(record)
+    if not record then return 0, 0, 0 end
+    local _, stop, created, modified, version = string.find(record, '^(%d+) (%d+) (%d+) ')
+    return tonumber(created), tonumber(modified), tonumber(version), string.sub(record, stop + 1)
+end
+
+local function order(one, other)
+    for place = 1, math.min(#one, #other) do
+        local difference = string.byte(one, place) - string.byte(other, place)
+        if difference ~= 0 then return difference end
+    end
+    return #one - #other
+end
+
+local function holds(what, comparison, key, expected)
+    local created, modified, version, value = parts(read(records, key))
+    local difference
+    if what == 'value' then
+        if not value then return false end
+        difference = comparison == '==' and (value == expected and 0 or 1) or order(value, expected)
+    elseif what == 'version' then difference = version - expected
+    elseif what == 'create_revision' then difference = created - expected
+    else difference = modified - expected end
+    if comparison == '==' then return difference == 0 end
+    if comparison == '!=' then return difference ~= 0 end
+    if comparison == '>' then return difference > 0 end
+    return difference < 0
+end
+
+local succeeded = true
+for _ = 1, tonumber(argument()) do
+    local what, comparison, key, expected = argument(), argument(), argument(), argument()
+    succeeded = holds(what, comparison, key, expected) and succeeded
+end
+
+local revision = tonumber(redis.call('GET', counter) or '1')
+local events, results = {}, {}
+
+local function free(key)
+    if redis.call('DEL', key) == 0 then return 0 end
+    redis.call('RPUSH', 'coterie:freed:' .. key, '')
+    redis.call('PEXPIRE', 'coterie:freed:' .. key, 1000)
+    return 1
+end
+
+local function change(key, after)
+    if is_lock(key) then return free(key) end
+    local before = redis.call('HGET', records, key)
+    if after then
+        local created, _, version = parts(before)
+        if not before then created = revision + 1 end
+        after = digits(created) .. ' ' .. digits(revision + 1) .. ' ' .. digits(version + 1) .. ' ' .. after
+        redis.call('HSET', records, key, after)
+        if not before then redis.call('ZADD', names, 0, key) end
+    elseif before then
+        redis.call('HDEL', records, key)
+        redis.call('ZREM', names, key)
+    else
+        return 0
+    end
+    after, before = after or '', before or ''
+    events[#events + 1] = struct.pack('>I4I4I4', #key, #after, #before) .. key .. after .. before
+    return 1
+end
+
+for branch = 1, 2 do
+    for _ = 1, tonumber(argument()) do
+        local kind, key, more = argument(), argument(), argument()
+        if succeeded == (branch == 1) then
+            local result = 0
+            if kind == 'put' then change(key, more)
+            elseif kind == 'delete' then result = change(key)
+            elseif kind == 'get' then result = {key, read(records, key)}
+            elseif kind == 'delete all' then
+                for _, name in ipairs(redis.call('ZRANGEBYLEX', names, key, more)) do
+                    result = result + change(name)
+                end
+            else
+                -- Delete some, and return a negative number if there may be more.
+                local size = 0
+                for _, name in ipairs(redis.call('ZRANGEBYLEX', names, key, more, 'LIMIT', 0, DELETIONS)) do
+                    size = size + #name + redis.call('HSTRLEN', records, name)
+                    result = result + change(name)
+                    if size > DELETED_BYTES then break end
+                end
+                if result == DELETIONS or size > DELETED_BYTES then result = -result end
+            end
+            results[#results + 1] = result
+        end
+    end
+end
+
+local answer = {succeeded and 1 or 0, results, revision}
+if #events > 0 then
+    revision = revision + 1
+    answer[3] = revision
+    redis.call('SET', counter, digits(revision))
+    local packed, all = cmsgpack.pack(answer), table.concat(events)
+    -- Each change knows how many bytes were written before and with it, so the first and the last tell the sum.
+    local total = redis.call('INCRBY', written, #packed + #all)
+    redis.call('XADD', changes, 'MAXLEN', '~', HISTORY, digits(revision) .. '-0',
+        'id', id, 'answer', packed, 'events', all, 'total', digits(total))
+    local length = redis.call('XLEN', changes)
+    while length > 1 do
+        local oldest = redis.call('XRANGE', changes, '-', '+', 'COUNT', 1)[1][2]
+        if total - tonumber(oldest[8] or total) <= HISTORY_SIZE then break end
+        length = length - 1
+        redis.call('XTRIM', changes, 'MAXLEN', length)
+    end
+else
+    ONLY_PRIMARY
+end
+return answer
+"""
+)
+for _name, _value in {
+    "ONLY_PRIMARY": _ONLY_PRIMARY,
+    "HISTORY_SIZE": HISTORY_BYTES,
+    "HISTORY": HISTORY,
+    "DELETIONS": _DELETIONS,
+    "DELETED_BYTES": _DELETED_BYTES,
+}.items():
+    _COMMIT = _COMMIT.replace(_name, str(_value))
+
+_RANGE = (
+    _ONLY_PRIMARY
+    + """
+local names, records, counter = unpack(KEYS)
+local low, high, limit, descending, what = unpack(ARGV)
+local count = redis.call('ZLEXCOUNT', names, low, high)
+local found = {}
+if what ~= 'count' then
+    local chosen
+    if descending == '1' then chosen = redis.call('ZREVRANGEBYLEX', names, high, low, 'LIMIT', 0, limit)
+    else chosen = redis.call('ZRANGEBYLEX', names, low, high, 'LIMIT', 0, limit) end
+    for first = 1, #chosen, 1000 do
+        local last = math.min(first + 999, #chosen)
+        for at, record in ipairs(redis.call('HMGET', records, unpack(chosen, first, last))) do
+            found[#found + 1] = chosen[first + at - 1]
+            found[#found + 1] = what == 'keys' and string.match(record, '^%d+ %d+ %d+ ') or record
+        end
+    end
+end
+return {found, count, tonumber(redis.call('GET', counter) or '1')}
+"""
+)
+
+_KEYS = [_NAMES, _RECORDS, _REVISION, _CHANGES, _WRITTEN]
+
+
+class RedisKeys(RedisServer, Keys):
+    """The key-value store on a Redis server."""
+
+    # Bounded, because a script blocks all other clients of the server while it runs.
+    puts_at_once, bytes_at_once = 1_000, 1_000_000
+    # The latest revision that this client has seen.
+    _revision = 1
+
+    def entry(self, key: str | bytes, revision: int | None, timeout: float) -> Found | None:
+        """Return the entry of a key; None if the key does not exist."""
+        self._refuse_history(revision)
+        name = key_bytes(key)
+        record = self.ask(lambda limit: self.run(_ENTRY, limit, [_RECORDS, name], []), timeout)
+        return None if record is None else found(name, record)
+
+    def range(self, *question: Any) -> tuple[list[Found], bool, int, int]:
+        """Return entries, whether there are more, the number of all entries, and the revision."""
+        start, end, prefix, limit, descending, keys_only, count_only, revision, timeout = question
+        self._refuse_history(revision)
+        what = "count" if count_only else "keys" if keys_only else "all"
+        arguments = [*_bounds(*key_range(start, end, prefix=prefix)), limit or -1, int(descending), what]
+        listed, count, present = self.ask(
+            lambda limit: self.run(_RANGE, limit, [_NAMES, _RECORDS, _REVISION], arguments), timeout
+        )
+        self._revision = max(self._revision, present)
+        entries = [found(name, record) for name, record in zip(listed[::2], listed[1::2], strict=True)]
+        return entries, bool(limit) and count > limit, count, present
+
+    def _commit(
+        self, compares: Sequence[Compare], success: Sequence[Step], failure: Sequence[Step], timeout: float
+    ) -> tuple[bool, list[Any], int]:
+        """Run a transaction exactly once, even if it must be sent several times."""
+        conditions = [condition(*compare) for compare in compares]
+        arguments: list[Any] = [len(conditions), *(part for each in conditions for part in each)]
+        for steps in (success, failure):
+            arguments += [len(steps), *_steps(steps)]
+        # After a lost answer, the script looks for this id among the changes since revision `seen`.
+        id, seen, may_have_arrived = secrets.token_bytes(12), self._revision, False
+
+        def send(limit: float) -> Any:
+            nonlocal may_have_arrived
+            # Searching the history takes time, so the script does it only for a request that is repeated.
+            again = seen if may_have_arrived else b""
+            try:
+                return self.run(_COMMIT, limit, _KEYS, [id, again, *arguments])
+            except NoAnswer as error:
+                may_have_arrived = may_have_arrived or error.sent
+                raise
+
+        until, size = now() + timeout, sum(len(part) for part in arguments if isinstance(part, bytes))
+        try:
+            # A large request gets only one attempt, so a small one first replaces a connection that has gone
+            # silent.
+            if size > LARGE:
+                self.ask(lambda limit: self._execute(limit, "PING"), timeout)
+            succeeded, results, revision = self.ask(send, until - now(), changes=True, size=size)
+        except RequestError as error:
+            if "FORGOTTEN" in str(error):
+                raise UnknownOutcomeError(
+                    f"an answer of {self._shown} was lost, and its history no longer shows whether the change was made"
+                ) from None
+            raise
+        self._revision = max(self._revision, revision)
+        shown: list[Any] = []
+        for (kind, _, _), result in zip(success if succeeded else failure, results, strict=True):
+            if kind == "get":
+                shown.append([found(*result)] if len(result) > 1 and result[1] is not None else [])
+            else:
+                shown.append(None if kind == "put" else result)
+        return bool(succeeded), shown, revision
+
+    def delete(self, key: str | bytes, prefix: bool, timeout: float) -> int:
+        """Delete a key, or all keys with a prefix, and return their number. Many keys take several scripts."""
+        if not prefix:
+            return super().delete(key, prefix, timeout)
+        # The script returns a negative count while more keys may be left.
+        total, count = 0, -1
+        while count < 0:
+            count = self._commit([], [("delete some", key, True)], [], timeout)[1][0]
+            total += abs(count)
+        return total
+
+    def watch(self, key: str | bytes, prefix: bool, start: int | None, previous: bool) -> RecordWatch:
+        """Return a watch of keys, from a revision or from now on."""
+        start = self._revision + 1 if start is None else start
+        return RecordWatch(self, *covered(key, prefix=prefix), start, previous=previous)
+
+    def changes_after(self, revision: int, seconds: float) -> list[tuple[int, bytes]]:
+        """Return the revisions after `revision` with their changes; an empty list if `seconds` pass first."""
+        block = min(seconds, LOOK_EVERY)
+        # For `BLOCK`, 0 means no limit.
+        question = ("XREAD", "COUNT", 100, "BLOCK", max(1, round(1000 * block)), "STREAMS", _CHANGES)
+        answer = self._wait_for(block, *question, f"{revision}-0")
+        if not answer:
+            # If the server has lost data, its revisions begin lower, and the watch would silently miss them.
+            self._check_age(revision)
+            return []
+        # The answer is a mapping with protocol RESP3, and a list of pairs with RESP2.
+        [changes] = answer.values() if isinstance(answer, dict) else [part for _, part in answer]
+        # Names and values alternate, and "events" is the third field that the script adds.
+        return [(int(id.partition(b"-")[0]), fields[5]) for id, fields in changes]
+
+    def _check_age(self, revision: int) -> None:
+        try:
+            present = int(self._execute(self.timeout, "GET", _REVISION) or 1)
+        except NoAnswer:
+            return
+        self.check_age(present, revision)
+
+
+def _bounds(low: bytes, high: bytes | None) -> tuple[bytes, bytes]:
+    """Return the bounds of a range in the syntax of Redis."""
+    return b"[" + low, b"+" if high is None else b"(" + high
+
+
+def _steps(steps: Sequence[Step]) -> list[Any]:
+    """Return the steps of a branch as arguments of the script."""
+    check_steps(steps)
+    arguments: list[Any] = []
+    for kind, key, more in steps:
+        if kind == "put":
+            # The script takes any change of such a key for its deletion.
+            if key_bytes(key).startswith((LOCK, ELECTION)):
+                raise RequestError(f"{key!r} is the key of a lock or an election, and cannot be set")
+            arguments += [kind, key_bytes(key), value_bytes(more)]
+        elif kind != "get" and more:
+            bounds = _bounds(*key_range(key, None, prefix=True))
+            arguments += ["delete all" if kind == "delete" else kind, *bounds]
+        else:
+            arguments += [kind, key_bytes(key), b""]
+    return arguments

@@ -1,0 +1,125 @@
+"""Locks and elections in Redis: a key for each lock that is held, and one counter for all tokens.
+
+The key has a time to live, which the holder's process renews. Its value contains the id of the acquisition,
+the token, and the value that a leader publishes. The scripts are idempotent: if an answer was lost, the
+repeated request finds the client's own key.
+"""
+
+from __future__ import annotations
+
+import secrets
+from typing import Any
+
+from coterie._cluster.backends.claims import Claim, Claims
+from coterie._cluster.backends.core import Found, key_bytes, now
+from coterie._cluster.backends.redis.keys import ELECTION, FREED, LOCK, RedisKeys
+from coterie._cluster.backends.redis.server import LOOK_EVERY
+from coterie._cluster.backends.renewals import RenewedHold
+from coterie._cluster.backends.server import PAUSE
+
+_ACQUIRE = """
+local held = redis.call('GET', KEYS[1])
+if held and string.sub(held, 1, #ARGV[1]) ~= ARGV[1] then
+    return {'', redis.call('PTTL', KEYS[1])}
+end
+local token = held and string.match(held, '^%S+ (%d+)') or string.format('%.0f', redis.call('INCR', KEYS[2]))
+redis.call('SET', KEYS[1], ARGV[1] .. ' ' .. token .. ' ' .. ARGV[3], 'PX', ARGV[2])
+return {token, 0}
+"""
+
+_RENEW = """
+local held = redis.call('GET', KEYS[1])
+if not held or string.sub(held, 1, #ARGV[1]) ~= ARGV[1] then return 0 end
+return redis.call('PEXPIRE', KEYS[1], ARGV[2])
+"""
+
+# Waiting clients block on a list. One pushed item wakes only one client, and the others keep waiting.
+_RELEASE = """
+local held = redis.call('GET', KEYS[1])
+if not held or string.sub(held, 1, #ARGV[1]) ~= ARGV[1] then return 0 end
+redis.call('DEL', KEYS[1])
+redis.call('RPUSH', KEYS[2], '')
+redis.call('PEXPIRE', KEYS[2], 1000)
+return 1
+"""
+
+_TOKENS = b"coterie:tokens"
+
+
+class _RedisHold(RenewedHold):
+    """One acquisition of a lock, held as long as its key is renewed."""
+
+    def __init__(self, core: RedisCore, key: bytes, owner: str, token: int, ttl: float, asked: float) -> None:
+        super().__init__(core, key, token, ttl, asked)
+        self._redis, self.owner = core, owner
+
+    def free(self, timeout: float) -> bool:
+        return self._redis.free(self.key, self.owner, timeout)
+
+
+class _RedisClaim(Claim):
+    """A claim to a lock. All its requests name the same owner, so a repeated one finds the owner's key."""
+
+    def __init__(self, core: RedisCore, key: bytes, value: bytes, ttl: float) -> None:
+        self._core, self._key, self._value, self._ttl = core, key, value, ttl
+        self._owner = secrets.token_hex(16)
+        # Seconds until the present holder's key expires, and whether a request may have been granted unseen.
+        self._left, self._is_unsure = 0.0, False
+
+    def attempt(self, timeout: float) -> RenewedHold | None:
+        arguments = [self._owner, _milliseconds(self._ttl), self._value]
+        # Stays set if the request raises, so that `withdraw` frees what it may have acquired.
+        self._is_unsure = True
+        asked, (token, left) = self._core.run_timed(_ACQUIRE, timeout, [self._key, _TOKENS], arguments)
+        self._is_unsure = False
+        if not token:
+            self._left = left / 1000
+            return None
+        hold = _RedisHold(self._core, self._key, self._owner, int(token), self._ttl, asked)
+        self._core.renewals.add(hold)
+        return hold
+
+    def wait(self, until: float) -> None:
+        # Wake up from time to time: the client that was woken may have died before acquiring the lock.
+        self._core.await_release(self._key, min(max(0.0, until - now()), self._left + PAUSE, LOOK_EVERY))
+
+    def withdraw(self, timeout: float) -> None:
+        if self._is_unsure:
+            self._core.free(self._key, self._owner, timeout)
+
+
+class RedisCore(RedisKeys, Claims):
+    """The core of a client for Redis, with the methods of `coterie._coterie.ClientCore` that it supports."""
+
+    def _claim(self, name: bytes, value: bytes, ttl: float, *, elects: bool) -> Claim:
+        return _RedisClaim(self, (ELECTION if elects else LOCK) + name, value, ttl)
+
+    def run_timed(
+        self, script: str, timeout: float, keys: list[bytes], arguments: list[Any]
+    ) -> tuple[float, Any]:
+        """Run a script. Return when the attempt began that was answered, from which a time to live counts, and the result."""
+        return self.ask(lambda limit: (now(), self.run(script, limit, keys, arguments)), timeout)
+
+    def await_release(self, key: bytes, seconds: float) -> None:
+        """Wait until a lock is released, for at most `seconds`."""
+        # For `BLPOP`, 0 means no limit.
+        seconds = max(0.01, seconds)
+        self._wait_for(seconds, "BLPOP", FREED + key, seconds)
+
+    def _renew(self, hold: Any, timeout: float) -> None:
+        asked, held = self.run_timed(_RENEW, timeout, [hold.key], [hold.owner, _milliseconds(hold.ttl)])
+        hold.renewed(asked, held=bool(held))
+
+    def free(self, key: bytes, owner: str, timeout: float) -> bool:
+        """Delete the key of a lock if `owner` holds it, and return whether it did."""
+        return bool(self.ask(lambda limit: self.run(_RELEASE, limit, [key, FREED + key], [owner]), timeout))
+
+    def holder(self, name: str | bytes, timeout: float) -> Found | None:
+        """Return the entry of the key that an election's leader holds; None if there is no leader."""
+        key = ELECTION + key_bytes(name)
+        return self.entry(key, None, timeout)
+
+
+def _milliseconds(ttl: float) -> int:
+    # Redis refuses a time to live of 0.
+    return max(1, round(ttl * 1000))

@@ -1,0 +1,235 @@
+"""The connections to a Redis server."""
+
+from __future__ import annotations
+
+import functools
+import os
+import re
+import time
+from collections.abc import Callable, Sequence
+from hashlib import sha1
+from typing import Any
+from urllib.parse import parse_qsl
+
+from coterie._base.address import Address, wrong_address
+from coterie._cluster.backends.core import now
+from coterie._cluster.backends.server import PAUSE, SILENT, NoAnswer, Server
+from coterie._cluster.backends.tls import refused_certificate, tls_files
+from coterie.exceptions import AuthError, ConfigError, QuotaError, RequestError
+
+#: The longest time for which a command blocks on the server, in seconds.
+LOOK_EVERY = 1.0
+# Seconds that the first answers on a new connection may take, even if its caller has less time left.
+_GREETING = 0.5
+
+# What a server answers while it cannot serve a request, but will soon, or another server will at this address.
+# Redis-py has classes for some of these codes, and removes them from the message.
+_LATER = re.compile(r"\b(BUSY|LOADING|TRYAGAIN|NOREPLICAS|CLUSTERDOWN|max number of clients)\b")
+_ELSEWHERE = re.compile(r"\b(READONLY|UNBLOCKED|MASTERDOWN)\b")
+
+
+# Redis-py itself ignores what it does not understand in a path, and some options do not fit to this client.
+_FORM = "redis://user:password@host:6379/0"
+_OPTIONS = re.compile("db|client_name|username|password|ssl_.*")
+
+
+def _check_address(url: str) -> None:
+    """Raise an exception if redis-py or this client would ignore a part of an address."""
+    # Redis-py allows an address without a host.
+    address = Address.of(re.sub("//(?=[/?]|$)", "//localhost", url, count=1), _FORM, 6379)
+    if len(address.hosts) > 1:
+        raise wrong_address(url, _FORM, "a client uses one server")
+    if address.more.startswith("#"):
+        raise wrong_address(url, _FORM, f"{address.more!r} has no meaning")
+    options = dict(parse_qsl(address.more.removeprefix("?"), keep_blank_values=True))
+    if not re.fullmatch(r"(/\d+)?", address.path) or (address.path and "db" in options):
+        raise wrong_address(url, _FORM, f"{address.path!r} is not the number of a database")
+    for name, value in options.items():
+        if not value or not _OPTIONS.fullmatch(name) or ("ssl" in name and address.scheme == "redis"):
+            raise wrong_address(url, _FORM, f"{address.scheme}:// does not support the option {name}={value}")
+
+
+class RedisServer(Server):
+    """The connections to a server, by redis-py."""
+
+    engine = "Redis"
+    survives_fork = True
+
+    def __init__(self, url: str, timeout: float, tls: Any) -> None:
+        try:
+            import redis  # noqa: PLC0415 - an extra
+            from redis.backoff import NoBackoff  # noqa: PLC0415
+            from redis.retry import Retry  # noqa: PLC0415
+        except ImportError:
+            raise ConfigError(f"{url} needs redis-py: pip install 'coterie[redis]'") from None
+        _check_address(url)
+        self._errors, files = redis.exceptions, tls_files(tls)
+        # No retries by redis-py: only `ask` knows whether a request may be repeated.
+        settings: dict[str, Any] = {
+            "protocol": 2,
+            "retry": Retry(NoBackoff(), 0),
+            "redis_connect_func": self._greet,
+            **dict(zip(("ssl_certfile", "ssl_keyfile", "ssl_ca_certs"), files, strict=False)),
+        }
+        try:
+            self._server: Any = redis.Redis.from_url(url, **settings)
+            pool = self._server.connection_pool
+            where = pool.connection_kwargs
+            pool.connection_class(**where)  # it does not connect yet, but refuses unknown options
+        except (TypeError, ValueError) as error:
+            raise wrong_address(url, _FORM, str(error)) from None
+        shown = f"{where.get('host', where.get('path', 'localhost'))}:{where.get('port', '')}".rstrip(":")
+        super().__init__(shown, timeout, files)
+        self._new: Callable[[], Any] = lambda: pool.connection_class(**where)
+        # Connections that no thread uses, and the process that has opened them.
+        self._idle: list[Any] = []
+        self._opener = os.getpid()
+        self._is_warned = False
+
+    def _greet(self, connection: Any) -> None:
+        """Log in on a new connection, and check that the server can keep locks."""
+        connection.on_connect()
+        connection.send_command("INFO")
+        try:
+            told = connection.read_response()
+        except self._errors.NoPermissionError:
+            self._warn("this user may not read INFO")
+            return
+        told = told.encode() if isinstance(told, str) else told
+        about = dict(line.split(b":", 1) for line in told.split(b"\r\n") if b":" in line)
+        if about.get(b"cluster_enabled") == b"1":
+            raise ConfigError(
+                f"{self._shown} belongs to a Redis Cluster, where the keys of one transaction may be on several servers; use a server that is not in cluster mode"
+            )
+        if about.get(b"role") == b"slave":
+            # This counts as an outage: after a failover, the address may soon lead to the primary.
+            raise self._errors.ReadOnlyError("it is a replica at present")
+        policy = about.get(b"maxmemory_policy", b"").decode()
+        if not policy:
+            self._warn("it does not say whether it evicts keys")
+        # Without a memory limit, the policy never applies.
+        elif policy != "noeviction" and about.get(b"maxmemory") != b"0":
+            raise ConfigError(
+                f"{self._shown} deletes keys when its memory is full (maxmemory-policy {policy}), and with them locks that are held; set maxmemory-policy noeviction, or use another server than the cache"
+            )
+
+    def _warn(self, why: str) -> None:
+        if not self._is_warned:
+            self._is_warned = True
+            self._log().warning(
+                "%s: %s. If its maxmemory-policy is not noeviction, it may delete locks that are held",
+                self._shown,
+                why,
+            )
+
+    def _connection(self, limit: float) -> Any:
+        """Return a connection that no other thread uses."""
+        if os.getpid() != self._opener:
+            # A forked child must not talk on its parent's connections.
+            self._opener, self._idle = os.getpid(), []
+        while self._idle:
+            connection = self._idle.pop()
+            try:
+                if not connection.can_read():  # neither ended by the server nor out of step
+                    return connection
+            except (self._errors.RedisError, OSError):
+                pass
+            connection.disconnect()
+        connection = self._new()
+        connection.socket_connect_timeout = limit
+        connection.socket_timeout = max(limit, _GREETING)
+        try:
+            connection.connect()
+        except BaseException:
+            connection.disconnect()
+            raise
+        return connection
+
+    def _execute(self, limit: float, *command: Any) -> Any:
+        """Send a command, and return its answer, which may take `limit` seconds to begin."""
+        connection: Any = None
+        try:
+            connection = self._connection(limit)
+            answer = self._exchange(connection, limit, command)
+        except self._errors.NoScriptError:
+            # The connection is in order, and `run` sends the script's text next.
+            self._idle.append(connection)
+            raise
+        except self._errors.RedisError as error:
+            raise self._sorted(error, connection) from error
+        except BaseException as error:
+            # The answer may still come, and the next command would take it for its own.
+            self._drop(connection)
+            if isinstance(error, OSError):
+                raise NoAnswer(error, sent=connection is not None) from error
+            raise
+        self._idle.append(connection)
+        return answer
+
+    def _exchange(self, connection: Any, limit: float, command: tuple[Any, ...]) -> Any:
+        until = now() + limit
+        connection._sock.settimeout(limit)
+        connection.send_command(*command)
+        if not connection.can_read(max(0.01, until - now())):
+            raise self._errors.TimeoutError(SILENT)
+        return connection.read_response()
+
+    def _sorted(self, error: Exception, connection: Any) -> Exception:
+        """Return the exception for an error of redis-py, and keep or end the connection on which it came."""
+        errors, message = self._errors, str(error)
+        is_elsewhere = isinstance(error, errors.ReadOnlyError) or _ELSEWHERE.search(message)
+        # A refusal leaves the connection in step. But if its server is no longer the primary, a new
+        # connection may reach the right one.
+        if isinstance(error, errors.ResponseError) and connection and not is_elsewhere:
+            self._idle.append(connection)
+        else:
+            self._drop(connection)
+        shown = f"{self._shown}: {message}"
+        if isinstance(
+            error, (errors.AuthenticationError, errors.AuthorizationError, errors.NoPermissionError)
+        ):
+            return AuthError(shown)
+        if refused_certificate(error):
+            return self.refused(message)
+        is_later = isinstance(error, (errors.BusyLoadingError, errors.TryAgainError, errors.ClusterDownError))
+        if is_elsewhere or is_later or _LATER.search(message):
+            # The server has refused the command, so it had no effect.
+            return NoAnswer(message, sent=False)
+        if isinstance(error, (errors.ConnectionError, errors.TimeoutError)):
+            return NoAnswer(message, sent=connection is not None)
+        return (QuotaError if isinstance(error, errors.OutOfMemoryError) else RequestError)(shown)
+
+    def _drop(self, connection: Any) -> None:
+        """End a connection that failed, and all that are not used, because they may have failed, too."""
+        idle, self._idle = self._idle, []
+        for each in (connection, *idle):
+            if each is not None:
+                each.disconnect()
+
+    def _wait_for(self, seconds: float, *command: Any) -> Any:
+        """Return the answer to a command that waits on the server for `seconds`; None if none comes."""
+        try:
+            return self._execute(seconds + _GREETING, *command)
+        except NoAnswer as error:
+            self._failed(error)
+            time.sleep(min(seconds, PAUSE))
+            return None
+
+    def run(self, script: str, limit: float, keys: Sequence[bytes], arguments: Sequence[Any]) -> Any:
+        """Run a script on the server."""
+        rest = (len(keys), *keys, *arguments)
+        try:
+            return self._execute(limit, "EVALSHA", _digest(script), *rest)
+        except self._errors.NoScriptError:
+            # The server forgets its scripts at a restart. This also stores the script again.
+            return self._execute(limit, "EVAL", script, *rest)
+
+    def close(self) -> None:
+        """Close the client."""
+        super().close()
+        self._drop(None)
+
+
+@functools.cache
+def _digest(script: str) -> str:
+    return sha1(script.encode()).hexdigest()  # noqa: S324 - the name that Redis gives the script

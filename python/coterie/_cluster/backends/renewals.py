@@ -1,0 +1,258 @@
+"""Locks with a time to live: their renewal in the background, and what frees them after an outage."""
+
+from __future__ import annotations
+
+import os
+import threading
+import warnings
+import weakref
+from collections.abc import Callable
+from math import inf
+from typing import TYPE_CHECKING, Any
+
+from coterie._cluster.backends.core import Hold, now
+from coterie.exceptions import CoterieError, OverloadedError, UnavailableError, UnknownOutcomeError
+
+if TYPE_CHECKING:
+    from coterie._cluster.backends.claims import Claims
+
+
+#: The part of a lock's time to live that is not relied on, because clocks run at different speeds.
+DRIFT = 0.01
+#: Seconds that releasing a lock may take when the client closes or gives up.
+CLOSE_TIMEOUT = 2.0
+# Many locks are renewed by several threads, so that none expires because a slow network delays each request: one more
+# thread for each so many locks, and how many more at most.
+_RENEWALS_EACH, _HELPERS = 2, 20
+# Seconds between two attempts to free what an outage has left behind.
+_RETRY_EVERY = 0.5
+
+
+class RenewedHold(Hold):
+    """An acquisition that expires `ttl` seconds after `asked`, when its last renewal was requested."""
+
+    def __init__(self, core: Claims, key: bytes, token: int, ttl: float, asked: float) -> None:
+        super().__init__(key, token, asked + ttl * (1 - DRIFT))
+        # Renewing after a third of the time leaves two thirds for attempts through an outage.
+        self.core, self.ttl, self.renew_at = core, ttl, asked + ttl / 3
+        self._is_released = False
+
+    def renewed(self, asked: float, *, held: bool) -> None:
+        """Record the result of a renewal that was sent at `asked`: whether the lock is still held."""
+        self.holds_until(asked + self.ttl * (1 - DRIFT) if held else asked)
+
+    def was_freed(self) -> None:
+        """Record that another request has freed the lock on the server."""
+        with self._news:
+            self._is_released = True
+        self.core.renewals.discard(self)
+        self.holds_until(0.0)
+
+    def free(self, timeout: float) -> bool:
+        """Free the lock on the server, and return whether this acquisition still held it there."""
+        raise NotImplementedError
+
+    def free_later(self) -> None:
+        """Free the lock on the server in the background, as soon as the server answers."""
+        self.core.chores.add(self.free)
+
+    def release(self, timeout: float) -> bool | None:
+        """Release the lock, and return whether it was held until then; None if it was released already."""
+        if os.getpid() != self._process:
+            return False  # only the process that acquired the lock may free it
+        with self._news:
+            if self._is_released:
+                return None
+            self._is_released = True
+        was_lost = self.is_lost()
+        if not self.core.renewals.discard(self):
+            return False  # it was lost, and is being freed already
+        # Before the request: once the server has it, another client may hold the lock.
+        self.holds_until(0.0)
+        # The likely cause is an outage, for which the caller need not wait.
+        if was_lost:
+            self.free_later()
+            return False
+        troubles = self.core.troubles
+        try:
+            freed = self.free(timeout)
+        except BaseException:
+            self.free_later()
+            raise
+        # If an answer was lost, the first request may have released the lock already.
+        return freed or troubles != self.core.troubles
+
+
+class Background:
+    """A thread that runs as long as it has something to do, and as long as somebody refers to the client."""
+
+    def __init__(self) -> None:
+        self._begin()
+
+    # Seconds that a new thread waits before it begins.
+    _pause = 0.0
+
+    def _begin(self) -> None:
+        self._process = os.getpid()
+        self._lock, self._news = threading.Lock(), threading.Event()
+        self._thread: threading.Thread | None = None
+
+    def _check_process(self) -> None:
+        """Begin anew in a forked child process, which has neither its parent's threads nor its locks."""
+        if os.getpid() != self._process:
+            self._begin()
+
+    def _work(self) -> float | None:
+        """Do what is due, and return the seconds until there is more to do; None if nothing is left."""
+        raise NotImplementedError
+
+    def _ensure_thread(self) -> bool:
+        """Start the thread if it does not run, and return whether it was started. The caller has the lock."""
+        if self._thread is not None:
+            return False
+        name, mine = f"coterie-{type(self).__name__.lower()}", weakref.ref(self)
+        self._thread = threading.Thread(
+            target=_work_all, args=(mine, self._news, self._pause), name=name, daemon=True
+        )
+        self._thread.start()
+        return True
+
+
+def _work_all(reference: weakref.ref[Background], news: threading.Event, pause: float) -> None:
+    news.wait(pause)
+    while (background := reference()) is not None:
+        # Before the work, so that news that comes during it ends the wait below.
+        news.clear()
+        seconds = background._work()
+        del background  # so that a client to which nobody refers disappears, and its locks expire
+        if seconds is None:
+            return
+        news.wait(seconds)
+
+
+class Renewals(Background):
+    """Renews locks."""
+
+    # A client that is dropped right after it has acquired a lock must not be in use by this thread just then, because
+    # it would stay until the next garbage collection.
+    _pause = 0.05
+
+    def __init__(self, renew: Callable[[Any, float], None]) -> None:
+        super().__init__()
+        self._renew = renew
+
+    def _begin(self) -> None:
+        super()._begin()
+        self._held: set[RenewedHold] = set()
+        self._wakes_at = 0.0
+
+    def add(self, hold: RenewedHold) -> None:
+        """Renew a lock from now on."""
+        self._check_process()
+        with self._lock:
+            self._held.add(hold)
+            # For speed, a new lock wakes the thread only if it is due before the thread wakes anyway.
+            if not self._ensure_thread() and hold.renew_at < self._wakes_at:
+                self._news.set()
+
+    def discard(self, hold: RenewedHold) -> bool:
+        """Stop renewing a lock, and return whether it was renewed until now."""
+        with self._lock:
+            known = hold in self._held
+            self._held.discard(hold)
+        return known
+
+    def _work(self) -> float | None:
+        with self._lock:
+            due = [hold for hold in self._held if hold.renew_at <= now()]
+            # While a lock with a long time to live is renewed through an outage, one with a short time must not expire.
+            limit = min((hold.ttl for hold in self._held), default=0.0) / 3
+        # The most urgent lock is last, where `_renew_all` begins.
+        due.sort(key=lambda hold: hold.renew_at, reverse=True)
+        helpers = [
+            threading.Thread(target=self._renew_all, args=(due, limit), daemon=True)
+            for _ in range(min(len(due) // _RENEWALS_EACH, _HELPERS))
+        ]
+        for helper in helpers:
+            helper.start()
+        self._renew_all(due, limit)
+        for helper in helpers:
+            helper.join()
+        with self._lock:
+            if not self._held and now() >= self._wakes_at:
+                # Under the lock, so that `add` either has its lock seen above or starts a new thread.
+                self._thread = None
+                return None
+            # Without locks, wait for the next one until the last one would have been renewed.
+            self._wakes_at = min((hold.renew_at for hold in self._held), default=self._wakes_at)
+            return max(0.0, self._wakes_at - now())
+
+    def _renew_all(self, due: list[RenewedHold], limit: float) -> None:
+        """Renew locks from the end of a list, which several threads empty together."""
+        while due:
+            try:
+                hold = due.pop()
+            except IndexError:
+                # Another thread has taken the last one.
+                return
+            hold.renew_at = now() + hold.ttl / 3
+            if not hold.is_lost():
+                try:
+                    self._renew(hold, limit)
+                except CoterieError:  # try again until the lock expires
+                    hold.renew_at = now() + limit / 4
+            # A lost lock stays lost. The server may still have it, because it was away itself.
+            if hold.is_lost() and self.discard(hold):
+                hold.free_later()
+
+    def release_all(self) -> None:
+        """Release all locks. If no server answers, they expire."""
+        for hold in list(self._held):
+            try:
+                hold.release(CLOSE_TIMEOUT)
+            except CoterieError:
+                # Waiting for each of the others would delay the close.
+                break
+        self._held.clear()
+
+    def __del__(self) -> None:
+        for hold in self._held if os.getpid() == self._process else ():
+            name = hold.key.decode(errors="backslashreplace")
+            warnings.warn(
+                f"a client was dropped while it held {name!r}, which is no longer renewed: keep the client, or close it",
+                ResourceWarning,
+                stacklevel=1,
+            )
+
+
+class Chores(Background):
+    """Does what an outage has prevented, again and again until the server answers."""
+
+    def _begin(self) -> None:
+        super()._begin()
+        self._left: list[tuple[Callable[[float], object], float]] = []
+
+    def add(self, chore: Callable[[float], object], until: float = inf) -> None:
+        """Call `chore(timeout)` until the server answers. After the time `until` that is pointless."""
+        self._check_process()
+        with self._lock:
+            self._left.append((chore, until))
+            self._ensure_thread()
+
+    def _work(self) -> float | None:
+        with self._lock:
+            self._left = [each for each in self._left if now() < each[1]]
+            if not self._left:
+                self._thread = None
+                return None
+            present = self._left[0]
+        try:
+            # Without the lock, so that `add` does not wait for a server.
+            present[0](CLOSE_TIMEOUT)
+        except (UnavailableError, UnknownOutcomeError, OverloadedError):
+            return _RETRY_EVERY
+        except CoterieError:
+            pass  # the client was closed, or the server refuses this for good
+        with self._lock:
+            self._left.remove(present)
+        return 0.0

@@ -1,0 +1,159 @@
+"""The connection to a service: how long to wait for an answer, when to ask again, and what to report."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Callable, Sequence
+from math import inf
+from typing import Any, TypeVar
+
+from coterie._cluster.backends.core import Engine, now
+from coterie._cluster.backends.tls import hidden_refusal
+from coterie.exceptions import AuthError, StoppedError, UnavailableError, UnknownOutcomeError
+
+#: Why a request got no answer, if nothing worse is known.
+SILENT = "the connection is open, but silent"
+#: Seconds between two attempts to reach a server that does not answer.
+PAUSE = 0.05
+#: A request of more bytes than this may take long on a slow line.
+LARGE = 100_000
+# A request gets at least this time, in seconds, even if its caller has less left.
+_LEAST = 0.05
+# The log says after this time, in seconds, that no server answers.
+_REPORTED_AFTER = 2.0
+
+_T = TypeVar("_T")
+
+
+class NoAnswer(Exception):  # noqa: N818 - never leaves the engines
+    """A request got no answer. If it was `sent`, it may have taken effect, or may still do so."""
+
+    def __init__(self, why: object, *, sent: bool) -> None:
+        super().__init__(str(why))
+        self.sent = sent
+
+
+class Server(Engine):
+    """The base class of engines with a server."""
+
+    #: Whether a forked child process may go on to use the client.
+    survives_fork = False
+
+    def __init__(self, hosts: str, timeout: float, files: Sequence[str] = ()) -> None:
+        #: ``host:port`` of each server.
+        self._shown, self.timeout = hosts, timeout
+        #: The paths of the client's certificate, its key, and the authority, if it has them.
+        self.files = files
+        # Whether a server may still refuse the certificate.
+        self._is_doubtful = bool(files)
+        self._trouble: str | None = None
+        # Since when no request was answered, and whether the log says so.
+        self._silent_since, self._is_reported = inf, False
+        #: The number of requests that got no answer.
+        self.troubles = 0
+        self._closed, self._process = False, os.getpid()
+        self._reporting = threading.Lock()
+
+    def ask(
+        self,
+        call: Callable[[float], _T],
+        timeout: float,
+        *,
+        changes: bool = False,
+        repeatable: bool = True,
+        size: int = 0,
+    ) -> _T:
+        """Return the result of `call(seconds)`, repeated until a server answers, for at most `timeout` seconds.
+
+        The first attempt gets a third of the time, so that a connection that has gone silent is replaced while
+        there is time for another attempt. A request whose `size` in bytes is large gets all the time, because it
+        would take as long the second time; the caller tries the connection by a small request before it. If a
+        request `changes` something and may have been received, the outcome of a time-out is unknown. A request that
+        is not `repeatable` is only repeated if it was not sent.
+        """
+        until, limit, sent = now() + timeout, timeout, False
+        if repeatable and size <= LARGE:
+            limit /= 3
+        while True:
+            self._check_open()
+            try:
+                answer = call(max(_LEAST, min(limit, until - now())))
+            except NoAnswer as error:
+                self._failed(error)
+                # A refused certificate can look like an outage, which no repetition would end.
+                self._check_certificate(min(1.0, until - now()))
+                # One attempt that may have arrived makes the outcome unknown, whatever becomes of the later
+                # ones.
+                sent = sent or error.sent
+                if now() + PAUSE >= until or (sent and not repeatable):
+                    if changes and sent:
+                        raise UnknownOutcomeError(f"no answer came in time: {error}") from error
+                    raise UnavailableError(f"no server answers at {self._shown}: {error}") from error
+                time.sleep(PAUSE)
+                # The server may only be slow, so later attempts get all the time that is left.
+                limit = inf
+            else:
+                # A server that has answered has accepted the certificate.
+                self._is_doubtful = False
+                if self._trouble is not None:
+                    self._answered()
+                return answer
+
+    def _check_open(self) -> None:
+        if self.is_closed():
+            raise StoppedError("stopped: the client is closed, or was created before this process was forked")
+
+    def _check_certificate(self, limit: float) -> None:
+        """Raise `AuthError` if a server refuses this client's certificate."""
+        hosts = self._shown.split(",") if self._is_doubtful else []
+        for host in hosts:
+            if why := hidden_refusal(host, self.files, max(_LEAST, limit / len(hosts))):
+                raise self.refused(why)
+
+    def refused(self, why: object) -> AuthError:
+        """Return the exception for a connection whose certificate one side refused."""
+        return AuthError(f"{self._shown}: a certificate was refused: {why}")
+
+    def check_age(self, present: int, seen: int) -> None:
+        """Raise an exception if the server's revision is older than one that was seen before."""
+        if present < seen:
+            raise StoppedError(
+                f"{self._shown} is at revision {present}, but was at {seen} before: it has lost data, or was restored from a backup"
+            )
+
+    def _failed(self, error: NoAnswer) -> None:
+        """Record that a request got no answer, and report a longer outage in the log."""
+        with self._reporting:
+            self.troubles += 1
+            self._trouble = f"no server answers at {self._shown}: {error}"
+            self._silent_since = min(self._silent_since, now())
+            if self._is_reported or now() - self._silent_since < _REPORTED_AFTER:
+                return
+            self._is_reported = True
+        self._log().warning("%s; trying again", self._trouble)
+
+    def _answered(self) -> None:
+        with self._reporting:
+            was_reported, self._is_reported = self._is_reported, False
+            self._trouble, self._silent_since = None, inf
+        if was_reported:
+            self._log().info("the server at %s answers again", self._shown)
+
+    def _log(self) -> Any:
+        import logging  # noqa: PLC0415 - slow to import, and seldom needed
+
+        return logging.getLogger("coterie.client")
+
+    def trouble(self) -> str | None:
+        """Return why no server answered the last request; None if one did."""
+        return self._trouble
+
+    def is_closed(self) -> bool:
+        """Return whether the client was closed, or belongs to another process."""
+        return self._closed or not (self.survives_fork or os.getpid() == self._process)
+
+    def close(self) -> None:
+        """Close the client."""
+        self._closed = True

@@ -1,0 +1,206 @@
+"""Transactions that a client commits to ZooKeeper together, each with a revision of its own.
+
+Each commit takes a few round trips, and only one can succeed at a time. So whatever waits goes into the next
+request. Nothing here talks to a server: a batch is computed from the records that the client has read.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Collection, Iterator, Sequence
+from concurrent.futures import Future
+from typing import Any
+
+from coterie._cluster.backends.core import is_within, key_bytes, key_range, now, value_bytes
+from coterie._cluster.backends.keys import TooLargeError
+from coterie._cluster.backends.records import Change, Condition, Step, found, packed
+from coterie._cluster.backends.renewals import Background
+from coterie.exceptions import RequestError, UnknownOutcomeError
+
+#: What each key in a request needs besides its name and value, in bytes.
+BYTES_PER_KEY = 100
+# The greatest size of a request, in bytes. Servers accept messages of about this size.
+_BYTES_MAX = 1_000_000
+# Seconds for which a caller waits beyond its time for the reason why a commit has failed.
+_LAST_WORD = 0.2
+_COMPARISONS: dict[str, Any] = {"==": operator.eq, "!=": operator.ne, ">": operator.gt, "<": operator.lt}
+
+
+def check_size(size: int) -> None:
+    """Raise an exception if a change is larger than the servers accept."""
+    if size > _BYTES_MAX:
+        raise TooLargeError(
+            "the change is too large: ZooKeeper accepts requests up to 1 MB, and a change needs three times the size of its values"
+        )
+
+
+class Transaction:
+    """A transaction that waits for its commit."""
+
+    def __init__(
+        self, conditions: list[Condition], success: Sequence[Step], failure: Sequence[Step], until: float
+    ) -> None:
+        self.conditions, self.success, self.failure, self.until = conditions, success, failure, until
+        #: Whether the conditions held, the results of the steps, and the revision.
+        self.answer: Future[tuple[bool, list[Any], int]] = Future()
+        #: Whether it is part of a request that may have reached a server, and whether nobody waits for it any more.
+        self.is_sent = self.is_given_up = False
+        #: Whether another client has changed the store before an attempt.
+        self.was_late = False
+
+    def touched(self) -> Iterator[tuple[bytes, bool]]:
+        """Return the keys that it may read or change, each with whether it is a prefix."""
+        yield from ((key, False) for _, _, key, _ in self.conditions)
+        for kind, key, more in (*self.success, *self.failure):
+            yield key_bytes(key), kind == "delete" and bool(more)
+
+
+class Commits(Background):
+    """Commits the transactions of all threads of a client."""
+
+    def __init__(self, commit: Callable[[list[Transaction]], None]) -> None:
+        super().__init__()
+        # Tries to commit transactions, and answers those that were committed.
+        self._commit = commit
+
+    def _begin(self) -> None:
+        super()._begin()
+        self._waiting: list[Transaction] = []
+
+    def answers(self, transaction: Transaction) -> bool:
+        """Commit a transaction, and return whether it was answered in time."""
+        self._check_process()
+        with self._lock:
+            self._waiting.append(transaction)
+            self._ensure_thread()
+        try:
+            transaction.answer.exception(max(0.0, transaction.until - now()) + _LAST_WORD)
+        except TimeoutError:
+            return False
+        finally:  # also when the caller is interrupted
+            with self._lock:
+                transaction.is_given_up = True
+        return True
+
+    def claim(self, transaction: Transaction) -> bool:
+        """Mark a transaction as sent, and return True; return False if nobody waits for it any more."""
+        # Under the lock with which a caller gives up. So a caller that finds its transaction unsent knows
+        # that it will never be sent.
+        with self._lock:
+            transaction.is_sent = not transaction.is_given_up
+        return transaction.is_sent
+
+    def _work(self) -> float | None:
+        with self._lock:
+            waiting = [each for each in self._waiting if not (each.is_given_up or each.answer.done())]
+            self._waiting = list(waiting)
+            if not waiting:
+                self._thread = None
+                return None
+        try:
+            self._commit(waiting)
+        except BaseException as error:  # noqa: BLE001 - the callers raise it
+            for each in waiting:
+                # What was not sent with the others is tried again.
+                if not each.answer.done() and (each.is_sent or not isinstance(error, UnknownOutcomeError)):
+                    each.answer.set_exception(error)
+        return 0.0
+
+
+class Batch:
+    """Transactions that take effect one after the other, in one request."""
+
+    def __init__(self, revision: int, records: dict[bytes, bytes], locks: Collection[bytes]) -> None:
+        #: The revision that the records have, and later the one after the last transaction.
+        self.revision = revision
+        self._old, self._new, self._locks = records, records, locks
+        #: The transactions with their answers.
+        self.answers: list[tuple[Transaction, tuple[bool, list[Any], int]]] = []
+        #: The changes of each new revision, as bytes.
+        self.history: list[bytes] = []
+        #: The size of the request, in bytes.
+        self.size = 0
+
+    def add(self, transaction: Transaction) -> bool:
+        """Run a transaction after the others; return False if the request would become too large."""
+        draft = _Draft(self.revision, self._new, self._locks)
+        succeeded = all(draft.holds(*each) for each in transaction.conditions)
+        results = [draft.do(*step) for step in (transaction.success if succeeded else transaction.failure)]
+        changes = draft.changes()
+        told = packed(changes)
+        # Names are quoted in paths, where a byte may need three.
+        size = len(told) + sum(3 * len(key) + len(after) + BYTES_PER_KEY for key, after, _ in changes)
+        # A transaction that is too large by itself fails. One that only does not fit waits for the next
+        # batch.
+        check_size(size)
+        if self.size + size > _BYTES_MAX:
+            return False
+        self.size += size
+        if draft.after:
+            self.revision += 1
+            self.history.append(told)
+            # A new dict, because `_old` is the same object at first and must stay as it is.
+            self._new = self._new | draft.after
+        self.answers.append((transaction, (succeeded, results, self.revision)))
+        return True
+
+    def changes(self) -> Iterator[Change]:
+        """Return the keys that change, with their records after and before all transactions."""
+        for key, after in self._new.items():
+            before = self._old[key]
+            if key not in self._locks and after != before:
+                yield key, after, before
+
+    def locks(self) -> Iterator[tuple[bytes, bool]]:
+        """Return the locks that must be held until the commit, and whether each is then taken from its holder."""
+        # Locks change without a new revision, so the version of the revision's node does not cover them.
+        return ((key, not self._new[key]) for key in self._locks if self._old[key])
+
+
+class _Draft:
+    """The changes of one transaction."""
+
+    def __init__(self, revision: int, records: dict[bytes, bytes], locks: Collection[bytes]) -> None:
+        self._next, self._before, self._locks = revision + 1, records, locks
+        self.after = dict[bytes, bytes]()
+
+    def _record(self, key: bytes) -> bytes:
+        return self.after.get(key, self._before.get(key, b""))
+
+    def holds(self, what: str, comparison: str, key: bytes, expected: Any) -> bool:
+        """Return whether a condition holds."""
+        # As in Coterie's members, a missing key has version and revisions 0, and no value to compare.
+        record = self._before.get(key, b"")
+        if what == "value" and not record:
+            return False
+        _, value, created, modified, version, _ = found(key, record or b"0 0 0 ")
+        present = {"value": value, "version": version, "create_revision": created, "mod_revision": modified}
+        return bool(_COMPARISONS[comparison](present[what], expected))
+
+    def do(self, kind: str, key: str | bytes, more: Any) -> Any:
+        """Apply a step, and return its result."""
+        name = key_bytes(key)
+        record = self._record(name)
+        if kind == "get":
+            return [found(name, record)] if record else []
+        if kind == "put":
+            if name in self._locks:
+                raise RequestError(f"{key!r} is the key of a lock or an election, and cannot be set")
+            _, _, created, _, version, _ = found(name, record or b"%d 0 0 " % self._next)
+            self.after[name] = b"%d %d %d " % (created, self._next, version + 1) + value_bytes(more)
+            return None
+        names = [name]
+        if more:  # the keys of locks are not among those with a prefix
+            low, high = key_range(name, None, prefix=True)
+            names = [key for key in self._before if is_within(key, low, high) and key not in self._locks]
+        gone = [key for key in names if self._record(key)]
+        self.after |= dict.fromkeys(gone, b"")
+        return len(gone)
+
+    def changes(self) -> list[Change]:
+        """Return the changes of keys, for watches."""
+        return [
+            (key, after, self._before.get(key, b""))
+            for key, after in self.after.items()
+            if key not in self._locks
+        ]

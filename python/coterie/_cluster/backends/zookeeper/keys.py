@@ -1,0 +1,395 @@
+"""Keys, transactions and watches in ZooKeeper.
+
+There is a node for each key, a node with the revision, and a node for the changes of each recent revision.
+Each change also sets the revision's node, in the same transaction, and only if that node has not changed
+since the client read it (optimistic locking). So all changes have one order, and a change that is sent again
+after a lost answer is not repeated.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import secrets
+import threading
+import time
+from abc import abstractmethod
+from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from coterie._cluster.backends.core import Found, covered, is_within, key_bytes, key_range, now
+from coterie._cluster.backends.keys import Keys, TooLargeError
+from coterie._cluster.backends.records import Compare, RecordWatch, Step, check_steps, condition, found
+from coterie._cluster.backends.server import NoAnswer
+from coterie._cluster.backends.zookeeper.batch import BYTES_PER_KEY, Batch, Commits, Transaction, check_size
+from coterie._cluster.backends.zookeeper.server import ZookeeperServer, name_of, node_of
+from coterie.exceptions import RequestError, UnavailableError, UnknownOutcomeError
+
+if TYPE_CHECKING:
+    from coterie._cluster.backends.renewals import RenewedHold
+
+    #: The content of a node, and its properties.
+    _Node = tuple[bytes, Any]
+
+
+#: The number of past revisions that a watch can still read.
+HISTORY = 1_000
+# The number of nodes that are read at a time.
+_AT_ONCE = 100
+# The longest random wait before a read is retried because of a change meanwhile, in seconds.
+_PAUSE = 0.01
+# Seconds after a conflict for which a client takes turns with others.
+_CROWDED = 5.0
+# Seconds after which a watch checks for changes itself.
+_LOOK_EVERY = 1.0
+# The size of the random id at the beginning of each change, in bytes.
+_ID_SIZE = 12
+
+
+class _Present(NamedTuple):
+    """The latest revision, and the version of its node."""
+
+    revision: int
+    version: int
+
+
+class _News:
+    """The changes of nodes that the servers report.
+
+    Kazoo keeps the function of each watch until the node changes, but the same function only once. So all watches
+    have this one, `tell`. It does not refer to the client, which may be forgotten before the node changes.
+    """
+
+    def __init__(self) -> None:
+        self.count = 0
+        #: The path of the node that was deleted last.
+        self.deleted = ""
+        self._changed = threading.Condition()
+
+    def tell(self, event: Any) -> None:
+        """Wake up all threads that wait for a change."""
+        with self._changed:
+            self.count += 1
+            if event.type == "DELETED":
+                self.deleted = event.path
+            self._changed.notify_all()
+
+    def wait(self, count: int, seconds: float) -> None:
+        """Wait until more than `count` changes were reported, for at most `seconds`."""
+        with self._changed:
+            self._changed.wait_for(lambda: self.count != count, seconds)
+
+
+class ZookeeperKeys(ZookeeperServer, Keys):
+    """The key-value store in ZooKeeper."""
+
+    bytes_at_once = 300_000
+
+    def __init__(self, url: str, timeout: float, tls: Any) -> None:
+        super().__init__(url, timeout, tls)
+        self._keys, self._revision, self._changes = (
+            f"{self.root}/{name}" for name in ("keys", "revision", "changes")
+        )
+        self.news = _News()
+        self._commits = Commits(self._commit_some)
+        # Until when to wait for a turn before a change, because other clients change the store, too.
+        self._crowded_until = 0.0
+
+    def is_lock(self, key: bytes) -> bool:
+        """Return whether a key is the node of a lock or an election."""
+        return key.startswith((f"{self.root}/locks/".encode(), f"{self.root}/elections/".encode()))
+
+    def _path_of(self, key: bytes) -> str:
+        """Return the path of a key's node. The key of a lock is its path."""
+        return key.decode(errors="replace") if self.is_lock(key) else f"{self._keys}/{node_of(key)}"
+
+    def entry(self, key: str | bytes, revision: int | None, timeout: float) -> Found | None:
+        """Return the entry of a key; None if the key does not exist."""
+        self._refuse_history(revision)
+        name = key_bytes(key)
+        record = self._records([name], timeout)[name]
+        return found(name, record) if record else None
+
+    def range(self, *question: Any) -> tuple[list[Found], bool, int, int]:
+        """Return entries, whether there are more, the number of all entries, and the revision."""
+        start, end, prefix, limit, descending, keys_only, count_only, revision, timeout = question
+        self._refuse_history(revision)
+        # Each request has the time-out, because many records may come slowly.
+        until = now() + timeout
+        while True:
+            present = self._present(timeout)
+            names = self._names(*key_range(start, end, prefix=prefix), timeout)
+            chosen = sorted(names, reverse=descending)[: limit or None]
+            records = dict[bytes, bytes]()
+            for at in range(0, 0 if count_only else len(chosen), _AT_ONCE):
+                records |= self._records(chosen[at : at + _AT_ONCE], timeout)
+            # ZooKeeper reads no consistent set of nodes. But each change sets the revision's node, so if that
+            # is as before, nothing has changed in between.
+            if self._present(timeout) == present:
+                entries = [found(name, record) for name, record in records.items()]
+                if keys_only:
+                    entries = [(entry[0], b"", *entry[2:]) for entry in entries]
+                return entries, bool(limit) and len(names) > limit, len(names), present.revision
+            if now() >= until:
+                raise UnavailableError(
+                    f"{self._shown}: keys change too often to be read at one revision; try again, or read fewer keys"
+                )
+            time.sleep(random.uniform(0, _PAUSE))  # noqa: S311 - so that clients do not retry at the same time
+
+    def delete(self, key: str | bytes, prefix: bool, timeout: float) -> int:
+        """Delete a key, or all keys with a prefix, and return their number. Many keys take several transactions."""
+        if prefix:
+            names = self._names(*key_range(key, None, prefix=True), timeout)
+            if len(names) > _AT_ONCE:
+                return self._delete_each(names, timeout)
+        return super().delete(key, prefix, timeout)
+
+    def _commit(
+        self, compares: Sequence[Compare], success: Sequence[Step], failure: Sequence[Step], timeout: float
+    ) -> tuple[bool, list[Any], int]:
+        """Run a transaction, together with those of other threads, and after those of other clients."""
+        check_steps(success)
+        check_steps(failure)
+        conditions = [condition(*compare) for compare in compares]
+        transaction = Transaction(conditions, success, failure, now() + timeout)
+        if self._commits.answers(transaction):
+            # If conflicts have used up the time, the message below names the cause better.
+            if not (transaction.was_late and isinstance(transaction.answer.exception(), UnavailableError)):
+                return transaction.answer.result()
+        elif transaction.is_sent:
+            raise UnknownOutcomeError(f"no answer of {self._shown} came in time")
+        if transaction.was_late:
+            why = f"{self._shown}: too many clients change the store at once; let fewer of them write, or raise the time-out"
+            if trouble := self.trouble():
+                why += f" (lately, {trouble})"
+        else:
+            why = self.trouble() or f"{self._shown}: the transaction took longer than its time-out; try again"
+        raise UnavailableError(why)
+
+    @abstractmethod
+    def _turn(self, timeout: float) -> AbstractContextManager[RenewedHold | None]:
+        """Return a context in which few other clients change the store. It waits for `timeout` seconds at most.
+
+        The turn ends with the context, or earlier with a commit that deletes the key of the returned place.
+        """
+
+    def _commit_some(self, waiting: Sequence[Transaction]) -> None:
+        """Try to commit transactions, and answer those that were committed."""
+        until = max(each.until for each in waiting)
+        # The client whose turn it is may have died, so leave time for a commit without a turn.
+        is_crowded = now() < self._crowded_until
+        with self._turn((until - now()) * 0.75) if is_crowded else contextlib.nullcontext() as turn:
+            self._commit_batch(waiting, until, turn)
+
+    def _commit_batch(self, waiting: Sequence[Transaction], until: float, turn: RenewedHold | None) -> None:
+        # Names with a prefix must be read after the revision, too.
+        has_prefixes = any(is_prefix for each in waiting for _, is_prefix in each.touched())
+        earlier = self._present(until - now()) if has_prefixes else None
+        names, some = set[bytes](), list[Transaction]()
+        for each in waiting:
+            try:
+                names.update(self._touched(each, until))
+                some.append(each)
+            except TooLargeError as error:
+                each.answer.set_exception(error)
+        present, records = self._present_records(list(names), until - now())
+        batch = Batch(present.revision, records, {name for name in records if self.is_lock(name)})
+        for each in some:
+            try:
+                if self._commits.claim(each) and not batch.add(each):
+                    # The batch is full. This transaction and the later ones wait for the next.
+                    each.is_sent = False
+                    break
+            except RequestError as error:
+                each.answer.set_exception(error)
+        is_made = earlier in (None, present) and self._is_made(present, batch, until, turn)
+        for each, answer in batch.answers:
+            if is_made:
+                each.answer.set_result(answer)
+            else:
+                # Nothing of the batch took effect, so `Commits` may try it again, on new records.
+                each.is_sent, each.was_late = False, True
+                self._crowded_until = now() + _CROWDED
+
+    def _is_made(self, present: _Present, batch: Batch, until: float, turn: RenewedHold | None) -> bool:
+        """Commit a batch; return False if another client has changed the store first."""
+        # Nothing is written, but the results hold only if all records are of one revision.
+        if not batch.history:
+            return not batch.answers or self._present(until - now()) == present
+        id, may_be_done = secrets.token_bytes(_ID_SIZE), False
+
+        def commit(limit: float) -> Any:
+            nonlocal may_be_done
+            try:
+                return self.send(lambda client: self._sent(client, present, id, batch, turn), limit)
+            except NoAnswer as error:
+                may_be_done = may_be_done or error.sent
+                raise
+
+        done = self.ask(commit, max(0.0, until - now()), changes=True, size=batch.size)
+        if turn is not None and isinstance(done[1], self.errors.NoNodeError):
+            # Its place has ended with its session, during an outage. Nothing else was wrong.
+            return self._is_made(present, batch, until, None)
+        if any(isinstance(result, Exception) for result in done):
+            # The conflict may be with this request's own first copy, whose answer was lost.
+            return may_be_done and self._has_made(present.revision + 1, id)
+        if turn is not None:
+            turn.was_freed()
+        for number in range(present.revision + 1, batch.revision + 1):
+            if number > HISTORY:
+                # Delete the oldest changes without waiting for the answer. A leftover node does no harm.
+                self.session().client.delete_async(f"{self._changes}/{number - HISTORY}")
+        return True
+
+    def _sent(self, client: Any, present: _Present, id: bytes, batch: Batch, turn: RenewedHold | None) -> Any:
+        """Send the request that makes the next revisions, and ends this client's turn."""
+        transaction = client.transaction()
+        transaction.set_data(self._revision, b"%d" % batch.revision, present.version)
+        if turn is not None:
+            transaction.delete(turn.key.decode())
+        for number, changes in enumerate(batch.history, present.revision + 1):
+            # The id lets `_has_made` recognize this request.
+            transaction.create(f"{self._changes}/{number}", id + changes)
+        for lock, is_freed in batch.locks():
+            if is_freed:
+                transaction.delete(self._path_of(lock))
+            else:
+                transaction.check(self._path_of(lock), -1)
+        for key, after, before in batch.changes():
+            path = self._path_of(key)
+            if not after:
+                transaction.delete(path)
+            elif before:
+                transaction.set_data(path, after)
+            else:
+                transaction.create(path, after)
+        return transaction.commit_async()
+
+    def _has_made(self, revision: int, id: bytes) -> bool:
+        """Return whether this client's own request, which has this id, has made a revision."""
+        try:
+            told, _ = self.request(
+                lambda client: client.get_async(f"{self._changes}/{revision}"), self.timeout
+            )
+        except (UnavailableError, self.errors.NoNodeError) as error:
+            raise UnknownOutcomeError(
+                f"an answer of {self._shown} was lost, and reading whether the change was made failed: {error!r}"
+            ) from error
+        return bool(told.startswith(id))
+
+    def _present(self, timeout: float) -> _Present:
+        until = now() + timeout
+        while True:
+            try:
+                revision, stat = self.read(lambda client: client.get_async(self._revision), until - now())
+                return _Present(int(revision), stat.version)
+            except self.errors.NoNodeError:
+                for path in (self._keys, self._changes):
+                    self.make(path, until - now())
+                # Last, so that whoever finds this node finds the other two. An empty store is at revision 1.
+                self.make(self._revision, until - now(), b"1")
+
+    def _names(self, low: bytes, high: bytes | None, timeout: float) -> list[bytes]:
+        nodes = self.read(lambda client: client.get_children_async(self._keys), timeout)
+        return [name for name in map(name_of, nodes) if is_within(name, low, high)]
+
+    def _records(self, names: Sequence[bytes], timeout: float) -> dict[bytes, bytes]:
+        """Return the present records of keys. The record of a missing key is empty."""
+        until, records = now() + timeout, dict[bytes, bytes]()
+        for at in range(0, len(names), _AT_ONCE):
+            some = names[at : at + _AT_ONCE]
+            records |= self._decoded(some, self._nodes(map(self._path_of, some), until - now()))
+        return records
+
+    def _present_records(self, names: Sequence[bytes], timeout: float) -> tuple[_Present, dict[bytes, bytes]]:
+        """Return the latest revision, and the records of keys, which are at least as new."""
+        until, some = now() + timeout, names[:_AT_ONCE]
+        while True:
+            # Servers answer a client's requests in order.
+            revision, *nodes = self._nodes([self._revision, *map(self._path_of, some)], until - now())
+            if revision is not None:
+                records = self._decoded(some, nodes) | self._records(names[_AT_ONCE:], until - now())
+                return _Present(int(revision[0]), revision[1].version), records
+            self._present(until - now())  # this creates the node
+
+    def _nodes(self, paths: Iterable[str], timeout: float) -> list[_Node | None]:
+        listed = list(paths)
+        nodes: list[_Node | None] = self.read(lambda client: _Together(self, client, listed), timeout)
+        return nodes
+
+    def _decoded(self, names: Sequence[bytes], nodes: Sequence[_Node | None]) -> dict[bytes, bytes]:
+        records = dict[bytes, bytes]()
+        for name, node in zip(names, nodes, strict=True):
+            records[name] = b"" if node is None else node[0]
+            if node is not None and self.is_lock(name):
+                stat = node[1]
+                # A lock's node has no record. Its `czxid` becomes the creating revision, and so equals the
+                # fencing token.
+                records[name] = b"%d %d %d " % (stat.czxid, stat.mzxid, stat.version + 1) + node[0]
+        return records
+
+    def _touched(self, transaction: Transaction, until: float) -> set[bytes]:
+        """Return all keys that a transaction may read or change."""
+        names = set[bytes]()
+        for key, is_prefix in transaction.touched():
+            if is_prefix:
+                names.update(self._names(*key_range(key, None, prefix=True), until - now()))
+                # Do not read records for a change that is too large.
+                check_size(sum(2 * len(name) + BYTES_PER_KEY for name in names))
+            elif key:
+                names.add(key)
+        return names
+
+    def watch(self, key: str | bytes, prefix: bool, start: int | None, previous: bool) -> RecordWatch:
+        """Return a watch of keys, from a revision or from now on."""
+        start = self._present(self.timeout).revision + 1 if start is None else start
+        return RecordWatch(self, *covered(key, prefix=prefix), start, previous=previous)
+
+    def changes_after(self, revision: int, seconds: float) -> list[tuple[int, bytes]]:
+        """Return the revisions after `revision` with their changes; an empty list if `seconds` pass first."""
+        try:
+            # The same request reads the revision and sets a watch, so that no change is missed.
+            count = self.news.count
+            told, _ = self.request(
+                lambda client: client.get_async(self._revision, self.news.tell), self.timeout
+            )
+            last = int(told)
+            if last < revision:  # or only this server is behind the others
+                last = self._present(self.timeout).revision
+            if last <= revision:
+                self.check_age(last, revision)
+                self.news.wait(count, min(seconds, _LOOK_EVERY))
+                return []
+            numbers = range(revision + 1, min(last, revision + _AT_ONCE) + 1)
+            if last - revision > HISTORY:
+                # Older changes were deleted already. The watch notices the gap, and raises `CompactedError`.
+                numbers = range(last - HISTORY + 1, last + 1)
+            paths = [f"{self._changes}/{number}" for number in numbers]
+            found = self.request(lambda client: _Together(self, client, paths), self.timeout)
+        except (UnavailableError, self.errors.NoNodeError):
+            time.sleep(min(seconds, _PAUSE))
+            return []
+        return [
+            (number, node[0][_ID_SIZE:])
+            for number, node in zip(numbers, found, strict=True)
+            if node is not None
+        ]
+
+
+class _Together:
+    """The contents and properties of many nodes, requested in parallel; None for a missing node."""
+
+    def __init__(self, keys: ZookeeperKeys, client: Any, paths: list[str]) -> None:
+        self._none, self._asked = keys.errors.NoNodeError, [client.get_async(path) for path in paths]
+
+    def get(self, timeout: float) -> list[_Node | None]:
+        """Wait for all answers, and return them."""
+        until = now() + timeout
+        nodes: list[_Node | None] = []
+        for asked in self._asked:
+            try:
+                nodes.append(asked.get(timeout=max(0.01, until - now())))
+            except self._none:
+                nodes.append(None)
+        return nodes

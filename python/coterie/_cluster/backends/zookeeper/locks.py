@@ -1,0 +1,211 @@
+"""Locks and elections in ZooKeeper: queues of ephemeral sequential nodes, named as in kazoo's own locks.
+
+The id of the transaction that created a node is the fencing token. A node is deleted when the session of its
+process ends.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+from coterie._cluster.backends.core import Found, key_bytes, now
+from coterie._cluster.backends.queues import Queues, Ticket
+from coterie._cluster.backends.renewals import CLOSE_TIMEOUT, RenewedHold
+from coterie._cluster.backends.server import NoAnswer
+from coterie._cluster.backends.zookeeper.keys import ZookeeperKeys
+from coterie._cluster.backends.zookeeper.server import SESSION_TTL, node_of
+from coterie.exceptions import CoterieError
+
+if TYPE_CHECKING:
+    from coterie._cluster.backends.zookeeper.session import Session
+
+
+# Separates the id of an acquisition from its sequence number, as in kazoo.
+_MARK = "__lock__"
+# Seconds after which a waiting client checks the queue itself, in case a notification was lost.
+_LOOK_EVERY = 1.0
+# The lock by which clients take turns to change keys.
+_TURNS = b"\0changes"
+
+
+class _Place(RenewedHold):
+    """A place in a queue, which exists as long as its session."""
+
+    def __init__(self, core: ZookeeperCore, session: Session, path: str, token: int, asked: float) -> None:
+        super().__init__(core, path.encode(), token, session.ttl, asked)
+        self._zookeeper, self.session, self.path = core, session, path
+
+    def free(self, timeout: float) -> bool:
+        return self._zookeeper.free(self.path, self.session, timeout)
+
+
+class _Ticket(Ticket):
+    """A claim to a place. The name of its node begins with an id, by which a repeated request finds it."""
+
+    def __init__(self, core: ZookeeperCore, queue: bytes, value: bytes, ttl: float) -> None:
+        super().__init__(core, queue, value, ttl)
+        self._zookeeper, self._above = core, queue.decode()
+        self._begin()
+
+    def _begin(self) -> None:
+        self._mine = secrets.token_hex(16) + _MARK
+        # Whether a request without an answer may have created the node, and when the last one was sent.
+        self._is_unsure, self._asked = False, 0.0
+
+    def take(self, timeout: float) -> tuple[RenewedHold, list[Found] | None]:
+        core = self._zookeeper
+        session = core.session(self.ttl)
+        path, stat = core.ask(lambda limit: self._create(session, limit), timeout)
+        place = _Place(core, session, path, stat.czxid, self._asked)
+        core.renewals.add(place)
+        # If this place is lost, the next one needs another id, or `_find` could return the old node.
+        self._begin()
+        return place, None
+
+    def _create(self, session: Session, limit: float) -> tuple[str, Any]:
+        core, until = self._zookeeper, now() + limit
+        # Creating a sequential node is not idempotent: a second one would block the queue until the session
+        # ends.
+        if self._is_unsure and (found := self._find(session, limit)) is not None:
+            return found
+        path = f"{self._above}/{self._mine}"
+        named = {"ephemeral": True, "sequence": True, "include_data": True}
+        while True:
+            self._is_unsure, self._asked = True, now()
+            left = max(0.0, until - now())
+            try:
+                made: tuple[str, Any] = core.send(
+                    lambda client: client.create_async(path, self.value, **named), left, session
+                )
+            except core.errors.NoNodeError:
+                # The queue does not exist yet, or a client has deleted it when it closed.
+                self._is_unsure = False
+                core.make(self._above, left)
+            except NoAnswer as error:
+                self._is_unsure = error.sent
+                raise
+            else:
+                return made
+
+    def _find(self, session: Session, timeout: float) -> tuple[str, Any] | None:
+        """Return the node that a request without an answer has created; None if there is none."""
+        core, until = self._zookeeper, now() + timeout
+        try:
+            nodes = core.read(lambda client: client.get_children_async(self._above), timeout, session)
+        except core.errors.NoNodeError:
+            return None  # the queue does not exist
+        for node in nodes:
+            if node.startswith(self._mine):
+                path = f"{self._above}/{node}"
+                stat = core.request(lambda client: client.exists_async(path), until - now(), session)  # noqa: B023 - called at once
+                if stat is not None and stat.ephemeralOwner == (session.client.client_id or [None])[0]:
+                    return path, stat
+                # It belongs to an earlier session, and would disappear with that.
+                core.free(path, session, until - now())
+        return None
+
+    def drop(self, timeout: float) -> None:
+        if self._is_unsure:
+            session = self._zookeeper.session(self.ttl)
+            found = self._find(session, timeout)
+            if found is not None:
+                self._zookeeper.free(found[0], session, timeout)
+
+
+class ZookeeperCore(ZookeeperKeys, Queues):
+    """The core of a client for ZooKeeper, with the supported methods of `coterie._coterie.ClientCore`."""
+
+    def __init__(self, url: str, timeout: float, tls: Any) -> None:
+        super().__init__(url, timeout, tls)
+        # The queues that this client has used. It deletes them when it closes, if they are empty.
+        self._queues: set[str] = set()
+
+    def _queue_of(self, name: bytes, *, elects: bool) -> bytes:
+        return f"{self.root}/{'elections' if elects else 'locks'}/{node_of(name)}".encode()
+
+    def _claim(self, name: bytes, value: bytes, ttl: float, *, elects: bool) -> Ticket:
+        queue = self._queue_of(name, elects=elects)
+        self._queues.add(queue.decode())
+        return _Ticket(self, queue, value, ttl)
+
+    def places(self, queue: bytes, timeout: float) -> list[Found]:
+        above = queue.decode()
+        try:
+            nodes = self.read(lambda client: client.get_children_async(above), timeout)
+        except self.errors.NoNodeError:
+            return []
+        # By sequence number, because the names begin with random ids.
+        numbered = sorted((int(node.rpartition(_MARK)[2]), node) for node in nodes if _MARK in node)
+        return [(f"{above}/{node}".encode(), b"", number, number, 1, 0) for number, node in numbered]
+
+    def await_change(self, place: Found, until: float) -> None:
+        path = place[0].decode()
+        while (left := until - now()) > 0 and not self.is_closed():
+            # The count is read before the watch is set, so that the wait below cannot miss its notification.
+            count, timeout = self.news.count, min(left, self.timeout)
+            if self.request(lambda client: client.exists_async(path, self.news.tell), timeout) is None:
+                return
+            self.news.wait(count, min(_LOOK_EVERY, left))
+            if self.news.deleted == path:
+                return
+
+    @contextlib.contextmanager
+    def _turn(self, timeout: float) -> Iterator[RenewedHold | None]:
+        # This is only for fairness: a commit out of turn may fail, but does no harm. So nobody looks again at the queue
+        # when the client before it has given up its place, because all others would wait for that.
+        ticket, until = self._claim(_TURNS, b"", SESSION_TTL, elects=False), now() + timeout
+        try:
+            with contextlib.suppress(CoterieError):
+                if ticket.attempt(timeout) is None:
+                    ticket.wait(until)
+            yield ticket.place
+        finally:
+            try:
+                ticket.withdraw(CLOSE_TIMEOUT)
+            except CoterieError:
+                self.chores.add(ticket.withdraw)
+
+    def _renew(self, hold: Any, timeout: float) -> None:
+        asked = 0.0
+
+        # Use a transaction, because it needs a majority. A read could be answered by a server that is cut off
+        # from the others.
+        def check(client: Any) -> Any:
+            nonlocal asked
+            asked = now()
+            transaction = client.transaction()
+            # Version -1 matches any version, so this only checks that the node exists.
+            transaction.check(hold.path, -1)
+            return transaction.commit_async()
+
+        [result] = self.request(check, timeout, hold.session)
+        hold.renewed(asked, held=not isinstance(result, Exception))
+
+    def free(self, path: str, session: Session, timeout: float) -> bool:
+        """Delete the node of a place, and return whether it existed."""
+        if session.is_over():
+            return False  # nobody keeps the session alive, and the node ends with it
+        try:
+            self.request(lambda client: client.delete_async(path), timeout, session)
+        except self.errors.NoNodeError:
+            return False
+        return True
+
+    def holder(self, name: str | bytes, timeout: float) -> Found | None:
+        queue = self._queue_of(key_bytes(name), elects=True)
+        for place in self.places(queue, timeout):
+            if (entry := self.entry(place[0], None, timeout)) is not None:  # else it was given up meanwhile
+                return entry
+        return None
+
+    def close(self) -> None:
+        """Release all locks, and close the client."""
+        self.renewals.release_all()
+        # In an outage, each deletion would wait for its whole time-out.
+        for above in self._queues if self.trouble() is None else ():
+            with contextlib.suppress(self.errors.NoNodeError, CoterieError):  # others may have places there
+                self.request(lambda client: client.delete_async(above), CLOSE_TIMEOUT)  # noqa: B023 - called at once
+        super().close()

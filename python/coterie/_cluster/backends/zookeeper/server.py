@@ -1,0 +1,175 @@
+"""The connection to a ZooKeeper ensemble."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+import weakref
+from collections.abc import Callable
+from math import ceil, log
+from typing import TYPE_CHECKING, Any, NamedTuple
+from urllib.parse import quote, unquote_to_bytes
+
+from coterie._base.address import Address, wrong_address
+from coterie._cluster.backends.core import now
+from coterie._cluster.backends.server import SILENT, NoAnswer, Server
+from coterie._cluster.backends.tls import tls_files
+from coterie.exceptions import AuthError, ConfigError, RequestError
+
+if TYPE_CHECKING:
+    from coterie._cluster.backends.zookeeper.session import Session
+
+
+_FORM = "zookeeper://user:password@a:2181,b:2181/folder"
+#: The time to live of the session that is used for everything but locks, in seconds.
+SESSION_TTL = 10.0
+# Each session has a connection and some threads, so those of locks with almost the same time to live are shared.
+_STEP = 1.1
+
+
+def node_of(name: bytes) -> str:
+    """Return the node name for a key or lock. ZooKeeper allows no slashes, and neither "." nor ".."."""
+    return "=" + quote(name, safe="")
+
+
+def name_of(node: str) -> bytes:
+    """Return the name for which `node_of` returned `node`."""
+    return unquote_to_bytes(node[1:])
+
+
+class ZookeeperServer(Server):
+    """The connection to an ensemble, by kazoo."""
+
+    engine = "ZooKeeper"
+
+    def __init__(self, url: str, timeout: float, tls: Any) -> None:
+        try:
+            from kazoo import exceptions, security  # noqa: PLC0415 - an extra
+            from kazoo.handlers.threading import KazooTimeoutError  # noqa: PLC0415
+
+            from coterie._cluster.backends.zookeeper.session import Session  # noqa: PLC0415 - it needs kazoo
+        except ImportError:
+            raise ConfigError(f"{url} needs kazoo: pip install 'coterie[zookeeper]'") from None
+        address = Address.of(url, _FORM, 2181)
+        if address.more or {"", ".", ".."} & set(address.path.split("/")[1:]):
+            raise wrong_address(url, _FORM, f"{address.path + address.more!r} is not a folder in ZooKeeper")
+        hosts = ",".join(address.hosts)
+        super().__init__(hosts, timeout, tls_files(tls))
+        #: The parent of all nodes that Coterie creates, in the folder of the address.
+        self.root = f"{address.path}/coterie"
+        settings: dict[str, Any] = {
+            "hosts": hosts,
+            # Bound the back-off, so that the client reconnects soon even after a long outage.
+            "connection_retry": {"max_tries": -1, "delay": 0.05, "max_delay": 1.0},
+            **dict(zip(("certfile", "keyfile", "ca"), self.files, strict=False)),
+        }
+        if address.scheme == "zookeepers":
+            settings |= {"use_ssl": True, "check_hostname": True}
+        if address.user:
+            settings["auth_data"] = [("digest", ":".join(address.user))]
+            settings["default_acl"] = [security.make_digest_acl(*address.user, all=True)]
+        self._new: Callable[[float], Session] = lambda ttl: Session(settings, ttl)
+        self.errors, self._everybody = exceptions, security.OPEN_ACL_UNSAFE
+        self._late = KazooTimeoutError
+        self._lost = (
+            exceptions.ConnectionLoss,
+            exceptions.ConnectionClosedError,
+            exceptions.OperationTimeoutError,
+            exceptions.SessionExpiredError,
+        )
+        self._sessions: dict[float, Session] = {}
+        self._opening = threading.Lock()
+        # Kazoo's threads keep a session alive, though nobody may refer to this client any more.
+        weakref.finalize(self, _end, self._sessions, os.getpid()).atexit = False
+
+    def session(self, ttl: float = SESSION_TTL) -> Session:
+        """Return a session that ends `ttl` seconds after its process, or a little later."""
+        # Round up to a step. The 0.001 keeps a rounding error from lifting an exact step to the next one.
+        ttl = SESSION_TTL * _STEP ** ceil(log(ttl / SESSION_TTL, _STEP) - 0.001)
+        with self._opening:
+            self._check_open()
+            session = self._sessions.get(ttl)
+            if session is None or session.is_over():
+                session = self._sessions[ttl] = self._new(ttl)
+            return session
+
+    def send(self, call: Callable[[Any], Any], limit: float, session: Session | None = None) -> Any:
+        """Return the answer to the requests that `call(client)` sends; raise `NoAnswer` if none comes."""
+        session, until = session or self.session(), now() + limit
+        if not session.is_connected(limit):
+            if session.refused is not None:
+                raise self.refused(session.refused)
+            raise NoAnswer("there is no connection", sent=False)
+        try:
+            session.asks()
+            answer = self._answer(call(session.client), until, limit, session)
+        except self._lost as error:
+            raise NoAnswer(repr(error), sent=True) from error
+        except (self.errors.NoAuthError, self.errors.AuthFailedError) as error:
+            raise AuthError(f"{self._shown} does not let this client in: {error!r}") from error
+        except (self.errors.NoNodeError, self.errors.NodeExistsError):
+            # These are answers that the callers expect, and no failures.
+            raise
+        except self.errors.ZookeeperError as error:
+            raise RequestError(f"{self._shown}: {error!r}") from error
+        return answer
+
+    def _answer(self, asked: Any, until: float, limit: float, session: Session) -> Any:
+        """Wait for an answer until `until`, and then as long as data comes at least every `limit` seconds."""
+        while True:
+            try:
+                return asked.get(timeout=max(0.01, until - now()))
+            except self._late as error:
+                # A large answer, or many before it, may come slowly. To ask again would only add to them.
+                until = session.heard_at + limit
+                if until <= now():
+                    session.doubt()
+                    raise NoAnswer(SILENT, sent=True) from error
+
+    def request(self, call: Callable[[Any], Any], timeout: float, session: Session | None = None) -> Any:
+        """Return the answer to an idempotent request, which is repeated if an answer is lost."""
+        return self.ask(lambda limit: self.send(call, limit, session), timeout)
+
+    def read(self, call: Callable[[Any], Any], timeout: float, session: Session | None = None) -> Any:
+        """Return the answer to a request that sees all changes which were acknowledged before.
+
+        Without `sync`, a server answers with what it knows, and may be behind the others.
+        """
+        return self.request(lambda client: _Synced(client.sync_async("/"), call(client)), timeout, session)
+
+    def make(self, path: str, timeout: float, value: bytes = b"") -> None:
+        """Create a node and its parents, if they do not exist."""
+        until = now() + timeout
+        # Other users may have folders beside the one in the address.
+        above = self.root.rsplit("/", 2)[0]
+        if above:
+            self.request(lambda client: client.ensure_path_async(above, self._everybody), timeout)
+        with contextlib.suppress(self.errors.NodeExistsError):
+            self.request(lambda client: client.create_async(path, value, makepath=True), until - now())
+
+    def close(self) -> None:
+        """End all sessions."""
+        super().close()
+        with self._opening:
+            _end(self._sessions, self._process)
+
+
+def _end(sessions: dict[float, Session], process: int) -> None:
+    """End sessions, unless they belong to the parent of this process."""
+    # A forked child shares the parent's sockets, and would end the parent's sessions with their locks.
+    while sessions and os.getpid() == process:
+        sessions.popitem()[1].end()
+
+
+class _Synced(NamedTuple):
+    """A read after a `sync`, which were sent together."""
+
+    sync: Any
+    answer: Any
+
+    def get(self, timeout: float) -> Any:
+        """Wait for both answers, and return that of the read."""
+        answer = self.answer.get(timeout=timeout)
+        self.sync.get(timeout=timeout)  # it has come already, because answers come in order
+        return answer

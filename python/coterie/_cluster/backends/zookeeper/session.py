@@ -1,0 +1,170 @@
+"""Sessions in ZooKeeper, by kazoo. This is imported on first use, because kazoo is an extra."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import socket
+import threading
+from collections.abc import Callable
+from math import inf
+from typing import Any
+
+from kazoo.client import KazooClient
+from kazoo.handlers.threading import SequentialThreadingHandler
+
+from coterie._cluster.backends.core import now
+from coterie._cluster.backends.tls import is_refusal
+
+# Seconds that ending a session may take.
+_END_TIMEOUT = 2.0
+# The part of a session's time that is relied on. Servers report active sessions to their leader every half tick, and
+# a session lasts at least two ticks, so the leader may know of a request up to a quarter of that time late.
+_RELIED = 0.74
+# The longest session that the protocol can ask for, in seconds. Servers limit it to much less.
+_LONGEST = 2_000_000.0
+# Seconds without any answer after which a connection may have gone silent.
+_SILENT = 0.3
+
+
+class _Handler(SequentialThreadingHandler):  # type: ignore[misc] # kazoo has no types
+    """Remembers the socket, so that a connection that has gone silent can be ended.
+
+    Kazoo itself looks for silence only while the client sends nothing.
+    """
+
+    connection: Any = None
+    began_at = 0.0
+    _latest: Any = None
+
+    def __init__(self, limit: float, prepare: Callable[[], None], hear: Callable[[], None]) -> None:
+        super().__init__()
+        self._limit, self._prepare, self._hear = limit, prepare, hear
+
+    def create_connection(self, *arguments: Any, **named: Any) -> Any:
+        # Leave time for the other servers before the session ends.
+        self.began_at = now()
+        self._prepare()
+        named["timeout"] = min(named.get("timeout") or self._limit, self._limit)
+        self.connection = super().create_connection(*arguments, **named)
+        return self.connection
+
+    def select(self, *arguments: Any, **named: Any) -> Any:
+        ready = super().select(*arguments, **named)
+        if self.connection in ready[0]:
+            self._hear()
+        return ready
+
+    def spawn(self, *arguments: Any, **named: Any) -> Any:
+        self._latest = super().spawn(*arguments, **named)
+        return self._latest
+
+    def is_connecting(self) -> bool:
+        """Return whether the thread that keeps the connection, which kazoo starts last, still runs."""
+        return self._latest is not None and self._latest.is_alive()
+
+
+class Session(logging.LoggerAdapter[logging.Logger]):
+    """A session. It lasts, with its ephemeral nodes, for at least `ttl` seconds after the latest request.
+
+    The servers may grant a shorter time than requested. Kazoo reports this time, and refused certificates, only
+    to its logger, so this class is that logger.
+    """
+
+    def __init__(self, settings: dict[str, Any], ttl: float) -> None:
+        super().__init__(logging.getLogger("kazoo.client"), {})
+        # Set when the session is connected, or cannot be.
+        self._settled = threading.Event()
+        self.ttl = ttl
+        #: Why one side refused the other's certificate at the last attempt to connect; None if none did.
+        self.refused: str | None = None
+        # When the first request after the last data was sent.
+        self._unanswered_since = inf
+        #: When the latest data came.
+        self.heard_at = 0.0
+        self._connecting_took = 0.0
+        self._connected_at = now()
+        # With this limit for each attempt, trying all servers takes half of the time to live.
+        self._handler = _Handler(
+            ttl / (2 * len(settings["hosts"].split(","))), self._forget_history, self._hears
+        )
+        self.client: Any = KazooClient(
+            timeout=min(ttl / _RELIED, _LONGEST), logger=self, handler=self._handler, **settings
+        )
+        self.client.add_listener(self._hear)
+        self.client.start_async()
+
+    def log(self, level: int, msg: object, *args: object, **named: Any) -> None:
+        """Take what kazoo tells only here, and log the message."""
+        if str(msg).startswith("Session created") and isinstance(args[2], int):
+            # The granted time is in milliseconds.
+            self.ttl = _RELIED * args[2] / 1000
+        elif str(msg).startswith("Connection dropped") and is_refusal(str(args)):
+            self.refused = str(args[0])
+            self._settled.set()
+        # The engine itself warns of outages.
+        super().log(logging.INFO if level == logging.WARNING else level, msg, *args, **named)
+
+    def _forget_history(self) -> None:
+        """Let a server accept this client although its history is shorter than what the client has seen.
+
+        Servers refuse such a client, which must look for one that is not behind. But after the end of the
+        session, all servers may have lost their data. A read begins with a `sync`, so it still sees everything.
+        """
+        if not self._settled.is_set() and now() - self._connected_at > self.ttl / _RELIED:
+            self.client.last_zxid = 0
+
+    def _hear(self, state: str) -> None:
+        if state == "CONNECTED":
+            self.refused, self._unanswered_since = None, inf
+            self._connecting_took = now() - self._handler.began_at
+            self._settled.set()
+        else:
+            if self._settled.is_set():
+                self._connected_at = now()
+            self._settled.clear()
+
+    def is_connected(self, timeout: float) -> bool:
+        """Wait for a connection for at most `timeout` seconds, and return whether there is one."""
+        return self._settled.wait(max(0.0, timeout)) and self.refused is None
+
+    def is_over(self) -> bool:
+        """Return whether kazoo has given up for good."""
+        return not self._handler.is_connecting()
+
+    def asks(self) -> None:
+        """Record that a request is sent."""
+        self._unanswered_since = min(self._unanswered_since, now())
+
+    def _hears(self) -> None:
+        """Record that data has come, perhaps a part of the answers."""
+        self._unanswered_since, self.heard_at = inf, now()
+
+    def doubt(self) -> None:
+        """Replace the connection if no data has come for long, unless the server is only slow."""
+        # The time that connecting took stands for the latency of the line.
+        if now() - self._unanswered_since > max(_SILENT, 3 * self._connecting_took):
+            self._unanswered_since = inf
+            self.reconnect()
+
+    def reconnect(self) -> None:
+        """End the connection, which kazoo then replaces. The session goes on."""
+        connection = self._handler.connection
+        if connection is not None:
+            with contextlib.suppress(OSError):
+                connection.shutdown(socket.SHUT_RDWR)
+
+    def end(self) -> None:
+        """End the session, and wait for that, but not long if no server answers."""
+
+        def end() -> None:
+            with contextlib.suppress(Exception):  # kazoo complains if a connection has not ended in time
+                self.client.stop()
+                self.client.close()
+
+        # In a thread, because kazoo's `stop` takes no time-out.
+        ending = threading.Thread(target=end, name="coterie-close", daemon=True)
+        ending.start()
+        ending.join(_END_TIMEOUT)
+        if ending.is_alive():
+            self.reconnect()

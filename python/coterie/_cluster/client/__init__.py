@@ -1,0 +1,1 @@
+"""Keys, watches, leases, locks and elections, on the core of any backend."""

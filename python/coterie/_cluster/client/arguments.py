@@ -1,0 +1,152 @@
+"""Checks of arguments, where they are given: each error names the argument, its value and what is expected."""
+
+from __future__ import annotations
+
+import math
+import operator
+import os
+import threading
+from collections.abc import Iterable, Mapping
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, Literal, SupportsFloat, SupportsIndex
+
+from coterie._base.types import float_or_nan
+from coterie._cluster.client.values import Key
+from coterie.exceptions import ConfigError, RequestError
+
+#: The content of a file, or its path.
+File = str | os.PathLike[str] | bytes
+
+
+def refused(name: str, value: object, expected: str) -> ConfigError:
+    """Return the exception for an argument that is not what is expected."""
+    return ConfigError(f"{name} is {value!r}; it must be {expected}")
+
+
+def seconds(name: str, value: SupportsFloat, *, or_zero: bool = False) -> float:
+    """Return a positive number of seconds."""
+    number = float_or_nan(value)
+    if number > 0 or (or_zero and number == 0):
+        return number
+    raise refused(name, value, f"a positive number of seconds{', or 0' if or_zero else ''}")
+
+
+def duration(name: str, value: SupportsFloat) -> timedelta:
+    """Return a positive number of seconds as the compiled code of members expects it."""
+    try:
+        found = timedelta(seconds=seconds(name, value))
+    except OverflowError:
+        found = timedelta()
+    # A duration under half a microsecond is rounded to zero, and is refused like one that is too long.
+    if found:
+        return found
+    raise refused(name, value, "a positive number of seconds, from a microsecond to a billion days")
+
+
+class _Applying(threading.local):
+    """The method of a shared object that this thread calls because some process has called it."""
+
+    name = ""
+
+
+applying = _Applying()
+
+
+def check_not_applying() -> None:
+    """Refuse requests of a method of a shared object: they would be made by each process, again and again."""
+    if applying.name:
+        raise RequestError(
+            f"{applying.name} must not use the cluster, because every process that has the object calls it: return what is to be done, and let the caller do it"
+        )
+
+
+def request_timeout(timeout: float | None, default: float) -> float:
+    """Return the seconds that a request may take: `timeout`, or the client's `default` if it is None."""
+    check_not_applying()
+    return default if timeout is None else seconds("timeout", timeout)
+
+
+def wait_timeout(timeout: float | None) -> float | None:
+    """Return the seconds to wait for an event; None: no limit. As elsewhere in Python, less than 0 is 0."""
+    if timeout is None:
+        return None
+    number = float_or_nan(timeout)
+    if math.isnan(number):
+        raise refused("timeout", timeout, "a number of seconds, or None")
+    return max(number, 0.0)
+
+
+def whole_number(name: str, value: SupportsIndex, least: int = 0) -> int:
+    """Return a whole number that is at least `least`, and fits into 64 bits."""
+    try:
+        # Unlike `int`, this refuses 1.5 and "1", and still accepts NumPy's integers.
+        number = operator.index(value)
+    except TypeError:
+        number = -1
+    if least <= number < 1 << 64:
+        return number
+    raise refused(name, value, "a positive whole number" if least else "a whole number, 0 or more")
+
+
+def text(name: str, value: object, expected: str = "text") -> str:
+    """Return a str."""
+    if isinstance(value, str):
+        return value
+    raise refused(name, value, expected)
+
+
+def address(name: str, value: object) -> str:
+    """Return the address of a member. Its host and port are checked by the compiled code that uses them."""
+    return text(name, value, "'host:port'")
+
+
+def peer_addresses(peers: Mapping[str, str] | None) -> dict[str, str]:
+    """Return the names and addresses of the initial members."""
+    if peers is None:
+        return {}
+    if isinstance(peers, Mapping) and all(isinstance(part, str) for pair in peers.items() for part in pair):
+        return dict(peers)
+    raise refused("peers", peers, "a dict of names and addresses: {'a': 'host:port', 'b': 'host:port'}")
+
+
+def checked_name(name: Key, kind: str = "name") -> Key:
+    """Return the name of a lock or an election, or a key."""
+    if isinstance(name, (str, bytes)):
+        return name
+    raise TypeError(f"a {kind} must be str or bytes, not {type(name).__name__}")  # as the compiled code says
+
+
+def folder(name: str, value: str | os.PathLike[str]) -> str:
+    """Return the path of a folder, which need not exist."""
+    if not isinstance(value, (str, os.PathLike)):
+        raise refused(name, value, "the path of a folder")
+    path = os.fspath(value)
+    # Otherwise the error would come only when the folder is created, without the argument's name.
+    for each in (Path(path), *Path(path).parents):
+        if os.path.isfile(each):  # noqa: PTH113 - `Path.is_file` raises exceptions for unreadable folders
+            raise ConfigError(f"{name}: {each} is a file, not a folder")
+    return path
+
+
+def certificates(tls: Iterable[File] | None) -> tuple[File, File, File] | None:
+    """Return certificate, private key and certificate of the authority. Errors never show a key."""
+    if tls is None:
+        return None
+    # A single path is iterable, too, and must not pass as a sequence of characters.
+    files = tuple(tls) if isinstance(tls, Iterable) and not isinstance(tls, (str, bytes)) else ()
+    if len(files) == 3 and all(isinstance(file, (str, bytes, os.PathLike)) for file in files):
+        return files
+    given = f"{len(files)} values" if files else type(tls).__name__
+    raise ConfigError(
+        f"tls must be three files, as paths or bytes: (certificate, private key, certificate of the authority), not {given}"
+    )
+
+
+def secret_source(secret: File | Literal[False] | None) -> Any:
+    """Return the argument for the shared secret. Errors never show a secret."""
+    if secret is None or isinstance(secret, (bool, str, bytes, os.PathLike)):
+        return secret
+    raise ConfigError(
+        f"secret must be bytes, the path of a file, or False for no secret, not {type(secret).__name__}"
+    )

@@ -1,0 +1,196 @@
+"""Keys and values."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, TypeVar, overload
+
+from coterie._base.exports import public
+from coterie._cluster.client.arguments import applying, request_timeout, whole_number
+from coterie._cluster.client.asynchronous.transactions import Transaction
+from coterie._cluster.client.keys import chosen_keys, keys_after, pairs_of, range_arguments
+from coterie._cluster.client.tasks import ClientCore
+from coterie._cluster.client.values import Entries, Entry, Key, Value
+
+_T = TypeVar("_T")
+
+
+@public("coterie.aio")
+class KeyValue:
+    """The key-value store of a cluster, ordered by key. It is the attribute `kv` of `coterie.aio.Client`.
+
+    Keys and values may be str or bytes; the store returns bytes. All operations are linearizable: a read sees
+    every write that was acknowledged before the read began.
+
+    Each method takes a `timeout` in seconds, which replaces that of the client, and raises
+
+    - `UnavailableError` when no quorum answered in time and the request had no effect,
+    - `UnknownOutcomeError` when no quorum answered in time and the request may have taken effect,
+    - `OverloadedError`, `QuotaError` or another `RequestError` when the cluster refused the request.
+
+    Examples
+    --------
+    >>> import asyncio
+    >>> import coterie.aio
+    >>> async def main():
+    ...     async with coterie.aio.connect("memory:") as client:
+    ...         _ = await client.kv.put("color", "red")
+    ...         _ = await client.kv.put_many((f"key-{n}", str(n)) for n in range(1000))
+    ...         print(
+    ...             await client.kv.get("color"), await client.kv.get("size"), await client.kv.count("key-")
+    ...         )
+    >>> asyncio.run(main())
+    b'red' None 1000
+    """
+
+    def __init__(self, core: ClientCore, timeout: float) -> None:
+        self._core, self._timeout = core, timeout
+
+    def _wait(self, timeout: float | None) -> float:
+        if timeout is None and not applying.name:  # the usual case without another call
+            return self._timeout
+        return request_timeout(timeout, self._timeout)
+
+    async def put(self, key: Key, value: Value, *, timeout: float | None = None) -> int:
+        """Set a key, and return the revision of this change."""
+        revision: int = await self._core.put(key, value, 0, self._wait(timeout))
+        return revision
+
+    async def put_many(
+        self, items: Mapping[Any, Value] | Iterable[tuple[Key, Value]], *, timeout: float | None = None
+    ) -> int:
+        """Set many keys with concurrent requests, and return the last revision. Each key is set on its own.
+
+        After an exception, some keys may be set and others not. To set all keys or none, use `transaction`.
+        """
+        revisions: list[int] = await self._core.put_many(pairs_of(items), self._wait(timeout))
+        return max(revisions, default=0)
+
+    @overload
+    async def get(self, key: Key, default: None = None, *, timeout: float | None = None) -> bytes | None: ...
+    @overload
+    async def get(self, key: Key, default: _T, *, timeout: float | None = None) -> bytes | _T: ...
+    async def get(self, key: Key, default: Any = None, *, timeout: float | None = None) -> Any:
+        """Return the value of a key, or `default` if the key does not exist."""
+        value: bytes | None = await self._core.get(key, self._wait(timeout))
+        return default if value is None else value
+
+    async def entry(
+        self, key: Key, *, revision: int | None = None, timeout: float | None = None
+    ) -> Entry | None:
+        """Return a key's value and revisions, now or as of `revision`; None if the key does not exist.
+
+        Raises
+        ------
+        CompactedError
+            If the history of that revision was discarded.
+        """
+        if revision is not None:
+            revision = whole_number("revision", revision)
+        found = await self._core.entry(key, revision, self._wait(timeout))
+        return None if found is None else Entry(*found)
+
+    async def range(
+        self,
+        prefix: Key = "",
+        *,
+        start: Key | None = None,
+        end: Key | None = None,
+        limit: int | None = None,
+        descending: bool = False,
+        keys_only: bool = False,
+        revision: int | None = None,
+        timeout: float | None = None,
+    ) -> Entries:
+        """Return entries in the order of their keys, all as of one revision, which the list has as `revision`.
+
+        Parameters
+        ----------
+        prefix
+            Return the keys that begin with this prefix.
+        start, end
+            The range of keys: `start` is included, `end` is not. With a `prefix`, both must hold.
+        limit
+            The greatest number of entries to return; None: no limit.
+        descending
+            Return the entries in reverse order, the last key first.
+        keys_only
+            Return entries with empty values, which saves transferring the values.
+        revision
+            Read the store as of this revision; None: the present one.
+        timeout
+            Seconds for each request: a large result is fetched with several requests.
+
+        Raises
+        ------
+        CompactedError
+            If the history of that revision was discarded.
+        """
+        if limit is not None:
+            limit = whole_number("limit", limit)
+        if revision is not None:
+            revision = whole_number("revision", revision)
+        found = Entries()
+        begin, stop, is_prefix = range_arguments(prefix, start, end)
+        while True:
+            # In a request, the limit 0 means no limit. So for a caller's 0, the request only counts the keys.
+            left = 0 if limit is None else limit - len(found)
+            part, more, _, seen = await self._core.range(
+                begin, stop, is_prefix, left, descending, keys_only, limit == 0, revision, self._wait(timeout)
+            )
+            found += [Entry(*entry) for entry in part]
+            # Later parts are read as of the same revision, so that concurrent writes do not mix into the
+            # result.
+            revision = found.revision = seen if revision is None else revision
+            if not more or not part or len(found) == limit:
+                return found
+            begin, stop, is_prefix = keys_after(
+                part[-1][0], begin, stop, is_prefix=is_prefix, descending=descending
+            )
+
+    async def count(self, prefix: Key = "", *, timeout: float | None = None) -> int:
+        """Return the number of keys that begin with `prefix`."""
+        _, _, count, _ = await self._core.range(
+            prefix, None, True, 0, False, False, True, None, self._wait(timeout)
+        )
+        return int(count)
+
+    async def delete(
+        self, key: Key | None = None, *, prefix: Key | bool = False, timeout: float | None = None
+    ) -> int:
+        """Delete a key, or all keys that begin with `prefix`, and return how many keys were deleted."""
+        count: int = await self._core.delete(*chosen_keys(key, prefix), self._wait(timeout))
+        return count
+
+    async def compare_and_swap(
+        self,
+        key: Key,
+        expected: Value | Entry | None,
+        value: Value | None,
+        *,
+        timeout: float | None = None,
+    ) -> bool:
+        """Set a key to `value` (None: delete the key) if it is as expected, and return whether it was.
+
+        Parameters
+        ----------
+        key
+            The key to set or to delete.
+        expected
+            The value that the key must have; or an `Entry`, if the key must not have been set since that
+            entry was read; or None, if the key must not exist.
+        value
+            The new value.
+        timeout
+            Seconds.
+        """
+        known, revision = (None, expected.mod_revision) if isinstance(expected, Entry) else (expected, None)
+        swapped: bool = await self._core.compare_and_swap(key, known, revision, value, self._wait(timeout))
+        return swapped
+
+    def transaction(self) -> Transaction:
+        """Return an empty transaction, to which conditions and steps are added before `commit`."""
+        return Transaction(self._core, self._timeout)
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} of a cluster: range() asks for its entries>"

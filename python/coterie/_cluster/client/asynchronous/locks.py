@@ -1,0 +1,461 @@
+"""Cluster-wide locks."""
+
+from __future__ import annotations
+
+from types import TracebackType
+from typing import TYPE_CHECKING, NoReturn, Self
+
+from coterie._base.exports import public
+from coterie._cluster.client.arguments import checked_name, wait_timeout, whole_number
+from coterie._cluster.client.holds import Holds, checked_ttl, lock_timeout, lost_error, shown, timeout_error
+from coterie._cluster.client.tasks import ClientCore, ClientHold, Scopes, owner
+from coterie._cluster.client.values import Key
+from coterie.exceptions import CoterieError, RequestError
+
+
+@public("coterie.aio")
+class Lost:
+    """An event that is set when a lock is lost, with the reading methods of an `asyncio.Event`.
+
+    The event is set as soon as this process knows of the loss: when a member reports that the lease has
+    expired, or when the connection has ended and no other member was reached in time. It is set at the latest
+    before any member can have granted the lock to another client. If only the cluster notices that the
+    connection is cut, the fencing token protects what the lock guards.
+
+    Examples
+    --------
+    >>> import asyncio
+    >>> import coterie.aio
+    >>> async def main():
+    ...     async with coterie.aio.connect("memory:") as client, client.lock("door") as lock:
+    ...         print(lock.lost.is_set(), await lock.lost.wait(0.01))
+    >>> asyncio.run(main())
+    False False
+    """
+
+    def __init__(self, hold: ClientHold) -> None:
+        self._hold = hold
+
+    def is_set(self) -> bool:
+        """Whether the lock is lost."""
+        return self._hold.is_lost()
+
+    async def wait(self, timeout: float | None = None) -> bool:
+        """Wait until the lock is lost, for at most `timeout` seconds, and return whether it is lost."""
+        lost: bool = await self._hold.wait_lost(wait_timeout(timeout))
+        return lost
+
+    def __bool__(self) -> bool:
+        # Otherwise `if lock.lost:` would always be true.
+        raise TypeError("an event is neither true nor false; ask lost.is_set()")
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__}: {'set' if self._hold.is_lost() else 'not set'}>"
+
+
+@public("coterie.aio")
+class Lock:
+    """A cluster-wide lock with the methods of an `asyncio.Lock`. Clients get it in the order of requests.
+
+    The lock belongs to the task that acquired it, but another task may release it through the same
+    object. A Rust thread renews the lease, even while Python code holds the GIL for long. When the process
+    dies, the lock is free within milliseconds. Tasks may share the object; each sees the `token` and `lost`
+    of its own acquisition.
+
+    ``async with`` is a scope: when the lock is lost, what runs in it is cancelled, and `LockLostError` raised.
+
+    Examples
+    --------
+    >>> import asyncio
+    >>> import coterie.aio
+    >>> async def main():
+    ...     async with coterie.aio.connect("memory:") as client:
+    ...         lock = client.lock("printer")
+    ...         async with lock:
+    ...             print(await client.lock("printer").acquire(blocking=False))
+    ...         print(await client.lock("printer").acquire(blocking=False))
+    >>> asyncio.run(main())
+    False
+    True
+    """
+
+    # What this object asks for, and the value of its key in the store.
+    _purpose, _value = "lock", b""
+
+    def __init__(
+        self, core: ClientCore, name: Key, ttl: float, timeout: float | None, request_seconds: float
+    ) -> None:
+        self._core, self._name, self._ttl = core, checked_name(name), checked_ttl(ttl)
+        # Seconds that `async with` waits for the lock, and seconds that a request to the cluster may take.
+        self._timeout, self._request_seconds = lock_timeout(timeout, blocking=True), request_seconds
+        self._holds: Holds[ClientHold] = Holds()
+        self._was_refused = False
+        self._scopes = Scopes()
+
+    @property
+    def name(self) -> Key:
+        """The name of the lock."""
+        return self._name
+
+    @property
+    def token(self) -> int:
+        """The fencing token of the latest acquisition: greater than the token of any earlier holder.
+
+        The token is the `create_revision` of the lock's `key`. After an `acquire` that returned False it is
+        0, which every `Fence` rejects.
+
+        Raises
+        ------
+        RuntimeError
+            If `acquire` was never called.
+        """
+        if self._was_refused and self._holds.latest(owner()) is None:
+            return 0
+        return self._acquired().token
+
+    @property
+    def key(self) -> bytes:
+        """The key in the store that represents this acquisition. It exists as long as the lock is held.
+
+        A transaction that requires this key with `token` as its `create_revision` takes effect only under the
+        lock.
+
+        Examples
+        --------
+        >>> import asyncio
+        >>> import coterie.aio
+        >>> async def main():
+        ...     async with coterie.aio.connect("memory:") as client, client.lock("door") as lock:
+        ...         guarded = client.kv.transaction().require(lock.key, create_revision=lock.token)
+        ...         print((await guarded.put("open", "yes").commit()).succeeded)
+        >>> asyncio.run(main())
+        True
+        """
+        return self._acquired().key
+
+    @property
+    def lost(self) -> Lost:
+        """An event that is set when the lock is lost."""
+        return Lost(self._acquired())
+
+    def _acquired(self) -> ClientHold:
+        hold = self._holds.latest(owner())
+        if hold is None:
+            raise RuntimeError(f"{shown(self._name)} was not acquired by this object")
+        return hold
+
+    async def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
+        """Acquire the lock, and return whether it was acquired.
+
+        Parameters
+        ----------
+        blocking
+            Whether to wait while the lock is held elsewhere.
+        timeout
+            Seconds to wait; None, or -1 as in the module `threading`: no limit.
+            A task that is cancelled meanwhile gives up its place in the queue.
+
+        Raises
+        ------
+        UnavailableError
+            If `blocking` is false and no quorum answered.
+        """
+        wait = lock_timeout(timeout, blocking=blocking)
+        hold = await self._core.acquire(
+            self._name, self._value, self._ttl, wait, self._request_seconds, purpose=self._purpose
+        )
+        if hold is None:
+            self._was_refused = True
+            return False
+        self._holds.add(owner(), hold)
+        return True
+
+    async def release(self) -> None:
+        """Release the lock, so that the next client in the queue gets it.
+
+        Raises
+        ------
+        RuntimeError
+            If this object does not hold the lock.
+        LockLostError
+            If the lock was lost before this call.
+        UnknownOutcomeError, UnavailableError
+            If no quorum answered in time. The client keeps trying to release the lock in the background.
+        """
+        hold = self._holds.take(owner())
+        if hold is None:
+            raise RuntimeError("release unlocked lock")
+        if await hold.release(self._request_seconds) is False:
+            raise lost_error(self._name, hold.token)
+
+    def locked(self) -> bool:
+        """Return whether this object holds the lock, as far as this process knows.
+
+        This says nothing about other holders. Use an `Election` where others must find the holder.
+        """
+        return self._holds.is_held()
+
+    async def __aenter__(self) -> Self:
+        if self._timeout is None:
+            await self.acquire()
+        elif not await self.acquire(timeout=self._timeout):
+            raise timeout_error(self._name, self._timeout, self._core.trouble())
+        self._scopes.enter(self._acquired())
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        # Read the token first: after the release, it may be that of another task that shares this object.
+        token, was_cancelled = self.token, self._scopes.leave(kind)
+        try:
+            await self.release()
+        except CoterieError as problem:
+            # An exception of the block says more than the failed release, unless the loss of the lock has
+            # caused it.
+            if error is None or was_cancelled:
+                raise
+            error.add_note(f"releasing the lock failed, too: {problem}")
+        if was_cancelled:
+            raise lost_error(self._name, token)
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({shown(self._name)}, {self._holds})"
+
+
+@public("coterie.aio")
+class Semaphore(Lock):
+    """A cluster-wide semaphore: up to `permits` holders at a time, in the order of their requests.
+
+    It has the methods of a `Lock`, and each holder has a lease and a token of its own. One object can take several
+    permits; each `release` gives back one.
+
+    Examples
+    --------
+    >>> import asyncio
+    >>> import coterie.aio
+    >>> async def main():
+    ...     async with coterie.aio.connect("memory:") as client:
+    ...         async with client.semaphore("uploads", 2), client.semaphore("uploads", 2):
+    ...             print(await client.semaphore("uploads", 2).acquire(blocking=False))
+    ...         print(await client.semaphore("uploads", 2).acquire(blocking=False))
+    >>> asyncio.run(main())
+    False
+    True
+    """
+
+    _purpose = "permit"
+
+    def __init__(
+        self,
+        core: ClientCore,
+        name: Key,
+        permits: int,
+        ttl: float,
+        timeout: float | None,
+        request_seconds: float,
+    ) -> None:
+        super().__init__(core, name, ttl, timeout, request_seconds)
+        self._permits = whole_number("permits", permits, least=1)
+        # The members compare this number with that of the other holders.
+        self._value = str(self._permits).encode()
+
+    @property
+    def permits(self) -> int:
+        """The greatest number of holders at a time."""
+        return self._permits
+
+    async def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
+        """Take a permit, and return whether it was taken. The parameters are those of `Lock.acquire`.
+
+        Raises
+        ------
+        RequestError
+            If the semaphore is in use with another number of permits.
+        """
+        try:
+            return await super().acquire(blocking, timeout)
+        except RequestError as error:
+            error.args = (f"{shown(self._name)} with {self._permits} permits was refused: {error}",)
+            raise
+
+
+class ReadLock(Lock):
+    """The lock of an `RWLock`'s readers."""
+
+    _purpose = "reader"
+
+
+class WriteLock(Lock):
+    """The lock of an `RWLock`'s writers."""
+
+    _purpose = "writer"
+
+
+@public("coterie.aio")
+class RWLock:
+    """A cluster-wide read-write lock: either any number of readers hold it together, or one writer.
+
+    Whoever comes first gets it first: readers that come after a waiting writer wait for that writer.
+
+    Examples
+    --------
+    >>> import asyncio
+    >>> import coterie.aio
+    >>> async def main():
+    ...     async with coterie.aio.connect("memory:") as client:
+    ...         table = client.rwlock("table")
+    ...         async with table.reading(), table.reading():
+    ...             print(await table.writing().acquire(blocking=False))
+    ...         async with table.writing():
+    ...             print(await table.reading().acquire(blocking=False))
+    >>> asyncio.run(main())
+    False
+    False
+    """
+
+    def __init__(
+        self, core: ClientCore, name: Key, ttl: float, timeout: float | None, request_seconds: float
+    ) -> None:
+        self._arguments = core, checked_name(name), checked_ttl(ttl), timeout, request_seconds
+
+    @property
+    def name(self) -> Key:
+        """The name of the lock."""
+        return self._arguments[1]
+
+    def reading(self) -> Lock:
+        """Return a lock that only writers exclude."""
+        return ReadLock(*self._arguments)
+
+    def writing(self) -> Lock:
+        """Return a lock that readers and other writers exclude."""
+        return WriteLock(*self._arguments)
+
+    if not TYPE_CHECKING:  # type checkers find this mistake before the program runs
+
+        async def __aenter__(self) -> NoReturn:
+            raise TypeError(f"{self!r} is held for reading or for writing: add .reading() or .writing()")
+
+        async def __aexit__(self, *_: object) -> None:
+            """Do nothing: without this method, Python would not call the one above."""
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({shown(self.name)})"
+
+
+class Reentrance:
+    """The owners of a client's re-entrant lock, each with its count of acquisitions.
+
+    An owner that has lost the lock still counts as an owner until it releases the lock.
+    """
+
+    def __init__(self, lock: Lock, held: set[Reentrance]) -> None:
+        self.lock = lock
+        self.counts: dict[object, int] = {}
+        # Those that the client must remember although nobody refers to their `RLock` objects.
+        self._held = held
+
+    def count(self, owner: object, change: int) -> int:
+        """Change how often `owner` has acquired the lock, and return the new number."""
+        count = self.counts.pop(owner, 0) + change
+        if count:
+            self.counts[owner] = count
+        self._held.discard(self)
+        if self.counts:  # looked at after `discard`, because another thread may have acquired the lock since
+            self._held.add(self)
+        return count
+
+
+@public("coterie.aio")
+class RLock:
+    """A cluster-wide lock that its owning task may acquire again, with the methods of `asyncio.Lock`.
+
+    All objects that one client returns for the same name share one lock.
+
+    Examples
+    --------
+    >>> import asyncio
+    >>> import coterie.aio
+    >>> async def main():
+    ...     async with coterie.aio.connect("memory:") as client:
+    ...         async with client.rlock("printer") as outer, client.rlock("printer") as inner:
+    ...             print(outer.token == inner.token, await client.lock("printer").acquire(blocking=False))
+    >>> asyncio.run(main())
+    True False
+    """
+
+    def __init__(self, state: Reentrance, timeout: float | None) -> None:
+        self._state, self._timeout = state, lock_timeout(timeout, blocking=True)
+
+    @property
+    def name(self) -> Key:
+        """The name of the lock."""
+        return self._state.lock.name
+
+    @property
+    def token(self) -> int:
+        """The fencing token of the latest acquisition; see `Lock.token`."""
+        return self._state.lock.token
+
+    @property
+    def key(self) -> bytes:
+        """The key in the store that represents this acquisition; see `Lock.key`."""
+        return self._state.lock.key
+
+    @property
+    def lost(self) -> Lost:
+        """An event that is set when the lock is lost."""
+        return self._state.lock.lost
+
+    async def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
+        """Acquire the lock, or acquire it once more if this task owns it; return whether that succeeded.
+
+        The parameters are those of `Lock.acquire`.
+
+        Raises
+        ------
+        LockLostError
+            If this task owns the lock and has lost it.
+        """
+        state, me = self._state, owner()
+        if me in state.counts:
+            # Counting up would report success for a lock that another client may hold.
+            if state.lock.lost.is_set():
+                raise lost_error(state.lock.name, state.lock.token)
+        elif not await state.lock.acquire(blocking, timeout):
+            return False
+        state.count(me, 1)
+        return True
+
+    async def release(self) -> None:
+        """Undo one acquisition; the last one releases the lock to the next client. See `Lock.release`."""
+        state, me = self._state, owner()
+        if me not in state.counts:
+            raise RuntimeError("cannot release un-acquired lock")
+        if not state.count(me, -1):
+            await state.lock.release()
+
+    async def __aenter__(self) -> Self:
+        lock = self._state.lock
+        if self._timeout is None:
+            await self.acquire()
+        elif not await self.acquire(timeout=self._timeout):
+            raise timeout_error(self.name, self._timeout, lock._core.trouble())
+        # Only the outermost block is a scope, because only its end releases the lock.
+        if self._state.counts[owner()] == 1:
+            lock._scopes.enter(lock._acquired())
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        state, me = self._state, owner()
+        if state.counts.get(me) == 1:
+            state.count(me, -1)
+            await state.lock.__aexit__(kind, error, trace)
+        else:
+            await self.release()
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({shown(self.name)}, count={sum(self._state.counts.values())})"

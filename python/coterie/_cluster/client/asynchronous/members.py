@@ -1,0 +1,121 @@
+"""The members of a cluster, and changes of the membership."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Any
+
+from coterie._base.exports import public
+from coterie._cluster.client.arguments import address as checked_address, request_timeout, text
+from coterie._cluster.client.changes import RETRY_INTERVAL, MemberName, Retries, id_among
+from coterie._cluster.client.tasks import ClientCore, sleep
+from coterie._cluster.client.values import MemberInfo, members_of
+from coterie.exceptions import ConfigError, RequestError
+
+
+@public("coterie.aio")
+class Members:
+    """The members of the cluster, and changes of the membership. The cluster makes one change at a time.
+
+    A member is given by its name, by its id, or as the `MemberInfo` that `list` returns. A change needs a
+    leader and a majority. Beside the exceptions that each method lists, a change may raise those of
+    `KeyValue`. Its `timeout` is in seconds and replaces that of the client.
+
+    Examples
+    --------
+    >>> import asyncio
+    >>> import coterie.aio
+    >>> async def main():
+    ...     async with coterie.aio.connect("memory:") as client:
+    ...         print([member.name async for member in client.members], (await client.members.leader()).name)
+    >>> asyncio.run(main())
+    ['memory'] memory
+    """
+
+    def __init__(self, core: ClientCore, timeout: float) -> None:
+        self._core, self._timeout = core, timeout
+
+    async def list(self, *, timeout: float | None = None) -> list[MemberInfo]:
+        """Return all members, as known to the member to which the client is connected."""
+        return members_of(await self._core.members(self._wait(timeout)))
+
+    async def leader(self, *, timeout: float | None = None) -> MemberInfo | None:
+        """Return the leader; None if the member to which the client is connected knows of none."""
+        return next((member for member in await self.list(timeout=timeout) if member.leads), None)
+
+    async def add(self, name: str, address: str, *, timeout: float | None = None) -> None:
+        """Add a member as an observer, which replicates all data but has no vote until `promote`.
+
+        Parameters
+        ----------
+        name : str
+            The name of the new member.
+        address : str
+            ``host:port`` where the new member already listens. Start it first, with this cluster's members as
+            its `peers` and with an empty folder.
+        timeout : float, optional
+            Seconds for the change.
+
+        Raises
+        ------
+        RequestError
+            Another change is in progress, the name is taken, or no member answers at `address`.
+        """
+        await self._change("add", text("name", name), checked_address("address", address), timeout=timeout)
+
+    async def promote(self, name: MemberName, *, timeout: float | None = None) -> None:
+        """Turn an observer into a voter, as soon as its log has caught up with the leader's.
+
+        Raises
+        ------
+        ConfigError
+            No member has that name.
+        RequestError
+            The observer has not caught up in time, or another change is in progress.
+        """
+        await self._change("promote", name, timeout=timeout, settles=False)
+
+    async def demote(self, name: MemberName, *, timeout: float | None = None) -> None:
+        """Turn a voter into an observer."""
+        await self._change("demote", name, timeout=timeout)
+
+    async def remove(self, name: MemberName, *, timeout: float | None = None) -> None:
+        """Remove a member from the cluster, whether it runs or not. Its name can then be used again."""
+        await self._change("remove", name, timeout=timeout)
+
+    async def transfer(self, name: MemberName, *, timeout: float | None = None) -> None:
+        """Transfer leadership to this voter, and return when it leads. Retries until `timeout` has passed."""
+        await self._change("transfer", name, timeout=timeout)
+
+    def _wait(self, timeout: float | None) -> float:
+        return request_timeout(timeout, self._timeout)
+
+    async def _change(
+        self, change: str, name: MemberName, *more: str, timeout: float | None, settles: bool = True
+    ) -> None:
+        """Make a change, and retry it while there is no leader or another change is in progress."""
+        wait = self._wait(timeout)
+        retries = Retries(wait, settles=settles)
+        while True:
+            try:
+                # A new member has no id yet. For the others it is looked up anew, because the list may be out
+                # of date.
+                member = name if change == "add" else id_among(await self.list(), name)
+                await self._ask_leader(change, member, *more, wait)
+            except (RequestError, ConfigError) as refusal:
+                if retries.are_over(refusal):
+                    raise
+                await sleep(RETRY_INTERVAL)
+            else:
+                return
+
+    async def _ask_leader(self, change: str, *arguments: Any) -> None:
+        """Send a change to the leader, which alone accepts changes. The compiled client finds the leader."""
+        await getattr(self._core, change)(*arguments)
+
+    async def __aiter__(self) -> AsyncIterator[MemberInfo]:
+        for member in await self.list():
+            yield member
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} of a cluster: list() asks for them>"

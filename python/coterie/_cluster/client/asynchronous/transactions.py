@@ -1,0 +1,46 @@
+"""Transactions."""
+
+from __future__ import annotations
+
+from coterie._base.exports import public
+from coterie._cluster.client.arguments import request_timeout
+from coterie._cluster.client.steps import Conditional
+from coterie._cluster.client.tasks import ClientCore
+from coterie._cluster.client.values import TransactionResult
+
+
+@public("coterie.aio")
+class Transaction(Conditional):
+    """A transaction: does its steps if all its conditions hold, else the steps of `otherwise`.
+
+    All steps take effect in one revision of the store.
+
+    Examples
+    --------
+    >>> import asyncio
+    >>> import coterie.aio
+    >>> async def main():
+    ...     async with coterie.aio.connect("memory:") as client:
+    ...         _ = await client.kv.put("stock", "1")
+    ...         sale = client.kv.transaction().require("stock", value="1").put("stock", "0").put("sold", "1")
+    ...         _ = sale.otherwise.get("stock")
+    ...         first, second = await sale.commit(), await sale.commit()
+    ...         print(first.succeeded, second.succeeded, second.results[0].value)
+    >>> asyncio.run(main())
+    True False b'0'
+    """
+
+    def __init__(self, core: ClientCore, timeout: float) -> None:
+        super().__init__()
+        self._core, self._timeout = core, timeout
+
+    async def commit(self, *, timeout: float | None = None) -> TransactionResult:
+        """Run the transaction, and return its result. A transaction may be committed several times.
+
+        Raises
+        ------
+        RequestError
+            If two steps of one branch change the same key, or a branch has more than 128 steps.
+        """
+        wait = request_timeout(timeout, self._timeout)
+        return self._result(await self._core.transaction(*self._arguments(), wait))

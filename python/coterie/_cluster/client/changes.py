@@ -1,0 +1,50 @@
+"""Membership changes: which member is meant, and how long a refused change is retried."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import TypeAlias
+
+from coterie._cluster.client.values import MemberInfo
+from coterie.exceptions import ConfigError, NotLeaderError, RequestError
+
+#: How a member is given: by its name, by its id (a number, or hexadecimal text), or as a `MemberInfo`.
+MemberName: TypeAlias = str | int | MemberInfo
+
+#: Seconds between two attempts, while a leader is elected or an observer catches up.
+RETRY_INTERVAL = 0.01
+# Seconds for a new leader to commit the first entry of its term. Until then it refuses membership changes.
+_SETTLING = 1.0
+
+
+def id_among(known: Sequence[MemberInfo], name: MemberName) -> int:
+    """Return the id of the member with this name or id."""
+    if isinstance(name, MemberInfo):
+        return name.id
+    for member in known:
+        # Files, logs and `coterie status` have ids in hexadecimal.
+        if name in (member.name, member.id, f"{member.id:016x}", f"{member.id:x}"):
+            return member.id
+    names = ", ".join(sorted(member.name for member in known))
+    raise ConfigError(f"no member is named {name!r}; there are {names}")
+
+
+class Retries:
+    """Decides how long a refused change is retried."""
+
+    def __init__(self, timeout: float, *, settles: bool) -> None:
+        now = time.monotonic()
+        self._until, self._settled = now + timeout, now + min(timeout, _SETTLING)
+        self._settles = settles
+
+    def are_over(self, refusal: RequestError | ConfigError) -> bool:
+        """Return whether to give up: the refusal is permanent, or the time for such retries has passed."""
+        # The exact types, because the other subclasses, such as `AuthError`, do not go away by waiting.
+        if type(refusal) not in (NotLeaderError, RequestError, ConfigError):
+            return True
+        # The member that was asked may not have heard of a name that was added a moment ago.
+        is_of_a_moment = isinstance(refusal, ConfigError) or (
+            self._settles and not isinstance(refusal, NotLeaderError)
+        )
+        return time.monotonic() > (self._settled if is_of_a_moment else self._until)

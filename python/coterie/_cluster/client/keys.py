@@ -1,0 +1,85 @@
+"""Keys, prefixes and ranges, as the compiled client takes them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+from urllib.parse import quote
+
+from coterie._cluster.client.arguments import checked_name, text
+from coterie._cluster.client.values import Key
+from coterie.exceptions import ConfigError
+
+
+def home_of(kind: str, name: str) -> str:
+    """Return the prefix of all keys of a queue, a barrier or the like."""
+    # A slash in the name is quoted, so that the keys of "a/b" are not among those of "a".
+    return f"coterie/{kind}/{quote(text('name', name), safe='')}/"
+
+
+def pairs_of(items: Mapping[Any, Any] | Iterable[tuple[Any, Any]]) -> list[tuple[Any, Any]]:
+    """Return the items of a mapping, or an iterable of pairs as a list."""
+    if isinstance(items, Mapping):
+        return list(items.items())
+    pairs = list(items)
+    for pair in pairs:
+        if not (isinstance(pair, tuple) and len(pair) == 2):
+            raise ConfigError(f"{pair!r} is not a tuple (key, value): give a dict, or such tuples")
+    return pairs
+
+
+def chosen_keys(key: Key | None, prefix: Key | bool) -> tuple[Key, bool]:
+    """Return a key and False, or a prefix and True. Release 0.1 had a boolean `prefix`, still accepted."""
+    if isinstance(prefix, bool):
+        if key is None:
+            raise ConfigError("pass key= or prefix=")
+        return key, prefix
+    if key is not None:
+        raise ConfigError("pass key= or prefix=, not both")
+    return prefix, True
+
+
+def watched_keys(prefix: Key, key: Key | None, *, exact: bool) -> tuple[Key, bool]:
+    """Return the key or prefix to watch, and whether it is a prefix."""
+    if key is None:
+        return prefix, not exact
+    if prefix:
+        raise ConfigError("pass key= or prefix=, not both")
+    return key, False
+
+
+def range_arguments(prefix: Key, start: Key | None, end: Key | None) -> tuple[Key, Key | None, bool]:
+    """Return the start of a range, its end, and whether the start is a prefix instead.
+
+    With a prefix and a start or an end, the range is what they have in common.
+    """
+    if start is None and end is None:
+        return prefix, None, True
+    first = _encoded(prefix)
+    ends = [key for key in (prefix_end(first), None if end is None else _encoded(end)) if key is not None]
+    return max(first, _encoded(start or b"")), min(ends, default=None), False
+
+
+def keys_after(
+    last: bytes, begin: Key, end: Key | None, *, is_prefix: bool, descending: bool
+) -> tuple[Key, Key | None, bool]:
+    """Return the arguments for the rest of a range after the key `last` was read."""
+    # The end of a range is exclusive, so `last` itself is not read again.
+    if descending:
+        return begin, last, False
+    # No key lies between a key and the same key with a zero byte after it.
+    if not is_prefix:
+        return last + b"\0", end, False
+    return last + b"\0", prefix_end(_encoded(begin)), False
+
+
+def _encoded(key: Key) -> bytes:
+    key = checked_name(key, "key")
+    return key.encode() if isinstance(key, str) else key
+
+
+def prefix_end(prefix: bytes) -> bytes | None:
+    """Return the first key after all keys with this prefix; None if there is no such key."""
+    # The byte 0xff cannot be incremented, so the carry goes to the byte before it.
+    kept = prefix.rstrip(b"\xff")
+    return kept[:-1] + bytes([kept[-1] + 1]) if kept else None

@@ -1,0 +1,123 @@
+"""The steps and conditions of a transaction."""
+
+from __future__ import annotations
+
+from typing import Any, Literal, Self
+
+from coterie._base.exports import public
+from coterie._cluster.client.arguments import whole_number
+from coterie._cluster.client.keys import chosen_keys
+from coterie._cluster.client.values import Entry, Key, TransactionResult, Value
+from coterie.exceptions import ConfigError
+
+_Step = tuple[str, Key, Any]
+
+
+@public("coterie.client")
+class Steps:
+    """Steps that take effect together, in one revision, or not at all. No two steps may change the same key.
+
+    Examples
+    --------
+    >>> import coterie
+    >>> with coterie.connect("memory:") as client:
+    ...     steps = client.kv.transaction().put("a", "1").get("a").delete("b")
+    ...     result = steps.commit()
+    >>> result.results[1].value, result.results[2]
+    (b'1', 0)
+    """
+
+    def __init__(self) -> None:
+        self._steps: list[_Step] = []
+
+    def put(self, key: Key, value: Value) -> Self:
+        """Set a key."""
+        self._steps.append(("put", key, value))
+        return self
+
+    def delete(self, key: Key | None = None, *, prefix: Key | bool = False) -> Self:
+        """Delete a key, or all keys that begin with `prefix`."""
+        self._steps.append(("delete", *chosen_keys(key, prefix)))
+        return self
+
+    def get(self, key: Key) -> Self:
+        """Read a key, as the earlier steps have left it."""
+        self._steps.append(("get", key, False))
+        return self
+
+
+class Conditional(Steps):
+    """Steps with conditions, and with other steps for when the conditions do not hold."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._compares: list[tuple[str, str, Key, bool, Any]] = []
+        self._otherwise = Steps()
+
+    def require(
+        self,
+        key: Key,
+        *,
+        value: Value | None = None,
+        exists: bool | None = None,
+        version: int | None = None,
+        create_revision: int | None = None,
+        mod_revision: int | None = None,
+        comparison: Literal["==", "!=", "<", ">"] = "==",
+    ) -> Self:
+        """Add a condition on a key. The steps are done only if all conditions hold.
+
+        Parameters
+        ----------
+        key
+            The key to check.
+        value, version, create_revision, mod_revision
+            The expected property: give exactly one of them, or `exists`. A key that does not exist has
+            version 0 and revisions 0, and its value compares equal to no value.
+        exists
+            Whether the key must exist.
+        comparison
+            The operator between the key's actual property (left) and the given one (right).
+        """
+        properties: dict[str, Any] = {
+            "value": value,
+            "version": version,
+            "create_revision": create_revision,
+            "mod_revision": mod_revision,
+        }
+        given = {name: expected for name, expected in properties.items() if expected is not None}
+        if exists is not None:
+            if given or comparison != "==":
+                raise ConfigError(
+                    "exists cannot be combined with other conditions; use another require() for them"
+                )
+            # A key has version 0 exactly when it does not exist.
+            given, comparison = {"version": 0}, ">" if exists else "=="
+        if len(given) != 1:
+            raise ConfigError(
+                "require() needs exactly one condition: value, exists, version, create_revision or mod_revision"
+            )
+        [(what, expected)] = given.items()
+        if what != "value":
+            expected = whole_number(what, expected)
+        self._compares.append((what, comparison, key, False, expected))
+        return self
+
+    @property
+    def otherwise(self) -> Steps:
+        """The steps to do when the conditions do not hold."""
+        return self._otherwise
+
+    def _arguments(self) -> tuple[Any, Any, Any]:
+        return self._compares, self._steps, self._otherwise._steps
+
+    def _result(self, told: tuple[bool, list[Any], int]) -> TransactionResult:
+        succeeded, results, revision = told
+        steps = self._steps if succeeded else self._otherwise._steps
+        shown: list[Entry | int | None] = []
+        for (kind, _, _), result in zip(steps, results, strict=True):
+            if kind == "get":
+                shown.append(Entry(*result[0]) if result else None)
+            else:
+                shown.append(result)
+        return TransactionResult(succeeded, shown, revision)

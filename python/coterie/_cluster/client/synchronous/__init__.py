@@ -1,0 +1,1 @@
+"""For threads. `scripts/unasync.py` generates this directory from `asynchronous`."""

@@ -1,0 +1,134 @@
+"""Leader elections."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+
+from coterie._base.exports import public
+from coterie._cluster.client.arguments import checked_name, request_timeout, wait_timeout
+from coterie._cluster.client.holds import Holds, checked_ttl, lost_error, shown
+from coterie._cluster.client.synchronous.locks import Lost
+from coterie._cluster.client.synchronous.watches import Watch
+from coterie._cluster.client.threads import ClientCore, ClientHold, first_revision, owner
+from coterie._cluster.client.values import Key, Leader, Value, leader_of
+from coterie.exceptions import UnavailableError
+
+
+@public("coterie.client")
+class Election:
+    """A leader election: a cluster-wide lock whose holder publishes a value about itself.
+
+    Examples
+    --------
+    >>> import coterie
+    >>> with coterie.connect("memory:") as client:
+    ...     election = client.election("primary")
+    ...     term = election.campaign("host-1")
+    ...     print(election.leader().value)
+    ...     election.resign()
+    ...     print(election.leader())
+    b'host-1'
+    None
+    """
+
+    def __init__(self, core: ClientCore, name: Key, ttl: float, request_seconds: float) -> None:
+        self._core, self._name, self._ttl = core, checked_name(name), checked_ttl(ttl)
+        self._request_seconds = request_seconds
+        self._holds: Holds[ClientHold] = Holds()
+
+    @property
+    def name(self) -> Key:
+        """The name of the election."""
+        return self._name
+
+    @property
+    def term(self) -> int:
+        """The term in which this object leads: a fencing token, greater than the term of any earlier leader.
+
+        Raises
+        ------
+        RuntimeError
+            If this object does not lead.
+        """
+        return self._leading().token
+
+    @property
+    def lost(self) -> Lost:
+        """An event that is set when the leadership is lost."""
+        return Lost(self._leading())
+
+    def _leading(self) -> ClientHold:
+        hold = self._holds.of(owner())
+        if hold is None:
+            raise RuntimeError(f"this object does not lead {shown(self._name)}")
+        return hold
+
+    def campaign(self, value: Value = b"", *, timeout: float | None = None) -> int | None:
+        """Wait until this candidate is elected, and return its term; None if `timeout` has passed first.
+
+        Parameters
+        ----------
+        value
+            What the leader publishes about itself, such as its address. Others read it as `Leader.value`.
+        timeout
+            Seconds to wait; None: no limit.
+            Ctrl-C ends the waiting, and gives up its place in the queue.
+        """
+        # A second campaign would wait for ever behind this object's own leadership.
+        if self._holds.is_held():
+            raise RuntimeError(f"this object is already the leader of {shown(self._name)}")
+        hold = self._core.acquire(
+            self._name, value, self._ttl, wait_timeout(timeout), self._request_seconds, purpose="election"
+        )
+        if hold is None:
+            return None
+        self._holds.add(owner(), hold)
+        term: int = hold.token
+        return term
+
+    def resign(self) -> None:
+        """Give up the leadership, so that the next candidate in the queue is elected.
+
+        Raises
+        ------
+        LockLostError
+            If the leadership was lost already.
+        """
+        hold = self._leading()
+        # Before the request: this object no longer leads, even if no member answers.
+        self._holds.take(owner())
+        if hold.release(self._request_seconds) is False:
+            raise lost_error(self._name, hold.token)
+
+    def leader(self, *, timeout: float | None = None) -> Leader | None:
+        """Return the present leader; None when there is none."""
+        return leader_of(self._core.holder(self._name, request_timeout(timeout, self._request_seconds)))
+
+    def observe(self) -> Iterator[Leader | None]:
+        """Yield the present leader, and then the new leader after each change; None while there is none.
+
+        Leaders of very short terms may be skipped. An outage is waited out. The watch ends when the iterator is
+        closed or discarded.
+        """
+        # The watch begins before the first read, so that no change falls between the two.
+        start = first_revision(self._core, None, self._request_seconds)
+        with Watch(self._core.watch_queue(self._name, start)) as watch:
+            known = self.leader()
+            yield known
+            while watch.next_batch():
+                # Events also tell of candidates that come and go, so they only prompt another read.
+                leader = self._leader_after_outage()
+                if leader != known:
+                    known = leader
+                    yield leader
+
+    def _leader_after_outage(self) -> Leader | None:
+        while True:
+            with contextlib.suppress(UnavailableError):  # it was raised after the client's time-out
+                return self.leader()
+
+    def __repr__(self) -> str:
+        hold = self._holds.of(None)
+        state = f"term={hold.token}" if hold is not None else "does not lead"
+        return f"{type(self).__name__}({shown(self._name)}, {state})"

@@ -1,0 +1,43 @@
+"""Transactions."""
+
+from __future__ import annotations
+
+from coterie._base.exports import public
+from coterie._cluster.client.arguments import request_timeout
+from coterie._cluster.client.steps import Conditional
+from coterie._cluster.client.threads import ClientCore
+from coterie._cluster.client.values import TransactionResult
+
+
+@public("coterie.client")
+class Transaction(Conditional):
+    """A transaction: does its steps if all its conditions hold, else the steps of `otherwise`.
+
+    All steps take effect in one revision of the store.
+
+    Examples
+    --------
+    >>> import coterie
+    >>> with coterie.connect("memory:") as client:
+    ...     _ = client.kv.put("stock", "1")
+    ...     sale = client.kv.transaction().require("stock", value="1").put("stock", "0").put("sold", "1")
+    ...     _ = sale.otherwise.get("stock")
+    ...     first, second = sale.commit(), sale.commit()
+    ...     print(first.succeeded, second.succeeded, second.results[0].value)
+    True False b'0'
+    """
+
+    def __init__(self, core: ClientCore, timeout: float) -> None:
+        super().__init__()
+        self._core, self._timeout = core, timeout
+
+    def commit(self, *, timeout: float | None = None) -> TransactionResult:
+        """Run the transaction, and return its result. A transaction may be committed several times.
+
+        Raises
+        ------
+        RequestError
+            If two steps of one branch change the same key, or a branch has more than 128 steps.
+        """
+        wait = request_timeout(timeout, self._timeout)
+        return self._result(self._core.transaction(*self._arguments(), wait))

@@ -1,0 +1,102 @@
+"""Watches of keys."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Self
+
+from coterie._base.exports import public
+from coterie._cluster.client.arguments import wait_timeout
+from coterie._cluster.client.threads import ClientWatch
+from coterie._cluster.client.values import Event, events_of
+
+
+@public("coterie.client")
+class Watch:
+    """A watch of keys: an iterator over their events, in order and without gaps, until the watch is closed.
+
+    A watch buffers at most one batch of events. If the reader is so slow that the cluster has discarded the
+    history that comes next, the watch raises `CompactedError`: read the present state, and begin a new watch
+    from there.
+
+    Examples
+    --------
+    >>> import coterie
+    >>> with coterie.connect("memory:") as client:
+    ...     with client.watch("color/") as watch:
+    ...         _ = client.kv.put("color/1", "red")
+    ...         _ = client.kv.delete("color/1")
+    ...         for event in watch:
+    ...             print(event.kind, event.key)
+    ...             if event.kind == "delete":
+    ...                 break
+    put b'color/1'
+    delete b'color/1'
+    """
+
+    def __init__(self, core: ClientWatch) -> None:
+        self._core = core
+        self._ready: deque[Event] = deque()
+        self._is_closed = False
+
+    @property
+    def next_revision(self) -> int | None:
+        """The revision from which a new watch would miss no event; None until a member has reported it.
+
+        If only some events of a revision were read, the new watch repeats all events of that revision.
+        """
+        # The core has gone past the buffered events, but the reader has not seen them.
+        return self._ready[0].revision if self._ready else self._core.next_revision
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Event:
+        while not self._ready:
+            batch = self._core.next(None)
+            if batch is None:
+                raise StopIteration
+            self._ready.extend(events_of(batch))
+        return self._ready.popleft()
+
+    def next_batch(self, timeout: float | None = None) -> list[Event]:
+        """Return all buffered events, or else the next batch; an empty list if `timeout` seconds pass first.
+
+        The events of one revision always come together.
+
+        Raises
+        ------
+        CompactedError
+            If the history that comes next was discarded.
+        """
+        if self._ready:
+            events = list(self._ready)
+            self._ready.clear()
+            return events
+        return events_of(self._core.next(wait_timeout(timeout)) or [])
+
+    def close(self) -> None:
+        """End the watch. A thread that waits for its events stops waiting."""
+        self._is_closed = True
+        self._core.close()
+        self._ready.clear()
+
+    def _resume(self, core: ClientWatch) -> None:
+        """Go on with another core, after the present one was closed."""
+        self._core = core
+        # After the assignment, because another thread may close this watch at any moment.
+        if self._is_closed:
+            core.close()
+
+    def __enter__(self) -> Self:
+        if self._core.next_revision is None:
+            # Wait for the first revision, so that the watch sees every later change, by any client.
+            self._core.begun()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __repr__(self) -> str:
+        place = "now on" if self.next_revision is None else f"revision {self.next_revision} on"
+        return f"<{type(self).__name__} from {place}>"

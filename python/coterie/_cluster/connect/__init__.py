@@ -1,0 +1,1 @@
+"""`connect` and `Client`, which joins a backend, the keys and locks of `client`, and the recipes."""

@@ -1,0 +1,92 @@
+"""The choice of a client's core by the address of the cluster."""
+
+from __future__ import annotations
+
+import copyreg
+from importlib import import_module
+from typing import Literal, NoReturn, cast
+
+from coterie import _coterie
+from coterie._base.address import Address, wrong_address
+from coterie._cluster.client.arguments import File, certificates, seconds, secret_source, text
+from coterie.exceptions import ConfigError
+
+_FORM = "coterie://host:port,host:port"
+# Modules and classes for other services, by scheme. They are imported on first use.
+_ENGINES = {
+    "etcd": ("coterie._cluster.backends.etcd.locks", "EtcdCore"),
+    "etcds": ("coterie._cluster.backends.etcd.locks", "EtcdCore"),
+    "file": ("coterie._cluster.backends.files", "FilesCore"),
+    "redis": ("coterie._cluster.backends.redis.locks", "RedisCore"),
+    "rediss": ("coterie._cluster.backends.redis.locks", "RedisCore"),
+    "shm": ("coterie._cluster.backends.files", "FilesCore"),
+    "zookeeper": ("coterie._cluster.backends.zookeeper.locks", "ZookeeperCore"),
+    "zookeepers": ("coterie._cluster.backends.zookeeper.locks", "ZookeeperCore"),
+}
+# The schemes that support TLS.
+_ENCRYPTED = ("coterie", "etcds", "rediss", "zookeepers")
+
+
+def _refuse_pickling(_core: object) -> NoReturn:
+    raise TypeError(
+        "clients and members belong to their process: in a task of a pool, or in another process, connect again"
+    )
+
+
+# All objects of a client or a member refer to one of these.
+for _kind in (_coterie.ClientCore, _coterie.ClientHold, _coterie.ClientWatch, _coterie.MemberCore):
+    copyreg.pickle(_kind, _refuse_pickling)
+
+
+def open_core(
+    url: str,
+    timeout: float,
+    grace: float | None,
+    cluster: str = "coterie",
+    secret: File | Literal[False] | None = None,
+    tls: tuple[File, File, File] | None = None,
+    *,
+    waits: bool = True,
+    stays: bool = False,
+) -> _coterie.ClientCore:
+    """Return the core of a client for `url`.
+
+    With `waits` false, calls fail at once when no member is reachable, instead of waiting for one. With `stays`, the
+    client does not move to the leader.
+    """
+    timeout = seconds("timeout", timeout)
+    grace = None if grace is None else seconds("grace", grace, or_zero=True)
+    cluster, secret, tls = text("cluster", cluster), secret_source(secret), certificates(tls)
+    scheme, colon, rest = str(url).partition(":")
+    if rest.startswith("//") and scheme in _ENGINES:
+        # Ignoring these would let the user believe that they protect the connection.
+        if secret is not None or cluster != "coterie":
+            raise ConfigError(
+                f"secret= and cluster= cannot be used with {scheme}://; put credentials into the address"
+            )
+        if tls is not None and scheme not in _ENCRYPTED:
+            raise ConfigError(
+                f"{scheme}:// goes without TLS: tls= can be used only with {', '.join(_ENCRYPTED)}"
+            )
+        module, name = _ENGINES[scheme]
+        # The class implements the methods that the service supports, and refuses the others.
+        kind = getattr(import_module(module), name)
+        copyreg.pickle(kind, _refuse_pickling)
+        return cast("_coterie.ClientCore", kind(str(url), timeout, tls))
+    if scheme == "memory" and colon:
+        return _coterie.ClientCore.memory(rest or None, grace)
+    if scheme == "coterie" and rest.startswith("//"):
+        return _coterie.ClientCore.network(member_addresses(url), cluster, secret, tls, grace, waits, stays)
+    raise ConfigError(
+        f"{url!r} names no cluster; addresses begin with coterie://, memory:, etcd://, redis://, zookeeper://, file:/// or shm://"
+    )
+
+
+def member_addresses(url: str) -> list[str]:
+    """Return ``host:port`` of each member in the address of a cluster."""
+    address = Address.of(url, _FORM, 7433)
+    if address.user is not None:
+        raise wrong_address(url, _FORM, "members know no users: use `secret` or `tls`")
+    if address.path or address.more:
+        raise wrong_address(url, _FORM, f"{address.path + address.more!r} has no meaning")
+    return address.hosts

@@ -1,0 +1,1 @@
+"""Members of a cluster, in this process and in child processes."""

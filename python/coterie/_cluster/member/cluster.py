@@ -1,0 +1,531 @@
+"""A whole cluster on one machine."""
+
+from __future__ import annotations
+
+import builtins
+import contextlib
+import html
+import json
+import os
+import secrets
+import select
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+import weakref
+from pathlib import Path
+from typing import Any, Self, TypeAlias
+
+from coterie import exceptions
+from coterie._base.exports import public
+from coterie._base.ports import free_ports
+from coterie._cluster.client.arguments import folder, seconds, whole_number
+from coterie._cluster.client.changes import MemberName
+from coterie._cluster.client.values import MemberInfo
+from coterie._cluster.connect.synchronous import Client, connect
+from coterie._cluster.member.member import Member
+from coterie.exceptions import ConfigError, CoterieError, StoppedError, UnavailableError
+
+# Seconds to wait for a child process after SIGTERM. A member waits while its clients move, and a thousand take seconds.
+_STOP_TIMEOUT = 30.0
+# Seconds to wait for an answer of a child process. The first answer includes the start of an interpreter.
+_ANSWER_TIMEOUT = 30.0
+
+
+@public("coterie")
+class Cluster:
+    """A cluster of several members on this machine, each with its own journal and port.
+
+    Parameters
+    ----------
+    members : int, default 3
+        The number of members. They are named ``n0``, ``n1`` and so on.
+    data_dir : path-like, optional
+        The folder that contains a folder for each member. By default a temporary folder, which `close`
+        deletes.
+    processes : bool, default False
+        Whether each member runs in a child process (an interpreter that runs ``coterie member``, and ends
+        with this process) or in threads of this process.
+    timeout : float, default 10.0
+        Seconds within which a leader must be elected.
+    **settings
+        Settings of each member; see `Member`. `audit` names a folder here, which gets a file for each member.
+
+    Attributes
+    ----------
+    url : str
+        The addresses of all members, for `connect`.
+    names : tuple of str
+        The members' names.
+    secret : bytes
+        The shared secret with which members and clients of this cluster authenticate.
+
+    Raises
+    ------
+    ConfigError
+        A setting is wrong; nothing was started.
+    UnavailableError
+        No leader was elected in time; all members were stopped.
+
+    Notes
+    -----
+    A member is given by its number, which counts from 0, by its name, or as a `MemberInfo` from
+    `Client.members`. `kill`, `pause` and `partition` simulate the failures of machines and networks, so that
+    a program can be tested against them.
+
+    Examples
+    --------
+    >>> import coterie
+    >>> with coterie.Cluster(3) as cluster, cluster.connect() as client:
+    ...     client.kv["motto"] = "no server to operate"
+    ...     cluster.kill(cluster.leader)
+    ...     client.kv["motto"]
+    b'no server to operate'
+    """
+
+    def __init__(
+        self,
+        members: int = 3,
+        data_dir: str | os.PathLike[str] | None = None,
+        *,
+        processes: bool = False,
+        timeout: float = 10.0,
+        **settings: Any,
+    ) -> None:
+        members = whole_number("members", members, 1)
+        timeout = seconds("timeout", timeout)
+        for own in ("name", "listen", "peers", "data_dir", "secret"):
+            if own in settings:
+                raise ConfigError(
+                    f"{own}= cannot be set for a Cluster, which chooses it for each member; start a coterie.Member instead"
+                )
+        self._folder = Path(
+            tempfile.mkdtemp(prefix="coterie-") if data_dir is None else folder("data_dir", data_dir)
+        )
+        # Only this user may enter the folder, because it contains the members' secret.
+        self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self.secret = _keep_secret(self._folder)
+        self._settings = settings
+        self.names = tuple(f"n{number}" for number in range(members))
+        self._addresses = _keep_addresses(self._folder, self.names)
+        self._host: type[_Host] = _Child if processes else _Thread
+        self._members: list[_Host | None] = [None] * members
+        self._paused: set[int] = set()
+        # Also ends the members if the cluster is dropped without `close`, or at the end of the program.
+        self._end = weakref.finalize(self, _end, self._members, self._folder, data_dir is None, os.getpid())
+        try:
+            for number in range(members):
+                self._members[number] = self._start(number)
+            self._wait_until_formed(timeout)
+        except BaseException:
+            self.close()
+            raise
+
+    def _start(self, number: int) -> _Host:
+        name = self.names[number]
+        own = {
+            "listen": self._addresses[number],
+            "peers": dict(zip(self.names, self._addresses, strict=True)),
+            "data_dir": self._folder / name,
+            "secret": self.secret,
+        }
+        if self._settings.get("audit") is not None:
+            files = Path(folder("audit", self._settings["audit"]))
+            files.mkdir(mode=0o700, parents=True, exist_ok=True)
+            own["audit"] = files / f"{name}.jsonl"
+        return self._host(name, self._settings | own)
+
+    # Information about the cluster
+
+    @property
+    def url(self) -> str:
+        """The addresses of all members, for `connect`."""
+        return "coterie://" + ",".join(self._addresses)
+
+    @property
+    def leader(self) -> int | None:
+        """The number of the leader; None while there is none."""
+        # A leader that is cut off may not know yet that it was replaced, so the latest term decides.
+        terms = {
+            told["term"]: number
+            for number, told in enumerate(self._statuses())
+            if told is not None and told["role"] == "leader"
+        }
+        return terms[max(terms)] if terms else None
+
+    def wait_for_leader(self, timeout: float = 10.0) -> int:
+        """Wait until a member leads, and return its number.
+
+        Parameters
+        ----------
+        timeout : float, default 10.0
+            Seconds to wait.
+
+        Returns
+        -------
+        int
+            The member's number.
+
+        Raises
+        ------
+        UnavailableError
+            No member leads after that time: too few members run, or they cannot reach each other.
+        """
+        until = time.monotonic() + seconds("timeout", timeout, or_zero=True)
+        while (leader := self.leader) is None:
+            for member in self._members:
+                if member is not None:
+                    # A member that has failed says why, which is better than a time-out.
+                    member.check()
+            if time.monotonic() > until:
+                raise UnavailableError(f"there is no leader after {timeout:g} s: {self!r}")
+            time.sleep(0.002)
+        return leader
+
+    def connect(self, *, timeout: float = 5.0) -> Client:
+        """Return a client of this cluster; see `coterie.connect`."""
+        shared = {
+            name: self._settings[name] for name in ("cluster", "grace", "tls") if name in self._settings
+        }
+        return connect(self.url, timeout=timeout, secret=self.secret, **shared)
+
+    def member(self, number: MemberName) -> Member:
+        """Return the `Member` object of a member that runs in this process.
+
+        Raises
+        ------
+        ConfigError
+            The members run in child processes.
+        StoppedError
+            The member was killed or stopped.
+        """
+        member = self._running(number)
+        if not isinstance(member, _Thread):
+            raise ConfigError(
+                "member() works only for members that are threads; use connect() for members that are processes"
+            )
+        return member.member
+
+    def pid(self, number: MemberName) -> int:
+        """Return the id of the process in which a member runs."""
+        return self._running(number).pid
+
+    # Failures and restarts of members
+
+    def kill(self, number: MemberName | None) -> None:
+        """Kill a member without warning: with SIGKILL, or with the same effect if it runs in threads.
+
+        Data that the member had not made durable is lost, and the member notifies neither members nor
+        clients.
+
+        Parameters
+        ----------
+        number : int or None
+            The member. `leader` can be passed as it is, even though it may be None.
+
+        Raises
+        ------
+        UnavailableError
+            `number` is None, because no member leads.
+        StoppedError
+            The member does not run.
+        """
+        number = self._number(number)
+        self._running(number).kill()
+        self._members[number] = None
+        self._paused.discard(number)
+
+    def stop(self, number: MemberName | None) -> None:
+        """Shut a member down in order: it transfers its leadership, and notifies members and clients."""
+        number = self._number(number)
+        self._running(number).close()
+        self._members[number] = None
+        self._paused.discard(number)
+
+    def restart(self, number: MemberName) -> None:
+        """Start a killed or stopped member again, with the data in its folder."""
+        number = self._number(number)
+        if self._members[number] is not None:
+            raise ConfigError(f"member {number} runs; kill(), stop() or resume() it first")
+        self._members[number] = self._start(number)
+
+    def pause(self, number: MemberName | None) -> None:
+        """Suspend a member's process with SIGSTOP. The member does not notice that it was suspended.
+
+        Raises
+        ------
+        ConfigError
+            The members run in threads of this process.
+        """
+        number = self._number(number)
+        self._running(number).signal(signal.SIGSTOP)
+        self._paused.add(number)
+
+    def resume(self, number: MemberName) -> None:
+        """Let a paused member continue."""
+        number = self._number(number)
+        self._running(number).signal(signal.SIGCONT)
+        self._paused.discard(number)
+
+    def partition(self, one: MemberName, other: MemberName) -> None:
+        """Drop all messages between two members, in both directions. Their connections stay open."""
+        one, other = self._number(one), self._number(other)
+        self._running(one).partition(self.names[other])
+        self._running(other).partition(self.names[one])
+
+    def isolate(self, number: MemberName | None) -> None:
+        """Drop all messages between a member and all other members; see `partition`."""
+        number = self._number(number)
+        for other, member in enumerate(self._members):
+            if other != number and member is not None:
+                self.partition(number, other)
+
+    def heal(self) -> None:
+        """End all partitions."""
+        for member in self._members:
+            if member is not None:
+                member.heal()
+
+    def close(self) -> None:
+        """Shut all members down in order, and delete the folder if it is temporary."""
+        # A suspended process does not handle SIGTERM, and would have to be killed.
+        for number in tuple(self._paused):
+            self.resume(number)
+        self._end()
+
+    # Internals
+
+    def _wait_until_formed(self, timeout: float) -> None:
+        # When the first leader is elected, the other members may not know yet that they belong to the
+        # cluster. If the leader were killed then, no other member could be elected until it is back.
+        until = time.monotonic() + timeout
+        self.wait_for_leader(timeout)
+        while any(told is None or told["role"] == "waiting" for told in self._statuses()):
+            if time.monotonic() > until:
+                raise UnavailableError(
+                    f"not all members have joined the cluster after {timeout:g} s: {self!r}"
+                )
+            time.sleep(0.002)
+
+    def _number(self, member: MemberName | None) -> int:
+        """Return a member's number, from any way to give a member; None stands for a missing leader."""
+        if not self._end.alive:
+            raise StoppedError("the cluster is closed; start another one, which can use the same data_dir")
+        if member is None:
+            raise UnavailableError("there is no leader now; wait_for_leader() waits for one")
+        name = member.name if isinstance(member, MemberInfo) else member
+        if name in self.names:
+            return self.names.index(name)
+        with contextlib.suppress(TypeError, IndexError):
+            # This also accepts negative numbers, which count from the end, and NumPy's integers.
+            return range(len(self.names))[name]  # type: ignore[index]
+        raise ConfigError(
+            f"no member is named {name!r}; there are {', '.join(self.names)}, or 0 to {len(self.names) - 1}"
+        )
+
+    def _running(self, number: MemberName) -> _Host:
+        number = self._number(number)
+        member = self._members[number]
+        if member is None:
+            raise StoppedError(f"member {number} does not run; restart({number}) starts it")
+        return member
+
+    def _statuses(self) -> list[dict[str, Any] | None]:
+        return [
+            # A paused member would not answer.
+            None if member is None or number in self._paused else member.status()
+            for number, member in enumerate(self._members)
+        ]
+
+    def _rows(self) -> list[tuple[str, str, str, str]]:
+        rows = []
+        for number, told in enumerate(self._statuses()):
+            if self._members[number] is None:
+                state = "stopped"
+            elif number in self._paused:
+                state = "paused"
+            else:
+                state = "starting" if told is None else told["role"]
+            term = "" if told is None else f"term {told['term']}"
+            rows.append((str(number), self._addresses[number], state, term))
+        return rows
+
+    def __repr__(self) -> str:
+        each = ", ".join(f"{number}: {' '.join(filter(None, rest))}" for number, _, *rest in self._rows())
+        return f"<Cluster of {len(self.names)}: {each}>"
+
+    def _repr_html_(self) -> str:
+        head = "".join(f"<th>{title}</th>" for title in ("member", "address", "role", "term"))
+        rows = "".join(
+            "<tr>" + "".join(f"<td>{html.escape(cell)}</td>" for cell in row) + "</tr>"
+            for row in self._rows()
+        )
+        return f"<table><caption>{html.escape(self.url)}</caption><tr>{head}</tr>{rows}</table>"
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class _Thread:
+    """A member in threads of this process."""
+
+    def __init__(self, name: str, settings: dict[str, Any]) -> None:
+        self.pid = os.getpid()
+        self.member = Member(name, **settings)
+
+    def status(self) -> dict[str, Any] | None:
+        return self.member._member.status()
+
+    def check(self) -> None:
+        self.member._raise_if_failed()
+
+    def kill(self) -> None:
+        self.member._member.kill()
+
+    def close(self) -> None:
+        self.member.close()
+
+    def signal(self, number: signal.Signals) -> None:  # noqa: ARG002 - a process could
+        raise ConfigError("members that are threads cannot be paused; make the cluster with processes=True")
+
+    def partition(self, name: str) -> None:
+        self.member._member.partition(name)
+
+    def heal(self) -> None:
+        self.member._member.heal()
+
+
+class _Child:
+    """A member in a child process, which takes commands as lines on its standard input, until that ends."""
+
+    def __init__(self, name: str, settings: dict[str, Any]) -> None:
+        command = [sys.executable, "-m", "coterie", "member", name, "--from-parent"]
+        # The child reports errors as answers on its standard output. A new session protects it from Ctrl-C.
+        self._process = subprocess.Popen(
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True
+        )
+        self.pid = self._process.pid
+        # Through the pipe, because other users can read a command line, and the settings contain the secret.
+        self._say(json.dumps(settings, default=_plain))
+
+    def status(self) -> dict[str, Any] | None:
+        return self._ask("status")
+
+    def check(self) -> None:
+        if self._process.poll() is not None:
+            raise StoppedError(f"the process of a member ended with status {self._process.returncode}")
+
+    def kill(self) -> None:
+        self._process.kill()
+        self._leave()
+
+    def close(self) -> None:
+        self._process.terminate()
+        self._process.send_signal(signal.SIGCONT)  # a suspended process does not handle SIGTERM
+        try:
+            self._process.wait(_STOP_TIMEOUT)
+        except subprocess.TimeoutExpired:
+            self._process.kill()
+        self._leave()
+
+    def _leave(self) -> None:
+        self._process.wait()
+        for pipe in (self._process.stdin, self._process.stdout):
+            if pipe is not None:
+                # Closing flushes what the child has not read.
+                with contextlib.suppress(BrokenPipeError):
+                    pipe.close()
+
+    def signal(self, number: signal.Signals) -> None:
+        self._process.send_signal(number)
+
+    def partition(self, name: str) -> None:
+        self._ask(f"partition {name}")
+
+    def heal(self) -> None:
+        self._ask("heal")
+
+    def _say(self, line: str) -> None:
+        pipe = self._process.stdin
+        assert pipe is not None  # noqa: S101 - it was asked for
+        try:
+            pipe.write(line.encode() + b"\n")
+            pipe.flush()
+        except BrokenPipeError:
+            self.check()
+
+    def _ask(self, line: str) -> dict[str, Any] | None:
+        self._say(line)
+        pipe = self._process.stdout
+        assert pipe is not None  # noqa: S101 - it was asked for
+        # Reading from a pipe has no time-out of its own.
+        ready, _, _ = select.select([pipe], [], [], _ANSWER_TIMEOUT)
+        answer = pipe.readline() if ready else b""
+        if not answer:
+            self.check()
+            raise UnavailableError(f"a member's process gave no answer within {_ANSWER_TIMEOUT:g} s")
+        told: dict[str, Any] | None = json.loads(answer)
+        if told is not None and "error" in told:
+            # The same exception as a member in this process would raise.
+            kind = getattr(exceptions, told["error"], None) or getattr(builtins, told["error"], CoterieError)
+            raise kind(told["complaint"])
+        return told
+
+
+#: A running member. Both classes have the same methods.
+_Host: TypeAlias = _Thread | _Child
+
+
+def _plain(value: object) -> Any:
+    """Return a path or bytes in a form for `json.dumps`. Bytes are marked, because text stands for a path."""
+    if isinstance(value, os.PathLike):
+        return os.fspath(value)
+    if isinstance(value, bytes):
+        return {"$bytes": value.hex()}
+    raise TypeError(f"{value!r} cannot be passed to a member's process")
+
+
+def _keep_secret(folder: Path) -> bytes:
+    """Return the cluster's secret from a file that only this user can read, creating it if it is missing."""
+    file = folder / "secret"
+    # A cluster that is started again in the same folder keeps its secret.
+    with contextlib.suppress(FileExistsError):
+        descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        with open(descriptor, "w") as out:  # noqa: PTH123 - a descriptor
+            out.write(secrets.token_hex(32))
+    return file.read_bytes()
+
+
+def _keep_addresses(folder: Path, names: tuple[str, ...]) -> list[str]:
+    """Return the members' addresses. A file keeps them, so that a restarted cluster has the same ports."""
+    file = folder / "addresses.json"
+    if file.exists():
+        known: dict[str, str] = json.loads(file.read_text())
+        if list(known) != list(names):
+            raise ConfigError(
+                f"{folder} has a cluster of {len(known)} members; start it with members={len(known)}"
+            )
+        return list(known.values())
+    addresses = [f"127.0.0.1:{port}" for port in free_ports(len(names))]
+    file.write_text(json.dumps(dict(zip(names, addresses, strict=True))))
+    return addresses
+
+
+def _end(members: list[_Host | None], folder: Path, temporary: bool, owner: int) -> None:
+    """Close all members, and delete a temporary folder. A forked child process does nothing here."""
+    if os.getpid() != owner:
+        return
+    for number, member in enumerate(members):
+        if member is not None:
+            # Closing a failed member may raise; the other members must still be closed.
+            with contextlib.suppress(CoterieError, OSError):
+                member.close()
+            members[number] = None
+    if temporary:
+        shutil.rmtree(folder, ignore_errors=True)

@@ -1,0 +1,45 @@
+"""The figures of a member of this process, for `coterie.metrics`."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Any
+
+from coterie._cluster.member import reports
+from coterie._cluster.member.member import Member
+from coterie.exceptions import CoterieError
+
+# Seconds to wait for a majority. Prometheus gives a scrape ten seconds by default.
+_TIMEOUT = 1.0
+_REPORTED = ("quota", "disk_free", "sync_seconds", "syncing_for", "watches", "connections", "latency")
+
+
+def read(member: Member) -> dict[str, Any] | None:
+    """Return the status of a member, its disk and its store; None if it has stopped.
+
+    ``store`` is None if no majority confirms the leader.
+    """
+    try:
+        told = member._status()
+        report = reports.report(member._core, _TIMEOUT) or {}
+    except CoterieError:
+        return None
+    told |= {name: report.get(name) for name in _REPORTED}
+    told |= {"store": None, "archive": None}
+    # These need a majority. Without one, the member's own figures are needed all the more.
+    with contextlib.suppress(CoterieError):
+        told["store"] = member._core.store_status(_TIMEOUT)
+        told["archive"] = reports.archive_state(member._core, _TIMEOUT)
+    return told
+
+
+def complaint(member: Member) -> str:
+    """Return why a member cannot carry out a write now; an empty text if it can."""
+    try:
+        member._raise_if_failed()
+        size, alarm = member._core.store_status(_TIMEOUT)[4:6]
+        report = reports.report(member._core, _TIMEOUT) or {}
+    except CoterieError as error:
+        return f"{member.name}: {error}"
+    is_full = reports.is_full(size, report.get("quota"), alarm=alarm)
+    return f"{member.name}: the store has reached its quota" if is_full else ""

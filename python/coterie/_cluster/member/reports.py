@@ -1,0 +1,66 @@
+"""What a member says about its own health, for `coterie doctor`, `coterie logs` and the metrics."""
+
+from __future__ import annotations
+
+import json
+import time
+from typing import Any, NamedTuple
+
+from coterie._cluster.client.rules import NO_RECORDS, NO_REPORT
+from coterie._coterie import ClientCore
+from coterie.exceptions import AuthError, RequestError
+
+#: The fields are listed in `src/cluster/node/driver/report.rs`. `report` adds ``ahead``: the seconds by which the member's
+#: clock is ahead of this machine's, as far as that is certain.
+Report = dict[str, Any]
+
+#: The prefix of the keys and of the lock of `coterie archive`.
+ARCHIVE = "coterie/archive/"
+
+
+class ArchiveState(NamedTuple):
+    """What `coterie archive` has noted in the cluster."""
+
+    place: str
+    runs: bool
+    #: The changes that the archive lacks, in words; empty if there are none.
+    gap: str
+
+
+def report(core: ClientCore, timeout: float, first_record: int = NO_RECORDS) -> Report | None:
+    """Return the report of the member to which a client is connected; None if its release has none."""
+    asked = time.time()
+    try:
+        told: Report = json.loads(core.report(first_record, timeout))
+    except RequestError as error:
+        if NO_REPORT in str(error):
+            return None
+        raise
+    # The member has read its clock at some time between the question and the answer.
+    told["ahead"] = told["time"] - min(max(told["time"], asked), time.time())
+    return told
+
+
+def is_full(size: int, quota: int | None, *, alarm: bool) -> bool:
+    """Return whether a store refuses new data. After a restore or with a lower quota, only the next write raises the alarm."""
+    return alarm or (quota is not None and size >= quota)
+
+
+def archive_state(core: ClientCore, timeout: float) -> ArchiveState | None:
+    """Return the state of the cluster's archive; None if there is none, or if this client may not know."""
+
+    def under(prefix: str) -> dict[str, str]:
+        entries = core.range(prefix, None, True, 0, False, False, False, None, timeout)[0]
+        return {
+            key[len(prefix) :].decode(errors="replace"): value.decode(errors="replace")
+            for key, value, *_ in entries
+        }
+
+    try:
+        noted = under(ARCHIVE)
+    except AuthError:
+        return None
+    if "place" not in noted:
+        return None
+    # The archiving process holds a lock, whose keys are in the store's namespace for queues.
+    return ArchiveState(noted["place"], bool(under(f"\0queue/lock/{ARCHIVE}")), noted.get("gap", ""))

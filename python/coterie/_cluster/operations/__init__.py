@@ -1,0 +1,1 @@
+"""What operators do with a cluster: diagnosis, backups, archives, audits and certificates. `_cli` has the commands."""

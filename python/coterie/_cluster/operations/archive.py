@@ -1,0 +1,622 @@
+"""`coterie archive`: writes a full copy of a cluster's keys and every change since. `archive_files` describes the files."""
+
+from __future__ import annotations
+
+import contextlib
+import heapq
+import logging
+import math
+import signal
+import tempfile
+import threading
+import time
+import uuid
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any, NoReturn
+
+from coterie._cluster.client.rules import ROLES_KEY
+from coterie._cluster.client.values import Event
+from coterie._cluster.connect.synchronous import Client, Lock, Watch, connect
+from coterie._cluster.member.reports import ARCHIVE
+from coterie._cluster.operations.archive_files import (
+    GAP_KEY,
+    IDENTITY_KEY,
+    PLACE_KEY,
+    Change,
+    Identity,
+    Piece,
+    Place,
+    Reading,
+    decode_state,
+    milliseconds,
+)
+from coterie._cluster.operations.restoring import state_at
+from coterie.exceptions import (
+    CompactedError,
+    ConfigError,
+    CoterieError,
+    LockLostError,
+    OverloadedError,
+    QuotaError,
+    RequestError,
+    StorageError,
+    UnavailableError,
+    UnknownOutcomeError,
+)
+
+_log = logging.getLogger("coterie.archive")
+
+# Seconds for each step after SIGTERM or Ctrl-C.
+_FINISHING = 2.0
+# Seconds for which changes are collected before they are written.
+_COLLECTING = 0.5
+# Seconds between two readings of the cluster's revision.
+_READING = 0.25
+# Readings that are kept while nothing can be written: seven hours of a busy cluster.
+_READINGS_MAX = 100_000
+# Seconds between two notes of how far an idle archive goes.
+_NOTING = 30.0
+# Seconds after which a place that does not answer counts as away, and the same after SIGTERM or Ctrl-C.
+_SILENCE, _SILENCE_FINISHING = 20.0, 10.0
+# How many of the latest writes, and of the latest deletions, are compared with the cluster's history.
+_SAMPLES = 4
+# How many files are read for them, at most.
+_SAMPLED_FILES = 20
+# Seconds until the next attempt after an outage. For the archive's place, they double up to the second figure.
+_PAUSE, _PAUSE_MAX = 1.0, 10.0
+# Seconds for each step of a full copy.
+_TIMEOUT = 30.0
+# The file that notes a refusal, because the cluster discards the history that shows its loss.
+_DIVERGED = ".diverged"
+# What passes by itself. A compaction may overtake a full copy.
+_OUTAGES = (CompactedError, LockLostError, OverloadedError, UnavailableError, UnknownOutcomeError)
+
+
+def follow(url: str, address: str, every: float, keep: float | None, **trust: Any) -> None:
+    """Archive all changes of a cluster until SIGTERM or Ctrl-C.
+
+    Parameters
+    ----------
+    url, address : str
+        The cluster, and the directory or the address of the archive.
+    every : float
+        Seconds between two full copies.
+    keep : float or None
+        Seconds for which any state can be restored; None: all.
+    **trust
+        As for `connect`.
+    """
+    place = Place(address)
+    place.timeout = _SILENCE
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that both end it in order
+    with contextlib.suppress(KeyboardInterrupt), connect(url, timeout=_TIMEOUT, **trust) as client:
+        _check_rights(client)
+        Archiver(client, place, every, keep).run()
+
+
+def _check_rights(client: Client) -> None:
+    """Raise `AuthError` unless the client may read everything: only administrators may read the roles."""
+    client.kv.get(ROLES_KEY)
+
+
+class _Readings:
+    """Notes which revision the cluster has at which time. A thread does it, so that a slow or absent store leaves no hole."""
+
+    def __init__(self, client: Client) -> None:
+        self._client, self._mutex = client, threading.Lock()
+        self._unwritten: list[Reading] = []
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        """Take readings during a block."""
+        stop = threading.Event()
+
+        def repeat() -> None:
+            while not stop.wait(_READING):
+                with contextlib.suppress(CoterieError):  # the archiver reports outages
+                    self.take(_TIMEOUT)
+
+        threading.Thread(target=repeat, name="coterie-readings", daemon=True).start()
+        try:
+            yield
+        finally:
+            stop.set()
+
+    def take(self, timeout: float) -> int:
+        """Take a reading now, and return the revision."""
+        asked = milliseconds()
+        revision: int = self._client._core.store_status(timeout)[0]
+        with self._mutex:
+            # Of the readings of one revision, the first and the last say all.
+            if [reading.revision for reading in self._unwritten[-2:]] == [revision, revision]:
+                self._unwritten.pop()
+            self._unwritten.append(Reading(asked, milliseconds(), revision))
+            del self._unwritten[:-_READINGS_MAX]
+        return revision
+
+    def unwritten(self) -> tuple[Reading, ...]:
+        """Return the readings that no file of changes has."""
+        with self._mutex:
+            return tuple(self._unwritten)
+
+    def resume(self, noted: tuple[Reading, ...], since: int) -> None:
+        """Go on from an archive's last note. The files until then have the earlier readings that matter."""
+        with self._mutex:
+            self._unwritten = sorted({*noted, *(it for it in self._unwritten if it.answered >= since)})
+
+    def forget(self, written: tuple[Reading, ...]) -> None:
+        """Forget readings that a file has now."""
+        with self._mutex:
+            self._unwritten = sorted({*self._unwritten} - {*written})
+
+
+class _RoleChanges:
+    """The changes of the roles that an archive lacks. No watch of all keys shows them."""
+
+    def __init__(self, client: Client, archived: int) -> None:
+        self._client = client
+        #: Those that have arrived.
+        self.pending: list[Change] = []
+        # All changes up to this revision have arrived, and there were roles then, or not.
+        self._seen, self._exist = archived, False
+        self._watch = client.watch(ROLES_KEY, start_revision=archived + 1)
+        with contextlib.suppress(CompactedError):  # the watches say whether changes are lost
+            self._exist = client.kv.entry(ROLES_KEY, revision=archived) is not None
+
+    def receive(self, timeout: float) -> bool:
+        """Take the next changes, and return whether there were any."""
+        try:
+            events = self._watch.next_batch(timeout)
+        except CompactedError:
+            # A quiet watch may be further behind than the archive.
+            self._watch.close()
+            self._watch = self._client.watch(ROLES_KEY, start_revision=self._seen + 1)
+            events = self._watch.next_batch(max(timeout, _COLLECTING))
+        if events:
+            self.pending += map(_change, events)
+            self._seen, self._exist = events[-1].revision, events[-1].kind == "put"
+        return bool(events)
+
+    def take(self, revision: int) -> list[Change]:
+        """Return the changes up to a revision, and forget them."""
+        present = self._client.kv.entry(ROLES_KEY)
+        self.receive(0)
+        # Nothing orders the events of two watches, but the present entry shows whether some are on their way.
+        while self._seen < revision and (self._seen < present.mod_revision if present else self._exist):
+            if not self.receive(_TIMEOUT):
+                raise UnavailableError("the changes of the roles have not arrived")
+        taken = [change for change in self.pending if change.revision <= revision]
+        self.pending, self._seen = self.pending[len(taken) :], max(self._seen, revision)
+        return taken
+
+    def close(self) -> None:
+        """End the watch."""
+        self._watch.close()
+
+
+class _Samples:
+    """The latest changes of an archive, which the cluster's history must have, too.
+
+    A cluster that has lost writes, by `accept-loss` or with older copies of its directories, uses their revisions again.
+    Its changes on top of the archive's would give a state that never existed.
+    """
+
+    def __init__(self) -> None:
+        # Each with a revision at which the key was in that state.
+        self._writes: list[tuple[int, Change]] = []
+        self._deletions: list[tuple[int, Change]] = []
+
+    @classmethod
+    def of(cls, place: Place, pieces: list[Piece]) -> _Samples:
+        """Return the samples of the latest files."""
+        samples = cls()
+        for piece in sorted(pieces, key=lambda piece: -piece.revision)[:_SAMPLED_FILES]:
+            with contextlib.suppress(ConfigError):  # damage is for `verify` to report
+                if piece.kind == "full":
+                    samples.add(place.read_copy(piece).values(), piece.revision)
+                else:
+                    samples.add(place.read_changes(piece)[0])
+            # Deletions alone say little: another history may lack these keys, too.
+            if samples._writes:
+                break
+        return samples
+
+    def add(self, changes: Iterable[Change], copied: int = 0) -> None:
+        """Take the latest of some changes, or of the keys in the full copy of revision `copied`."""
+        # A transaction may change a key twice.
+        last = {(change.revision, change.key): change for change in changes}
+        for samples, is_deletion in ((self._writes, False), (self._deletions, True)):
+            new = (it for it in last.values() if (it.value is None) == is_deletion)
+            samples += [(max(it.revision, copied), it) for it in heapq.nlargest(_SAMPLES, new)]
+            samples[:] = heapq.nlargest(_SAMPLES, samples, lambda sample: sample[0])
+
+    def are_in(self, client: Client) -> bool:
+        """Return whether a cluster has had these changes, as far as it keeps its history."""
+        for revision, change in [*self._writes, *self._deletions]:
+            try:
+                entry = client.kv.entry(change.key, revision=revision)
+            except CompactedError:
+                # Without the history, only a key that has not changed since says how it was.
+                entry = client.kv.entry(change.key)
+                if entry is None or entry.mod_revision > revision:
+                    continue
+            if entry is None or entry.lease:
+                if change.value is not None:
+                    return False
+            elif (entry.mod_revision, entry.value) != (change.revision, change.value) or (
+                change.version not in (0, entry.version)
+            ):
+                return False
+        return True
+
+
+class Archiver:
+    """Follows the changes of a cluster, and adds a full copy from time to time."""
+
+    def __init__(self, client: Client, place: Place, every: float, keep: float | None) -> None:
+        self._client, self._place, self._every, self._keep = client, place, every, keep
+        self._readings, self._samples = _Readings(client), _Samples()
+        # What the file `identity` says. The revision is 0 until there is a full copy.
+        self._noted = Identity("", 0, 0)
+        # When the last full copy was made, so that not each outage adds one.
+        self._copied = -math.inf
+        # The keys that the cluster was too full to store.
+        self._unstored: dict[bytes, str] = {}
+        # Seconds until the place is tried again; 0 while it works.
+        self._pause = 0.0
+
+    def run(self) -> None:
+        """Archive until interrupted, through outages of the cluster and of the place."""
+        with self._readings.running():
+            while True:
+                try:
+                    with self._turn() as lock:
+                        self._archive(lock)
+                except _OUTAGES as outage:
+                    _log.warning("nothing is archived until the cluster answers again: %s", outage)
+                    time.sleep(_PAUSE)
+                except StorageError as outage:
+                    # The lock is released by now, so the doctor and the metrics show that nothing is archived.
+                    is_silent = isinstance(outage.__cause__, TimeoutError)
+                    if not (self._noted.revision or is_silent) and (
+                        self._place.is_local or _is_refusal(outage)
+                    ):
+                        raise  # at the start, this is a wrong argument
+                    if not self._pause:
+                        _log.warning("nothing is archived until the place works again: %s", outage)
+                    self._pause = min(2 * self._pause or _PAUSE, _PAUSE_MAX)
+                    time.sleep(self._pause)
+
+    # Starting
+
+    @contextlib.contextmanager
+    def _turn(self) -> Iterator[Lock | None]:
+        """Wait until no other process archives. Yield the lock; None if the cluster is too full to store one."""
+        with contextlib.ExitStack() as held:
+            while True:
+                cluster = self._identify()
+                # The doctor also tells by this lock whether a process archives.
+                lock = self._client.lock(f"{ARCHIVE}{cluster}")
+                with contextlib.suppress(QuotaError):
+                    if not lock.acquire(timeout=_PAUSE):
+                        _log.info(
+                            "waits for the archive's lock, which another process has, or an earlier connection for some seconds"
+                        )
+                        lock.acquire()
+                    # Its `__exit__` releases it without hiding an exception of the block.
+                    held.push(lock)
+                    is_held = True
+                    break
+                if self._claim(held):
+                    # Another process may have begun the archive meanwhile.
+                    cluster, is_held = self._identify(), False
+                    break
+            self._resume(cluster)
+            yield lock if is_held else None
+
+    def _claim(self, held: contextlib.ExitStack) -> bool:
+        """Wait for the turn while the cluster is too full to store a lock. Return False if it has room first."""
+        has_waited = False
+        # An object store has no locks. Two processes then write the same changes twice, which restoring allows for.
+        while self._is_locked() or not self._place.claim(held):
+            if not has_waited:
+                _log.info("waits for another process, which archives")
+            has_waited = True
+            time.sleep(_PAUSE)
+            if not self._client.status().alarm:
+                return False
+        _log.warning("the cluster's store is full: archives without a lock until it has room")
+        return True
+
+    def _is_locked(self) -> bool:
+        return bool(self._client.kv.count(f"\0queue/lock/{ARCHIVE}"))
+
+    def _identify(self) -> str:
+        """Return the identity of the cluster, which must be that of the archive."""
+        kv, noted = self._client.kv, self._place.find_identity()
+        stored = kv.get(IDENTITY_KEY)
+        if noted is None:
+            if stored is None:
+                stored = uuid.uuid4().hex.encode()
+                with contextlib.suppress(QuotaError):
+                    # Of several first processes one wins, and all read its value.
+                    kv.compare_and_swap(IDENTITY_KEY, None, stored)
+                    stored = kv.get(IDENTITY_KEY, stored)
+            return stored.decode()
+        if not (self._had_identity(noted) if stored is None else stored.decode() == noted.cluster):
+            raise ConfigError(
+                f"{self._place.address} has the archive of another cluster, or of this one before it was restored: use a new place"
+            )
+        return noted.cluster
+
+    def _had_identity(self, noted: Identity) -> bool:
+        """Return whether an archive is of this cluster, which had no room for its identity, or has lost it with all keys."""
+        if noted.cluster == self._noted.cluster or any(it.id in noted.members for it in self._client.members):
+            return True
+        with contextlib.suppress(RequestError):  # that revision is discarded, or not reached
+            entry = self._client.kv.entry(IDENTITY_KEY, revision=noted.revision)
+            return entry is not None and entry.value.decode() == noted.cluster
+        return False
+
+    def _resume(self, cluster: str) -> None:
+        """Learn how far the archive goes: another process may have written it until now."""
+        self._check_place()
+        noted, (copies, changes) = self._place.find_identity(), self._place.pieces()
+        made = max((copy.time / 1000 for copy in copies), default=-math.inf)
+        self._copied = time.monotonic() - (time.time() - made)
+        if noted is not None:
+            was_refused = self._place.read(_DIVERGED) == b"%d" % noted.revision
+            if was_refused and self._client.status().compacted > noted.revision:
+                self._refuse()
+            self._samples = _Samples.of(self._place, [*changes, *copies])
+            # A process that was killed may have written a file, and not noted it.
+            self._check_history(max([noted.revision, *(piece.revision for piece in [*changes, *copies])]))
+            self._noted = noted
+            self._readings.resume(noted.readings or (), noted.time)
+        elif not copies and not changes:
+            self._noted = Identity(cluster, 0, 0)
+        else:
+            # A process that was killed between its first copy and its first note has left that copy.
+            stored = None if changes else self._place.read_copy(copies[0]).get(IDENTITY_KEY)
+            if stored is None or stored.value != cluster.encode():
+                raise ConfigError(
+                    f"{self._place.address} has files of an archive, but not its file `identity`: bring that back, or use a new place"
+                )
+            self._samples = _Samples.of(self._place, copies)
+            self._check_history(copies[-1].revision)
+            self._noted = Identity(cluster, 0, 0, (copies[0].revision,))
+            self._note(copies[0].revision)
+
+    def _check_history(self, revision: int) -> None:
+        """Refuse to go on if the cluster has lost writes that the archive has, which ends with this revision."""
+        if self._readings.take(_TIMEOUT) < revision or not self._samples.are_in(self._client):
+            self._refuse()
+
+    def _check_copy(self, content: bytes) -> None:
+        """Refuse a full copy after a gap, unless the archive has those of its keys that were last changed before the gap."""
+        try:
+            archived = state_at(self._place, self._noted.revision)
+        except ConfigError:
+            return  # damage is for `verify` to report, and a new copy is needed all the more
+        for key, change in decode_state(content)[1].items():
+            # Files of earlier releases lack the other fields.
+            if change.revision <= self._noted.revision and archived.get(key, ())[:3] != change[:3]:
+                self._refuse()
+
+    def _refuse(self) -> NoReturn:
+        with contextlib.suppress(StorageError, ConfigError):
+            self._place.write(_DIVERGED, b"%d" % self._place.identity().revision)
+        raise ConfigError(
+            f"{self._place.address} has writes that the cluster has lost, by `coterie accept-loss` or because older copies "
+            "of its folders were put back. Keep that archive, from which they can be restored, and use a new place"
+        )
+
+    # Following
+
+    def _archive(self, lock: Lock | None) -> None:
+        """Archive changes while it is this process's turn. If interrupted, first archive what has happened until then."""
+        try:
+            if not self._noted.revision:
+                # A new archive begins with a full copy, to which the changes apply.
+                self._note(self._copy())
+            self._announce()
+            while self._has_turn(lock):
+                try:
+                    self._follow(lock)
+                except CompactedError as error:
+                    # A watch also ends in this way when its user loses rights.
+                    _check_rights(self._client)
+                    self._skip_gap(error)
+        except KeyboardInterrupt:
+            self._finish()
+            raise
+
+    def _has_turn(self, lock: Lock | None) -> bool:
+        # Without the lock, the turn ends when the cluster has room for one.
+        return self._client.status().alarm if lock is None else not lock.lost.is_set()
+
+    def _announce(self) -> None:
+        """Set the keys by which the doctor knows of the archive, and the archive its cluster."""
+        self._store({PLACE_KEY: self._place.address, IDENTITY_KEY: self._noted.cluster})
+
+    def _store(self, keys: dict[bytes, str]) -> None:
+        """Set keys now or, if the cluster is full, together with the next ones."""
+        self._unstored |= keys
+        # Each refusal would be a line in the audit trail.
+        if self._client.status().alarm:
+            return
+        with contextlib.suppress(QuotaError):
+            self._client.kv.put_many({key: it.encode(errors="replace") for key, it in self._unstored.items()})
+            self._unstored.clear()
+
+    @contextlib.contextmanager
+    def _watches(self) -> Iterator[tuple[Watch, _RoleChanges]]:
+        with (
+            contextlib.closing(_RoleChanges(self._client, self._noted.revision)) as roles,
+            self._client.watch(start_revision=self._noted.revision + 1) as watch,
+        ):
+            yield watch, roles
+
+    def _follow(self, lock: Lock | None) -> None:
+        """Archive changes until the turn ends, or the cluster no longer has those that come next."""
+        noted = time.monotonic()
+        with self._watches() as (watch, roles):
+            while self._has_turn(lock):
+                events = watch.next_batch(_COLLECTING)
+                # Collect for a moment, so that a busy cluster does not get a file for each batch.
+                end = time.monotonic() + _COLLECTING
+                while events and (left := end - time.monotonic()) > 0:
+                    events += watch.next_batch(left)
+                is_due = time.monotonic() - noted > _NOTING
+                if events:
+                    self._add(events, roles)
+                    # Somebody may have deleted all keys.
+                    if any(it.value is None and it.key in (IDENTITY_KEY, PLACE_KEY) for it in events):
+                        self._announce()
+                elif is_due and self._readings.take(_TIMEOUT) == self._noted.revision:
+                    self._note(self._noted.revision)  # there was nothing to archive until now
+                elif is_due or roles.receive(0) or roles.pending:
+                    # Locks and roles have revisions without events. Behind this write, everything before it has arrived.
+                    self._store({IDENTITY_KEY: self._noted.cluster})
+                if self._unstored:
+                    self._store({})
+                if events or is_due:
+                    noted = time.monotonic()
+                if time.monotonic() - self._copied > self._every:
+                    self._copy()
+                    self._discard()
+
+    def _skip_gap(self, cause: CompactedError) -> None:
+        after, revision = self._noted.revision, self._copy(follows_gap=True)
+        _log.error(
+            "the changes after revision %d are lost for the archive, which goes on with a new full copy: %s",
+            after,
+            cause,
+        )
+        # Before the note, so that a process that is killed in between finds the gap again.
+        self._store({GAP_KEY: f"after revision {after}, up to revision {revision}"})
+        self._noted = self._noted._replace(gaps=(*self._noted.gaps, (after, revision)))
+        self._note(revision)
+
+    def _finish(self) -> None:
+        """Archive what has happened until now, if the cluster and the place answer."""
+        if self._place.timeout is not None:
+            self._place.timeout = _SILENCE_FINISHING
+        try:
+            # The interruption may have come while a note was being synced.
+            noted = self._place.find_identity()
+            if noted is not None and noted.revision > self._noted.revision:
+                self._noted = noted
+            if self._noted.revision:  # without a full copy, changes restore nothing
+                self._catch_up()
+        except CoterieError as error:
+            _log.warning("the last changes are not archived before the next start: %s", error)
+        _log.info("%s ends with revision %d", self._place.address, self._noted.revision)
+
+    def _catch_up(self) -> None:
+        events: list[Event] = []
+        with self._watches() as (watch, roles):
+            with contextlib.suppress(QuotaError):
+                # With the place, in case the interruption came before it was announced.
+                place = self._place.address.encode(errors="replace")
+                keys = {PLACE_KEY: place, IDENTITY_KEY: self._noted.cluster.encode()}
+                self._client.kv.put_many(keys, timeout=_FINISHING)
+            # When the event of that write has come, all earlier ones have.
+            last = self._readings.take(_FINISHING)
+            reached = self._noted.revision
+            while reached < last and (more := watch.next_batch(_FINISHING)):
+                events, reached = events + more, more[-1].revision
+            if events:
+                self._add(events, roles)
+
+    # Writing
+
+    def _add(self, events: list[Event], roles: _RoleChanges) -> None:
+        """Write a file with these changes, and with those of the roles up to the last of them."""
+        revision = events[-1].revision
+        changes = [*roles.take(revision), *map(_change, events)]
+        # Each time, because a watch continues unnoticed in a cluster that has passed its revision again.
+        self._check_history(revision)
+        readings = self._readings.unwritten()
+        self._check_place()
+        # The file comes before the note, so that the note never promises more than is there.
+        self._place.add_changes(self._noted.revision, revision, changes, readings)
+        self._samples.add(changes)
+        self._readings.forget(readings)
+        self._note(revision, is_checked=True)
+
+    def _copy(self, *, follows_gap: bool = False) -> int:
+        """Add a full copy, and return its revision."""
+        self._check_place()
+        with tempfile.TemporaryDirectory() as directory:
+            file = Path(directory, "copy")
+            revision: int = self._client._core.backup(str(file), _TIMEOUT)[0]
+            content = file.read_bytes()
+        self._check_history(self._noted.revision)
+        if follows_gap:
+            self._check_copy(content)
+        self._place.add_copy(revision, content)
+        self._copied = time.monotonic()
+        self._noted = self._noted._replace(copies=(*self._noted.copies, revision))
+        _log.info(
+            "%s has a full copy of revision %d, of %d bytes", self._place.address, revision, len(content)
+        )
+        return revision
+
+    def _note(self, revision: int, *, is_checked: bool = False) -> None:
+        """Write down how far the archive goes."""
+        if not is_checked:
+            self._check_place()
+        is_known = self._noted.revision and IDENTITY_KEY not in self._unstored
+        noted = self._noted._replace(
+            revision=revision,
+            time=milliseconds(),
+            readings=self._readings.unwritten(),
+            members=() if is_known else tuple(member.id for member in self._client.members),
+        )
+        self._place.write_identity(noted)
+        self._noted = noted
+        if self._pause:
+            _log.info("%s works again, and has revision %d", self._place.address, revision)
+            self._pause = 0.0
+
+    def _check_place(self) -> None:
+        """Refuse to go on if the archive has vanished: changes alone restore nothing."""
+        if self._noted.revision and self._place.read("identity") is None:
+            raise ConfigError(
+                f"the archive at {self._place.address} is gone: bring it back, or start this command again to begin a new one"
+            )
+
+    def _discard(self) -> None:
+        """Delete what is older than `keep`, except for what restoring a later time needs."""
+        if self._keep is None:
+            return
+        limit = (time.time() - self._keep) * 1000
+        copies, changes = self._place.pieces()
+        copies = [piece for piece in copies if piece.time <= limit]
+        # The newest intact copy before the limit stays, because the states just after the limit follow from it.
+        while len(copies) > 1 and not self._place.is_intact(copies[-1]):
+            copies.pop()
+        oldest_kept = copies[-1].revision if copies else 0
+        kept = tuple(revision for revision in self._noted.copies if revision >= oldest_kept)
+        self._noted = self._noted._replace(copies=kept)
+        # Before the deletions, or after a crash in between, `verify` would report the copies as missing.
+        self._note(self._noted.revision)
+        for piece in [*copies[:-1], *changes]:
+            if piece.revision <= oldest_kept:
+                self._place.delete(piece.name)
+
+
+def _change(event: Event) -> Change:
+    entry = event.entry
+    # Keys with a lease vanish with their owners, so they are no part of an archive.
+    if event.kind == "delete" or entry.lease:
+        return Change(entry.mod_revision, entry.key, None)
+    return Change(entry.mod_revision, entry.key, entry.value, entry.create_revision, entry.version)
+
+
+def _is_refusal(error: StorageError) -> bool:
+    """Return whether an object store lacks credentials or refuses them, which waiting does not change."""
+    cause = error.__cause__
+    return isinstance(cause, PermissionError) or "Credentials" in type(cause).__name__

@@ -1,0 +1,380 @@
+"""The files of an archive, in a directory or an object store. `archive` writes them, and `restoring` reads them.
+
+::
+
+    identity                              which cluster this is, how far the archive goes, its full copies, and its gaps
+    full-0-REVISION-TIME-SUM              a backup, as `coterie backup` writes it
+    changes-AFTER-REVISION-TIME-SUM       the changes after one revision, up to another one: compressed lines of JSON
+    .diverged                             the archive's revision when a cluster was refused, because it had lost writes
+
+TIME is when the file was written, in milliseconds, by the clock of the machine that archives. SUM is the SHA-256 of the
+content. So a damaged or exchanged file is found by its name, and a missing one by the gap between the revisions of its
+neighbours; at the end, by `identity`. Files with other names are ignored.
+
+The first line of a file of changes has the `Reading`s since the file before, and each other line a `Change`. Files of earlier
+releases have no readings, and no create revisions and versions.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import fcntl
+import hashlib
+import json
+import os
+import re
+import threading
+import time
+import zlib
+from collections.abc import Callable, Iterable
+from concurrent.futures import Future, wait
+from importlib import import_module
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
+
+from coterie import _coterie
+from coterie._base.durable import make_directories, write_durably
+from coterie._cluster.member.reports import ARCHIVE
+from coterie.exceptions import ConfigError, CoterieError, StorageError
+
+#: The key by which an archive knows its cluster.
+IDENTITY_KEY = b"coterie/archive"
+#: The keys by which the doctor knows of the archive and of a gap in it.
+PLACE_KEY, GAP_KEY = f"{ARCHIVE}place".encode(), f"{ARCHIVE}gap".encode()
+#: A restored cluster does not have these: it is another cluster, and needs another archive.
+OWN_KEYS = (IDENTITY_KEY, PLACE_KEY, GAP_KEY)
+
+_NAME = re.compile(r"(full|changes)-([0-9]{16,20})-([0-9]{16,20})-([0-9]{14})-([0-9a-f]{64})")
+_REMEDY = "copy it from another copy of the archive"
+# Bytes a second: a file gets the time that it takes at this speed, on top of a place's timeout.
+_SPEED_MIN = 100_000
+
+_T = TypeVar("_T")
+
+
+class Piece(NamedTuple):
+    """A file of an archive: what changed after one revision up to another one. A full copy begins with revision 0."""
+
+    kind: str
+    after: int
+    revision: int
+    time: int
+    checksum: str
+
+    @property
+    def name(self) -> str:
+        """The name of the file. With leading zeros, a listing is in the order of the revisions."""
+        return f"{self.kind}-{self.after:016}-{self.revision:016}-{self.time:014}-{self.checksum}"
+
+    @classmethod
+    def named(cls, name: str) -> Piece | None:
+        """Return the piece with this name; None for other files."""
+        parts = _NAME.fullmatch(name)
+        return cls(parts[1], int(parts[2]), int(parts[3]), int(parts[4]), parts[5]) if parts else None
+
+
+class Change(NamedTuple):
+    """A key after a revision. Without a value, it was deleted or attached to a lease."""
+
+    revision: int
+    key: bytes
+    value: bytes | None
+    # Both are 0 without a value, and in the files of earlier releases.
+    create_revision: int = 0
+    version: int = 0
+
+
+class Reading(NamedTuple):
+    """The revision that the cluster had at some moment between two times. Changes themselves carry no time."""
+
+    asked: int
+    answered: int
+    revision: int
+
+
+class Identity(NamedTuple):
+    """The content of the file `identity`."""
+
+    cluster: str
+    # The changes up to this revision are in the archive.
+    revision: int
+    time: int
+    # The revisions of the full copies, and the pairs of revisions between which nothing was archived.
+    copies: tuple[int, ...] = ()
+    gaps: tuple[tuple[int, int], ...] = ()
+    # Those since the last file of changes. None: an earlier release has written this.
+    readings: tuple[Reading, ...] | None = None
+    # The ids of the members, as long as the cluster is too full to store `IDENTITY_KEY`.
+    members: tuple[int, ...] = ()
+
+
+def milliseconds() -> int:
+    """Return the time as an archive stores it."""
+    return int(time.time() * 1000)
+
+
+class Place:
+    """The directory or the object store of an archive. A file is there as a whole, or not at all.
+
+    What the disk or the store refuses raises `StorageError`, and content that is missing or damaged `ConfigError`.
+    """
+
+    def __init__(self, address: str) -> None:
+        #: For messages and keys: without the user's name and password.
+        self.address = re.sub(r"//[^/@]*@", "//", address)
+        #: Seconds after which a place that does not answer counts as away; None: as long as its library waits.
+        self.timeout: float | None = None
+        # The last access, which goes on if its caller has stopped waiting.
+        self._accessing: Future[Any] | None = None
+        self._files: Any = None
+        self._path = address
+        if "://" not in address:
+            return
+        try:
+            files, self._path = import_module("fsspec.core").url_to_fs(address)  # an optional dependency
+        except (ImportError, ValueError) as error:
+            raise ConfigError(
+                f"{self.address} needs fsspec, and its package for that kind of store: `pip install fsspec` ({error})"
+            ) from None
+        # Fsspec writes local files in place, without a sync, and readable for all.
+        if not isinstance(files, import_module("fsspec.implementations.local").LocalFileSystem):
+            self._files = files
+
+    @property
+    def is_local(self) -> bool:
+        """Whether this is a directory."""
+        return self._files is None
+
+    def _access(self, action: Callable[[], _T], size: int | None = 0) -> _T:
+        """Call a function that transfers about `size` bytes. None: any number, which may take any time."""
+        try:
+            if self._files is not None:
+                # Fsspec caches listings, and another process may have written files since.
+                self._files.invalidate_cache()
+            if self.timeout is None:
+                return action()
+            return self._in_time(action, None if size is None else self.timeout + size / _SPEED_MIN)
+        except CoterieError:
+            raise
+        except Exception as error:  # the library of each store has errors of its own
+            raise StorageError(f"{self.address}: {str(error) or repr(error)}", path=self.address) from error
+
+    def _in_time(self, action: Callable[[], _T], timeout: float | None) -> _T:
+        """Call a function in another thread, because a call that hangs cannot be ended."""
+        outcome: Future[_T] = Future()
+
+        def run() -> None:
+            try:
+                outcome.set_result(action())
+            except BaseException as error:  # noqa: BLE001 - raised in the caller's thread
+                outcome.set_exception(error)
+
+        def finish(seconds: float | None) -> None:
+            if self._accessing is not None and not wait([self._accessing], seconds).done:
+                raise TimeoutError(f"it has not answered for {seconds:.0f} s")
+
+        # One at a time, so that a write which was given up cannot replace a later one.
+        finish(self.timeout)
+        threading.Thread(target=run, name="coterie-place", daemon=True).start()
+        self._accessing = outcome
+        finish(timeout)
+        return outcome.result()
+
+    def claim(self, held: contextlib.ExitStack) -> bool:
+        """Lock a directory until `held` closes. Return False if another process has it, and True where there are no locks."""
+        if not self.is_local:
+            return True
+        self._access(lambda: make_directories(Path(self._path), 0o700))
+        descriptor = self._access(lambda: os.open(self._path, os.O_RDONLY))
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            os.close(descriptor)
+            return not isinstance(error, BlockingIOError)
+        held.callback(os.close, descriptor)
+        return True
+
+    def names(self) -> list[str]:
+        """Return the names of all files."""
+        return self._access(self._names, None)
+
+    def _names(self) -> list[str]:
+        with contextlib.suppress(FileNotFoundError):
+            if self._files is None:
+                return [file.name for file in Path(self._path).iterdir()]
+            return [file.rpartition("/")[2] for file in self._files.ls(self._path, detail=False)]
+        return []
+
+    def read(self, name: str) -> bytes | None:
+        """Return the content of a file; None if there is none."""
+        return self._access(lambda: self._read(name), None if Piece.named(name) else 0)
+
+    def _read(self, name: str) -> bytes | None:
+        # Not `exists`, which some stores answer with False when they cannot be reached.
+        with contextlib.suppress(FileNotFoundError):
+            if self._files is None:
+                return Path(self._path, name).read_bytes()
+            return bytes(self._files.cat_file(f"{self._path}/{name}"))
+        return None
+
+    def write(self, name: str, content: bytes) -> None:
+        """Create or replace a file."""
+        self._access(lambda: self._write(name, content), len(content))
+
+    def _write(self, name: str, content: bytes) -> None:
+        if self._files is None:
+            make_directories(Path(self._path), 0o700)
+            write_durably(Path(self._path, name), content)
+            return
+        try:
+            self._files.pipe_file(f"{self._path}/{name}", content)
+        except FileNotFoundError:
+            self._make_directory()
+            self._files.pipe_file(f"{self._path}/{name}", content)
+
+    def _make_directory(self) -> None:
+        # `makedirs` would create a mistyped bucket, which lacks the access rules of the real one.
+        bucket = self._path.partition("/")[0]
+        if bucket and not self._files.exists(bucket):
+            raise ConfigError(
+                f"{self.address}: there is no bucket {bucket!r}. Correct the address, or create the bucket"
+            )
+        self._files.makedirs(self._path, exist_ok=True)
+
+    def delete(self, name: str) -> None:
+        """Delete a file."""
+        self._access(lambda: self._delete(name))
+
+    def _delete(self, name: str) -> None:
+        with contextlib.suppress(FileNotFoundError):
+            if self._files is None:
+                Path(self._path, name).unlink()
+            else:
+                self._files.rm_file(f"{self._path}/{name}")
+
+    def pieces(self) -> tuple[list[Piece], list[Piece]]:
+        """Return the full copies and the files of changes, the oldest first."""
+        pieces = sorted(filter(None, map(Piece.named, self.names())))
+        return [it for it in pieces if it.kind == "full"], [it for it in pieces if it.kind == "changes"]
+
+    def add_copy(self, revision: int, content: bytes) -> None:
+        """Write a full copy."""
+        self._add("full", 0, revision, content)
+
+    def add_changes(
+        self, after: int, revision: int, changes: Iterable[Change], readings: Iterable[Reading]
+    ) -> None:
+        """Write the changes after one revision, up to another one."""
+        lines = [json.dumps({"readings": list(readings)}), *map(_line, changes)]
+        self._add("changes", after, revision, zlib.compress("\n".join(lines).encode()))
+
+    def _add(self, kind: str, after: int, revision: int, content: bytes) -> None:
+        checksum = hashlib.sha256(content).hexdigest()
+        self.write(Piece(kind, after, revision, milliseconds(), checksum).name, content)
+
+    def read_copy(self, piece: Piece) -> dict[bytes, Change]:
+        """Return the last change of each key in a full copy."""
+        content = self._content(piece)
+        try:
+            revision, state = decode_state(content)
+        except ConfigError as error:
+            raise ConfigError(f"{self.address}/{piece.name}: {error}") from None
+        if revision != piece.revision:
+            raise self._damaged(piece.name)
+        return state
+
+    def read_changes(self, piece: Piece) -> tuple[list[Change], list[Reading] | None]:
+        """Return the changes in a file, those of each key in order, and its readings; None if its release has none."""
+        content, readings = self._content(piece), None
+        try:
+            lines = [json.loads(line) for line in zlib.decompress(content).splitlines()]
+            if isinstance(lines[0], dict):
+                readings = [Reading(*each) for each in lines.pop(0)["readings"]]
+            changes = [_change(*line) for line in lines]
+            # The checksum does not cover the revisions in the name.
+            is_named_right = max(change.revision for change in changes) == piece.revision
+        except (zlib.error, ValueError, TypeError, LookupError):
+            raise self._damaged(piece.name) from None
+        if not is_named_right:
+            raise self._damaged(piece.name)
+        return changes, readings
+
+    def is_intact(self, piece: Piece) -> bool:
+        """Return whether a file has the checksum in its name."""
+        return hashlib.sha256(self.read(piece.name) or b"").hexdigest() == piece.checksum
+
+    def _content(self, piece: Piece) -> bytes:
+        content = self.read(piece.name)
+        if content is None:
+            raise ConfigError(f"{self.address}/{piece.name} was deleted while it was read: try again")
+        if hashlib.sha256(content).hexdigest() != piece.checksum:
+            raise self._damaged(piece.name)
+        return content
+
+    def _damaged(self, name: str) -> ConfigError:
+        return ConfigError(f"{self.address}/{name} is damaged: {_REMEDY}")
+
+    def find_identity(self) -> Identity | None:
+        """Return which cluster the archive belongs to, and how far it goes; None if no archive has begun."""
+        content = self.read("identity")
+        if content is None:
+            return None
+        try:
+            fields = json.loads(content)
+            return Identity(
+                str(fields["cluster"]),
+                int(fields["revision"]),
+                int(fields["time"]),
+                tuple(map(int, fields.get("copies", ()))),
+                tuple((int(after), int(revision)) for after, revision in fields.get("gaps", ())),
+                tuple(Reading(*map(int, it)) for it in fields["readings"]) if "readings" in fields else None,
+                tuple(fields.get("members", ())),
+            )
+        except (ValueError, TypeError, LookupError):
+            raise self._damaged("identity") from None
+
+    def identity(self) -> Identity:
+        """Return the identity of an archive that must be there."""
+        identity = self.find_identity()
+        if identity is None and any(self.pieces()):
+            raise ConfigError(f"{self.address}/identity is missing: {_REMEDY}")
+        if identity is None:
+            raise ConfigError(
+                f"{self.address} is no archive: `coterie archive URL {self.address}` begins one"
+            )
+        return identity
+
+    def write_identity(self, identity: Identity) -> None:
+        """Replace the file `identity`."""
+        self.write("identity", json.dumps(identity._asdict()).encode())
+
+
+def decode_state(backup: bytes) -> tuple[int, dict[bytes, Change]]:
+    """Return the revision of a full backup, and the last change of each key."""
+    revision, entries = _coterie.decode_backup(backup)
+    return revision, {
+        key: Change(modified, key, value, created, version)
+        for key, value, created, modified, version in entries
+    }
+
+
+def encode_state(revision: int, state: dict[bytes, Change]) -> bytes:
+    """Return the full backup from which a new cluster begins with these keys."""
+    entries = [
+        (key, change.value, change.create_revision, change.revision, change.version)
+        for key, change in sorted(state.items())
+        if change.value is not None and key not in OWN_KEYS
+    ]
+    return _coterie.encode_backup(revision, entries)
+
+
+def _line(change: Change) -> str:
+    key, value = (None if it is None else base64.b64encode(it).decode() for it in (change.key, change.value))
+    return json.dumps([change.revision, key, value, change.create_revision, change.version])
+
+
+def _change(revision: int, key: str, value: str | None, *numbers: int) -> Change:
+    return Change(
+        revision, base64.b64decode(key), None if value is None else base64.b64decode(value), *numbers
+    )

@@ -1,0 +1,609 @@
+"""The command `coterie doctor`: what is wrong with a cluster, the cause first, each with a command to type."""
+
+from __future__ import annotations
+
+import math
+import re
+import shlex
+import statistics
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from coterie._cluster.client.values import MemberInfo
+from coterie._cluster.member.reports import ARCHIVE, Report, is_full
+from coterie._cluster.operations.chains import path_of
+from coterie._cluster.operations.examination import REFUSALS, Facts, Silence, gather
+
+# Days before it expires from which on a certificate is a finding.
+_WARNED_DAYS = 30
+# A disk is nearly full if less is free than this many times what the member's next files need.
+_SPARE = 4
+# The part of a limit from which on it is nearly reached.
+_NEARLY = 0.8
+# Seconds for each of several syncs in a row, and for one that has not ended.
+_SLOW_SYNC, _HANGING_SYNC = 0.2, 2.0
+# Seconds by which a clock may differ from the others.
+_SKEW = 1.0
+# The format from which on the quota can change: `LOGGED_QUOTA_FROM` in `src/cluster/store`.
+_LOGGED_QUOTA_FROM = 5
+_RENEW = (
+    "coterie certs FOLDER NAME=HOST  # or your own authority; then replace the files, which needs no restart"
+)
+
+
+class Finding(NamedTuple):
+    """Something that is wrong with a cluster.
+
+    Attributes
+    ----------
+    fault : str
+        The kind of fault, for programs.
+    member : str or None
+        The name or the address of the member that has the fault; None: the cluster.
+    text : str
+        What is wrong, and what follows from it.
+    command : str
+        The command that mends it, or that shows the cause.
+    """
+
+    fault: str
+    member: str | None
+    text: str
+    command: str
+
+
+def examine(
+    url: str,
+    timeout: float,
+    cluster: str,
+    trust: dict[str, Any],
+    data_dirs: Iterable[str] = (),
+    upgrade_time: float = math.inf,
+) -> tuple[list[Finding], dict[str, Any]]:
+    """Ask all members of a cluster, and return what is wrong, the cause first, and a summary.
+
+    Parameters
+    ----------
+    url : str
+        The addresses of some members.
+    timeout : float
+        Seconds that each member has to answer.
+    cluster : str
+        The cluster's name.
+    trust : dict
+        The secret and the certificates, as arguments of `connect`.
+    data_dirs : iterable of str
+        Data folders of members on this machine that do not run.
+    upgrade_time : float
+        Seconds for which members may use different formats.
+    """
+    facts = gather(url, timeout, cluster, trust, data_dirs)
+    facts.upgrade_time = upgrade_time
+    found = [finding for rule in _RULES for finding in rule(facts)]
+    leader = facts.leader
+    # The cluster is healthy only if a majority has proved it, even if no rule has found a cause.
+    if not found and (facts.store is None or leader is None):
+        found = [
+            Finding("no majority", None, "no majority has confirmed the leader in time", "coterie status")
+        ]
+    known = {member.address for member in facts.members}
+    summary = {
+        "other_addresses": sorted(set(facts.silences) - known) if facts.answers else [],
+        "members": [member.name for member in facts.members],
+        "leader": leader and leader.name,
+        "unchecked_disks": [
+            answer.name for answer in facts.answers_of(facts.members) if answer.report is None
+        ],
+    }
+    return found, summary
+
+
+# Rules. Each yields what it finds; the first ones name the causes of the later ones.
+
+
+def _access(facts: Facts) -> Iterator[Finding]:
+    """Members that refuse this client, or that it refuses."""
+    for address, silence in facts.silences.items():
+        if silence.fault not in REFUSALS:
+            continue
+        name = next((member.name for member in facts.members if member.address == address), address)
+        member = address if name == address else f"{name} ({address})"
+        option = REFUSALS[silence.fault][1]
+        why = "their secrets differ" if silence.fault == "wrong secret" else silence.why
+        text = f"{member} and this client do not trust each other: {why}"
+        command = f"coterie doctor … {option}"
+        if silence.fault == "certificate expired":
+            whose = member if "other end's" in why else "this client"
+            text, command = f"the certificate of {whose} has expired, by the clock of the other end", _RENEW
+        elif facts.answers:
+            text += ". Other members accept this client, so this one was started with other settings"
+            command = f"coterie member {name} … {option}  # restart it with what the other members have"
+        yield Finding(silence.fault, name, text, command)
+
+
+def _nobody(facts: Facts) -> Iterator[Finding]:
+    """Nobody answers, so nobody has told which members there are."""
+    if facts.answers:
+        return
+    for address, silence in facts.silences.items():
+        if silence.fault not in REFUSALS:
+            yield Finding(
+                silence.fault, address, f"{address} does not answer: {silence.why}", _remedy(silence, address)
+            )
+
+
+def _gone(facts: Facts) -> Iterator[Finding]:
+    """Members that do not answer, and what follows from it."""
+    answering = {answer.id for answer in facts.answers.values()}
+    voters, follows = facts.voters, ""
+    up = len(facts.answers_of(voters))
+    if not facts.has_majority:
+        follows = f". Writes need {len(voters) // 2 + 1} of {len(voters)} voters, and {up} of them answered"
+    for member in facts.members:
+        silence = facts.silences.get(member.address)
+        # Other rules report those that have moved, refuse this client, or still lead.
+        if member.id in answering or silence is None or silence.fault in REFUSALS or _leads(facts, member):
+            continue
+        fault, why, command = silence.fault, silence.why, _remedy(silence, member.address, member.name)
+        local = facts.local.get(member.id)
+        if local is not None and local.is_suspended:
+            fault, why = "suspended", "its process is suspended"
+            command = f"kill -CONT {local.process}"
+        elif local is not None and local.process is None and local.free < _SPARE * local.needed:
+            fault, command = "disk full", _usage(local.path)
+            why = f"its disk is full. {local.free >> 20:,} MiB are free for {local.path}, and it needs {local.needed >> 20:,} MiB"
+        yield Finding(
+            fault, member.name, f"{member.name} ({member.address}) does not answer: {why}{follows}", command
+        )
+        # The lost majority is mentioned once, with the first member.
+        follows = ""
+
+
+def _leads(facts: Facts, member: MemberInfo) -> bool:
+    """Return whether a majority still follows this member."""
+    return facts.has_majority and facts.leader == member
+
+
+def _leader(facts: Facts) -> Iterator[Finding]:
+    """A majority answers, but the leader does not, or there is none."""
+    leader = facts.leader
+    if not facts.has_majority or (leader and facts.answers_of([leader])):
+        return
+    if leader is not None:
+        yield Finding(
+            "leader unreachable",
+            leader.name,
+            f"the leader {leader.name} ({leader.address}) does not answer here, but the other members follow it. Clients here "
+            "cannot change the membership, and wait longer for answers. A firewall or a wrong --advertise can be the cause",
+            _dial(leader.address),
+        )
+        return
+    names = ", ".join(sorted(answer.name for answer in facts.answers_of(facts.voters)))
+    yield Finding(
+        "no leader",
+        None,
+        f"the cluster has no leader, although a majority answers here ({names}): these members do not reach each other",
+        "nc -vz HOST PORT  # on the machine of each member, with the addresses of the others",
+    )
+
+
+def _cut_off(facts: Facts) -> Iterator[Finding]:
+    """Members that answer here, but follow no leader, although there is one."""
+    leader = facts.leader
+    if leader is None or not facts.has_majority:
+        return
+    for answer in facts.answers_of(facts.members):
+        # Whom others follow was elected, although its own answer may be older.
+        if answer.id in (facts.deaf or ()) and answer.id != leader.id:
+            yield Finding(
+                "cut off",
+                answer.name,
+                f"{answer.name} answers here, but hears nothing from the leader {leader.name}: the network between them is cut, "
+                "maybe in one direction",
+                f"{_dial(leader.address)}  # on the machine of {answer.name}",
+            )
+
+
+def _refusals(facts: Facts) -> Iterator[Finding]:
+    """Members that answer here, but do not accept each other."""
+    names = {answer.id: answer.name for answer in facts.answers_of(facts.members)}
+    pairs = {
+        (told["name"], names[peer["id"]]): peer["trouble"]
+        for told in facts.reports
+        for peer in told["peers"]
+        if peer["id"] in names and re.search("certificate|it refuses|this end refused", peer["trouble"] or "")
+    }
+    # Who is in most of these pairs is at fault.
+    for name, _ in Counter(name for pair in pairs for name in pair).most_common(1):
+        (one, other), trouble = next(each for each in pairs.items() if name in each[0])
+        yield Finding(
+            "member refused",
+            name,
+            f"{name} and other members do not accept each other. When {one} connects to {other}, {trouble}",
+            f"coterie logs --grep 'refused|cannot connect'  # then compare the options of {name} with those of the others",
+        )
+
+
+def _one_way(facts: Facts) -> Iterator[Finding]:
+    """Members that follow the leader, but whose messages do not arrive."""
+    members = {member.id: member for member in facts.members if member.id not in (facts.deaf or ())}
+    for ids in sorted(facts.broken or ()) if facts.leader else ():
+        if set(ids) <= set(members):
+            sender, receiver = (members[id] for id in ids)
+            yield Finding(
+                "one-way partition" if ids[::-1] not in (facts.broken or ()) else "partition",
+                sender.name,
+                f"nothing that {sender.name} sends arrives at {receiver.name}, although both answer here. The cluster works, but may "
+                "not survive the loss of another member. A firewall can be the cause",
+                f"{_dial(receiver.address)}  # on the machine of {sender.name}",
+            )
+
+
+def _unformed(facts: Facts) -> Iterator[Finding]:
+    """Members that have never been part of a cluster."""
+    by_backup: dict[int | None, list[str]] = {}
+    for answer in facts.answers.values():
+        if not answer.members:
+            # As `backup_of` in `src/cluster/node/backup.rs`.
+            by_backup.setdefault(None if answer.id & 1 else answer.id >> 32, []).append(answer.name)
+    if len(by_backup) > 1:
+        groups = "; ".join(", ".join(sorted(names)) for names in by_backup.values())
+        yield Finding(
+            "separate clusters",
+            None,
+            f"the members form no cluster, because they begin with different data ({groups}): some were restored from another "
+            "backup, with another --at, --above, --quota or --peers, or not at all",
+            "coterie restore FILE --name NAME --data-dir NEW_FOLDER --peers …  # for each member, with the same file and options",
+        )
+        return
+    for address, answer in facts.answers.items():
+        if not answer.members:
+            yield Finding(
+                "not formed",
+                answer.name,
+                f"{answer.name} ({address}) waits for the other members in its --peers: at the first start, all of them must run",
+                "coterie member NAME --data-dir FOLDER --peers …  # for each of the others",
+            )
+
+
+def _strangers(facts: Facts) -> Iterator[Finding]:
+    """Members that answer, but do not belong to the cluster of the others."""
+    members = {member.id for member in facts.members}
+    for address, answer in facts.answers.items():
+        if not answer.members or answer.id in members:
+            continue
+        if not members.isdisjoint(member.id for member in answer.members):
+            yield Finding(
+                "removed",
+                answer.name,
+                f"{answer.name} ({address}) still runs, but was removed from the cluster: it serves no requests",
+                "kill PID  # on its machine; to add it again, start it with a new folder",
+            )
+            continue
+        names = [member.name for member in facts.members]
+        # Restored members have even ids, except those of earlier releases, which only the common names give away.
+        is_restored = any(id & 1 == 0 for id in (answer.id, *members)) or (
+            len(answer.members) > 1 and any(member.name in names for member in answer.members)
+        )
+        cause = (
+            "one of the two was made by a restore"
+            if is_restored
+            else "they were first started without each other in their --peers"
+        )
+        state = "has no leader now" if answer.leader is None else "accepts writes"
+        yield Finding(
+            "separate clusters",
+            answer.name,
+            f"{answer.name} ({address}) does not belong to the cluster of {', '.join(names)}, but to another one, which {state}: "
+            f"{cause}. Its folder may have the only copy of some writes, so do not delete or empty it. Save its keys, and decide "
+            f"which cluster to keep. To add {answer.name} to the other one, move its folder aside, and start it with a new one",
+            # Not by its address: a member without a majority serves no backup.
+            f"coterie backup FOLDER FILE --accept-loss  # on its machine, after you have stopped {answer.name}; the folder keeps its data",
+        )
+
+
+def _moved(facts: Facts) -> Iterator[Finding]:
+    """Members that answer, but not where the others look for them."""
+    for address, answer in facts.answers.items():
+        known = next((member.address for member in facts.members if member.id == answer.id), address)
+        if known in facts.silences:
+            yield Finding(
+                "changed address",
+                answer.name,
+                f"{answer.name} answers at {address}, but the cluster looks for it at {known}, where nobody answers",
+                f"coterie member {answer.name} --advertise {address} --peers …  # with the new addresses of all members",
+            )
+
+
+def _late(facts: Facts) -> Iterator[Finding]:
+    leader = facts.leader
+    for answer in facts.late if facts.has_majority and leader else ():
+        if leader is not None and answer.leader == leader.id:
+            yield Finding(
+                "behind",
+                answer.name,
+                f"{answer.name} is {facts.committed - answer.applied:,} entries behind, and does not catch up within a second: "
+                "its disk, its processors or its network are slow, or it has just started",
+                "coterie status  # again, to see whether it catches up",
+            )
+
+
+def _pinned_quota(facts: Facts) -> Iterator[Finding]:
+    """Members whose --format-version holds back the quota that all were given."""
+    for report in _pinned(facts):
+        yield Finding(
+            "different settings",
+            report["name"],
+            f"all members have --quota {report['quota_setting']}, but the cluster's quota stays {report['quota']} while "
+            f"{report['name']} has --format-version {report['format']}. Remove that option, once you no longer need to go back to "
+            "the earlier release",
+            f"coterie member {report['name']} …  # restart it without --format-version",
+        )
+
+
+def _pinned(facts: Facts) -> list[Report]:
+    # Members of earlier releases report only the quota in effect.
+    wanted = {report.get("quota_setting") for report in facts.reports}
+    if len(wanted) > 1 or None in wanted:
+        return []
+    return [it for it in facts.reports if it["format"] < _LOGGED_QUOTA_FROM and it["quota"] not in wanted]
+
+
+def _store(facts: Facts) -> Iterator[Finding]:
+    if facts.store is None:
+        return
+    size, alarm = facts.store[4:6]
+    quota = min((report["quota"] for report in facts.reports), default=None)
+    usage = f"the store has {size:,} " + (f"of the {quota:,} bytes of its quota" if quota else "bytes")
+    if alarm and quota and size <= _NEARLY * quota:
+        yield Finding(
+            "store full",
+            None,
+            f"{usage}, so it has room. But it was full, and refuses writes that add data until it is disarmed",
+            'python -c "import coterie; coterie.connect(URL).disarm()"',
+        )
+    elif is_full(size, quota, alarm=alarm):
+        yield Finding(
+            "store full",
+            None,
+            f"{usage}, and is full: it refuses writes that add data. Raise the quota. Or delete keys and compact, which discards "
+            "their history, also for an archive that has not caught up. After either, call client.disarm()",
+            f"coterie member NAME … --quota {2 * max(size, quota or 0)}  # restart the members one by one, if they have that much memory",
+        )
+    elif quota and size > _NEARLY * quota:
+        yield Finding(
+            "store nearly full",
+            None,
+            f"{usage}. When it is full, it refuses writes that add data",
+            'python -c "import coterie; print(coterie.connect(URL).kv.count(PREFIX))"  # to find keys to delete',
+        )
+
+
+def _disk(facts: Facts) -> Iterator[Finding]:
+    for told in facts.reports:
+        name, free, needed = told["name"], told["disk_free"], told["disk_needed"]
+        if free is not None and free < _SPARE * needed:
+            yield Finding(
+                "disk nearly full",
+                name,
+                f"the disk of {name} is nearly full: {free >> 20:,} MiB are free for {told['folder']}, and the next "
+                f"files need {needed >> 20:,} MiB. When they do not fit, the member stops",
+                f"{_usage(told['folder'])}  # on the machine of {name}",
+            )
+
+
+def _slow_disk(facts: Facts) -> Iterator[Finding]:
+    for told in facts.reports:
+        name, running, last = told["name"], told["syncing_for"] or 0, told["sync_seconds"] or 0
+        # On a disk that is always slow, a long sync is no sign that it hangs.
+        if running > max(_HANGING_SYNC, 2 * last):
+            fault, what = "hanging disk", f"has not finished a sync for {running:.1f} s"
+        elif last > _SLOW_SYNC:
+            fault, what = "slow disk", f"has taken {last:.2f} s or more for each of its last syncs"
+        else:
+            continue
+        yield Finding(
+            fault,
+            name,
+            f"the disk of {name} ({told['folder']}) {what}, where some milliseconds are usual. Writes wait for it unless a majority "
+            "has faster disks",
+            f"iostat -x 1  # on the machine of {name}, to see whether the disk is busy or failing",
+        )
+
+
+def _clocks(facts: Facts) -> Iterator[Finding]:
+    """Members whose clock differs from that of most machines, among which this one counts."""
+    usual = _usual([0, *(told["ahead"] for told in facts.reports)])
+    for told in facts.reports:
+        if abs(ahead := told["ahead"] - usual) > _SKEW:
+            yield Finding(
+                "wrong clock",
+                told["name"],
+                f"the clock of {told['name']} is {abs(ahead):,.1f} s {'ahead' if ahead > 0 else 'behind'}. Locks and elections do not "
+                "depend on it, but certificates, the times in logs and in the audit trail, and delays of queues do",
+                f"timedatectl set-ntp true  # on the machine of {told['name']}",
+            )
+
+
+def _usual(offsets: list[float]) -> float:
+    """Return the offset of a clock with which most others agree; the first one if several are as good."""
+    return max(offsets, key=lambda offset: sum(abs(other - offset) <= _SKEW for other in offsets))
+
+
+def _settings(facts: Facts) -> Iterator[Finding]:
+    """Members that differ from most others in a setting that all must have in common, or from the cluster's quota."""
+    for report in () if _pinned(facts) else facts.reports:
+        if (wanted := report.get("quota_setting")) not in (None, report["quota"]):
+            yield Finding(
+                "different settings",
+                report["name"],
+                f"{report['name']} has --quota {wanted}, and the cluster's quota is {report['quota']}. The leader's option counts, once "
+                "all members use format 5. Give all members the same, or the quota changes with the leader",
+                f"coterie member {report['name']} … --quota {report['quota']}  # or restart the others with --quota {wanted}",
+            )
+    for setting in ("quota", "read_lease"):
+        usual = statistics.mode([told[setting] for told in facts.reports] or [None])
+        for told in facts.reports:
+            if told[setting] != usual:
+                option = f"--{setting.replace('_', '-')}"
+                yield Finding(
+                    "different settings",
+                    told["name"],
+                    f"{told['name']} has {option} {told[setting]}, and other members have {usual}. All must have the same, or "
+                    + ("their stores part when one is full" if setting == "quota" else "reads may be stale"),
+                    f"coterie member {told['name']} … {option} {str(usual).lower()}",
+                )
+
+
+def _versions(facts: Facts) -> Iterator[Finding]:
+    """Members that have used an earlier format than others for longer than an upgrade takes."""
+    earlier = {
+        peer["id"]: (peer["format"], told["format"], peer["format_for"])
+        for told in facts.reports
+        for peer in told["peers"]
+        if peer["format"] is not None
+        and peer["format"] < told["format"]
+        and peer["format_for"] > facts.upgrade_time
+    }
+    for member in (member for member in facts.members if member.id in earlier):
+        version, newest, seconds = earlier[member.id]
+        yield Finding(
+            "mixed versions",
+            member.name,
+            f"{member.name} has used format {version} for {seconds / 60:,.0f} minutes, while other members have format {newest}. "
+            "What the new format brings does not work until all have it",
+            f"pip install --upgrade coterie  # on the machine of {member.name}; then restart it, without --format-version",
+        )
+
+
+def _archive(facts: Facts) -> Iterator[Finding]:
+    if facts.archive is None:
+        return
+    place, runs, gap = facts.archive
+    if not runs:
+        yield Finding(
+            "archive stopped",
+            None,
+            f"nothing is archived to {place}: the archiver has ended, or waits for that place to work again, as its log then says. "
+            "Changes are lost for the archive when the cluster discards its history. If the archive is no longer wanted, delete "
+            f"the key {ARCHIVE}place",
+            f"coterie archive URL {shlex.quote(place)}  # unless it runs",
+        )
+    if gap:
+        yield Finding(
+            "archive gap",
+            None,
+            f"the archive at {place} lacks the changes {gap}: these states cannot be restored, but later ones can",
+            f"python -c \"import coterie; coterie.connect(URL).kv.delete('{ARCHIVE}gap')\"  # to accept that",
+        )
+
+
+def _files(facts: Facts) -> Iterator[Finding]:
+    for told in facts.reports:
+        name, files, limit = told["name"], told["files"], told["files_max"]
+        if files and limit and files > _NEARLY * limit:
+            yield Finding(
+                "few file descriptors",
+                name,
+                f"{name} has {files:,} open files and connections, and its process may have {limit:,}: "
+                "soon it refuses clients. LimitNOFILE= of systemd or `ulimit -n` set this for the next start",
+                f"prlimit --pid {told['process']} --nofile={max(16384, 2 * limit)}  # on the machine of {name}",
+            )
+
+
+def _certificates(facts: Facts) -> Iterator[Finding]:
+    for report in facts.reports:
+        name = report["name"]
+        if trouble := report["certificate_trouble"]:
+            is_of_authority = trouble.startswith("the authority")
+            yield Finding(
+                "certificate unusable",
+                name,
+                f"{name} cannot use the files of its certificate ({trouble}). It goes on for now, but would not start again"
+                + (", and ignores all changes in that file, revocations too" if is_of_authority else ""),
+                f"coterie doctor URL  # again, after you have corrected the file of {name}"
+                if is_of_authority
+                else _RENEW,
+            )
+        if trouble := report.get("secret_trouble"):  # members of 0.3 do not report it
+            yield Finding(
+                "secret unusable",
+                name,
+                f"{name} cannot use the file of its secret ({trouble}). It keeps the earlier one, but would not start again",
+                f"coterie doctor URL  # again, after you have corrected the file of {name}",
+            )
+
+
+def _expiries(facts: Facts) -> Iterator[Finding]:
+    """Certificates that expire soon: of members and of this client, their intermediate ones, and their authorities."""
+    chains = [(answer.name, answer.chain) for answer in facts.answers.values()]
+    authorities = set()
+    for name, chain in [*chains, (None, facts.chain)]:
+        for number, certificate in enumerate(path_of(chain, facts.authorities)):
+            days = int((certificate.expires - time.time()) // 86_400)
+            if days >= _WARNED_DAYS:
+                continue
+            when = f"expires in {days} days" if days >= 0 else "has expired"
+            if number and certificate in facts.authorities:
+                authorities.add(when)
+                continue
+            what = "an intermediate certificate in the chain" if number else "the certificate"
+            text = f"{what} of {name or 'this client'} {when}. Then nobody accepts it"
+            yield Finding("certificate expires", name, text, _RENEW)
+    for when in sorted(authorities):
+        yield Finding(
+            "certificate expires",
+            None,
+            f"the certificate of the authority {when}. Members do not check its date, but other programs refuse all that it has signed",
+            "cat NEW_AUTHORITY >> AUTHORITY_FILE  # on all machines; then replace the certificates, which needs no restart",
+        )
+
+
+_RULES: tuple[Callable[[Facts], Iterator[Finding]], ...] = (
+    _access,
+    _nobody,
+    _unformed,
+    _strangers,
+    _moved,
+    _refusals,
+    _leader,
+    _gone,
+    _cut_off,
+    _one_way,
+    _slow_disk,
+    _pinned_quota,
+    _store,
+    _disk,
+    _files,
+    _late,
+    _settings,
+    _clocks,
+    _certificates,
+    _expiries,
+    _archive,
+    _versions,
+)
+
+
+def _usage(path: Path | str) -> str:
+    """Return the command that shows what fills the disk of a folder."""
+    return f'du -xhd1 "$(findmnt -no TARGET -T {shlex.quote(str(path))})" | sort -h'
+
+
+def _remedy(silence: Silence, address: str, name: str = "NAME") -> str:
+    host, _, port = address.rpartition(":")
+    match silence.fault:
+        case "stopped":
+            return f"coterie member {name} --data-dir FOLDER --listen {address}  # on its machine, with the same options as before; with an empty folder, never without --peers"
+        case "silent":
+            return f"ss -ltnp 'sport = :{port}'  # on its machine, to see which process listens there"
+        case _:
+            return f"ping -c 3 {host}"
+
+
+def _dial(address: str) -> str:
+    host, _, port = address.rpartition(":")
+    return f"nc -vz {host} {port}"

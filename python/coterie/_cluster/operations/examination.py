@@ -1,0 +1,329 @@
+"""Collects the facts about a cluster by which `coterie doctor` judges it.
+
+::
+
+    addresses ──► ask each member ──► its status, its report, and the members that it knows ──► ask those, too
+    data folders and processes on this machine ──► why a member does not answer
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import math
+import os
+import socket
+import time
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from coterie._cluster.client.values import MemberInfo, members_of
+from coterie._cluster.connect.urls import member_addresses, open_core
+from coterie._cluster.member.reports import ArchiveState, Report, archive_state, report
+from coterie._cluster.operations.chains import Certificate, certificates_in, chain_at
+from coterie.exceptions import AuthError, CoterieError
+
+# Members that are asked at the same time.
+_THREADS = 16
+# Seconds for which the cluster may elect a leader before the missing leader is a finding.
+_ELECTION = 1.5
+# Seconds for a plain connection to a member that does not answer.
+_CONNECT = 0.5
+# What a refusal says, by the kind of fault, and the option that mends it. The last one fits all others.
+REFUSALS = {
+    "wrong cluster": ("different clusters", "--cluster NAME"),
+    "wrong secret": ("secret", "--secret-file FILE"),
+    "wrong version": ("protocol versions", "# with the release of the members"),
+    "certificate expired": ("has expired", ""),
+    "wrong certificate": ("", "--tls-certificate FILE --tls-key FILE --tls-authority FILE"),
+}
+
+
+class _Answer(NamedTuple):
+    """What a member says about itself and about the others."""
+
+    id: int
+    name: str
+    term: int
+    leader: int | None
+    committed: int
+    applied: int
+    members: list[MemberInfo]
+    # Its certificate, and the others that it sends.
+    chain: list[Certificate]
+    # None if its release has no reports.
+    report: Report | None
+
+
+class Silence(NamedTuple):
+    """Why a member did not answer."""
+
+    fault: str
+    why: str
+
+
+class _Local(NamedTuple):
+    """What this machine says about a member: its folder, and its process if it runs. For members that do not answer."""
+
+    path: Path
+    free: int
+    needed: int
+    process: int | None
+    is_suspended: bool = False
+
+
+@dataclass
+class Facts:
+    """What is known about a cluster."""
+
+    answers: dict[str, _Answer] = field(default_factory=dict)
+    silences: dict[str, Silence] = field(default_factory=dict)
+    local: dict[int, _Local] = field(default_factory=dict)
+    # The last entry that was committed when the first answers came.
+    committed: int = 0
+    # The members that have followed no leader whenever they were asked.
+    deaf: set[int] | None = None
+    # The certificates in this client's file, and in that of the authority.
+    chain: list[Certificate] = field(default_factory=list)
+    authorities: list[Certificate] = field(default_factory=list)
+    # What the leader says about the store, once a majority has confirmed that it leads.
+    store: tuple[Any, ...] | None = None
+    archive: ArchiveState | None = None
+    # Who has not reached whom whenever they were asked, by id.
+    broken: set[tuple[int, int]] | None = None
+    # Seconds for which members may use different formats.
+    upgrade_time: float = math.inf
+
+    @property
+    def members(self) -> list[MemberInfo]:
+        """The members, as known to the one that knows most."""
+        # A leader knows the latest membership; among the others, the one whose log is furthest.
+        latest = max(
+            self.answers.values(),
+            key=lambda answer: (answer.leader == answer.id, answer.term, answer.committed),
+            default=None,
+        )
+        return sorted(latest.members, key=lambda member: member.name) if latest else []
+
+    @property
+    def voters(self) -> list[MemberInfo]:
+        """The members that vote."""
+        return [member for member in self.members if member.vote is not None]
+
+    def answers_of(self, members: list[MemberInfo]) -> list[_Answer]:
+        """Return the answers of these members."""
+        ids = {member.id for member in members}
+        return [answer for answer in self.answers.values() if answer.id in ids]
+
+    @property
+    def has_majority(self) -> bool:
+        """Whether more than half of the voters answer."""
+        return 2 * len(self.answers_of(self.voters)) > len(self.voters)
+
+    @property
+    def leader(self) -> MemberInfo | None:
+        """The leader of the latest term in which a member that answers follows one."""
+        following = [answer for answer in self.answers_of(self.members) if answer.leader is not None]
+        latest = max(following, key=lambda answer: answer.term, default=None)
+        return next((member for member in self.members if latest and member.id == latest.leader), None)
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether a leader answers, and all members that answer follow it. Otherwise an election may be under way."""
+        answers, leader = self.answers_of(self.members), self.leader
+        return (
+            leader is not None
+            and any(answer.id == leader.id for answer in answers)
+            and all(answer.leader == leader.id for answer in answers)
+        )
+
+    def note_deaf(self) -> None:
+        """Note who follows no leader now. Somebody who follows one from time to time is not cut off."""
+        deaf = {answer.id for answer in self.answers.values() if answer.leader is None}
+        self.deaf = deaf if self.deaf is None else self.deaf & deaf
+
+    @property
+    def reports(self) -> list[Report]:
+        """The reports of the members, in the order of their names."""
+        found = {answer.name: answer.report for answer in self.answers_of(self.members) if answer.report}
+        return [found[name] for name in sorted(found)]
+
+    def note_links(self) -> None:
+        """Note which members that answer here do not reach each other now."""
+        answering, broken = {answer.id for answer in self.answers.values()}, set()
+        for told in self.reports:
+            leads = self.leader is not None and self.leader.id == told["id"]
+            # Followers answer each heartbeat of their leader. Otherwise, members ping each other every five seconds.
+            limit = max(1.0, 3 * told["election_timeout"]) if leads else 12.0
+            for peer in (peer for peer in told["peers"] if peer["id"] in answering):
+                if peer["silent_for"] > limit:
+                    broken.add((peer["id"], told["id"]))
+                if not peer["connected"]:
+                    broken.add((told["id"], peer["id"]))
+        # Only what was broken at every look counts, so that a moment of reconnecting is no finding.
+        self.broken = broken if self.broken is None else self.broken & broken
+
+    @property
+    def late(self) -> list[_Answer]:
+        """The members that have not applied yet what was committed when the first answers came."""
+        return [answer for answer in self.answers_of(self.members) if answer.applied < self.committed]
+
+
+def gather(url: str, timeout: float, cluster: str, trust: dict[str, Any], data_dirs: Iterable[str]) -> Facts:
+    """Ask all members of a cluster, again and again for a moment while something looks wrong that may pass."""
+    facts = Facts()
+
+    def ask(address: str) -> _Answer | Silence:
+        return _ask(address, timeout, cluster, trust)
+
+    until = time.monotonic() + max(timeout, _ELECTION)
+    _ask_all(facts, member_addresses(url), ask)
+    # A fixed goal: under load, followers are always a little behind the present commit index.
+    facts.committed = max((answer.committed for answer in facts.answers_of(facts.members)), default=0)
+    is_late = False
+    while facts.has_majority:
+        facts.note_deaf()
+        facts.note_links()
+        if (facts.is_settled or is_late) and facts.store is None and facts.leader is not None:
+            _read_store(facts, facts.leader.address, timeout, cluster, trust)
+        if is_late or (facts.store is not None and not facts.late and not facts.broken):
+            break
+        # The first answers may be older than an election that took place while a silent member was waited for.
+        is_late = time.monotonic() > until
+        time.sleep(0.1)
+        _ask_all(facts, list(facts.answers), ask)
+    if facts.silences:
+        facts.local = _find_local({member.id for member in facts.members}, data_dirs)
+    if trust["tls"]:
+        facts.chain, facts.authorities = certificates_in(trust["tls"][0]), certificates_in(trust["tls"][2])
+    return facts
+
+
+def _ask_all(facts: Facts, addresses: list[str], ask: Callable[[str], _Answer | Silence]) -> None:
+    """Ask the members at these addresses, and all other members that they name."""
+    with ThreadPoolExecutor(_THREADS) as threads:
+        # A silent member is not asked again, because each attempt may take the whole time-out.
+        known = {*addresses, *facts.silences}
+        asked = {threads.submit(ask, address): address for address in dict.fromkeys(addresses)}
+        while asked:
+            for done in wait(asked, return_when=FIRST_COMPLETED).done:
+                address, told = asked.pop(done), done.result()
+                facts.answers.pop(address, None)
+                if isinstance(told, Silence):
+                    facts.silences[address] = told
+                    continue
+                facts.answers[address] = told
+                more = {member.address for member in told.members if member.address} - known
+                known |= more
+                asked.update({threads.submit(ask, other): other for other in more})
+
+
+def _ask(address: str, timeout: float, cluster: str, trust: dict[str, Any]) -> _Answer | Silence:
+    until = time.monotonic() + timeout
+    while True:
+        # The client must not move to the leader, or the answers would be those of another member.
+        core = open_core(f"coterie://{address}", timeout, None, cluster, **trust, waits=False, stays=True)
+        try:
+            _, id, name, _, term, leader, (_, committed, applied, _) = core.member_status(timeout)
+            members, told = members_of(core.members(timeout)), report(core, timeout)
+        except AuthError as refusal:
+            why = str(refusal)
+            return Silence(next(fault for fault, (word, _) in REFUSALS.items() if word in why), why)
+        except CoterieError as error:
+            silence = _explain(address, core.trouble() or str(error))
+            # Only a member whose port is open may still answer within the time.
+            if silence.fault != "silent" or time.monotonic() > until:
+                return silence
+        else:
+            chain = chain_at(address, trust["tls"], timeout) if trust["tls"] else []
+            return _Answer(id, name, term, leader, committed, applied, members, chain, told)
+        finally:
+            core.close()
+
+
+def _read_store(facts: Facts, address: str, timeout: float, cluster: str, trust: dict[str, Any]) -> None:
+    """Note the status of the store, which needs a majority as a write does, and that of the archive."""
+    core = open_core(f"coterie://{address}", timeout, None, cluster, **trust, waits=False)
+    with contextlib.closing(core), contextlib.suppress(CoterieError):
+        facts.store, facts.archive = core.store_status(timeout), archive_state(core, timeout)
+
+
+def _explain(address: str, trouble: str) -> Silence:
+    """Return why a member does not answer: a plain connection says whether its process or its machine is gone."""
+    host, _, port = address.rpartition(":")
+    try:
+        with socket.create_connection((host.strip("[]"), int(port)), _CONNECT) as connection:
+            is_closed = _is_closed(connection)
+    except ConnectionRefusedError:
+        return Silence("stopped", "it does not run, because nothing listens there")
+    except ConnectionError:
+        # A forwarder has accepted the connection, and reset it before this thread ran again.
+        is_closed = True
+    except socket.gaierror as error:
+        return Silence("unknown host", f"the name of its host cannot be resolved ({error.strerror})")
+    except OSError as error:
+        return Silence("unreachable", f"its machine cannot be reached ({error.strerror or error})")
+    if is_closed:
+        return Silence("stopped", "its port is forwarded, but nothing listens behind it")
+    if "in time" in trouble:
+        return Silence("silent", "its port is open, but its process hangs or is suspended")
+    reason = trouble.partition(f"({address}: ")[2].partition("); ")[0] or trouble
+    return Silence("silent", f"something listens there, but {reason}")
+
+
+def _is_closed(connection: socket.socket) -> bool:
+    """Return whether the other end closes the connection at once, as a forwarded port does that leads nowhere."""
+    try:
+        return connection.recv(1) == b""
+    except TimeoutError:
+        return False
+    except ConnectionError:
+        return True
+
+
+# Members on this machine
+
+
+def _find_local(ids: set[int], data_dirs: Iterable[str]) -> dict[int, _Local]:
+    """Return what this machine says about these members, by id, as far as this user may see their processes."""
+    found = {}
+    for held in (Path(folder, "LOCK").resolve() for folder in data_dirs):
+        with contextlib.suppress(OSError, ValueError, KeyError):
+            found[_member_id(held.parent)] = _measure(held.parent, held.parent, None)
+    # A running member holds a lock on the file LOCK in its folder.
+    for file in _locked_files():
+        # The process may end meanwhile, or be no member.
+        with contextlib.suppress(OSError, ValueError, KeyError):
+            held = file.readlink()
+            if held.name == "LOCK":
+                # Through the process, because a container has its own file system.
+                folder = file.parents[1] / "root" / held.parent.relative_to("/")
+                found[_member_id(folder)] = _measure(folder, held.parent, int(file.parts[2]))
+    return {id: local for id, local in found.items() if id in ids}
+
+
+def _locked_files() -> Iterator[Path]:
+    """Return the open files of all processes that have locked a file, as far as this user may see them."""
+    with contextlib.suppress(OSError):  # not Linux
+        locks = [line.split() for line in Path("/proc/locks").read_text().splitlines()]
+        for process in {words[4] for words in locks if "FLOCK" in words}:
+            with contextlib.suppress(OSError):
+                yield from Path("/proc", process, "fd").iterdir()
+
+
+def _member_id(folder: Path) -> int:
+    return int(json.loads((folder / "member.json").read_text())["member_id"], 16)
+
+
+def _measure(folder: Path, path: Path, process: int | None) -> _Local:
+    """Return how much space a member's disk has and needs for its next files, and how its process is."""
+    disk = os.statvfs(folder)
+    free = disk.f_bavail * disk.f_frsize
+    sizes = [[file.stat().st_size for file in (folder / part).iterdir()] for part in ("wal", "snap")]
+    # The next file of the journal and the next snapshot will be about as large as the largest ones.
+    needed = sum(max(each, default=0) for each in sizes)
+    is_suspended = process is not None and "State:\tT" in Path("/proc", str(process), "status").read_text()
+    return _Local(path, free, needed, process, is_suspended)

@@ -1,0 +1,247 @@
+"""Reads archives: the state at a revision, the revision at a time, and the check of all files."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+from collections.abc import Iterator
+from datetime import datetime
+
+from coterie._cluster.operations.archive_files import OWN_KEYS, PLACE_KEY, Change, Piece, Place, Reading
+from coterie.exceptions import ConfigError
+
+_log = logging.getLogger("coterie.archive")
+
+# Milliseconds by which the state that `--at TIME` gives may be older than that time.
+_PRECISION = 2000
+# Milliseconds for which an archiver of an earlier release is taken to catch up after an outage, at most.
+_CATCHING_UP = 60_000
+
+
+def extract(address: str, at: str | None) -> tuple[int, dict[bytes, Change]]:
+    """Return the revision for a time or a revision (None: the latest), and the last change of each key that exists then."""
+    archive = _Archive(Place(address))
+    if at is None:
+        revision = archive.end
+        for after, _ in archive.identity.gaps[-1:]:
+            if archive.copies and archive.copies[0].revision <= after:
+                _log.warning(
+                    "%s has a gap after revision %d. If the cluster lost writes then, as by `coterie accept-loss`, the latest "
+                    "state lacks them, and --at %d has them",
+                    archive.place.address,
+                    after,
+                    after,
+                )
+    else:
+        revision = int(at) if at.isdecimal() else archive.revision_at(_parse_time(at))
+    return revision, archive.state(revision)
+
+
+def state_at(place: Place, revision: int) -> dict[bytes, Change]:
+    """Return the last change of each key that exists at a revision."""
+    return _Archive(place).state(revision)
+
+
+def verify(address: str, *, accepts_gaps: bool = False) -> tuple[list[str], str]:
+    """Read all files of an archive as a restore does. Return what is missing or damaged, and what can be restored."""
+    archive = _Archive(Place(address))
+    place, copies, problems = archive.place, archive.copies, []
+    for piece in [*copies, *archive.changes]:
+        try:
+            (place.read_copy if piece.kind == "full" else place.read_changes)(piece)
+        except ConfigError as damage:
+            problems.append(str(damage))
+    lost = sorted({*archive.identity.copies} - {copy.revision for copy in copies})
+    problems += [f"the full copy of revision {revision} is missing" for revision in lost]
+    if not copies:
+        return problems or ["there is no full copy"], "nothing can be restored"
+    accepted = ""
+    for after, revision in archive.holes():
+        gap = f"after revision {after}, up to revision {revision}"
+        # A gap ends with a full copy, from which later states follow.
+        is_known = any(first <= after and revision == last for first, last in archive.identity.gaps)
+        if is_known and accepts_gaps and any(copy.revision == revision for copy in copies):
+            accepted += f", but not {gap}"
+        else:
+            why = ": they were never archived, which --accept-gaps accepts" if is_known else ""
+            problems.append(f"the changes {gap}, are missing{why}")
+    # The changes just before the last full copy are written after it, unless the archiver ends first.
+    if (
+        reached := max(
+            archive.identity.revision, copies[0].revision, *(it.revision for it in archive.changes)
+        )
+    ) < archive.end:
+        accepted += f", but not yet between {reached} and {archive.end}"
+    first = f"revision {copies[0].revision} ({_date(copies[0].time)})"
+    return problems, f"{place.address}: {first} to {archive.end} ({_date(archive.identity.time)}){accepted}"
+
+
+class _Archive:
+    """The files that an archive has at one moment."""
+
+    def __init__(self, place: Place) -> None:
+        self.place = place
+        # Before the listing, because a running archiver writes a file before `identity` promises it.
+        self.identity = self.place.identity()
+        self.copies, self.changes = self.place.pieces()
+        # An archiver that was killed may have written a file, and not noted it.
+        self.end = max([self.identity.revision, *(it.revision for it in [*self.copies, *self.changes])])
+
+    def holes(self) -> Iterator[tuple[int, int]]:
+        """Yield the pairs of revisions between which changes are missing, from the first full copy to the end."""
+        reached = self.copies[0].revision
+        promised = self.identity.revision
+        spans = [(piece.after, piece.revision) for piece in self.changes] + [(promised, promised)]
+        for after, revision in sorted(spans + [(last, last) for _, last in self.identity.gaps]):
+            if after > reached:
+                yield reached, after
+            reached = max(reached, revision)
+
+    def state(self, revision: int) -> dict[bytes, Change]:
+        """Return the last change of each key that exists at a revision."""
+        copied, state = self._latest_copy(revision)
+        for change in self._changes_between(copied, revision):
+            if change.value is None:
+                state.pop(change.key, None)
+            elif change.version:
+                state[change.key] = change
+            elif (before := state.get(change.key)) is None:
+                # Earlier releases archived every change, but not these two numbers. They follow as in the store.
+                state[change.key] = change._replace(create_revision=change.revision, version=1)
+            else:
+                state[change.key] = change._replace(
+                    create_revision=before.create_revision, version=before.version + 1
+                )
+        return state
+
+    def _latest_copy(self, revision: int) -> tuple[int, dict[bytes, Change]]:
+        """Return the revision and the keys of the latest intact full copy from which a revision follows."""
+        copies = [piece for piece in reversed(self.copies) if piece.revision <= revision]
+        if not copies:
+            first = f": the first one is of revision {self.copies[0].revision}" if self.copies else ""
+            raise ConfigError(
+                f"{self.place.address} has no full copy of revision {revision} or before{first}"
+            )
+        for copy, earlier in itertools.pairwise(copies):
+            try:
+                return copy.revision, self.place.read_copy(copy)
+            except ConfigError as damage:
+                if not self._has_changes(earlier.revision, revision):
+                    raise
+                _log.warning(
+                    "%s. The full copy of revision %d is used instead, with the changes since",
+                    damage,
+                    earlier.revision,
+                )
+        return copies[-1].revision, self.place.read_copy(copies[-1])
+
+    def _changes_between(self, reached: int, revision: int) -> Iterator[Change]:
+        """Yield each change after one revision, up to another one, once."""
+        for piece in self.changes:
+            # Files may overlap: a process that is killed before its note writes the same changes again.
+            if piece.after <= reached < min(piece.revision, revision):
+                changes = self.place.read_changes(piece)[0]
+                yield from (change for change in changes if reached < change.revision <= revision)
+                reached = piece.revision
+        if reached < revision:
+            later = next((copy.revision for copy in self.copies if copy.revision > revision), None)
+            raise ConfigError(
+                f"{self.place.address} does not have the changes after revision {reached}: restore that one"
+                + (f", or revision {later}" if later else "")
+            )
+
+    def revision_at(self, moment: int) -> int:
+        """Return a revision that has no change from after a time, and all up to `_PRECISION` before it."""
+        if moment > self.identity.time:
+            raise ConfigError(
+                f"the archive ends at {_date(self.identity.time)}, before {_date(moment)}. Without --at, that state comes back"
+            )
+        if not self.copies or moment < self.copies[0].time:
+            first = (f"revision {it.revision} ({_date(it.time)})" for it in self.copies)
+            raise ConfigError(
+                f"nothing was archived at {_date(moment)}: the archive begins with {next(first, 'no full copy')}"
+            )
+        readings = self._readings_around(moment)
+        # What a file has happened before the file was written, but maybe long before.
+        bounds = [(piece.revision, piece.time) for piece in [*self.copies, *self.changes]]
+        bounds += [(it.revision, it.answered) for it in readings if it.revision <= self.end]
+        revision, since = max(bound for bound in bounds if bound[1] <= moment)
+        later = self._later_bound(moment, readings)
+        if later is None or self._is_unchanged(revision, later[0]):
+            return revision
+        raise ConfigError(
+            f"the state at {_date(moment)} is not known, because nothing was archived then. The cluster had revision {revision} "
+            f"at {_date(since)}, and revision {later[0]} at {_date(later[1])}: give --at one of these revisions"
+            + (", or one between them" if self._has_changes(revision, later[0]) else "")
+        )
+
+    def _readings_around(self, moment: int) -> list[Reading]:
+        """Return the readings from some before a time to the first after it."""
+        pieces = sorted(self.changes, key=lambda piece: piece.time)
+        first = max(0, sum(piece.time < moment - _PRECISION for piece in pieces) - 1)
+        readings = list(self.identity.readings or ())
+        for piece in pieces[first:]:
+            own = self.place.read_changes(piece)[1]
+            readings += own or ()
+            if piece.time > moment and (own is None or any(it.asked > moment for it in own)):
+                break
+        return readings
+
+    def _later_bound(self, moment: int, readings: list[Reading]) -> tuple[int, int] | None:
+        """Return a revision that has all changes up to shortly before a time, and when the cluster had it.
+
+        None: the files that were written until then have them.
+        """
+        following = sorted((it for it in self.changes if it.time > moment), key=lambda piece: piece.time)
+        has_readings = self.place.read_changes(following[0])[1] if following else self.identity.readings
+        if has_readings is None:
+            return self._end_of_outage(moment, following)
+        recent = [(it.revision, it.answered) for it in readings if it.asked >= moment - _PRECISION]
+        return min(recent, default=(self.end, self.identity.time))
+
+    def _end_of_outage(self, moment: int, following: list[Piece]) -> tuple[int, int] | None:
+        """Return the revision and the time at which an archiver of an earlier release came back; None if it ran at `moment`.
+
+        It took no readings. But it set `PLACE_KEY` whenever it started, which is in the files with which it then caught up.
+        """
+        for after, revision in self.identity.gaps:
+            copy = next((copy for copy in self.copies if copy.revision == revision), None)
+            last = max((it.time for it in [*self.copies, *self.changes] if it.revision <= after), default=0)
+            if copy is not None and last <= moment < copy.time:
+                return revision, copy.time
+        is_deleted = False
+        for before, piece in itertools.pairwise([*following[:1], *following]):
+            if piece.time - before.time > _PRECISION or piece.time - following[0].time > _CATCHING_UP:
+                break
+            values = [it.value for it in self.place.read_changes(piece)[0] if it.key == PLACE_KEY]
+            # A running archiver sets the key, too, after it has archived the key's deletion.
+            if any(values) and not is_deleted:
+                return piece.revision, piece.time
+            is_deleted = values[-1] is None if values else is_deleted
+        return None
+
+    def _has_changes(self, after: int, revision: int) -> bool:
+        """Return whether the archive has all changes after one revision, up to another one."""
+        for piece in self.changes:
+            after = max(after, piece.revision) if piece.after <= after else after
+        return after >= revision
+
+    def _is_unchanged(self, after: int, revision: int) -> bool:
+        """Return whether two revisions are known to restore the same keys."""
+        return revision <= after or (
+            self._has_changes(after, revision)
+            and all(change.key in OWN_KEYS for change in self._changes_between(after, revision))
+        )
+
+
+def _parse_time(text: str) -> int:
+    try:
+        return round(datetime.fromisoformat(text).timestamp() * 1_000_000) // 1000
+    except ValueError:
+        raise ConfigError(
+            f"--at is {text!r}; it must be a revision or a time, such as 2030-12-31T23:59"
+        ) from None
+
+
+def _date(milliseconds: int) -> str:
+    return datetime.fromtimestamp(milliseconds / 1000).astimezone().isoformat(" ", "seconds")

@@ -1,0 +1,1 @@
+"""What is built from keys and locks: objects, queues, services, mirrors, caches, barriers, database transactions."""

@@ -1,0 +1,233 @@
+"""One database's part of a transaction, and all that differs between drivers."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+from collections.abc import Callable
+from importlib import import_module
+from typing import Any, Literal
+
+from coterie._cluster.client.tasks import OPERATORS_WAIT
+from coterie._cluster.recipes.databases import FAILED, IDLE, other_kind, status_of, watch_part
+from coterie.exceptions import ConfigError, RequestError
+
+# Marks our transactions among those of other programs.
+_FORMAT = 0x636F74
+_METHODS = ("xid", "tpc_begin", "tpc_prepare", "tpc_commit", "tpc_rollback", "tpc_recover")
+# The drivers whose `tpc_commit` is tested against real servers, and so is believed.
+_TESTED = frozenset({"psycopg", "psycopg2", "mariadb"})
+# MariaDB's errors XAER_NOTA and XA_RBROLLBACK.
+_UNKNOWN_ID, _ROLLED_BACK = 1397, 1402
+
+
+def part_of(connection: Any) -> Part:
+    """Return the part for a connection of a driver, or for a connection or session of SQLAlchemy."""
+    if "sqlalchemy" not in _packages_of(connection):
+        return Part(connection)
+    if hasattr(connection, "driver_connection"):  # from `Engine.raw_connection`
+        return Part(connection.driver_connection)
+    return _SqlalchemyPart(connection() if hasattr(connection, "session_factory") else connection)
+
+
+def _packages_of(connection: Any) -> set[str]:
+    # Not `type`: the proxies of tracing libraries forward `__class__`.
+    return {kind.__module__.partition(".")[0] for kind in connection.__class__.__mro__}
+
+
+class Part:
+    """What a transaction or a recovery does with one connection that has the two-phase methods of PEP 249."""
+
+    state: Literal["new", "open", "committed", "rolled back", "closed"] = "new"
+    #: Tells whether a statement has ended the part.
+    has_ended: Callable[[], bool] = bool
+
+    def __init__(self, driver: Any) -> None:
+        self._use(driver)
+
+    def _use(self, driver: Any) -> None:
+        if not all(callable(getattr(driver, method, None)) for method in _METHODS):
+            raise ConfigError(f"{driver!r} has no two-phase methods (PEP 249: tpc_begin and others)")
+        if "pg8000" in (packages := _packages_of(driver)):
+            raise ConfigError(
+                "pg8000 cannot be used: it reports success without committing a prepared transaction; use psycopg or psycopg2"
+            )
+        if inspect.iscoroutinefunction(driver.tpc_begin) is OPERATORS_WAIT:
+            raise ConfigError(other_kind(driver))
+        self.driver, self.is_tested = driver, not _TESTED.isdisjoint(packages)
+        self._is_mariadb = hasattr(driver, "tpc_state")
+
+    async def open(self) -> None:
+        """Find the driver's connection."""
+
+    async def flush(self) -> None:
+        """Send the changes that a library still holds back."""
+
+    async def finish(self) -> None:
+        """Tell the library on top of the driver what has become of the part."""
+
+    async def begin(self, name: str, number: int) -> None:
+        """Begin the part. The number keeps the ids apart if two databases are on one server."""
+        self.state = "open"  # an interrupted call may have begun it
+        try:
+            await self.driver.tpc_begin(self.driver.xid(_FORMAT, name, str(number)))
+        except Exception:
+            self.state = "new"  # it may be in a transaction of the program's, which must stay
+            raise
+        self.has_ended = watch_part(self.driver)
+
+    def has_failed(self) -> bool:
+        """Return whether the part is known to be unable to commit."""
+        return self.state != "open" or status_of(self.driver) == FAILED
+
+    async def prepare(self) -> None:
+        # False is XA's answer "read-only", as in oracledb: the part has ended, and a commit would fail.
+        if await self.driver.tpc_prepare() is False:
+            self.state = "committed"
+
+    async def commit(self) -> None:
+        if self.state == "open":
+            await self.driver.tpc_commit()
+            self.state = "committed"
+
+    async def roll_back(self) -> None:
+        if self.state == "open":
+            await self.driver.tpc_rollback()
+            self.state = "rolled back"
+            if self._is_mariadb:
+                # Its release 1.1 believes that the part is still there, and refuses every later `commit`.
+                self.driver.tpc_state = 0
+
+    async def confirm(self, name: str) -> None:
+        """Raise an exception if an untested driver has left a part of a transaction prepared."""
+        # By the name alone: a driver that ignores the format, as pg8000 does, lists another one.
+        if not self.is_tested and any(name == _name_in(xid) for xid in await self.driver.tpc_recover()):
+            raise RequestError("the driver has reported success, but tpc_recover still lists the transaction")
+
+    async def close(self) -> None:
+        self.state = "closed"
+        with contextlib.suppress(Exception):
+            await self.driver.close()
+
+    async def prepared(self) -> list[tuple[str, Any]]:
+        """Return the transaction's name and the id of each prepared part of ours that this connection can end."""
+        xids = [xid for xid in await self.driver.tpc_recover() if xid[0] == _FORMAT]
+        return [(_name_in(xid), xid) for xid in xids if await self._is_here(xid)]
+
+    async def _is_here(self, xid: Any) -> bool:
+        """PostgreSQL lists the parts of all databases of a server, but ends only those of the connection's."""
+        if (status := status_of(self.driver)) is None or not hasattr(xid, "database"):
+            return True
+        # The server is asked, because the name in the address may be an alias of pgbouncer's. The id is in base64.
+        query = f"SELECT FROM pg_prepared_xacts WHERE gid = '{xid}' AND database = current_database()"
+        async with self.driver.cursor() as cursor:
+            await cursor.execute(query)
+            count: int = cursor.rowcount  # unlike a row, it does not depend on the program's row factory
+        if status == IDLE:
+            await self.driver.rollback()
+        return count > 0
+
+    async def end(self, xid: Any, *, commit: bool) -> bool:
+        """End a part that `prepared` has returned; return False if another connection still owns it."""
+        if not self._is_mariadb:
+            await (self.driver.tpc_commit if commit else self.driver.tpc_rollback)(xid)
+            return True
+        # The driver ends only a part that it has begun itself, and the server takes this only in autocommit mode.
+        names = xid[3] if isinstance(xid[3], bytes | bytearray) else xid[3].encode()
+        statement = f"XA {'COMMIT' if commit else 'ROLLBACK'} X'{names[: xid[1]].hex()}', X'{names[xid[1] :].hex()}', {_FORMAT}"
+        if self.driver.server_status & 1:  # a change of the mode would commit it
+            raise RequestError("recover needs connections that are not in a transaction: commit or roll back")
+        async with self.driver.cursor() as cursor:
+            mode = int(self.driver.autocommit)
+            await cursor.execute("SET autocommit = 1")
+            try:
+                await cursor.execute(statement)
+            except Exception as error:
+                code = getattr(error, "errno", None)
+                if code == _UNKNOWN_ID and any(row == xid for _, row in await self.prepared()):
+                    return False
+                if code != _ROLLED_BACK:  # the answer for a part that has changed nothing
+                    raise
+            finally:
+                await cursor.execute(f"SET autocommit = {mode}")
+        return True
+
+
+def _name_in(xid: Any) -> str:
+    """Return the name of the transaction in an id, or in a row of XA RECOVER: format, two lengths, both names."""
+    name = xid[3][: xid[1]] if len(xid) == 4 else xid[1]
+    return name if isinstance(name, str) else name.decode(errors="replace")
+
+
+class _SqlalchemyPart(Part):
+    """A connection or session of SQLAlchemy. It sees an ordinary transaction, while its driver has a two-phase one."""
+
+    def __init__(self, wrapper: Any) -> None:
+        if not hasattr(wrapper, "in_transaction"):
+            raise ConfigError(f"{wrapper!r} is neither a connection nor a session of SQLAlchemy")
+        if hasattr(wrapper, "run_sync") is OPERATORS_WAIT:
+            raise ConfigError(other_kind(wrapper))
+        self._wrapper, self._is_session = wrapper, hasattr(wrapper, "flush")
+        self._listeners: list[tuple[Any, str, Callable[..., None]]] = []
+        # Whether the program has begun the wrapper's transaction. Then it stays, unless the part is begun in it.
+        self._was_begun = wrapper.in_transaction()
+
+    async def _run(self, function: Callable[[Any], Any]) -> None:
+        """Call a function with the wrapper, or with the plain object behind one for event loops."""
+        if hasattr(self._wrapper, "run_sync"):
+            await self._wrapper.run_sync(function)
+        else:
+            function(self._wrapper)
+
+    async def open(self) -> None:
+        def find(plain: Any) -> None:
+            self._plain, self._connection = plain, plain.connection() if self._is_session else plain
+            self._use(self._connection.connection.driver_connection)
+
+        await self._run(find)
+
+    async def begin(self, name: str, number: int) -> None:
+        await super().begin(name, number)
+        self._listeners = [
+            (self._connection, "rollback", self._give_up),
+            (self._connection, "commit", self._refuse_commit),
+            *([(self._plain, "after_begin", self._refuse_other)] if self._is_session else []),
+        ]
+        for listener in self._listeners:
+            import_module("sqlalchemy.event").listen(*listener)
+
+    def _give_up(self, connection: Any) -> None:
+        """Roll the part back before SQLAlchemy calls `rollback`, as after a failed flush: the driver would refuse that."""
+        end = self.roll_back if self.state == "open" else self.driver.rollback
+        with contextlib.suppress(Exception):  # a broken connection, which SQLAlchemy discards
+            adapter = connection.connection.dbapi_connection
+            getattr(adapter, "run_async", lambda call: call(None))(lambda _: end())
+        # From now on the driver's connection is left alone: a session gives it back to its pool.
+        self.state, self.has_ended = "rolled back", bool
+
+    def _refuse_commit(self, connection: Any) -> None:
+        self._give_up(connection)
+        raise RequestError("commit() was called in the block, so everything is rolled back; remove the call")
+
+    def _refuse_other(self, _session: Any, _transaction: Any, connection: Any) -> None:
+        if connection is not self._connection:
+            raise RequestError(
+                "a session can use only one connection in the block: pass a session for each database, and do not go on after a rollback"
+            )
+
+    async def flush(self) -> None:
+        if self._is_session and self._plain.in_transaction() and not (self.has_failed() or self.has_ended()):
+            # What `commit` does first: its hooks and the flush. The public `prepare` would choose its own ids.
+            await self._run(lambda session: session.get_transaction()._prepare_impl())
+
+    async def finish(self) -> None:
+        while self._listeners:
+            import_module("sqlalchemy.event").remove(*self._listeners.pop())
+        if self.state == "committed":
+            await self._wrapper.commit()  # nothing is left to send, but a session expires its objects
+            return
+        if self.state == "closed":
+            await self._wrapper.invalidate()
+        # A part that is still open may be in use by a call that has not returned.
+        if self.state != "open" and not (self.state == "new" and self._was_begun):
+            await self._wrapper.rollback()

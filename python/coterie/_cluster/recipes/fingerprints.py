@@ -1,0 +1,287 @@
+"""Fingerprints of classes: two processes with the same fingerprint run the same code for each method."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+import re
+import sys
+import typing
+from collections import defaultdict, deque
+from collections.abc import Iterable
+from datetime import date, timedelta
+from enum import Enum
+from numbers import Number
+from types import CodeType, FunctionType, MappingProxyType, MethodType, ModuleType
+from typing import Any
+
+from coterie._cluster.recipes.imports import changes_in, code_in, file_of, imports_in
+from coterie._cluster.recipes.pickles import digest_of
+from coterie._cluster.recipes.shapes import model_fields
+
+_CONSTANTS = (
+    Number,
+    str,
+    bytes,
+    tuple,
+    frozenset,
+    Enum,
+    date,
+    timedelta,
+    slice,
+    range,
+    re.Pattern,
+    type(None),
+)
+# The attributes in which decorators keep their functions.
+_WRAPPED = ("fget", "fset", "func", "__func__", "__wrapped__")
+
+
+def fingerprint_of(kind: type, parts: Iterable[Any] = ()) -> str:
+    """Return a digest of a class's methods, and of the program's functions, classes and constants that they name.
+
+    It leaves out comments, line numbers, the names of modules and files, and the code of installed libraries.
+    The classes of `parts`, which are the initial attributes, count as named. The contents of a changeable value
+    differ between processes, so the modules that may have given it its first contents count instead.
+    """
+    reader, kinds = _Reader(kind.__module__, set()), [kind, *map(type, parts)]
+    if not reader.is_own(kind.__module__):
+        return ""
+    description = reader.describe_classes(kinds)
+    # Only after reading all code is it known which of the constants are in fact caches.
+    if caches := reader.constants & reader.changed:
+        description = _Reader(kind.__module__, caches).describe_classes(kinds)
+    return digest_of(description)[:16]
+
+
+class _Reader:
+    """Describes code as plain data."""
+
+    def __init__(self, home: str, caches: set[str]) -> None:
+        self._home, self._caches, self._seen = home, caches, set[int]()
+        self._imported = set[str]()
+        #: The names that were taken for constants, and those whose contents some function changes.
+        self.constants, self.changed = set[str](), set[str]()
+        # The source files of the functions, each with its package, and whether they count as a whole.
+        self._files, self._needs_files = dict[str, str](), False
+
+    def describe_classes(self, kinds: list[type]) -> list[Any]:
+        # A class that is described already, or belongs to a library, is only a name.
+        parts = [each for kind in kinds if not isinstance(each := self.describe("", kind), str)]
+        for path, package in self._files.items() if self._needs_files else ():
+            if (module := code_in(path)) is not None:
+                parts += self.describe("", module), self._imports(module, package)
+        return parts
+
+    def is_own(self, module: str | None, path: str | None = None) -> bool:
+        package = (module or "").partition(".")[0]
+        if package == "coterie" or (package in sys.stdlib_module_names and package != "__main__"):
+            return False
+        path = path or getattr(sys.modules.get(module or ""), "__file__", None) or ""
+        return package == self._home.partition(".")[0] or "-packages" not in path
+
+    def describe(self, name: str, value: Any, names: Iterable[str] = ()) -> Any:
+        if isinstance(value, CodeType):
+            constants = [self.describe("", each) for each in value.co_consts]
+            # The names of parameters count, because calls may use them.
+            shape = value.co_names, value.co_varnames, value.co_argcount, value.co_flags & 0x2C
+            return value.co_code, value.co_exceptiontable, shape, constants
+        if isinstance(value, ModuleType | type | FunctionType):
+            return self._definition(value, names)
+        if isinstance(value, MappingProxyType):
+            return (
+                None if self._is_repeated(value) else [self.describe("PART", each) for each in value.items()]
+            )
+        return self._data(name, value)
+
+    def _data(self, name: str, value: Any) -> Any:
+        default = self.describe("", value.default_factory) if isinstance(value, defaultdict) else None
+        # A list or a dict is usually the state of one process, unless its name says that it is a constant.
+        if isinstance(value, dict | list | tuple) and (name.isupper() or isinstance(value, tuple)):
+            if not isinstance(value, tuple) and self._is_repeated(value):
+                return None
+            parts = value.items() if isinstance(value, dict) else value
+            return default, [self.describe(name, each) for each in parts]
+        # Not the lists and dicts that enums and named tuples keep for themselves.
+        if isinstance(value, dict | list | set | deque) and not name.isupper():
+            self._needs_files |= not name.endswith(("_", "_field_defaults"))
+        if isinstance(value, dict):
+            functions = [each for each in list(value.items()) if type(each[1]) is FunctionType]
+            return default, [self.describe("", each) for each in functions]
+        if isinstance(value, functools.partial | functools.partialmethod):
+            return self.describe(name, (value.func, value.args, tuple(value.keywords.items())))
+        if isinstance(value, MethodType):
+            return self.describe(name, (value.__func__, value.__self__))
+        return self._instance(name, value)
+
+    def _instance(self, name: str, value: Any) -> Any:
+        kind, contents = type(value), list[Any]()
+        if _is_alias(value):
+            return None if self._is_repeated(value) else self._annotation(value)
+        if is_own := self.is_own(kind.__module__):
+            contents.append(self.describe("", kind))
+        if isinstance(value, _CONSTANTS) or name.isupper():
+            contents.append(digest_of(value, self._home))
+            self._needs_files |= not contents[-1]  # it cannot be pickled
+        elif getattr(getattr(kind, "__dataclass_params__", None), "frozen", False):
+            fields = () if self._is_repeated(value) else dataclasses.fields(value)
+            contents += [self.describe("", getattr(value, field.name, None)) for field in fields]
+        else:
+            self._needs_files |= is_own
+        if isinstance(value, functools.singledispatchmethod):
+            contents.append(self.describe("", value.dispatcher))
+        if callable(value) or hasattr(kind, "__get__"):
+            contents += self._wrapped(value)
+        return contents or None
+
+    def _is_repeated(self, value: Any) -> bool:
+        is_repeated = id(value) in self._seen
+        self._seen.add(id(value))
+        return is_repeated
+
+    def _wrapped(self, value: Any) -> Any:
+        functions = [getattr(value, name, None) for name in _WRAPPED if name in dir(value)]
+        return [self.describe("", each) for each in functions if isinstance(each, FunctionType)]
+
+    def _definition(self, value: ModuleType | type | FunctionType, names: Iterable[str]) -> Any:
+        if isinstance(value, ModuleType):
+            # Each name once, because packages refer to each other.
+            return self._lookups(vars(value), names) if self.is_own(value.__name__) else None
+        if not self.is_own(value.__module__) or self._is_repeated(value):
+            return value.__name__
+        if isinstance(value, type):
+            members = [
+                # A public list or dict of a class is a constant, whatever its name.
+                (name, self._named(name, each, is_constant=name.isupper() or _is_table(name, each)))
+                for name, each in sorted(vars(value).items())
+                if isinstance(each, FunctionType | staticmethod | classmethod) or not name.startswith("__")
+            ]
+            return members, self._fields(value), [self.describe("", base) for base in value.__bases__]
+        cells = {}
+        for name, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
+            try:
+                cells[name] = cell.cell_contents
+            except ValueError:  # the variable has no value yet
+                continue
+        used = [*cells, *_names_in(value.__code__)]
+        defaults = value.__defaults__, tuple((value.__kwdefaults__ or {}).items())
+        scope = value.__globals__ | cells
+        # As in getattr(module, "name").
+        strings = [each for each in value.__code__.co_consts if isinstance(each, str)]
+        registry = vars(value).get("registry")  # of functools.singledispatch
+        package, path = value.__globals__.get("__package__") or "", value.__globals__.get("__file__")
+        if path and code_in(path) is not None:
+            self._files[path] = package
+            self.changed |= changes_in(value.__code__)
+        self._needs_files |= registry is None and not all(name.startswith("_") for name in vars(value))
+        return (
+            self.describe("", (value.__code__, defaults, registry)),
+            self._lookups(scope, used, strings),
+            self._imports(value.__code__, package),
+            [
+                self.describe("", kind)
+                for kind in _classes_in_annotations(value)
+                if self.is_own(kind.__module__)
+            ],
+        )
+
+    def _fields(self, kind: type) -> list[Any]:
+        """Describe what a class declares about its fields, and keeps neither in attributes nor in its methods' code."""
+        declared = [
+            *(field.default_factory for field in vars(kind).get("__dataclass_fields__", {}).values()),
+            *(getattr(field.default, "factory", None) for field in vars(kind).get("__attrs_attrs__", ())),
+        ]
+        fields = [self.describe("", each) for each in declared]
+        for name, field in model_fields(kind).items():
+            # Each instance gets a copy of the default, so it is a constant.
+            constants = name, field.default, field.validation_alias, *field.metadata
+            functions = field.default_factory, *(getattr(each, "func", None) for each in field.metadata)
+            fields += (
+                self.describe("FIELD", constants),
+                self.describe("", functions),
+                self._annotation(field.annotation),
+            )
+        for name, private in vars(kind).get("__private_attributes__", {}).items():
+            fields += (
+                self.describe("FIELD", (name, private.default)),
+                self.describe("", private.default_factory),
+            )
+        return fields
+
+    def _annotation(self, hint: Any) -> Any:
+        """Describe the classes in a type, and the validators and constraints that `Annotated` adds to its parts."""
+        metadata = [each for part in _parts_of([hint]) for each in getattr(part, "__metadata__", ())]
+        metadata = [inner for each in metadata for inner in getattr(each, "metadata", [each])]  # of a `Field`
+        functions = [each.func for each in metadata if hasattr(each, "func")]
+        # Sorted for the same reason as the classes.
+        functions.sort(key=lambda each: getattr(each, "__qualname__", ""))
+        constraints = sorted(digest_of(each, self._home) or type(each).__name__ for each in metadata)
+        return constraints, self.describe("", (*functions, *_classes_in([hint])))
+
+    def _named(self, name: str, value: Any, names: Iterable[str] = (), *, is_constant: bool) -> Any:
+        if is_constant:
+            self.constants.add(name)
+        return self.describe(
+            "" if name in self._caches else name.upper() if is_constant else name, value, names
+        )
+
+    def _imports(self, code: CodeType, package: str) -> list[Any]:
+        """Describe the program's modules that some code imports, directly or not, without importing them."""
+        waiting, modules = imports_in(code, package), []
+        while waiting:
+            if (name := waiting.pop()) in self._imported:
+                continue
+            self._imported.add(name)
+            path = file_of(name)
+            if path and self.is_own(name, path) and (module := code_in(path)) is not None:
+                modules.append(self.describe("", module))
+                waiting += imports_in(
+                    module, name if path.endswith("__init__.py") else name.rpartition(".")[0]
+                )
+        return modules
+
+    def _lookups(self, scope: dict[str, Any], names: Iterable[str], strings: Iterable[str] = ()) -> Any:
+        return [
+            (name, self._named(name, scope[name], {*names, *strings} - {name}, is_constant=name.isupper()))
+            for name in sorted(scope.keys() & names)
+            if not name.startswith("__")
+        ]
+
+
+def _is_table(name: str, value: Any) -> bool:
+    return type(value) in (dict, list, set) and not name.startswith("_")
+
+
+def _classes_in_annotations(function: FunctionType) -> list[type]:
+    try:
+        hints = [*typing.get_type_hints(function).values()]
+    except Exception:  # noqa: BLE001 - an annotation is any expression, and may name what only type checkers import
+        return []
+    return _classes_in(hints)
+
+
+def _is_alias(value: Any) -> bool:
+    return type(value).__name__ == "TypeAliasType"  # of `typing` or of `typing_extensions`
+
+
+def _parts_of(hints: list[Any]) -> list[Any]:
+    aliases = set()
+    for hint in hints:
+        hints += [*typing.get_args(hint), *filter(None, [typing.get_origin(hint)])]  # visited, too
+        if _is_alias(hint) and hint not in aliases:
+            aliases.add(hint)
+            with contextlib.suppress(Exception):  # its value may name what only type checkers import
+                hints.append(hint.__value__)
+    return hints
+
+
+def _classes_in(hints: list[Any]) -> list[type]:
+    hints = _parts_of(hints)
+    # Sorted, because `typing` may return an equal union in another order from its cache.
+    return sorted((hint for hint in hints if isinstance(hint, type)), key=lambda kind: kind.__qualname__)
+
+
+def _names_in(code: CodeType) -> list[str]:
+    inner = [name for each in code.co_consts if isinstance(each, CodeType) for name in _names_in(each)]
+    return [*code.co_names, *inner]

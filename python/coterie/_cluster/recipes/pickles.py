@@ -1,0 +1,405 @@
+"""Pickles, digests and copies of the values of shared objects."""
+
+from __future__ import annotations
+
+import copy
+import hashlib
+import io
+import json
+import operator
+import pickle
+import sys
+from collections.abc import Callable
+from enum import Enum
+from typing import Any, Final, NoReturn
+
+from coterie._cluster.recipes.shapes import (
+    UNKNOWN,
+    Shape,
+    ShapeError,
+    ShapeUnpickler,
+    Unconverted,
+    reduced_by_name,
+    shape_of,
+)
+from coterie.exceptions import StoppedError
+
+#: Values that nobody can change, so that they need no copy.
+IMMUTABLE: Final = frozenset({bool, bytes, complex, float, int, str, type(None)})
+
+
+class _Pickler(pickle.Pickler):
+    """Leaves out the module of the object's class, which may be `__main__` in one process and not in others."""
+
+    def __init__(self, stream: io.BytesIO, kind: type) -> None:
+        super().__init__(stream, 4)
+        self._kind = kind
+        self.shapes: dict[str, Shape] = {}
+
+    def persistent_id(self, value: Any) -> Any:
+        if not isinstance(value, type):
+            return None
+        name = "" if value is self._kind else value.__qualname__
+        is_at_home = value.__module__ == self._kind.__module__
+        if shape := shape_of(value):
+            self.shapes[name if is_at_home else f"{value.__module__}:{name}"] = shape
+        return name if is_at_home else None
+
+    def reducer_override(self, value: Any) -> Any:
+        return reduced_by_name(value) if isinstance(value, Enum) else NotImplemented
+
+
+class _ShapeFinder(_Pickler):
+    """Only collects shapes, so it accepts classes that cannot be imported."""
+
+    def persistent_id(self, value: Any) -> Any:
+        super().persistent_id(value)
+        return "" if isinstance(value, type) else None
+
+
+class _ResultPickler(pickle.Pickler):
+    """Writes what `pickle.loads` can read, with members of enums by name, and collects the shapes."""
+
+    def __init__(self, stream: io.BytesIO) -> None:
+        super().__init__(stream, 4)
+        self.shapes: dict[str, Shape] = {}
+
+    def reducer_override(self, value: Any) -> Any:
+        if isinstance(value, type) and (shape := shape_of(value)):
+            self.shapes[f"{value.__module__}:{value.__qualname__}"] = shape
+        return reduced_by_name(value) if isinstance(value, Enum) else NotImplemented
+
+
+class _ResultUnpickler(pickle.Unpickler):
+    def __init__(self, data: bytes) -> None:
+        super().__init__(io.BytesIO(data))
+        self._shapes = json.loads(shapes_in(data))
+
+    def find_class(self, module: str, name: str) -> Any:
+        kind = super().find_class(module, name)
+        if isinstance(kind, type) and shape_of(kind) != self._shapes.get(f"{module}:{name}"):
+            raise ShapeError(f"{name} had other fields or members")
+        return kind
+
+
+class Unreadable:
+    """Stands for a value whose class is not used here. It runs no code, and cannot be copied, compared or stored."""
+
+    name, problem = "", "make its class importable"
+    arguments: tuple[Any, ...]
+    state: Any = None
+
+    def __new__(cls, *arguments: Any, **_named: Any) -> Any:
+        value = super().__new__(cls)
+        value.arguments = arguments
+        return value
+
+    def __setstate__(self, state: Any) -> None:
+        self.state = state
+
+    def __class_getitem__(cls, _member: str) -> Any:
+        return cls()
+
+    def __or__(self, _flag: object) -> Any:
+        return self
+
+    def _ignore(self, *_: Any) -> None:
+        pass
+
+    def _refuse(self, *_: Any) -> NoReturn:
+        raise StoppedError(
+            f"this process cannot unpickle a stored {self.name}: {self.problem}, or replace or delete the entry"
+        )
+
+    __setitem__ = append = extend = _ignore
+    __reduce_ex__ = __eq__ = __hash__ = _refuse
+
+
+class _ChangedError(BaseException):
+    """The fast unpickler has met a class whose shape has changed."""
+
+
+class _Classes:
+    """Finds classes for an unpickler.
+
+    Makes an `Unreadable` of each class whose module `imports` refuses. With `imports`, also of missing ones.
+    """
+
+    def __init__(
+        self,
+        data: bytes,
+        kind: type,
+        imports: Callable[[str], bool] | None = None,
+        unconverted: Unconverted | None = None,
+        problem: str = Unreadable.problem,
+    ) -> None:
+        super().__init__(io.BytesIO(data))  # type: ignore[call-arg]
+        self.whole, self._imports, self.unconverted, self._problem = kind, imports, unconverted, problem
+        self._shapes, self.changed = json.loads(shapes_in(data) or "{}"), dict[type, Shape]()
+        self.keys: dict[int, tuple[Any, set[Any]]] = {}
+
+    def persistent_load(self, name: str) -> Any:
+        module = self.whole.__module__
+        if self._imports is not None and (name or not self._imports(module)):
+            return self.find_class(module, name)
+        return self._compared(operator.attrgetter(name)(sys.modules[module]) if name else self.whole, name)
+
+    def find_class(self, module: str, name: str) -> Any:
+        try:
+            if self._imports is None or self._imports(module):
+                kind = super().find_class(module, name)  # type: ignore[misc]
+                return self._compared(kind, name if module == self.whole.__module__ else f"{module}:{name}")
+        except Exception:
+            if self._imports is None:
+                raise
+        return type(
+            Unreadable.__name__, (Unreadable,), {"name": f"{module}.{name}", "problem": self._problem}
+        )
+
+    def _compared(self, kind: Any, name: str) -> Any:
+        """Return a class, and note whether its shape has changed."""
+        shape = shape_of(kind) if isinstance(kind, type) else None
+        # Such a class would take the names in a stored dict for its values, also if it had no shape before.
+        stored = self._shapes.get(name, UNKNOWN if shape and shape[0] == "list" else shape)
+        if stored == shape:
+            return kind
+        forms = {stored[0], shape[0] if shape else ""}
+        if len(forms) > 1 and forms & {"enum", "tuple", "model"}:
+            raise ShapeError(f"{kind.__name__} was another kind of class when its values were stored")
+        if shape is not None:
+            if not isinstance(self, ShapeUnpickler):
+                raise _ChangedError
+            self.changed[kind] = stored
+        return kind
+
+
+class _Unpickler(_Classes, pickle.Unpickler):
+    pass
+
+
+class _FittingUnpickler(_Classes, ShapeUnpickler):
+    pass
+
+
+def _unpickle(*arguments: Any) -> Any:
+    try:
+        return _Unpickler(*arguments).load()
+    except _ChangedError:
+        pass
+    return _FittingUnpickler(*arguments).load()
+
+
+# What a digest does not take as it is pickled.
+_SPECIAL: Final = (type, set, frozenset)
+
+
+class _DigestPickler(pickle.Pickler):
+    """Writes equal bytes for equal objects: without references between parts, and without the order of sets."""
+
+    def __init__(self, stream: io.BytesIO, home: str | None) -> None:
+        super().__init__(stream, 4)
+        # Fast mode turns off the memo, with which the bytes would depend on which equal parts are the same
+        # object.
+        self.fast, self._home = True, home
+
+    def persistent_id(self, value: Any) -> Any:
+        if not isinstance(value, _SPECIAL):
+            return None
+        if isinstance(value, type):
+            name = value.__qualname__
+            return name if value.__module__ == self._home else (value.__module__, name)
+        # Digests can always be sorted, unlike the elements themselves.
+        kind, elements = type(value), sorted(self._element(each) for each in value)
+        return (
+            (kind.__name__, elements) if kind in (set, frozenset) else (kind, elements, value.__getstate__())
+        )
+
+    def _element(self, value: Any) -> str:
+        return _digest(type(self), value, self._home)
+
+
+class _CyclePickler(_DigestPickler):
+    """For objects that contain themselves. It refers back to parts that can change, and repeats all others."""
+
+    def __init__(self, stream: io.BytesIO, home: str | None) -> None:
+        super().__init__(stream, home)
+        self.fast = False
+
+    def persistent_id(self, value: Any) -> Any:
+        # Numbers and new lists, because the memo never has those.
+        if type(value) in (str, bytes):
+            return int.from_bytes(ascii(value).encode())
+        if isinstance(value, _SPECIAL):
+            name = super().persistent_id(value)
+            return [name] if isinstance(name, str) else [*name]
+        if isinstance(value, tuple):
+            return [*value]
+        hash_of: Any = type(value).__hash__
+        if type(value) in IMMUTABLE or callable(value) or hash_of in (None, object.__hash__):
+            return None
+        return [value.__reduce_ex__(4)]
+
+    def _element(self, value: Any) -> str:
+        # An element may lead back to its set.
+        return digest_of(value, self._home) if type(value) in IMMUTABLE else type(value).__name__
+
+
+def dumps(value: Any, kind: type) -> bytes:
+    """Return a value as bytes, for processes that have a class like `kind`."""
+    if type(value) is tuple and IMMUTABLE.issuperset(map(type, (*value[1], *value[2].values()))):
+        return pickle.dumps(value)  # a call with plain arguments: the same, and much faster
+    stream = io.BytesIO()
+    (pickler := _Pickler(stream, kind)).dump(value)
+    return with_shapes(stream.getvalue(), pickler.shapes)
+
+
+def with_shapes(data: bytes, shapes: dict[str, Shape]) -> bytes:
+    """Return a pickle with more shapes. They come after its end, where earlier releases do not look."""
+    if present := shapes_in(data):
+        data, shapes = data[: -len(present) - 1], json.loads(present) | shapes
+    return data + b"\n" + json.dumps(shapes, sort_keys=True).encode() if shapes else data
+
+
+def dumps_result(value: Any) -> bytes:
+    """Return the result of a cached function as a pickle, followed by the shapes of its classes."""
+    (pickler := _ResultPickler(stream := io.BytesIO())).dump(value)
+    return stream.getvalue() + b"\n" + json.dumps(pickler.shapes).encode()
+
+
+def loads_result(data: bytes) -> Any:
+    """Return the value for the bytes of `dumps_result`, or for a bare pickle. Raise `ShapeError` if a class has changed."""
+    if shapes_in(data):
+        return _ResultUnpickler(data).load()
+    return pickle.loads(data)  # noqa: S301 - from clients of the same cluster
+
+
+def shapes_of(values: list[Any], kind: type = object) -> dict[str, Shape]:
+    """Return the shapes of the classes in some values, named as `dumps` names them."""
+    if IMMUTABLE.issuperset(map(type, values)):
+        return {}
+    (finder := _ShapeFinder(io.BytesIO(), kind)).dump(values)
+    return finder.shapes
+
+
+def shapes_in(data: bytes) -> bytes:
+    """Return the part of the result of `dumps` that has the shapes of the classes."""
+    return data[data.rfind(b"\n") + 1 :] if data.endswith(b"}") else b""
+
+
+def loads(data: bytes, kind: type, unconverted: Unconverted | None = None) -> Any:
+    """Return the value for its bytes, which a client of the same cluster has written."""
+    try:
+        if (
+            data.endswith(b".") and pickle.STACK_GLOBAL not in data
+        ):  # no shapes follow, and it imports nothing
+            return pickle.loads(data)  # noqa: S301 - as above
+    except pickle.UnpicklingError:  # it refers to a class of the module of `kind`
+        pass
+    return _unpickle(data, kind, None, unconverted)
+
+
+def loads_partly(data: bytes, kind: type, unconverted: Unconverted | None, error: Exception) -> Any:
+    """Return a value in which an `Unreadable` stands for each part that cannot be unpickled. `loads` has raised `error`."""
+    problem = Unreadable.problem
+    if isinstance(error, ShapeError):
+        problem = f"{error}; deploy the newer code if a later release has stored it, or migrate it"
+    try:
+        return _unpickle(data, kind, lambda _: True, unconverted, problem)
+    except Exception:  # noqa: BLE001 - a class is there, but refuses what was stored
+        return _unpickle(
+            data, kind, lambda module: module.partition(".")[0] in sys.stdlib_module_names, None, problem
+        )
+
+
+def loads_number(data: bytes, kind: type) -> Any:
+    """Return the state or a call of a counter. It imports and calls nothing that the bytes name."""
+    value = _Unpickler(data, kind, lambda _: False).load()
+    if type(value) is tuple:
+        return (
+            value[0],
+            tuple(map(_number, value[1])),
+            {name: _number(each) for name, each in value[2].items()},
+        )
+    tally = kind()
+    tally.value = operator.index(value.state["value"])
+    return tally
+
+
+def _number(value: Any) -> Any:
+    """Return the int for a member of an `IntEnum` or an integer of NumPy's, which earlier releases stored as they were."""
+    match value:
+        case Unreadable(arguments=(int(number),)):
+            return number
+        case Unreadable(arguments=(Unreadable(arguments=(str(code), *_)), bytes(data))) if code[:1] in "iu":
+            return int.from_bytes(data, "little", signed=code[:1] == "i")
+    return value
+
+
+def digest_of(value: Any, home: str | None = None) -> str:
+    """Return a digest that is equal for equal objects in all processes.
+
+    It is empty for an object that contains itself or cannot be pickled.
+
+    `home` is the name of a module that may be `__main__` in one process and not in others.
+    """
+    try:
+        return _digest(_DigestPickler, value, home)
+    except Exception:  # noqa: BLE001 - pickling raises exceptions of many types
+        return ""
+
+
+def state_digest(value: Any, home: str) -> str:
+    """Return `digest_of`, also for an object that contains itself."""
+    try:
+        return digest_of(value, home) or _digest(_CyclePickler, value, home)
+    except Exception:  # noqa: BLE001 - as above
+        return ""
+
+
+def _digest(pickler: type[_DigestPickler], value: Any, home: str | None) -> str:
+    stream = io.BytesIO()
+    pickler(stream, home).dump(value)
+    return hashlib.blake2b(stream.getbuffer(), digest_size=16).hexdigest()
+
+
+def copier_of(value: Any) -> Callable[[], Any] | None:
+    """Return a fast function that returns copies of plain data as it is now; None for other values."""
+    try:
+        return _copier(value, set()) or (lambda: value)
+    except (TypeError, RecursionError):
+        return None
+
+
+def _copier(value: Any, seen: set[int]) -> Callable[[], Any] | None:
+    """Return what copies a tree of built-in containers; None if it cannot change. Raise `TypeError` for all else."""
+    if (kind := type(value)) not in (dict, list, set, tuple, frozenset) or id(value) in seen:
+        raise TypeError
+    if kind not in (tuple, frozenset):
+        seen.add(id(value))
+    if kind in (list, set) and IMMUTABLE.issuperset(map(type, value)):  # only faster
+        return value.copy().copy  # type: ignore[no-any-return]
+    for key in value if kind is dict else ():
+        if type(key) not in IMMUTABLE:
+            _copier(key, seen)
+    inner = [
+        (key, copier)
+        for key, part in (value.items() if kind is dict else enumerate(value))
+        if type(part) not in IMMUTABLE and (copier := _copier(part, seen))
+    ]
+    if kind in (tuple, frozenset) and not inner:
+        return None
+    shallow: Callable[[], Any] = (list(value) if kind is tuple else value.copy()).copy
+
+    def deep() -> Any:
+        result = shallow()
+        for key, copier in inner:
+            result[key] = copier()
+        return result
+
+    return (lambda: tuple(deep())) if kind is tuple else deep if inner else shallow
+
+
+def copy_of(value: Any) -> Any:
+    """Return a deep copy."""
+    copier = copier_of(value)
+    return copy.deepcopy(value) if copier is None else copier()

@@ -1,0 +1,873 @@
+"""The state of a shared object in one process, and the commands that change it. Without I/O, clock or threads."""
+
+from __future__ import annotations
+
+import copyreg
+import functools
+import inspect
+import json
+import logging
+import math
+import operator
+import re
+import zlib
+from collections import Counter
+from collections.abc import (
+    Callable,
+    Generator,
+    ItemsView,
+    Iterable,
+    Iterator,
+    KeysView,
+    Sequence,
+    ValuesView,
+)
+from types import MemberDescriptorType
+from typing import Any, Final, NamedTuple, TypeVar
+
+from coterie._cluster.client.arguments import applying, refused, whole_number
+from coterie._cluster.recipes import pickles, plain
+from coterie._cluster.recipes.fingerprints import fingerprint_of
+from coterie._cluster.recipes.pickles import IMMUTABLE, copy_of, digest_of as digest_of, state_digest  # noqa: PLC0414 - exported
+from coterie._cluster.recipes.shapes import Shape, ShapeError, Unconverted
+from coterie.exceptions import ConfigError, StoppedError, UnknownOutcomeError
+
+log = logging.getLogger("coterie.client")
+
+_F = TypeVar("_F", bound=Callable[..., Any])
+# The name of a method, and its arguments.
+_Call = tuple[str, tuple[Any, ...], dict[str, Any]]
+
+_BITWISE = ["and", "or", "xor", "lshift", "rshift"]
+_ARITHMETIC = ["add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "matmul", *_BITWISE]
+_CONTAINER = ["getitem", "len", "contains", "iter", "reversed"]
+_COMPARISONS = ["eq", "ne", "lt", "le", "gt", "ge"]
+# Operators that change their left side.
+_IN_PLACE = {"__setitem__", "__delitem__", *(f"__i{name}__" for name in _ARITHMETIC)}
+#: The operators that a shared object has if its class has them.
+OPERATORS: Final = [
+    *(f"__{name}__" for name in (*_CONTAINER, *_COMPARISONS, "bool", "int", "call")),
+    *(f"__{side}{name}__" for name in _ARITHMETIC for side in ("", "r")),
+    *sorted(_IN_PLACE),
+]
+
+_CODECS: dict[str, tuple[Callable[[Any, type], bytes], Callable[[bytes, type], Any]]] = {
+    "pickle": (pickles.dumps, pickles.loads),
+    "json": (plain.dumps, plain.loads),
+}
+
+#: Exceptions that depend on the process more often than on the object and the arguments.
+LOCAL_ERRORS: Final = (ImportError, MemoryError, NameError, OSError, RecursionError)
+
+# The methods of built-in containers that go through their argument in its order.
+_ITERATING = frozenset({"extend", "extendleft", "update", "subtract", "__iadd__", "__ior__"})
+
+#: The number of commands between two snapshots, at least. A large state is saved more rarely: when the commands
+#: since the last snapshot are about as large as the state itself.
+COMMANDS_MIN = 256
+_BYTES_PER_COMMAND = 256
+# Large commands are replaced by a snapshot earlier: when they have this many bytes, and twice as many as the state.
+_LOG_BYTES_MIN = 1 << 20
+
+
+@functools.cache
+def class_attribute(kind: type, name: str) -> Any:
+    """Return what a class defines under this name; None if it defines nothing that `object` does not have."""
+    # Every class has a method that reads attributes.
+    default = object.__getattribute__ if name == "__getattribute__" else None
+    return next((vars(base)[name] for base in kind.__mro__[:-1] if name in vars(base)), default)
+
+
+_READS = {
+    method
+    for kind, names in {
+        dict: "copy get items keys values",
+        list: "copy count index",
+        set: "copy difference intersection isdisjoint issubset issuperset symmetric_difference union",
+        Counter: "copy elements most_common total __missing__",
+    }.items()
+    for name in {*names.split(), *OPERATORS} - _IN_PLACE
+    if (method := class_attribute(kind, name)) is not None
+}
+
+
+def reads(method: _F) -> _F:
+    """Mark a method of a class as one that changes nothing, for `Client.object`.
+
+    Each process answers such a call from its own copy of the object, without asking the cluster. All other
+    methods count as changes.
+
+    Examples
+    --------
+    >>> import coterie
+    >>> from coterie.client import reads
+    >>> class Bank:
+    ...     def __init__(self):
+    ...         self.accounts = {"ann": 10, "bob": 0}
+    ...
+    ...     def pay(self, payer, payee, amount):
+    ...         if self.accounts[payer] < amount:
+    ...             raise ValueError(f"{payer} has only {self.accounts[payer]}")
+    ...         self.accounts[payer] -= amount
+    ...         self.accounts[payee] += amount
+    ...
+    ...     @reads
+    ...     def balance(self, name):
+    ...         return self.accounts[name]
+    >>> with coterie.connect("memory:") as client:
+    ...     bank = client.object("bank", Bank)
+    ...     bank.pay("ann", "bob", 3)
+    ...     print(bank.balance("bob"))
+    3
+    """
+    method._coterie_reads = True  # type: ignore[attr-defined]
+    return method
+
+
+@functools.cache
+def is_read(kind: type, name: str) -> bool:
+    """Return whether looking up this name, and calling what is there, changes nothing.
+
+    That holds for attributes of instances, constants of the class, reading methods of built-in classes, and what
+    `reads` has marked. Everything else counts as a change.
+    """
+    found = class_attribute(kind, name)
+    if name == "__getitem__" and class_attribute(kind, "__missing__") is not None:
+        return found in _READS and is_read(kind, "__missing__")  # a defaultdict adds the missing key
+    # What is no descriptor runs no code when it is looked up, and a slot is only an attribute.
+    if not hasattr(found, "__get__") or isinstance(found, MemberDescriptorType):
+        return True
+    return hasattr(getattr(found, "fget", found), "_coterie_reads") or found in _READS
+
+
+@functools.cache
+def _check_method(kind: type, name: str) -> None:
+    found = class_attribute(kind, name)
+    if found is None:
+        raise AttributeError(f"{kind.__name__!r} object has no method {name!r}")
+    if inspect.iscoroutinefunction(found):
+        raise ConfigError(
+            f"{name} is a coroutine function; the methods of a shared object must not wait for anything"
+        )
+
+
+def _iterates(kind: type, name: str, first: Any) -> bool:
+    """Return whether a call is one of a built-in method whose effect depends on the order of its last argument."""
+    if issubclass(kind, set) or not (name in _ITERATING or (name == "__setitem__" and type(first) is slice)):
+        return False
+    # A method of the user's own may want a set, and gets it unchanged.
+    return _is_built_in(kind, name)
+
+
+def _takes_iterables(kind: type, name: str) -> bool:
+    return (name.endswith("update") or _iterates(kind, name, None)) and _is_built_in(kind, name)
+
+
+def _compared_arguments(kind: type, method: str, args: tuple[Any, ...]) -> list[Any]:
+    """Return the parts of its arguments that a method of a built-in class compares with the object's contents."""
+    if issubclass(kind, Sequence):
+        return [*args] if method == "remove" else []
+    if not (issubclass(kind, dict) and args):
+        return [*args]
+    if method not in _ITERATING:
+        return [args[0]]
+    if isinstance(args[0], dict):
+        return [*args[0]]
+    if isinstance(args[0], list | tuple) and not issubclass(kind, Counter):
+        return [pair[0] if type(pair) in (list, tuple) and pair else pair for pair in args[0]]
+    return [*args]
+
+
+def _is_built_in(kind: type, name: str) -> bool:
+    home = next(base for base in kind.__mro__ if name in vars(base)).__module__
+    return home in ("array", "builtins", "collections", "collections.abc")
+
+
+def _pop(elements: set[Any], home: str) -> Any:
+    """Remove and return the same element in all processes. That of `set.pop` depends on hashes and on the set's past."""
+    least = min(set.__iter__(elements), key=functools.partial(_rank, home))
+    set.remove(elements, least)
+    return least
+
+
+def _rank(home: str, value: Any) -> tuple[str, Any]:
+    """Return a key by which values of any types have the same order in all processes."""
+    kind = type(value)
+    # The type's name comes first, so that values of different types are never compared. NaN has no order.
+    if kind in (str, int, bytes) or (kind is float and not math.isnan(value)):
+        return kind.__name__, value
+    if kind is tuple:
+        return "tuple", [_rank(home, each) for each in value]
+    if digest := digest_of(value, home):
+        return "", digest
+    raise ConfigError(
+        "pop cannot choose the same element in all processes, because an element contains itself: use remove"
+    )
+
+
+#: Stands for the whole state where a method returns it.
+WHOLE: Final = object()
+
+
+def packed(commands: Iterable[bytes]) -> bytes:
+    """Return several commands as one value."""
+    return b"".join(len(command).to_bytes(4) + command for command in commands)
+
+
+def unpacked(batch: bytes) -> Iterator[bytes]:
+    """Return the commands in a value."""
+    at = 0
+    while at < len(batch):
+        end = at + 4 + int.from_bytes(batch[at : at + 4])
+        yield batch[at + 4 : end]
+        at = end
+
+
+class Outcome(NamedTuple):
+    """What a command has returned or raised."""
+
+    value: Any
+    error: BaseException | None
+
+
+class Snapshot(NamedTuple):
+    """The state of an object after all commands up to a revision. The cluster keeps the state in parts."""
+
+    revision: int
+    #: The number of commands that were applied to the object since it was created.
+    commands: int
+    #: The number of commands until the next snapshot.
+    interval: int
+    digest: str
+    folder: str = ""
+    parts: int = 0
+
+    @classmethod
+    def of(cls, header: bytes) -> Snapshot:
+        """Return the snapshot that a stored header describes."""
+        return cls(**json.loads(header))
+
+    @property
+    def errors(self) -> int:
+        """The number of commands that have raised an exception. Earlier releases accept no further field."""
+        match = re.search(r"-e(\d+)\.", self.folder)
+        return int(match[1]) if match else 0
+
+    @property
+    def declared(self) -> set[str] | None:
+        """The attributes that factories have given the object, also deleted ones; None if that was not recorded."""
+        match = re.search(r"-n([0-9a-f]+)-e", self.folder)
+        return set(json.loads(bytes.fromhex(match[1]))) if match else None
+
+    @property
+    def shapes(self) -> str:
+        """A checksum of the shapes of the classes in the state; "" if it has no such classes."""
+        match = re.search(r"-s([0-9a-f]+)-", self.folder)
+        return match[1] if match else ""
+
+    def header(self) -> str:
+        """Return the header as it is stored."""
+        return json.dumps(self._asdict())
+
+
+def tag_of(name: str) -> str:
+    """Return the tag at the end of a call's key or a snapshot's folder; "" if a release before tags wrote it."""
+    return name.rstrip("/").rpartition("/")[2].partition(".")[2]
+
+
+def _version_of(tag: str) -> int:
+    return int(tag.partition(".")[0] or 0)
+
+
+_STORE_IT = "Open and close it once with the code that has changed it last"
+_REPLAY_IT = f"{_STORE_IT}, or open it with replay=True to repeat its latest calls with this code"
+_DEPLOY = "If a later release has changed it, deploy the newer code. Otherwise make the stored classes importable, and convert what has changed with version and migrate"
+
+
+class CannotFollowError(Exception):
+    """A call cannot be applied here, or a snapshot cannot be read. A later snapshot may help, or else the remedy."""
+
+    def __init__(self, reason: str, remedy: str = _REPLAY_IT) -> None:
+        super().__init__(reason)
+        self.remedy = remedy
+
+
+class _Unmigrated(NamedTuple):
+    """A stored state of an earlier version, and that version's commands since."""
+
+    version: int
+    data: bytes
+    declared: set[str] | None
+    commands: list[bytes]
+
+
+class Replica:
+    """The copy of a shared object in one process."""
+
+    def __init__(
+        self,
+        name: str,
+        factory: Callable[[], Any],
+        codec: str = "pickle",
+        version: int = 0,
+        migrate: Callable[[Any, int], Any] | None = None,
+    ) -> None:
+        if codec not in _CODECS:
+            raise refused("codec", codec, " or ".join(map(repr, _CODECS)))
+        if not callable(factory) or inspect.iscoroutinefunction(factory):
+            raise refused(
+                "factory", factory, "a class, or a function that returns the object as it is at first"
+            )
+        self._version, self._migrate = whole_number("version", version), migrate
+        if migrate is not None and not (callable(migrate) and version):
+            raise refused(
+                "migrate",
+                migrate,
+                "a function of the object and its stored version, beside version=1 or more",
+            )
+        self.name, self._factory, self.state = name, factory, factory()
+        self._codec, (self._dumps, self._loads) = codec, _CODECS[codec]
+        self.kind: Any = type(self.state)
+        if self.kind is Tally:
+            self._loads = pickles.loads_number
+        if self.kind in (*IMMUTABLE, tuple, frozenset):
+            raise ConfigError(
+                f"{name!r} would be of the type {self.kind.__name__}, which cannot change: share a dict or a class of your own"
+            )
+        #: Names the code that this process runs. Calls and snapshots carry it.
+        self.tag = f"{self._version}.{fingerprint_of(self.kind, _attributes(self.state).values())}"
+        #: False for built-in classes, whose methods are the same in all releases of a program.
+        self.has_code = self.tag != "0."
+        # The state alone does not tell a new attribute from one that a method has deleted.
+        self._declared = set(_attributes(self.state))
+        #: Whether the calls of any code are applied, as well as this code can.
+        self.is_forced = False
+        #: Whether only earlier versions have changed the object. They may go on, so this process must not store it.
+        self.is_of_earlier_version = False
+        # What `migrate` has to be given until this version changes the object, and whether `state` lacks some of it.
+        self._unmigrated: _Unmigrated | None = None
+        self._needs_migration = False
+        # Whether the state may contain values that this process cannot read.
+        self._is_partial = False
+        self.commands, self.interval = 0, COMMANDS_MIN
+        # The size of the latest snapshot, and that of the calls since.
+        self.state_bytes = self._log_bytes = 0
+        # The number of commands that had raised an exception at that snapshot, and which ones have since.
+        self._errors, self._failed = 0, list[int]()
+        #: The latest command of another process that has raised an exception here, perhaps unlike there.
+        self.doubted = 0
+        #: The latest command whose effect may depend on the fields of a class, so that not all code can repeat it.
+        self.compared = 0
+        # By the number of commands.
+        self._digests: dict[int, str] = {}
+        # The methods that were called since the last snapshot, each with the latest revision.
+        self._called: dict[str, int] = {}
+        # An object that cannot be stored is refused here, and not at the first snapshot.
+        if state_digest(self.checked(self.saved()), self.kind.__module__) != self._digest():
+            raise ConfigError(
+                f"a {self.kind.__name__} cannot be shared with codec={codec!r}, which does not store all of it"
+            )
+
+    def kind_name(self) -> str:
+        """Return what all processes have to agree on: the codec and, for built-in classes, the class."""
+        # The name of a user's class is left out, so it need not be the same in all programs.
+        is_own = self.kind.__module__ not in ("builtins", "collections")
+        return f"{'object' if is_own else self.kind.__name__} with codec={self._codec!r}"
+
+    def check_kind(self, name: str) -> None:
+        """Raise `ConfigError` if other processes share another kind of object under this name."""
+        if name != self.kind_name():
+            raise ConfigError(
+                f"{self.name!r} is shared as another kind of object: a {name}, and not a {self.kind_name()}"
+            )
+
+    def command(self, method: str, args: tuple[Any, ...], named: dict[str, Any]) -> bytes:
+        """Return a call of a method as bytes."""
+        _check_method(self.kind, method)
+        if not IMMUTABLE.issuperset(map(type, args)) and _takes_iterables(self.kind, method):
+            # These cannot be pickled.
+            args = tuple(
+                list(each) if isinstance(each, Generator | KeysView | ItemsView | ValuesView) else each
+                for each in args
+            )
+        if args and isinstance(args[-1], (set, frozenset)) and _iterates(self.kind, method, args[0]):
+            args = (*args[:-1], list(args[-1]))  # a set has another order in each process
+        if self.kind is Tally and method == "add":
+            args, named = (
+                tuple(map(operator.index, args)),
+                {key: operator.index(each) for key, each in named.items()},
+            )
+        try:
+            command = self._dumps((method, args, named), self.kind)
+            self._loads(command, self.kind)  # some values can be pickled, but not unpickled
+        except Exception as error:
+            raise ConfigError(
+                f"the arguments of {method} cannot be sent to other processes: {error}"
+            ) from error
+        return command
+
+    def with_sorted_shapes(self, command: bytes) -> bytes:
+        """Return a call of `sort` with the shapes of the elements, which it compares although they are no arguments."""
+        if self.kind is not list or self._codec != "pickle":
+            return command
+        return pickles.with_shapes(command, pickles.shapes_of(self.state, list))
+
+    def check_call(self, command: bytes) -> None:
+        """Raise `StoppedError` if a call of this process needs a value that it cannot read."""
+        if not self._is_partial:
+            return
+        method, args, _ = call = self._loads(command, self.kind)
+        if method == "popitem":
+            copy_of(next(reversed(self.state.values()), None))
+        elif method in ("pop", "setdefault") and args:
+            copy_of(self.state.get(args[0]))
+        if self._compared_shapes(command, call):
+            copy_of(self.state)  # other code may need a snapshot from this process
+
+    def _compared_shapes(self, command: bytes, call: _Call) -> dict[str, Shape]:
+        """Return the shapes here of the classes with fields whose instances a call may compare."""
+        if self._codec != "pickle" or not pickles.shapes_in(command):
+            return {}
+        method, args, named = call
+        if self.kind is list and method == "sort":
+            return pickles.shapes_of(self.state, list)  # with enums, whose order may be that of their numbers
+        values = (
+            _compared_arguments(self.kind, method, args)
+            if self.tag.endswith(".")
+            else [*args, *named.values()]
+        )
+        return {
+            name: shape for name, shape in pickles.shapes_of(values, self.kind).items() if shape[0] != "enum"
+        }
+
+    def _check_fields(self, command: bytes, call: _Call, remedy: str = _REPLAY_IT) -> bool:
+        """Return whether a call may compare fields. Raise `CannotFollowError` if its caller has other ones."""
+        shapes = self._compared_shapes(command, call)
+        stored = json.loads(pickles.shapes_in(command)) if shapes and not self.is_forced else {}
+        for name in shapes.keys() & stored.keys():
+            if shapes[name][1:] != stored[name][1:]:
+                raise CannotFollowError(
+                    f"{call[0]} was called with other fields in {name or self.kind.__name__}, so other values may be equal here",
+                    remedy,
+                )
+        return bool(shapes)
+
+    def is_foreign(self, tag: str) -> bool:
+        """Return whether other code has made a call or a snapshot. Without a tag, nothing but the version tells."""
+        return tag != self.tag if tag else self._version > 0
+
+    def apply(self, revision: int, batch: bytes, *, is_ours: bool, tag: str = "") -> list[Outcome]:
+        """Apply commands that take effect in one revision, and return their outcomes if this process needs them.
+
+        Raises
+        ------
+        CannotFollowError
+            If this process cannot be sure to give them the effect that they had for their caller.
+        """
+        if _version_of(tag) != self._version:
+            self._check_other_version(tag, batch)
+            self.is_of_earlier_version |= not self.commands
+            if self._migrate is not None:
+                self._add_before_migration(batch)
+                return []
+        elif self.is_foreign(tag) and not self.is_forced:
+            raise CannotFollowError("its latest calls were made with other code of its class")
+        elif self.is_of_earlier_version:
+            self.migrate()
+            self.is_of_earlier_version, self._unmigrated = False, None
+        before, outcomes = self.commands // self.interval, []
+        for call in self._calls_in(batch):
+            outcome = self._apply(revision, *call)
+            if outcome.error is not None and tag and self.has_code:
+                self._failed.append(self.commands)
+                self.doubted = self.doubted if is_ours else self.commands
+            if is_ours:
+                outcomes.append(self._outside(outcome))
+            elif tag and isinstance(outcome.error, LOCAL_ERRORS) and not self.is_forced:
+                raise CannotFollowError(
+                    f"{call[0]} has raised {outcome.error!r}, perhaps only in this process"
+                )
+        self._log_bytes += len(batch)
+        # Every process computes the digest, and not only the one that saves the state: `adopt` compares them.
+        if self.commands // self.interval > before or self._log_bytes > max(
+            _LOG_BYTES_MIN, 2 * self.state_bytes
+        ):
+            self._log_bytes = 0
+            self._digests[self.commands] = self._digest()
+        return outcomes
+
+    def _calls_in(self, batch: bytes) -> list[_Call]:
+        """Return the calls to apply next, or raise `CannotFollowError` before any of them has an effect."""
+        calls, compares = [], False
+        for command in unpacked(batch):
+            calls.append(self._decoded(command))
+            compares |= self._check_fields(command, calls[-1])
+        if compares:
+            self.compared = self.commands + len(calls)
+        return calls
+
+    def _check_other_version(self, tag: str, batch: bytes) -> None:
+        """Raise `CannotFollowError` unless this process may repeat these calls of another version."""
+        version = _version_of(tag)
+        reason = f"its latest calls were made with other code, in version {version}"
+        if version > self._version:
+            raise CannotFollowError(
+                reason, f"This process has version={self._version}: deploy the newer code"
+            )
+        # The methods of a built-in class are the same in all versions.
+        is_same = self.tag.endswith(".") and not tag.partition(".")[2]
+        if is_same:
+            calls = [self._decoded(command, Unconverted()) for command in unpacked(batch)]
+            for command, call in zip(unpacked(batch), calls, strict=True):
+                self._check_fields(command, call, _STORE_IT)
+            is_same = self.is_forced or not self._runs_comparisons(calls)
+        if self._migrate is not None:
+            # Releases before tags did not store the initial state.
+            if is_same and not (tag or self.commands or self._unmigrated or self.state):
+                self._unmigrated = _Unmigrated(0, self.saved(), None, [])
+            # This code's methods are written for the state after the migration, and the calls for the one before.
+            if not is_same or self._unmigrated is None or self._unmigrated.version != version:
+                raise CannotFollowError(f"{reason}, and must come before the migration", _STORE_IT)
+        elif not (self.is_forced or (is_same and (self.is_of_earlier_version or not self.commands))):
+            raise CannotFollowError(reason)
+
+    def _runs_comparisons(self, calls: list[_Call]) -> bool:
+        """Return whether calls of a list or a deque compare more than plain data, and so run the program's code."""
+        methods, values = {call[0] for call in calls}, [value for call in calls for value in call[1]]
+        if not (issubclass(self.kind, Sequence) and methods & {"remove", "sort"}):
+            return False
+        if "sort" in methods:
+            old = self._unmigrated
+            values += self.state if old is None else self._before_migration(old, Unconverted())
+        return any(type(value) not in IMMUTABLE and pickles.copier_of(value) is None for value in values)
+
+    def _add_before_migration(self, batch: bytes) -> None:
+        commands = [*unpacked(batch)]
+        self.commands += len(commands)
+        assert self._unmigrated is not None  # noqa: S101 - see _check_other_version
+        self._unmigrated.commands.extend(commands)
+        self._needs_migration = True
+
+    def _decoded(self, command: bytes, unconverted: Unconverted | None = None) -> _Call:
+        try:
+            method, args, named = self._load(command, unconverted, is_call=True)
+            _check_method(self.kind, method)
+        except Exception as error:
+            # Skipping a command would let this copy differ from all others.
+            is_misfit = isinstance(error, ShapeError)
+            if is_misfit or not self.is_forced:
+                raise CannotFollowError(
+                    f"this process cannot read or make one of its calls ({error})",
+                    _DEPLOY if is_misfit else _REPLAY_IT,
+                ) from error
+            log.warning("replay=True skips a call of %r: %s", self.name, error)
+            return "__getattribute__", ("__class__",), {}
+        return method, args, named
+
+    def _load(self, data: bytes, unconverted: Unconverted | None = None, *, is_call: bool) -> Any:
+        try:
+            if unconverted is not None and self._codec == "pickle":
+                return pickles.loads(data, self.kind, unconverted)
+            return self._loads(data, self.kind)
+        except Exception as error:
+            # A dict never looks into its values, so only the entry with such a value needs to fail.
+            if self.kind is not dict or self._codec != "pickle":
+                raise
+            value = pickles.loads_partly(data, self.kind, unconverted, error)
+            if is_call and value[0] in ("__setitem__", "setdefault"):
+                hash(value[1][0])
+            elif is_call and (value[0] not in ("update", "__ior__") or {*map(type, value[1])} - {dict}):
+                raise
+            self._is_partial = True
+            return value
+
+    def _apply(self, revision: int, method: str, args: tuple[Any, ...], named: dict[str, Any]) -> Outcome:
+        self._called[method] = revision
+        self.commands += 1
+        # While the name is set, this thread's requests to the cluster are refused.
+        applying.name = f"{self.name!r}.{method}"
+        try:
+            value = self._call(self.state, method, args, named)
+            # The body of a generator runs only when somebody iterates over it, and that must happen everywhere.
+            return Outcome(iter(list(value)) if isinstance(value, Iterator) else value, None)
+        except BaseException as error:  # noqa: BLE001 - the same in all processes, and raised in the one that has called
+            return Outcome(None, error)
+        finally:
+            applying.name = ""
+
+    def _outside(self, outcome: Outcome) -> Outcome:
+        if type(outcome.value) in IMMUTABLE:
+            return outcome
+        try:
+            return Outcome(self.outside(outcome.value), outcome.error)
+        except StoppedError as error:  # which would say that nothing has changed
+            message = f"the call has taken effect in {self.name!r}, but its result is lost: {error}"
+            return Outcome(None, UnknownOutcomeError(message))
+        except BaseException as error:  # noqa: BLE001 - it concerns only the caller
+            return Outcome(None, error)
+
+    def _digest(self) -> str:
+        return self._digests.get(self.commands) or state_digest(self.state, self.kind.__module__)
+
+    def is_at_snapshot(self) -> bool:
+        """Return whether enough has happened since the last snapshot to save the present state."""
+        return self.commands in self._digests
+
+    def snapshot(self, revision: int, unique: str) -> tuple[Snapshot, bytes]:
+        """Return the present state as bytes, and its description with a folder that has `unique` in its name."""
+        data = self.saved()
+        self.state_bytes, self._digests[self.commands] = len(data), self._digest()
+        interval = max(COMMANDS_MIN, len(data) // _BYTES_PER_COMMAND)
+        if shapes := self._shapes_in(data):
+            unique += f"-s{shapes}"
+        if self.has_code:
+            unique += f"-n{json.dumps(sorted(self._declared)).encode().hex()}"
+        # With leading zeros, the order of the folders is that of the revisions, on which their deletion relies.
+        folder = f"state/{revision:020}-{unique}-e{self._errors + len(self._failed)}.{self.tag}/"
+        return Snapshot(revision, self.commands, interval, self._digests[self.commands], folder), data
+
+    def _shapes_in(self, data: bytes) -> str:
+        shapes = self._codec == "pickle" and pickles.shapes_in(data)
+        return f"{zlib.crc32(shapes):x}" if shapes else ""
+
+    def _has_other_shapes(self, snapshot: Snapshot) -> bool:
+        """Return whether the writer of a snapshot may have other fields or members in the classes of the values."""
+        try:
+            return bool(snapshot.shapes) and snapshot.shapes != self._shapes_in(self.saved())
+        except ConfigError:
+            return False
+
+    def adopt(self, snapshot: Snapshot) -> bool:
+        """Note that some process has saved a state, and return whether the state here was the same at that moment.
+
+        If not, the snapshot has to be restored: other code or another factory has made it, or a call has
+        raised an exception in only one of the two processes.
+
+        Raises
+        ------
+        StoppedError
+            If they differ, so that some command does not do the same in all processes.
+        """
+        is_present, called = snapshot.commands == self.commands, sorted(self._called)
+        self.interval = snapshot.interval
+        later = [number for number in self._failed if number > snapshot.commands]
+        errors, tag = self._errors + len(self._failed) - len(later), tag_of(snapshot.folder)
+        self._errors, self._failed = snapshot.errors, later
+        if self.is_foreign(tag) or (tag and errors != snapshot.errors):
+            return False
+        if self.is_of_earlier_version:
+            return False
+        # A process that has gone on since has a digest only if it expected the snapshot.
+        digest = self._digest() if is_present else self._digests.get(snapshot.commands)
+        if digest and snapshot.digest and digest != snapshot.digest and not self._is_partial:
+            if not self.commands or self._has_other_shapes(snapshot):
+                return False
+            raise StoppedError(
+                f"{self.name!r} differs between processes, because a method (or what creates the object) does not do the same in all of them: {' or '.join(called)}; it must not use the time, random numbers, files or other things of one process: pass them as arguments"
+            )
+        self._digests = {
+            count: digest for count, digest in self._digests.items() if count > snapshot.commands
+        }
+        self._called = {
+            method: latest for method, latest in self._called.items() if latest > snapshot.revision
+        }
+        return True
+
+    def saved(self) -> bytes:
+        """Return the present state as bytes."""
+        try:
+            return self._dumps(self.state, self.kind)
+        except Exception as error:
+            raise ConfigError(
+                f"a {self.kind.__name__} cannot be shared, because it cannot be stored: {error}"
+            ) from error
+
+    def checked(self, data: bytes) -> Any:
+        """Return the state for the bytes of `saved`. What cannot be read again must not replace the calls."""
+        try:
+            return self._loads(data, self.kind)
+        except Exception as error:
+            raise ConfigError(
+                f"a {self.kind.__name__} cannot be shared, because it cannot be read again: {error}"
+            ) from error
+
+    def restore(self, snapshot: Snapshot, data: bytes) -> None:
+        """Replace the state with that of a snapshot."""
+        tag = tag_of(snapshot.folder)
+        version = _version_of(tag)
+        if version > self._version:
+            raise StoppedError(
+                f"{self.name!r} is stored in version {version}, and this process has version={self._version}: deploy the newer code"
+            )
+        self._is_partial = False
+        migrates = version < self._version and self._migrate is not None
+        try:
+            state = (
+                self._load_for_migration(data, Unconverted()) if migrates else self._load(data, is_call=False)
+            )
+        except Exception as error:
+            raise CannotFollowError(f"its stored state cannot be read here ({error})", _DEPLOY) from error
+        if not migrates:
+            declared = set(_attributes(state)) if snapshot.declared is None else snapshot.declared
+            if tag != self.tag:
+                declared = self._complete(state, version, declared, is_migrated=False)
+            self.state, self._declared = state, declared
+        # The migration waits for the calls that follow the snapshot.
+        self._unmigrated = _Unmigrated(version, data, snapshot.declared, []) if migrates else None
+        self._needs_migration, self.is_of_earlier_version = migrates, version < self._version
+        self.commands, self.interval = snapshot.commands, snapshot.interval
+        self.state_bytes, self._log_bytes, self._digests, self._called = len(data), 0, {}, {}
+        self._errors, self._failed, self.doubted, self.compared = snapshot.errors, [], 0, 0
+
+    def migrate(self) -> None:
+        """Bring the state up to date with what an earlier version has stored and called."""
+        if not self._needs_migration or (old := self._unmigrated) is None:
+            return
+        state, declared = self._migrated(old)
+        self._declared = self._complete(state, old.version, declared, is_migrated=True)
+        self.state, self._needs_migration = state, False
+
+    def _before_migration(self, old: _Unmigrated, unconverted: Unconverted) -> Any:
+        """Return a new copy of the state as the earlier version has it."""
+        state = self._load_for_migration(old.data, unconverted)
+        for command in old.commands:
+            try:
+                self._call(state, *self._decoded(command, unconverted))
+            except (*LOCAL_ERRORS, CannotFollowError, StoppedError) as error:
+                raise StoppedError(
+                    f"{self.name!r} is intact, but a call of version {old.version} has raised {error!r} here. {_STORE_IT}"
+                ) from error
+            except Exception:  # noqa: BLE001, S112 - its caller has got the same exception
+                continue
+        return state
+
+    def _load_for_migration(self, data: bytes, unconverted: Unconverted) -> Any:
+        try:
+            return self._load(data, unconverted, is_call=False)
+        except (AttributeError, ShapeError):  # a stored attribute has no slot any more
+            if not copyreg._slotnames(self.kind):  # type: ignore[attr-defined]
+                raise
+            return pickles.loads(data, _with_dict(self.kind), unconverted)
+
+    def _migrated(self, old: _Unmigrated) -> tuple[Any, set[str]]:
+        """Return the state after `migrate`, and those declared attributes that it has not removed."""
+        state = self._before_migration(old, unconverted := Unconverted())
+        before, loaded_kind = set(_attributes(state)), type(state)
+        declared = before if old.declared is None else old.declared
+        try:
+            if self._migrate is not None and (migrated := self._migrate(state, old.version)) is not None:
+                state = migrated
+            unconverted.check()
+            if loaded_kind is not self.kind and type(state) is _with_dict(self.kind):
+                vars(state).clear()
+                state = self._loads(self._dumps(state, loaded_kind), self.kind)
+        except Exception as error:
+            raise StoppedError(
+                f"migrate has failed for version {old.version} of {self.name!r}, which is unchanged: {error!r}"
+            ) from error
+        return state, declared - (before - _attributes(state).keys())
+
+    def _complete(self, state: Any, version: int, declared: set[str], *, is_migrated: bool) -> set[str]:
+        """Give a state of other code the attributes that are new in this code, and return all declared ones."""
+        if type(state) is not self.kind:
+            raise StoppedError(
+                f"{self.name!r} would be a {type(state).__name__}, and not a {self.kind.__name__}"
+            )
+        stored, initial = _attributes(state), _attributes(self._factory())
+        added = [name for name in initial if name not in stored and name not in declared]
+        removed = sorted(declared - initial.keys())
+        # Probably an attribute has another name, and its initial value would take the place of the stored one.
+        if added and removed and not is_migrated:
+            raise StoppedError(
+                f"{self.name!r} is stored with the attributes {removed}, and this {self.kind.__name__} has {added} instead: open it with version={max(version + 1, self._version)} and a migrate function"
+            )
+        for name in added:
+            object.__setattr__(state, name, initial[name])
+        return set(initial) if is_migrated else declared | initial.keys()
+
+    def read(self, name: str, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
+        """Return what a method returns that changes nothing, or the value of an attribute."""
+        return self.outside(self._call(self.state, name, args, named))
+
+    def _call(self, state: Any, name: str, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
+        is_set_pop = name == "pop" and class_attribute(self.kind, name) is set.pop
+        if is_set_pop and state and not (args or named):
+            return _pop(state, self.kind.__module__)
+        found = getattr(state, name)
+        return found(*args, **named) if callable(found) and class_attribute(self.kind, name) else found
+
+    def outside(self, value: Any) -> Any:
+        """Return a copy of a part of the state, so that a caller cannot change the state through it.
+
+        Returns `WHOLE` instead of the whole state, for which the caller has a shared object.
+        """
+        if type(value) in IMMUTABLE or value is NotImplemented:
+            return value
+        if value is self.state:
+            return WHOLE
+        if isinstance(value, Iterator):
+            # An iterator would read the state later, while other commands change it.
+            return iter(copy_of(list(value)))
+        if isinstance(value, (KeysView, ItemsView, ValuesView)):
+            return _view_of(value)
+        return copy_of(value)
+
+
+@functools.cache
+def _with_dict(kind: type) -> type:
+    """Return a subclass whose instances accept any attribute, although the class has slots."""
+    return type(kind.__name__, (kind,), {"__module__": kind.__module__})
+
+
+def _attributes(value: Any) -> dict[str, Any]:
+    slots = copyreg._slotnames(type(value))  # type: ignore[attr-defined]
+    return getattr(value, "__dict__", {}) | {
+        name: getattr(value, name) for name in slots if hasattr(value, name)
+    }
+
+
+def _view_of(view: KeysView[Any] | ItemsView[Any, Any] | ValuesView[Any]) -> Any:
+    """Return the same view of a copy."""
+    # The views of a dict cannot be copied, and a list would lack their set operations.
+    parts = copy_of(list(view))
+    if isinstance(view, KeysView):
+        return dict.fromkeys(parts).keys()
+    return dict(parts).items() if isinstance(view, ItemsView) else dict(enumerate(parts)).values()
+
+
+def _comparing(compare: Callable[[Any, Any], Any]) -> Any:
+    return reads(lambda tally, other: compare(tally.value, other))
+
+
+class Tally:
+    """The number that `Client.counter` shares."""
+
+    __eq__, __lt__, __le__, __gt__, __ge__ = map(
+        _comparing, (operator.eq, operator.lt, operator.le, operator.gt, operator.ge)
+    )
+
+    def __init__(self) -> None:
+        self.value = 0
+
+    def add(self, number: int = 1) -> int:
+        """Add a number, and return the sum."""
+        self.value += operator.index(number)
+        return self.value
+
+    @reads
+    def __bool__(self) -> bool:
+        return self.value != 0
+
+    @reads
+    def __int__(self) -> int:
+        return self.value
+
+    @reads
+    def __format__(self, specification: str) -> str:
+        return format(self.value, specification)
+
+    @reads
+    def __str__(self) -> str:
+        return str(self.value)
+
+    __repr__ = __str__

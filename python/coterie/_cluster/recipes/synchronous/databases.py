@@ -1,0 +1,534 @@
+"""All-or-nothing changes in several databases: two-phase commit, with the decision in the cluster.
+
+```text
+begin each part ── the program's statements ── prepare each part ── store the decision ── commit each part
+      roll back <── if the process dies before the decision          from here on: commit
+```
+
+A part that was prepared survives the death of this process and of its database, and holds its locks until somebody
+ends it. Whoever does that asks the cluster: a decision that is not there means that the part is rolled back. Before
+that, `recover` takes the lock that the dead process has held. The decision is only stored together with a check of
+that lock, so a process that was merely paused cannot decide any more.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import threading
+import time
+import uuid
+import weakref
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Self
+
+from coterie._base.exports import public
+from coterie._cluster.client.arguments import refused, seconds
+from coterie._cluster.client.mapping import KeyValue
+from coterie._cluster.client.threads import Mutex, run_beside, sleep
+from coterie._cluster.recipes.databases import LAST_STEP, Grace, RecoveredPart, Threads
+from coterie._cluster.recipes.synchronous.drivers import Part, part_of
+from coterie.exceptions import LockLostError, QuotaError, RequestError, UnavailableError, UnknownOutcomeError
+
+if TYPE_CHECKING:
+    from coterie._cluster.connect.synchronous import Client, Lock, Transaction
+
+# The decisions. The last one also says that its process has given up, although it lives.
+_COMMIT, _ROLL_BACK, _LEFT = b"commit", b"roll back", b"commit, left to others"
+
+_HOME = "coterie/transaction/"
+# How many old decisions a write deletes. A transaction of the cluster may have 128 steps.
+_DELETIONS = 100
+# Seconds after which old decisions get a write of their own, if no new decision has deleted them.
+_DELETION_INTERVAL = 0.05
+# Seconds between two attempts to learn whether a decision was stored.
+_RETRY_INTERVAL = 0.2
+
+
+class _Coordinator:
+    """The identity under which a client decides about transactions, as long as it holds a lock."""
+
+    def __init__(self, client: Client, cluster: str) -> None:
+        self.id, self._numbers, self._cluster = uuid.uuid4().hex[:12], itertools.count(), cluster
+        self.lock, self.helpers = _lock_of(client, self.id), Threads()
+        # The transactions whose decisions nobody needs any more.
+        self._ended = deque[str]()
+        self._deleting = threading.Lock()
+
+    def next_name(self) -> str:
+        """Return a name for a new transaction."""
+        return f"{self._cluster}.{self.id}.{next(self._numbers)}"
+
+    def forget(self, kv: KeyValue, name: str) -> None:
+        """Delete the decision about a transaction that has ended everywhere.
+
+        Nobody waits for this: the next decision does it, or else a thread. If it fails, the decision stays, which does no harm.
+        """
+        self._ended.append(name)
+        # The lock only says that `_delete` runs, which releases it.
+        if self._deleting.acquire(blocking=False):
+            with contextlib.suppress(RuntimeError):  # the program ends
+                run_beside(self._delete, kv)
+
+    def with_deletions(self, write: Transaction) -> Transaction:
+        """Let a write also delete old decisions."""
+        with contextlib.suppress(IndexError):
+            for _ in range(_DELETIONS):
+                write.delete(_HOME + self._ended.popleft())
+        return write
+
+    def _delete(self, kv: KeyValue) -> None:
+        while True:
+            try:
+                if self._ended:
+                    self.with_deletions(kv.transaction()).commit()
+                sleep(_DELETION_INTERVAL)
+            finally:
+                self._deleting.release()
+            # In this order, so that either this thread or a new one sees a name that is added now.
+            if not (self._ended and self._deleting.acquire(blocking=False)):
+                return
+
+
+_coordinators: weakref.WeakKeyDictionary[Client, _Coordinator] = weakref.WeakKeyDictionary()
+_choosing: weakref.WeakKeyDictionary[Client, Mutex] = weakref.WeakKeyDictionary()
+
+
+def _coordinator_of(client: Client) -> _Coordinator:
+    with _choosing.get(client) or _choosing.setdefault(client, Mutex()):
+        coordinator = _coordinators.get(client)
+        if coordinator is None or not coordinator.lock.locked():
+            # A lost lock is not acquired again under the same id: `recover` may have rolled back that id's
+            # parts.
+            coordinator = _Coordinator(client, _cluster_of(client))
+            # Nobody else knows this lock, so only an outage can delay it.
+            if not coordinator.lock.acquire(timeout=client._timeout):
+                raise UnavailableError(
+                    f"no lock could be acquired: {client._core.trouble() or 'the cluster is slow'}"
+                )
+            _coordinators[client] = coordinator
+        return coordinator
+
+
+def _lock_of(client: Client, coordinator: str) -> Lock:
+    return client.lock(f"coterie/coordinator/{coordinator}")
+
+
+def _cluster_of(client: Client) -> str:
+    """Return a name for the data of the cluster. Another cluster does not know what was decided in this one."""
+    key = f"{_HOME}cluster"
+    while (name := client.kv.get(key)) is None:
+        # Of several first clients one wins, and all read its name.
+        client.kv.compare_and_swap(key, None, uuid.uuid4().hex[:12])
+    return name.decode()
+
+
+def transaction(client: Client, *connections: Any, timeout: float = 30.0) -> DatabaseTransaction:
+    """Change several databases: all of them, or none.
+
+    The connections are used in the ``with`` block as always, but without `commit`, and without the statements
+    ``COMMIT`` and ``ROLLBACK``. At its end the changes of all databases are committed.
+    If the block or a database fails before that, all are rolled back.
+
+    Parameters
+    ----------
+    client
+        A client of the cluster that keeps the decision.
+    connections
+        Connections of psycopg, psycopg2 or mariadb, connections or sessions of SQLAlchemy on these, or others with
+        the two-phase methods of PEP 249; pg8000 is refused. None may be in a transaction. PostgreSQL needs
+        ``max_prepared_transactions`` greater than 0.
+    timeout
+        Seconds to store the decision, or to find out whether it was stored. Giving up takes half a second more.
+
+    Raises
+    ------
+    UnknownOutcomeError
+        At the end of the block: some database has not confirmed the commit, or the cluster did not say what was
+        decided. Do not repeat the changes: `recover` completes them.
+    LockLostError, UnavailableError
+        The cluster could not be reached in time. Nothing was changed.
+    RequestError
+        A statement has failed or has ended the transaction of its database, or the cluster has refused the decision.
+
+    Notes
+    -----
+    If this process dies, the databases keep the prepared changes and their locks until some process calls
+    `recover`. Let a job do that regularly. A connection whose part of the transaction could not be ended is closed.
+
+    Examples
+    --------
+    The statements are those of the driver:
+
+    >>> import coterie
+    >>> def move(client, stock, sales):  # two connections of psycopg
+    ...     with coterie.transaction(client, stock, sales):
+    ...         stock.execute("UPDATE bolts SET number = number - 1")
+    ...         sales.execute("INSERT INTO sold VALUES ('bolt')")
+    """
+    return DatabaseTransaction(client, connections, timeout)
+
+
+def recover(client: Client, *connections: Any, timeout: float = 60.0) -> list[RecoveredPart]:
+    """End what dead processes have left of their transactions, as it was decided.
+
+    Any process may call this, at any time, and several may do so at once.
+
+    Parameters
+    ----------
+    client
+        A client of the cluster that keeps the decisions.
+    connections
+        Connections to the databases as for `transaction`, which are not in a transaction.
+    timeout
+        Seconds to wait for another process that recovers, before `LockTimeoutError` is raised.
+
+    Returns
+    -------
+    list of RecoveredPart
+        What was found in the databases; an empty list if nothing was left.
+
+    Examples
+    --------
+    >>> import coterie
+    >>> def job(client, stock, sales):
+    ...     for part in coterie.recover(client, stock, sales):
+    ...         print(part.transaction, part.outcome)
+    """
+    parts, outcomes = _parts_of(client, connections), []
+
+    def end_all() -> None:
+        for number, part in enumerate(parts):
+            try:
+                part.open()
+                for name, xid in part.prepared():
+                    outcomes.append(RecoveredPart(name, number, _end(client, part, name, xid)))
+            finally:
+                part.finish()
+
+    is_locked = False
+    try:
+        # One process at a time: then a part that has vanished was ended by somebody else.
+        with client.lock("coterie/recovery", timeout=timeout):
+            is_locked = True
+            end_all()
+    except QuotaError:
+        if is_locked:
+            raise
+        # A full store grants no lock, but the databases must not keep theirs until it has room.
+        end_all()
+    return outcomes
+
+
+def _parts_of(client: Client, connections: tuple[Any, ...]) -> list[Part]:
+    if not isinstance(getattr(client, "kv", None), KeyValue):
+        raise refused("client", client, "a client that coterie.connect has returned")
+    if not connections or len({*map(id, connections)}) < len(connections):
+        raise refused("connections", connections, "one connection for each database")
+    return [part_of(connection) for connection in connections]
+
+
+def _end(client: Client, part: Part, name: str, xid: Any) -> Any:
+    """End a prepared part as it was decided, and return the outcome."""
+    cluster, coordinator, _ = name.split(".")
+    if cluster != _cluster_of(client):
+        return "of another cluster"
+    key = _HOME + name
+    decision = client.kv.get(key)
+    # With these two decisions, the coordinator has given the part up. Otherwise it may still be at work.
+    if decision not in (_LEFT, _ROLL_BACK):
+        if not _is_free(client, coordinator):
+            return "in progress"
+        # Read again: the coordinator may have decided after the first read, just before it died.
+        decision = client.kv.get(key)
+    is_committed = decision in (_COMMIT, _LEFT)
+
+    def is_listed() -> bool:
+        return any(tuple(each) == tuple(xid) for _, each in part.prepared())
+
+    try:
+        if not part.end(xid, commit=is_committed):
+            return "in progress"
+    except Exception:
+        # Drivers report a missing part in different ways, so look whether it is still there.
+        if is_listed():
+            raise
+        return "ended by hand"
+    if not part.is_tested and is_listed():
+        raise UnknownOutcomeError(
+            f"the driver has reported the end of {name}, but tpc_recover still lists it: recover with another driver"
+        )
+    return "committed" if is_committed else "rolled back"
+
+
+def _is_free(client: Client, coordinator: str) -> bool:
+    """Return whether nobody holds a coordinator's lock. Then its former holder cannot decide any more."""
+    lock = _lock_of(client, coordinator)
+    try:
+        if not lock.acquire(blocking=False):
+            return False
+    except QuotaError:
+        if not client._url.startswith(("coterie", "memory")):
+            raise
+        # Members keep the holder and the waiters of a lock in these keys.
+        return not client.kv.count(f"\0queue/lock/coterie/coordinator/{coordinator}\0")
+    lock.release()
+    return True
+
+
+@public("coterie")
+class DatabaseTransaction:
+    """A change of several databases, as a context manager. Made by `transaction`.
+
+    Attributes
+    ----------
+    name : str
+        The name of the transaction in the databases; empty before the block begins.
+
+    Examples
+    --------
+    >>> import coterie
+    >>> with coterie.connect("memory:") as client:
+    ...     coterie.transaction(client, "no connection")
+    Traceback (most recent call last):
+        ...
+    coterie.exceptions.ConfigError: 'no connection' has no two-phase methods (PEP 249: tpc_begin and others)
+    """
+
+    def __init__(self, client: Client, connections: tuple[Any, ...], timeout: float) -> None:
+        self._parts = _parts_of(client, connections)
+        self._client, self._timeout = client, seconds("timeout", timeout)
+        self.name = ""
+        self._request_timeout = min(self._timeout, client._timeout)
+        self._grace = Grace()
+        self._may_be_prepared = [False] * len(connections)
+
+    def __enter__(self) -> Self:
+        if self.name:
+            raise RequestError("this transaction has ended or is in progress; begin another one")
+        self._coordinator = _coordinator_of(self._client)
+        self.name = self._coordinator.next_name()
+        try:
+            for number, part in enumerate(self._parts):
+                part.open()
+                part.begin(self.name, number)
+        except BaseException as error:
+            try:
+                self._roll_back(error)
+            finally:
+                self._finish(error)
+            raise
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        try:
+            self._conclude(error)
+        except BaseException as failure:
+            error = failure
+            raise
+        finally:
+            self._finish(error)
+
+    def _finish(self, error: BaseException | None) -> None:
+        """Finish all parts. `error` is on its way to the caller, and says more than a failure here would."""
+        failures = []
+        for part in self._parts:
+            try:
+                part.finish()
+            except BaseException as failure:  # noqa: BLE001 - as from a session's hook; raised below
+                failures.append(failure)
+        for raised in failures:
+            if error is None:
+                raised.add_note("Everything was committed.")
+                raise raised
+            if not isinstance(raised, Exception):
+                raise raised from error
+
+    def _conclude(self, error: BaseException | None) -> None:
+        """Commit all parts, or roll them back."""
+        if error is not None:
+            if ended := self._ended_early():
+                error.add_note(ended)
+            self._roll_back(error)
+            return
+        try:
+            self._prepare()
+        except BaseException as failure:
+            self._roll_back(failure)
+            raise
+        end, unexpected = time.monotonic() + self._timeout, None
+        try:
+            is_decided = self._decide()
+        except (RequestError, UnavailableError) as failure:  # nothing was stored
+            self._roll_back(failure)
+            raise
+        except BaseException as unknown:  # noqa: BLE001 - raised when all have done what was decided
+            self._grace.notice(unknown)
+            # The decision may be stored or not. A rollback now could contradict what `recover` does later.
+            is_decided = self._settle(end)
+            unexpected = None if isinstance(unknown, UnknownOutcomeError) else unknown
+        if not is_decided:
+            interruption = self._grace.interruption or unexpected
+            cause = interruption or LockLostError(
+                "everything was rolled back: this process was cut off from the cluster for too long to decide",
+                token=self._coordinator.lock.token,
+            )
+            self._roll_back(cause)
+            raise cause
+        self._commit()
+        if late := self._grace.interruption or unexpected:
+            late.add_note("Everything was committed.")
+            raise late
+
+    def _ended_early(self) -> str:
+        """Say which parts a statement in the block has ended, if any."""
+        ended = [str(number) for number, part in enumerate(self._parts) if part.has_ended()]
+        if not ended:
+            return ""
+        return f"a COMMIT or ROLLBACK in the block has ended the transaction of database {' and '.join(ended)}: what is committed there stays, and everything else is rolled back; remove the statement, or use a savepoint"
+
+    def _prepare(self) -> None:
+        for part in self._parts:
+            part.flush()
+        # PostgreSQL reports no error when it is to prepare a transaction that has ended or failed.
+        if ended := self._ended_early():
+            raise RequestError(ended)
+        for number, part in enumerate(self._parts):
+            if part.has_failed():
+                raise RequestError(
+                    f"everything was rolled back, because a statement has failed in database {number}, or its transaction was given up"
+                )
+        # Before the calls, because a database may prepare its part although the answer is lost.
+        self._may_be_prepared = [True] * len(self._parts)
+        failures = self._together([part.prepare for part in self._parts])
+        if self._grace.interruption is not None:
+            raise self._grace.interruption
+        for number, (part, failure) in enumerate(zip(self._parts, failures, strict=True)):
+            if failure is not None:  # over a connection that is still open, the database has refused
+                self._may_be_prepared[number] = bool(getattr(part.driver, "closed", True))
+        for failure in failures:
+            if failure is not None:
+                raise failure
+
+    def _decide(self) -> bool:
+        """Store the decision to commit, unless this process has lost its lock; return whether it is stored."""
+        key, lock = _HOME + self.name, self._coordinator.lock
+        # If this request is delayed, `_settle` may have stored the opposite decision, which must stay.
+        decision = self._client.kv.transaction().put(key, _COMMIT).require(key, exists=False)
+        decision.require(lock.key, create_revision=lock.token)
+        result = self._coordinator.with_deletions(decision).commit(timeout=self._request_timeout)
+        return result.succeeded
+
+    def _settle(self, end: float) -> bool:
+        """Find out whether a decision was stored that may still be on its way. It fails if another one is there."""
+        kv, key, grace, cause = self._client.kv, _HOME + self.name, self._grace, None
+
+        def left() -> float:
+            return min(min(end, grace.end) - time.monotonic(), self._request_timeout)
+
+        while (timeout := left()) > 0:
+            try:
+                with contextlib.suppress(UnavailableError, UnknownOutcomeError):
+                    # A read alone would prove nothing, because the delayed decision could arrive after it.
+                    # Once the key exists, it cannot.
+                    kv.compare_and_swap(key, None, _ROLL_BACK, timeout=timeout)
+                    return kv.get(key, timeout=max(left(), LAST_STEP)) == _COMMIT
+                sleep(max(min(left(), _RETRY_INTERVAL), 0))
+            except BaseException as error:  # noqa: BLE001 - raised below
+                grace.notice(error)
+                if error is not grace.interruption:  # only the first interruption leaves some time
+                    cause = error
+                    break
+        # Neither a commit nor a rollback is safe. The prepared parts outlive their connections.
+        for part in self._parts:
+            part.close()
+        self._release()
+        raise self._unknown(
+            "the cluster does not answer, so it is unknown whether the databases will commit or roll back; do not repeat the changes: coterie.recover does what was decided",
+            cause,
+        )
+
+    def _commit(self) -> None:
+        try:
+            failures = self._together([part.commit for part in self._parts])
+            if not any(failures) and not all(part.is_tested for part in self._parts):
+                # Only after all commits, because a server lists the parts of all its databases.
+                failures = self._together([partial(part.confirm, self.name) for part in self._parts])
+        except BaseException as error:  # Ctrl-C, while a helper still uses its connection
+            self._grace.notice(error)
+            self._hand_over(_LEFT)
+            error.add_note(
+                "everything is committed, but not all databases have confirmed it; do not repeat the changes: coterie.recover completes them"
+            )
+            raise
+        left = [failure for failure in failures if failure is not None]
+        if not left:
+            # Only now may the decision go: `recover` rolls back a part for which it finds none.
+            self._coordinator.forget(self._client.kv, self.name)
+            return
+        self._hand_over(_LEFT)
+        for part, failure in zip(self._parts, failures, strict=True):
+            if failure is not None:
+                part.close()
+        raise self._unknown(
+            f"everything is committed, but {len(left)} of {len(failures)} databases did not confirm it ({str(left[0]) or 'interrupted'}); do not repeat the changes: coterie.recover completes them",
+            left[0],
+        )
+
+    def _unknown(self, message: str, cause: BaseException | None) -> BaseException:
+        """Return what to raise when parts are left to `recover`. An interruption stays one, and gets a note."""
+        if self._grace.interruption is not None:
+            self._grace.interruption.add_note(message)
+            return self._grace.interruption
+        error = UnknownOutcomeError(message)
+        error.__cause__ = cause
+        return error
+
+    def _roll_back(self, cause: BaseException) -> None:
+        """Roll back the parts that were begun. The caller raises `cause`, unless this raises an interruption."""
+        self._grace.notice(cause)
+        is_left = False
+        for number, failure in enumerate(self._together([part.roll_back for part in self._parts])):
+            if failure is not None:
+                is_left |= self._may_be_prepared[number]
+                # psycopg cannot use a connection again after its database has refused to prepare.
+                self._parts[number].close()
+        if is_left:
+            self._hand_over(_ROLL_BACK)
+        raised = self._grace.interruption or cause
+        if is_left:
+            raised.add_note(
+                "Nothing is committed, but a database may keep its prepared changes and their locks: call coterie.recover."
+            )
+        elif raised is self._grace.interruption and any(self._may_be_prepared):
+            raised.add_note("Everything was rolled back.")
+        if raised is not cause:
+            raise raised
+
+    def _together(self, calls: Sequence[Callable[[], Any]]) -> list[BaseException | None]:
+        """Make calls at the same time, and return what each has raised."""
+        return self._coordinator.helpers.together(calls, self._grace)
+
+    def _hand_over(self, decision: bytes) -> None:
+        """Let `recover` end the parts that are left, although this process lives."""
+        timeout = min(self._grace.left() or self._request_timeout, self._request_timeout)
+        try:
+            self._client.kv.put(_HOME + self.name, decision, timeout=timeout)
+        except BaseException as error:  # noqa: BLE001 - the caller raises an interruption
+            self._grace.notice(error)
+            # Without the lock, `recover` ends the parts by the decision that is stored, or by its absence.
+            self._release()
+
+    def _release(self) -> None:
+        """Give up the coordinator's lock, so that `recover` takes its parts as those of a dead process."""
+        lock = self._coordinator.lock
+        lock._request_seconds = LAST_STEP  # after that, the client keeps trying in the background
+        try:
+            lock.release()
+        except BaseException as error:  # noqa: BLE001 - the caller raises an interruption
+            self._grace.notice(error)

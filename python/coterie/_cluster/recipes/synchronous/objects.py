@@ -1,0 +1,221 @@
+"""Objects that several processes share, as programs see them. `calls` keeps their copies current."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Callable
+from typing import Any, Self
+
+from coterie._base.exports import public
+from coterie._cluster.client.arguments import refused
+from coterie._cluster.client.mapping import KeyValue
+from coterie._cluster.client.threads import OPERATORS_WAIT, ClientCore
+from coterie._cluster.recipes.pickles import IMMUTABLE
+from coterie._cluster.recipes.replicas import OPERATORS, WHOLE, Replica, class_attribute, is_read
+from coterie._cluster.recipes.synchronous.calls import ObjectFollower
+from coterie.exceptions import AuthError, StoppedError
+
+
+@public("coterie.client")
+class SharedObject:
+    """An object that several processes share. Made by `coterie.Client.object`.
+
+    It has the methods and operators of its class. A call that changes the object takes effect in all processes,
+    in the same order, and returns when it has taken effect in this one. A call that only reads is answered from
+    the copy in this process, which may be some milliseconds behind those of others. So ``prices["tea"] += 1`` is two
+    calls, and a change that another process makes between them is lost; one call of a method is not interrupted.
+
+    ``with`` closes it at the end of the block, and so does `close()` unless its class has something of that name.
+
+    Examples
+    --------
+    >>> import coterie
+    >>> with coterie.connect("memory:") as client:
+    ...     prices = client.object("prices", dict)
+    ...     prices.update(tea=3, milk=1)
+    ...     print(prices.pop("milk"), prices)
+    1 <SharedObject 'prices': {'tea': 3}>
+    """
+
+    __slots__ = ("__dict__", "__weakref__", "_follower", "_reads_locally")
+    _follower: ObjectFollower
+    _reads_locally: bool
+
+    def __init__(self, follower: ObjectFollower, *, reads_locally: bool) -> None:
+        # Past `__setattr__`, which refuses all attributes.
+        assign = functools.partial(object.__setattr__, self)
+        assign("_follower", follower)
+        assign("_reads_locally", reads_locally)
+        if reads_locally:
+            # So Python finds what was read before without running any of our code.
+            assign("__dict__", follower.attributes)
+            if _is_dict(follower._replica.kind):
+                assign("__getitem__", follower.items.__getitem__)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(f"a shared object shows no private attributes, such as {name!r}")
+        if name == "close" and not hasattr(self._follower._replica.state, name):
+            return self.__exit__
+        return _call(self, name)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        follower = self._follower
+        if follower._lingers:  # other callers of `counter` may use the same copy
+            follower._kept.clear()
+            return
+        try:
+            if follower._is_dirty():
+                with contextlib.suppress(AuthError):
+                    follower._flush()
+        finally:
+            follower._close(repr(follower._replica.name))
+
+    def __setattr__(self, name: str, _value: Any) -> None:
+        raise AttributeError(f"a shared object changes only by its methods, so {name!r} cannot be set")
+
+    def __delattr__(self, name: str) -> None:
+        raise AttributeError(f"a shared object changes only by its methods, so {name!r} cannot be deleted")
+
+    def __dir__(self) -> list[str]:
+        return [name for name in dir(self._follower._replica.state) if not name.startswith("_")]
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return self._follower.__reduce_ex__(protocol)
+
+    def __copy__(self) -> Any:
+        return self._follower.whole()
+
+    def __deepcopy__(self, _memo: object) -> Any:
+        return self._follower.whole()
+
+    def __repr__(self) -> str:
+        follower = self._follower
+        with follower._changed:
+            return f"<SharedObject {follower._replica.name!r}: {follower._replica.state!r}>"
+
+
+def _call(shared: SharedObject, name: str, /, *args: Any, **named: Any) -> Any:
+    """Call a method of a shared object, in this process or in all."""
+    follower = shared._follower
+    # Another shared object as an argument stands for what it contains now.
+    args = tuple(map(_plain, args))
+    if named:
+        named = {key: _plain(each) for key, each in named.items()}
+    if is_read(follower._replica.kind, name):
+        if not shared._reads_locally:
+            return follower.read_latest(shared, name, args, named)
+        value = follower.read(name, args, named)
+        return shared if value is WHOLE else value
+    return follower.change(shared, name, args, named)
+
+
+def _plain(value: Any) -> Any:
+    return value._follower.whole() if isinstance(value, SharedObject) else value
+
+
+def _method(kind: type, name: str) -> Callable[..., Any]:
+    def call(shared: SharedObject, /, *args: Any, **named: Any) -> Any:
+        return _call(shared, name, *args, **named)
+
+    return functools.wraps(getattr(kind, name))(call)
+
+
+def _reading(kind: type, name: str) -> Callable[..., Any]:
+    """Return what `_method` does, for a method that only reads: without the steps that most calls do not need."""
+    method = getattr(kind, name)
+
+    def read(shared: SharedObject, /, *args: Any, **named: Any) -> Any:
+        follower = shared._follower
+        if named or follower.is_troubled or (args and not IMMUTABLE.issuperset(map(type, args))):
+            return _call(shared, name, *args, **named)
+        with follower._changed:
+            value = method(follower._replica.state, *args)
+            if type(value) in IMMUTABLE:
+                return value
+            value = follower._replica.outside(value)
+        return shared if value is WHOLE else value
+
+    def get(shared: SharedObject, key: Any, default: Any = None, /) -> Any:
+        try:
+            return shared[key]  # type: ignore[index]
+        except KeyError:
+            return default
+
+    return functools.wraps(method)(get if kind is dict and name == "get" else read)
+
+
+def _is_dict(kind: type) -> bool:
+    return class_attribute(kind, "__getitem__") is dict.__getitem__ and is_read(kind, "__getitem__")
+
+
+def _operator(name: str) -> Callable[..., Any]:
+    def operate(shared: SharedObject, *args: Any) -> Any:
+        kind = shared._follower._replica.kind
+        if not (OPERATORS_WAIT or (shared._reads_locally and is_read(kind, name))):
+            raise TypeError(f"{name} would have to wait for the cluster: a method instead, such as update()")
+        return _call(shared, name, *args)
+
+    return operate
+
+
+@functools.cache
+def _class_for(kind: type, *, reads_locally: bool) -> type[SharedObject]:
+    """Return a class of shared objects with the methods and operators of `kind`."""
+    # Python looks up operators in the class, and never asks `__getattr__` for them.
+    operators = {name: _operator(name) for name in OPERATORS if class_attribute(kind, name) is not None}
+    # Only if they are marked as reads, because printing an object must not change it.
+    for name in ("__format__", "__str__") if reads_locally or OPERATORS_WAIT else ():
+        if class_attribute(kind, name) is not None and is_read(kind, name):
+            operators[name] = _operator(name)
+    methods = {
+        name: _method(kind, name)
+        for name in dir(kind)
+        if not name.startswith("_") and callable(getattr(kind, name))
+    }
+    members: dict[str, Any] = operators | methods
+    for name in members if reads_locally else ():
+        # Not static methods, class methods and inner classes, which do not take the object.
+        if (
+            is_read(kind, name)
+            and class_attribute(kind, name) is getattr(kind, name)
+            and hasattr(getattr(kind, name), "__get__")
+        ):
+            members[name] = _reading(kind, name)
+    if reads_locally and _is_dict(kind):
+        del members["__getitem__"]
+        members["__slots__"] = ("__getitem__",)
+    return type(SharedObject.__name__, (SharedObject,), members)
+
+
+def shared_object(follower: ObjectFollower, *, reads_locally: bool = True) -> SharedObject:
+    """Return what a program uses for an open copy."""
+    return _class_for(follower._replica.kind, reads_locally=reads_locally)(
+        follower, reads_locally=reads_locally
+    )
+
+
+def open_object(
+    core: ClientCore,
+    kv: KeyValue,
+    replica: Callable[[], Replica],
+    timeout: float,
+    *,
+    linearizable: bool,
+    replay: bool,
+) -> SharedObject:
+    """Open a shared object; the first process that changes it creates it."""
+    for name, value in {"linearizable": linearizable, "replay": replay}.items():
+        if not isinstance(value, bool):
+            raise refused(name, value, "True or False")
+    try:
+        follower = ObjectFollower(core, kv, "object", replica(), timeout).open()
+    except StoppedError:
+        if not replay:
+            raise
+        follower = ObjectFollower(core, kv, "object", replica(), timeout).open(replay=True)
+    return shared_object(follower, reads_locally=not linearizable)

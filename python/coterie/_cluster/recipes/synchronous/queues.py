@@ -1,0 +1,669 @@
+"""Queues of work for consumers in several processes.
+
+An item is one key. Its value names the consumer that has taken it, and how often it was taken. A consumer announces
+itself with a key that vanishes with its process. So an item is free if nobody has taken it, or if the key of who has
+taken it is gone; all consumers see both in one watch, in the order of the changes.
+
+A full store accepts only deletions, so nobody can announce itself or write its name into an item. For that case each
+item has a second key, its ticket: the consumer that deletes the ticket works on the item.
+
+With a backlog, hearing of each change at once would cost every consumer more than its own items do. So it fetches the
+changes in batches, and its copy is a little behind. Rivals then divide the first items among them by a hash of the key.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import operator
+import os
+import queue
+import random
+import time
+import uuid
+import warnings
+import weakref
+from collections.abc import Iterable
+from math import inf, isfinite
+from types import TracebackType
+from typing import Any, Self
+
+from coterie._base.exports import public
+from coterie._cluster.client.arguments import (
+    check_not_applying,
+    refused,
+    seconds,
+    text,
+    wait_timeout,
+    whole_number,
+)
+from coterie._cluster.client.holds import checked_ttl
+from coterie._cluster.client.keys import home_of
+from coterie._cluster.client.mapping import KeyValue
+from coterie._cluster.client.synchronous.leases import NO_LEASES, KeyLease, open_lease
+from coterie._cluster.client.threads import ClientCore, Mutex, is_shutdown, owner, run_beside, sleep
+from coterie._cluster.client.values import Entries, Entry, Event, Value
+from coterie._cluster.recipes.backlog import Backlog, StoredItem
+from coterie._cluster.recipes.synchronous.mirrors import Follower, Uncopied, persist
+from coterie.exceptions import (
+    CoterieError,
+    LockLostError,
+    OverloadedError,
+    QuotaError,
+    RequestError,
+    StoppedError,
+    UnavailableError,
+    UnknownOutcomeError,
+)
+
+# When several consumers wait for one item, each of them waits a random time before it tries to take the item: up to
+# this many seconds for each rival. Otherwise nearly all of their attempts would fail.
+_SPREAD = 0.0002
+# After a rival was faster, a consumer keeps to its own share for this many seconds. Then it tries the first item again.
+_SHARING = 0.5
+# Seconds between two batches of events while there are enough free items, for each consumer and at most.
+_PAUSE, _PAUSE_MAX = 0.01, 0.1
+# A batch with this many bytes of values may have been cut short, so the next one follows at once.
+_BATCH_BYTES = 500_000
+# Seconds between two attempts to take an item in an outage.
+_RETRY_INTERVAL = 0.1
+# The longest wait without a look at the clock, which may be set; in seconds.
+_WAIT_MAX = 60.0
+# A request may have 1.5 MiB. The one that takes an item has its value, several keys, and these bytes at most.
+_REQUEST_MAX, _REQUEST_OVERHEAD = 3 << 19, 1024
+
+_Step = tuple[str, bytes, Any]
+_Result = tuple[bool, list[Any], int]
+
+
+def _delay(name: str, value: float) -> float:
+    if not isfinite(number := seconds(name, value, or_zero=True)):
+        raise refused(name, value, "a number of seconds")
+    return number
+
+
+def _due(delay: float) -> float:
+    # Without a delay no time is stored, so that a consumer whose clock is behind need not wait.
+    return time.time() + delay if delay else 0.0
+
+
+@public("coterie.client")
+class WorkItem(Uncopied):
+    """An item that this process has taken from a `WorkQueue`. Use it in ``with``, or call `done`.
+
+    If the block raises an exception, or the process dies, the item goes to a consumer again. A block that is
+    cancelled, or ends by `KeyboardInterrupt` or `SystemExit`, does not count as a try.
+
+    Attributes
+    ----------
+    value : bytes
+        What was put into the queue.
+    tries : int
+        How often the item was taken from the queue, including this time.
+
+    Examples
+    --------
+    >>> import coterie
+    >>> with coterie.connect("memory:") as client:
+    ...     mails = client.queue("mails")
+    ...     mails.put("to: ann")
+    ...     mail = mails.get()
+    ...     mail.give_back()
+    ...     with mails.get() as mail:
+    ...         print(mail.value, mail.tries)
+    b'to: ann' 2
+    """
+
+    def __init__(self, queue: WorkQueue, stored: StoredItem) -> None:
+        self._queue, self._stored = queue, stored
+        self.value, self.tries = stored.value, stored.tries
+        self._is_over = False
+
+    def done(self) -> None:
+        """Remove the item from the queue for good.
+
+        Raises
+        ------
+        LockLostError
+            If the item went to another consumer, because this process was cut off from the cluster for too long.
+        """
+        self._end(None)
+
+    def give_back(self, *, delay: float | None = None) -> None:
+        """Return the item to the queue, where it keeps its place. After too many tries it becomes a failure.
+
+        Parameters
+        ----------
+        delay
+            Seconds until the next try; None: as the queue's `retry_delays` say.
+        """
+        self._end(self._queue._failed(self._stored, delay))
+
+    def _end(self, returned: StoredItem | None) -> None:
+        self._check()
+        check_not_applying()
+        try:
+            self._queue._finish(self._stored, returned)
+        except LockLostError:
+            # The item is another consumer's. After other errors it is still ours, and the call may be
+            # repeated.
+            self._is_over = True
+            raise
+        except CoterieError:
+            self._queue._unended[self] = owner(), returned
+            raise
+        self._is_over = True
+
+    def _end_beside(self, returned: StoredItem | None) -> None:
+        """End the item in the background: a variable of the worker's loop may refer to this object for ever."""
+        self._is_over = self._is_over or self._queue._finish_beside(self._stored, returned)
+
+    def _check(self) -> None:
+        if self._is_over:
+            raise RequestError(f"{self!r} was done or given back before: get another item")
+
+    def __enter__(self) -> Self:
+        self._check()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if self._is_over:
+            return
+        returned = None
+        if error is not None:
+            returned = _untried(self._stored) if is_shutdown(error) else self._queue._failed(self._stored)
+        try:
+            self._end(returned)
+        except BaseException as problem:
+            self._end_beside(returned)
+            if error is None or not isinstance(problem, CoterieError):
+                raise
+            error.add_note(f"giving the item back to the queue failed, too: {problem}")
+
+    def __del__(self) -> None:
+        if not self._is_over and self._queue._finish_beside(self._stored, self._queue._failed(self._stored)):
+            warnings.warn(
+                f"{self!r} was neither done nor given back, so it goes back to the queue: use it in a with statement",
+                ResourceWarning,
+                stacklevel=2,
+                source=self,
+            )
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self.value!r}, tries={self.tries})"
+
+
+def _untried(item: StoredItem) -> StoredItem:
+    """Return a taken item as it was before."""
+    return item._replace(tries=item.tries - 1, consumer="")
+
+
+def _is_unwritable(item: StoredItem, error: RequestError) -> bool:
+    """Return whether the store is full, or an earlier release has accepted an item too large to be written again."""
+    return isinstance(error, QuotaError) or len(item.value) > _REQUEST_MAX - _REQUEST_OVERHEAD
+
+
+@public("coterie.client")
+class WorkQueue(Follower):
+    """A queue of work for consumers in several processes. Made by `coterie.Client.queue`.
+
+    Each item goes to one consumer at a time, until a consumer is done with it: at least once, and twice only if a
+    consumer failed or was cut off from the cluster. A single consumer gets the items by priority, and equal ones in
+    the order in which they were put; several consumers take them in about this order.
+
+    Examples
+    --------
+    >>> import coterie
+    >>> with coterie.connect("memory:") as client:
+    ...     mails = client.queue("mails")
+    ...     mails.put("to: ann")
+    ...     mails.put("to: bob", priority=-1)
+    ...     with mails.get(timeout=5) as mail:
+    ...         print(mail.value, mails.qsize())
+    b'to: bob' 2
+    """
+
+    _lingers = True
+    _lease: KeyLease | None = None
+
+    def __init__(
+        self,
+        core: ClientCore,
+        kv: KeyValue,
+        name: str,
+        settings: tuple[int, float, Iterable[float]],
+        timeout: float,
+        *,
+        siblings: weakref.WeakValueDictionary[Any, WorkQueue],
+        url: str,
+    ) -> None:
+        self._home, (tries, ttl, delays) = home_of("queue", name), settings
+        super().__init__(core, kv, f"{self._home}live/".encode(), timeout)
+        self._name, self._tries, self._ttl = name, whole_number("tries", tries, 1), checked_ttl(ttl)
+        self._retry_delays = [_delay("retry_delays", delay) for delay in delays] or [0.0]
+        # The objects for this queue in this client, which may differ in their settings.
+        self._siblings, self._url = siblings, url
+        self._backlog = Backlog()
+        self._joining, self._consumer, self._is_consumer = Mutex(), "", False
+        # The items that threads work on, and those whose claim was sent but not answered.
+        self._taken: set[bytes] = set()
+        self._claimed: set[bytes] = set()
+        # Items whose `done` or `give_back` has failed, with the caller and its wish. Its next `get` completes the call.
+        self._unended: weakref.WeakKeyDictionary[WorkItem, tuple[object, StoredItem | None]]
+        self._unended = weakref.WeakKeyDictionary()
+        # The time at which a waiting thread will look for items that have become due.
+        self._alarm = inf
+        self._shares_until = 0.0
+
+    def put(self, value: Value, *, priority: int = 0, delay: float = 0.0, key: str | None = None) -> None:
+        """Add an item.
+
+        Parameters
+        ----------
+        value
+            What consumers get, as bytes.
+        priority
+            Items with a smaller number come first.
+        delay
+            Seconds until a consumer may take the item, by the clocks of the machines.
+        key
+            Add nothing if an item with this key is waiting. One that a consumer works on is not waiting.
+        """
+        self._check_usable()
+        due = _due(_delay("delay", delay))
+        if not isinstance(value, (str, bytes, bytearray, memoryview)):
+            raise TypeError(
+                f"an item must be bytes or str, not {type(value).__name__}; json.dumps makes text of plain data"
+            )
+        data = value.encode() if isinstance(value, str) else bytes(value)
+        group = "" if key is None else hashlib.sha256(text("key", key).encode()).hexdigest()[:32]
+        item = StoredItem(operator.index(priority), 0, self._new_key(group), 0, due, 0, "", data)
+        record = item.record()
+        if (excess := len(record) + 6 * len(item.key) + _REQUEST_OVERHEAD - _REQUEST_MAX) > 0:
+            raise RequestError(
+                f"an item of {len(data)} bytes is too large by {excess}: store the data elsewhere, and put its address"
+            )
+        steps, conditions = [("put", item.key, record), ("put", self._ticket(item.key), b"")], []
+        while True:
+            if group:
+                others = self._kv.range(prefix := f"{self._home}live/item/{group}")
+                if any(not StoredItem.of(entry).consumer for entry in others):
+                    return
+                conditions = [("mod_revision", "<", prefix, True, others.revision + 1)]
+            succeeded, _, revision = self._core.transaction(conditions, steps, [], self._timeout)
+            if succeeded:
+                break
+        # Ahead of the event, so that a `get` of this client that follows sees the item.
+        for reference in self._siblings.valuerefs():  # a copy, because other threads may add to it
+            if (consumer := reference()) is not None and consumer._is_consumer:
+                consumer._note(item._replace(created=revision, revision=revision))
+
+    def qsize(self) -> int:
+        """Return the number of items, including those that consumers work on and those that are not due."""
+        return self._kv.count(f"{self._home}live/item/")
+
+    def get(self, *, timeout: float | None = None) -> WorkItem:
+        """Take the next item, and wait until there is one.
+
+        Raises
+        ------
+        queue.Empty
+            If there was none within `timeout` seconds.
+        """
+        wait = wait_timeout(timeout)
+        end = inf if wait is None else time.monotonic() + wait
+        self._check_usable()
+        for reference in (
+            self._unended.keyrefs() if self._unended else ()
+        ):  # a copy, as other threads add to it
+            if (item := reference()) is not None and self._unended[item][0] == owner():
+                item._end_beside(self._unended.pop(item)[1])
+        self._join()
+        try:
+            while (chosen := self._choose(end)) is not None:
+                try:
+                    taken = self._take(*chosen)
+                except (OverloadedError, UnavailableError, UnknownOutcomeError):
+                    # An item that becomes due in an outage must not end a wait that would have outlasted it.
+                    if time.monotonic() >= end:
+                        raise
+                    sleep(_RETRY_INTERVAL)
+                    continue
+                if taken is not None:
+                    return WorkItem(self, taken)
+        finally:
+            self._keep()
+        raise queue.Empty(f"there was no item in {self._name!r} for {wait:g} seconds")
+
+    def failures(self) -> list[bytes]:
+        """Return the values of the items that were tried too often, oldest first."""
+        entries = sorted(self._kv.range(f"{self._home}failed/"), key=lambda entry: entry.create_revision)
+        return [StoredItem.of(entry).value for entry in entries]
+
+    def retry_failures(self) -> int:
+        """Put all failures back into the queue, with as many tries as at first, and return their number."""
+        count = 0
+        for entry in self._kv.range(f"{self._home}failed/"):
+            # A new key, so the item goes to the end of the queue. The condition lets only one of several
+            # callers move it.
+            key = self._new_key(entry.key.rpartition(b"/")[2][:-32].decode())
+            item = StoredItem.of(entry)._replace(key=key, tries=0, consumer="", due=0.0)
+            change = self._kv.transaction().require(entry.key, mod_revision=entry.mod_revision)
+            change.delete(entry.key).put(key, item.record()).put(self._ticket(key), b"")
+            if result := change.commit():
+                self._note(item._replace(created=result.revision, revision=result.revision))
+                count += 1
+        return count
+
+    def close(self) -> None:
+        """Stop consuming: `get` raises `StoppedError`, also where it waits. Items in progress can still be ended.
+
+        The items in the queue stay, and `Client.queue` opens it again.
+        """
+        self._close(f"the queue {self._name!r}")
+        if not self._taken:
+            self._leave()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __del__(self) -> None:
+        if self._lease is not None and self._failure is None:
+            with contextlib.suppress(RuntimeError):  # the program or its event loop ends
+                run_beside(persist, self._lease.release)
+
+    def _check_usable(self) -> None:
+        check_not_applying()
+        if self._url.startswith(("redis", "zookeeper")):
+            raise RequestError(NO_LEASES)
+
+    def _new_key(self, group: str) -> bytes:
+        return self._prefix + f"item/{group}{os.urandom(16).hex()}".encode()
+
+    def _ticket(self, key: bytes) -> bytes:
+        return f"{self._home}ticket/".encode() + key.rpartition(b"/")[2]
+
+    def _consumer_key(self, consumer: str) -> bytes:
+        return self._prefix + f"consumer/{consumer}".encode()
+
+    def _join(self) -> str:
+        """Announce this consumer, the first time and after its lease was lost. Return its id; "" in a full store."""
+        with self._joining:
+            self._check()
+            if self._watch is None:
+                self._is_consumer = True
+                self._follow()
+            if self._lease is not None and self._consumer and not self._lease.lost.is_set():
+                return self._consumer
+            # A new id, so that the items which were taken under the old one are free for everybody.
+            consumer, lease, self._consumer = uuid.uuid4().hex, self._lease, ""
+            if lease is not None:
+                self._lease = None
+                run_beside(persist, lease.release)
+            with contextlib.suppress(QuotaError):
+                lease = open_lease(self._core, self._ttl, self._timeout)
+                try:
+                    lease._put_unique(self._consumer_key(consumer), b"")
+                except BaseException:
+                    # Other consumers would leave items to a consumer that does not exist.
+                    with contextlib.suppress(RuntimeError):  # the program ends
+                        run_beside(lease.release)
+                    raise
+                self._consumer, self._lease = consumer, lease
+            return self._consumer
+
+    def _leave(self) -> None:
+        """Give back what this consumer still has, without counting a try, and delete its key."""
+        with self._joining:
+            for key in self._taken | self._claimed:
+                entry = self._kv.entry(key)
+                if entry is not None and self._consumer == (item := StoredItem.of(entry)).consumer != "":
+                    with contextlib.suppress(QuotaError):
+                        self._kv.compare_and_swap(key, entry, _untried(item).record())
+            if self._lease is not None:
+                lease, self._lease = self._lease, None
+                lease.release()
+
+    def _is_dirty(self) -> bool:
+        return self._lease is not None and bool(self._taken or self._claimed)
+
+    def _flush(self) -> None:
+        self._fail(StoppedError("the client is closed"))
+        self._leave()
+
+    def _choose(self, end: float) -> tuple[StoredItem, float] | None:
+        """Reserve a free item, and return it with the time to wait before taking it; None at the instant `end`."""
+        backlog = self._backlog
+        with self._changed:
+            try:
+                while True:
+                    self._check()
+                    due = backlog.next_due()
+                    if backlog.free:
+                        break
+                    if (left := end - time.monotonic()) <= 0:
+                        return None
+                    self._sleep(left, due)
+                item = backlog.choose(self._consumer if time.monotonic() < self._shares_until else "")
+                idle = operator.countOf(backlog.consumers.values(), set())
+                pause = random.random() * _SPREAD * idle if idle > len(backlog.free) else 0  # noqa: S311 - no secret
+                backlog.reserve(item.key)
+                return item, pause
+            finally:
+                # Each thread wakes the next one if there is more to do, also if it leaves with an exception.
+                self._notify()
+
+    def _sleep(self, timeout: float, due: float) -> None:
+        """Wait for a change. Only one of the waiting threads also waits for the next item to become due."""
+        if is_alarm := due < self._alarm:
+            self._alarm, timeout = due, min(timeout, due - time.time())
+        try:
+            self._changed.wait(min(timeout, _WAIT_MAX))
+        finally:
+            if is_alarm and self._alarm == due:
+                self._alarm = inf
+
+    def _notify(self) -> None:
+        if self._backlog.next_due() < self._alarm or self._backlog.free:
+            self._changed.notify()
+
+    def _take(self, item: StoredItem, pause: float) -> StoredItem | None:
+        """Do what `_claim` does, after a pause. After an exception the item is free again."""
+        try:
+            if pause:
+                sleep(pause)
+            # The lease may have been lost during the wait.
+            taken = self._claim(item, self._join())
+            self._check()
+        except BaseException:
+            self._release(item)
+            raise
+        if taken is not None:
+            self._taken.add(item.key)
+            self._claimed.discard(item.key)
+        return taken
+
+    def _claim(self, item: StoredItem, consumer: str) -> StoredItem | None:
+        """Take a reserved item, and return it; None if another consumer was faster, or if it is a failure now."""
+        if not consumer:
+            return self._claim_ticket(item)
+        taken, session = item._replace(tries=item.tries + 1, consumer=consumer), self._consumer_key(consumer)
+        # If the consumer of its last try has died, nobody has moved the item to the failures.
+        steps = [("put", item.key, taken.record())] if item.tries < self._tries else self._failing(item)
+        self._claimed.add(item.key)
+        try:
+            succeeded, results, revision = self._change(item, steps, session)
+        except RequestError as error:
+            if _is_unwritable(item, error):
+                return self._claim_ticket(item)
+            raise
+        if succeeded and item.tries < self._tries:
+            return taken._replace(revision=revision)
+        self._claimed.discard(item.key)
+        is_gone = not succeeded and not results[0]
+        if is_gone and self._consumer == consumer:
+            self._consumer = ""  # it has to announce itself again
+        self._shares_until = 0.0 if succeeded or is_gone else time.monotonic() + _SHARING
+        self._release(item, is_outdated=not is_gone)
+        return None
+
+    def _claim_ticket(self, item: StoredItem) -> StoredItem | None:
+        """Take a reserved item without writing anything."""
+        succeeded, results, _ = self._change(item, [("delete", self._ticket(item.key), False)])
+        if not succeeded:
+            self._release(item, is_outdated=True)
+        elif item.tries < self._tries and (results[0] or not item.needs_ticket):
+            return item._replace(tries=item.tries + 1, needs_ticket=False)
+        else:
+            # Nothing tells whether the consumer with the ticket lives. The random part keeps rivals apart.
+            self._release(item._replace(due=_due(self._ttl * (1 + random.random())), needs_ticket=False))  # noqa: S311 - no secret
+        return None
+
+    def _change(self, item: StoredItem, steps: list[_Step], session: bytes = b"") -> _Result:
+        """Do steps if an item is unchanged, and the key `session` exists; otherwise read that key."""
+        # Without a `Transaction`, whose checks take longer than the request itself.
+        conditions, otherwise = [("mod_revision", "==", item.key, False, item.revision)], []
+        if session:  # without its key, all others would take this consumer's item for free at once
+            conditions.append(("version", ">", session, False, 0))
+            otherwise.append(("get", session, False))
+        result: _Result = self._core.transaction(conditions, steps, otherwise, self._timeout)
+        return result
+
+    def _failed(self, item: StoredItem, delay: float | None = None) -> StoredItem:
+        """Return a taken item as it is after a try that has failed."""
+        if delay is None:
+            delay = self._retry_delays[min(item.tries, len(self._retry_delays)) - 1]
+        return item._replace(consumer="", due=_due(_delay("delay", delay)))
+
+    def _finish(self, item: StoredItem, returned: StoredItem | None) -> None:
+        """Remove an item that this consumer has taken, or replace it by `returned`."""
+        self._keep()
+        if returned is None:
+            steps = self._removing(item)
+        elif returned.tries >= self._tries:
+            steps = self._failing(returned)
+        else:
+            steps = [("put", item.key, returned.record())]
+        try:
+            succeeded, _, revision = self._change(item, steps)
+        except RequestError as error:
+            if returned is None or not _is_unwritable(item, error):
+                raise
+            # Only this consumer knows of the try.
+            self._taken.discard(item.key)
+            self._release(returned)
+            return
+        self._taken.discard(item.key)
+        if not succeeded:
+            self._release(item, is_outdated=True)
+        elif returned is not None and returned.tries < self._tries:
+            # At once, and not when the event comes: until then the next items would be taken before this one.
+            self._release(returned._replace(revision=revision))
+        if self._failure is not None and not self._taken:
+            # The item has ended, whatever becomes of the consumer's key.
+            with contextlib.suppress(CoterieError):
+                self._leave()
+        if not succeeded:
+            raise LockLostError(
+                f"the item went to another consumer of {self._name!r}, because this one was cut off for too long",
+                token=item.revision,
+            )
+
+    def _finish_beside(self, item: StoredItem, returned: StoredItem | None) -> bool:
+        """End an item in the background, as soon as the cluster answers; return False if the client is closed."""
+        if self._core.is_closed() or self._is_forked:
+            return False
+        try:
+            run_beside(persist, self._finish, item, returned)
+        except RuntimeError:  # the program or its event loop ends
+            return False
+        return True
+
+    def _removing(self, item: StoredItem) -> list[_Step]:
+        return [("delete", item.key, False), ("delete", self._ticket(item.key), False)]
+
+    def _failing(self, item: StoredItem) -> list[_Step]:
+        key = f"{self._home}failed/".encode() + item.key.rpartition(b"/")[2]
+        return [*self._removing(item), ("put", key, item._replace(consumer="").record())]
+
+    def _release(self, item: StoredItem, *, is_outdated: bool = False) -> None:
+        """End the reservation of an item."""
+        with self._changed:
+            self._backlog.release(item, is_outdated=is_outdated)
+            self._return_unwanted()
+            self._notify()
+
+    def _note(self, item: StoredItem) -> None:
+        """Take note of an item that this client has added."""
+        with self._changed:
+            if item.revision > self._revision and self._is_consumer and self._failure is None:
+                self._backlog.store(item)
+                self._notify()
+
+    def _return_unwanted(self) -> None:
+        """Give back what this consumer holds but has not reserved: the `get` was cancelled, or got no answer."""
+        for key in [*self._backlog.consumers.get(self._consumer, ())]:
+            self._backlog.reserve(key)
+            self._finish_beside(item := self._backlog.items[key], _untried(item))
+
+    def _take_batch(self, batch: list[Any]) -> None:
+        # Most events are of items that rivals have taken and finished. No key is used twice, so these items are
+        # dropped in bulk, at a fraction of the cost of their events.
+        deleted = {entry[0] for is_put, entry, _ in batch if not is_put}
+        with self._changed:
+            self._claimed -= deleted
+            finished = self._backlog.remove(deleted)
+            # With the last event in any case, because it has the revision.
+            super()._take_batch([event for event in batch[:-1] if event[1][0] not in finished] + batch[-1:])
+
+    def _goes_on(self, batch: list[Any] | None, failure: CoterieError | None) -> bool:
+        goes_on, consumers = super()._goes_on(batch, failure), len(self._backlog.consumers)
+        is_whole = batch and sum([len(entry[1]) for _, entry, _ in batch]) < _BATCH_BYTES
+        if goes_on and is_whole and len(self._backlog.free) > 2 * consumers:
+            self._pause(min(_PAUSE * (consumers + 3), _PAUSE_MAX))
+        return goes_on
+
+    def _pause(self, interval: float) -> None:
+        """Let events pile up in the cluster. An open watch would wake a thread of this process for each of them."""
+        # On etcd each watch costs a connection.
+        if self._watch is None or self._url.startswith("etcd"):
+            sleep(interval)
+            return
+        self._watch._core.close()
+        sleep(interval)
+        self._watch._resume(self._core.watch(self._prefix, True, self._revision + 1, False))
+
+    def _install(self, entries: Entries) -> None:
+        keys = {entry.key for entry in entries}
+        known = [key for key, item in self._backlog.items.items() if item.revision <= entries.revision]
+        for key in {*known, *map(self._consumer_key, self._backlog.consumers)} - keys:
+            self._remove(key)
+        # The consumers come first, because their keys sort before those of the items.
+        for entry in entries:
+            self._store(entry)
+        self._return_unwanted()
+
+    def _apply(self, events: list[Event]) -> None:
+        for kind, entry, _ in events:
+            if kind == "put":
+                self._store(entry)
+            else:
+                self._remove(entry.key)
+        self._return_unwanted()
+
+    def _store(self, entry: Entry) -> None:
+        kind, _, name = entry.key[len(self._prefix) :].partition(b"/")
+        if kind == b"consumer":
+            self._backlog.consumers.setdefault(name.decode(), set())
+        else:
+            self._backlog.store(StoredItem.of(entry))
+
+    def _remove(self, key: bytes) -> None:
+        if not self._backlog.remove({key}):
+            self._backlog.remove_consumer(key.rpartition(b"/")[2].decode())
+        self._claimed.discard(key)

@@ -1,0 +1,345 @@
+"""Service discovery: the addresses of the processes that offer a service."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import time
+import uuid
+import weakref
+from collections.abc import Callable, Iterator
+from math import inf
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
+
+from coterie._base.exports import public
+from coterie._cluster.client.arguments import refused, text
+from coterie._cluster.client.holds import checked_ttl
+from coterie._cluster.client.keys import home_of
+from coterie._cluster.client.mapping import KeyValue
+from coterie._cluster.client.synchronous.leases import KeyLease, open_lease
+from coterie._cluster.client.threads import OPERATORS_WAIT, ClientCore, Mutex, run_beside, sleep
+from coterie._cluster.client.values import Entries, Event
+from coterie._cluster.recipes.synchronous.mirrors import Follower
+from coterie.exceptions import AuthError, ConfigError, CoterieError, RequestError, UnknownNodeError
+
+if TYPE_CHECKING:
+    from coterie.balance import Balancer
+
+_log = logging.getLogger("coterie.client")
+
+# Seconds between two looks at the own registrations, at most. A look asks the cluster only if something is amiss.
+_CHECK_INTERVAL = 0.1
+# Seconds for which an address stays listed when its key vanishes just after an outage: the outage may have ended
+# the lease of a living process, which needs a moment to register again.
+_REPRIEVE = 2.0
+# Seconds between two reads that tell whether the cluster answers, at most. A pause must be noticed before it has
+# lasted two thirds of a server's `ttl`, which may be shorter than this object's.
+_ASK_INTERVAL = 1.0
+
+
+class _Registration(NamedTuple):
+    key: bytes
+    lease: KeyLease
+
+
+@public("coterie.client")
+class Service(Follower):
+    """The addresses of the processes that offer a service: a collection that stays current.
+
+    Made by `coterie.Client.service`. Every balancer of `coterie.balance` that takes `backends` accepts it and
+    follows it. As a context manager, it is closed at the end of the block.
+
+    Examples
+    --------
+    >>> import coterie
+    >>> from coterie.balance import RoundRobin
+    >>> with coterie.connect("memory:") as client:
+    ...     web = client.service("web")
+    ...     balancer = RoundRobin(web)
+    ...     web.register("10.0.0.5:80")
+    ...     print(list(web), balancer.pick())
+    ['10.0.0.5:80'] 10.0.0.5:80
+    """
+
+    def __init__(
+        self, core: ClientCore, kv: KeyValue, name: str, ttl: float, timeout: float, registered: set[object]
+    ) -> None:
+        super().__init__(core, kv, home_of("service", name).encode(), timeout)
+        self._name, self._ttl = name, checked_ttl(ttl)
+        self._addresses: dict[bytes, str] = {}
+        # What users see: the addresses that have keys, and those with a reprieve, which ends at the given time.
+        self._listed: list[str] = []
+        self._reprieved: dict[str, float] = {}
+        # Until when the cluster counts as just back from an outage; None before `_observe` has begun.
+        self._unsettled_until: float | None = None
+        # While `_observe` waits for an answer: when that becomes an outage.
+        self._answer_due = inf
+        # The addresses that this object has registered, and its former keys that may still be in the store.
+        self._own: dict[str, _Registration] = {}
+        self._obsolete: list[_Registration] = []
+        # Held during each change of these two, with its requests.
+        self._turn = Mutex()
+        self._is_ending = False
+        # Why the addresses cannot be followed at present, while this object waits for the right to read them.
+        self._refusal: CoterieError | None = None
+        # The client remembers the services in which it is registered, because they register again after an outage.
+        self._registered = registered
+        # A layer comes before the balancer that it wraps, because a layer also has to check new backends.
+        self._balancers: list[weakref.ref[Balancer[Any]]] = []
+
+    def register(self, address: str) -> None:
+        """Add the address of this process. It vanishes with the process, and when the client is closed.
+
+        If an outage ends the registration, it is renewed by itself.
+        """
+        if not text("address", address):
+            raise refused("address", address, "the address of this process")
+        self._check()  # also before the wait: a forked child may have inherited the mutex locked
+        with self._turn:
+            self._check()
+            own = self._own.get(address)
+            if own is None or own.lease.lost.is_set() or self._kv.get(own.key) is None:
+                self._add(address)
+
+    def unregister(self, address: str) -> None:
+        """Remove an address that this object has registered. If the cluster is away, it is removed on its return."""
+        if self._core.is_closed():
+            self._check()
+        with self._turn:
+            if address not in self._own:
+                raise RequestError(f"{address!r} was not registered by this object")
+            self._withdraw([address])
+
+    def delete(self) -> None:
+        """Remove the addresses of all processes. Each stays away until its process calls `register` again."""
+        self._check()
+        with self._turn:
+            self._kv.delete(prefix=self._prefix)
+            self._withdraw([*self._own])
+            self._read()
+            self._end_reprieves([*self._reprieved])
+
+    def close(self) -> None:
+        """Remove the addresses that this object has registered, and stop following. Closing twice is allowed.
+
+        Balancers keep the backends that they have. If the cluster is away, the addresses are removed on its return.
+        """
+        if self._core.is_closed():
+            return
+        with self._turn:
+            try:
+                with contextlib.suppress(CoterieError):  # `_maintain` goes on trying
+                    self._withdraw([*self._own])
+            finally:
+                self._close(f"the service {self._name!r}")
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _add(self, address: str) -> None:
+        """Register an address with a new key and lease. Its former key stays until the new one is there."""
+        lease = open_lease(self._core, self._ttl, self._timeout)
+        new = _Registration(self._prefix + uuid.uuid4().hex.encode(), lease)
+        # Until it is known to be set: a call that fails or is interrupted may set the key all the same.
+        self._obsolete.append(new)
+        if self not in self._registered:
+            # An event loop cancels `_maintain` when it ends, and would call `end` also when `_maintain` has returned.
+            run_beside(self._maintain, end=self._end if OPERATORS_WAIT else None)
+            self._registered.add(self)
+        self._wait(lease.put(new.key, address), None)
+        self._obsolete.remove(new)
+        if address in self._own:
+            self._obsolete.append(self._own[address])
+        self._own[address] = new
+
+    def _withdraw(self, addresses: list[str]) -> None:
+        """Delete own addresses, also from this copy and its balancers."""
+        self._obsolete += [self._own.pop(address) for address in addresses]
+        self._delete_obsolete()
+        if addresses:
+            self._read()
+            self._end_reprieves(addresses)
+
+    def _delete_obsolete(self) -> None:
+        while self._obsolete:
+            key, lease = self._obsolete[-1]
+            self._kv.delete(key)
+            self._obsolete.pop()
+            lease._hold.release(self._timeout)
+
+    def _maintain(self) -> None:
+        """Keep the own addresses registered, and delete the obsolete keys, until there are none of either."""
+        is_reported = False
+        while True:
+            with self._changed:
+                self._changed.wait_for(lambda: self._is_ending, min(self._ttl / 10, _CHECK_INTERVAL))
+            with self._turn:
+                if self._is_ending or self._core.is_closed() or not (self._own or self._obsolete):
+                    self._registered.discard(self)
+                    return
+                try:
+                    self._repair()
+                    is_reported = False
+                except (
+                    CoterieError
+                ) as error:  # whichever it is: a full store or a missing right may pass, too
+                    if not is_reported and not self._core.is_closed():
+                        _log.warning("the service %r is not up to date; trying again: %s", self._name, error)
+                    is_reported = True
+
+    def _repair(self) -> None:
+        # First, so that failed attempts do not pile up.
+        self._delete_obsolete()
+        for address, (key, lease) in [*self._own.items()] if self._failure is None else []:
+            # This process knows of a lost lease before the cluster deletes its key, so the key is often replaced in time.
+            if lease.lost.is_set():
+                self._add(address)
+            elif key not in self._addresses:
+                if self._kv.get(lease._hold.key) is None:
+                    self._add(address)
+                else:  # the lease lives, so somebody has deleted the key on purpose
+                    self._obsolete.append(self._own.pop(address))
+
+    def _end(self) -> None:
+        """End `_maintain` and `_observe`, because the program ends."""
+        with self._changed:
+            self._is_ending = True
+            self._changed.notify_all()
+
+    def _follow(self) -> Self:
+        super()._follow()
+        if self._unsettled_until is None:  # not again after a compaction
+            self._unsettled_until, reference = 0.0, weakref.WeakMethod(self._end)
+
+            def end() -> None:
+                if (method := reference()) is not None:
+                    method()
+
+            run_beside(_observe, weakref.ref(self), end=end if OPERATORS_WAIT else None)
+        return self
+
+    def _goes_on(self, batch: list[Any] | None, failure: CoterieError | None) -> bool:
+        if batch or not isinstance(failure, AuthError):
+            return super()._goes_on(batch, failure)
+        # A failure is final, and the own addresses would never be registered again.
+        self._refusal = failure
+        while self._own and not (self._failure or self._is_ending or self._core.is_closed()):
+            sleep(min(self._ttl / 4, _ASK_INTERVAL))
+            with contextlib.suppress(CoterieError):
+                self._follow()  # with another reader, so this one ends
+                self._refusal = None
+                self._close_watch_if_failed()
+                return False
+        self._fail(self._failure or failure)
+        return False
+
+    def _close_watch_if_failed(self) -> None:
+        """Close a watch that has begun after `close`."""
+        if self._failure is not None and self._watch is not None:
+            self._watch.close()
+
+    def _look_at_cluster(self, *, asks: bool) -> None:
+        """Notice an outage, and end the reprieves that are over."""
+        is_away = self._core.trouble() is not None
+        if asks and not is_away:  # a cluster that is paused leaves its connections open
+            self._answer_due = time.monotonic() + min(self._ttl / 4, _ASK_INTERVAL / 2)
+            with contextlib.suppress(CoterieError):
+                self._kv.get(self._prefix)
+        now = time.monotonic()
+        if is_away or now > self._answer_due:
+            self._unsettled_until = now + self._ttl
+        self._answer_due = inf
+        self._end_reprieves([address for address, end in [*self._reprieved.items()] if end <= now])
+
+    def _end_reprieves(self, addresses: list[str]) -> None:
+        with self._changed:
+            if any([self._reprieved.pop(address, None) for address in addresses]):  # noqa: C419 - all must go
+                self._change(self._addresses)
+
+    def _install(self, entries: Entries) -> None:
+        # In the order of the registrations, as events would have given them.
+        found = sorted(entries, key=lambda entry: entry.create_revision)
+        self._change({entry.key: entry.value.decode() for entry in found})
+
+    def _apply(self, events: list[Event]) -> None:
+        # A new dict, because readers iterate over the present one without a lock.
+        addresses = dict(self._addresses)
+        for event in events:
+            if event.value is None:
+                addresses.pop(event.key, None)
+            else:
+                addresses[event.key] = event.value.decode()
+        self._change(addresses)
+
+    def _change(self, addresses: dict[bytes, str]) -> None:
+        before, now = {*self._listed}, time.monotonic()
+        if now > self._answer_due or now < (self._unsettled_until or 0):
+            vanished = {*self._addresses.values()} - {*addresses.values()}
+            self._reprieved |= dict.fromkeys(vanished, now + min(self._ttl, _REPRIEVE))
+        for address in addresses.values():
+            self._reprieved.pop(address, None)
+        # An address has two keys if its process has restarted before the old lease has expired.
+        self._addresses, self._listed = addresses, [*dict.fromkeys([*addresses.values(), *self._reprieved])]
+        self._balancers = [each for each in self._balancers if each() is not None]
+        for each in self._balancers:
+            if (balancer := each()) is not None:
+                self._update(balancer, before)
+
+    def _update(self, balancer: Balancer[Any], before: set[str]) -> None:
+        """Add new addresses to a balancer, and remove those that are gone. Other backends of it stay."""
+        now, known = self._listed, balancer.backends
+        # Additions come first, so that the balancer is not empty while one address replaces another.
+        changes: list[tuple[Callable[[str], None], str]] = [
+            *((balancer.add, address) for address in now if address not in known),
+            *((balancer.remove, address) for address in before - {*now} if address in known),
+        ]
+        for change, address in changes:
+            try:
+                change(address)
+            except (ConfigError, UnknownNodeError):
+                pass  # the program has made the same change
+            except BaseException:  # noqa: BLE001 - of the program, as in the labels of a `Trusted` layer
+                _log.exception(
+                    "a balancer does not follow the service %r: %r is missing or stays", self._name, address
+                )
+
+    def feed(self, balancer: Balancer[Any]) -> None:
+        """Keep the backends of a balancer equal to the addresses. A balancer that is made from a service calls this."""
+        with self._changed:
+            self._check()
+            self._balancers.insert(0, weakref.ref(balancer))
+            self._update(balancer, {*balancer.backends})
+
+    def _present(self) -> list[str]:
+        self._check()
+        if (refusal := self._refusal) is not None:
+            raise refusal.with_traceback(None)
+        return self._listed
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._present())
+
+    def __len__(self) -> int:
+        return len(self._present())
+
+    def __contains__(self, address: object) -> bool:
+        return address in self._present()
+
+    def __repr__(self) -> str:
+        addresses = ", ".join(self._listed) or "no addresses"
+        return f"<{type(self).__name__} {self._name!r}: {addresses}>"
+
+
+def _observe(service_of: Callable[[], Service | None]) -> None:
+    """Look for outages as long as a service is in use. Nothing here keeps it alive during the pauses."""
+    asked = time.monotonic()
+    while (service := service_of()) is not None and service._failure is None and not service._is_ending:
+        now, pause = time.monotonic(), min(service._ttl / 10, _CHECK_INTERVAL)
+        if asks := now - asked >= min(service._ttl / 4, _ASK_INTERVAL):
+            asked = now
+        service._look_at_cluster(asks=asks)
+        del service
+        sleep(pause)

@@ -1,1 +1,0 @@
-"""Clients of other services (etcd, Redis, ZooKeeper), and pools on other clusters (Dask, Ray)."""

@@ -1,0 +1,1 @@
+"""Pools whose tasks run on a Dask or Ray cluster."""

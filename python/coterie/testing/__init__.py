@@ -1,0 +1,39 @@
+"""Simulated worlds as pytest tests: a test runs in many worlds, and a failure is reported with its causes.
+
+The package contains a pytest plugin, which pytest finds by itself. It loads the compiled module only when a
+test needs it.
+
+- :func:`worlds` runs a test once for each of many seeds. The first world that fails is shrunk to a shorter
+  run with fewer faults that still fails in the same way. The report contains the seed, the step, the last
+  events, and a line of code that replays this run with its faults. The trace and a picture are saved.
+- ``--coterie-seed N`` runs only the world of this seed, ``--coterie-seeds N`` sets the number of worlds,
+  ``--coterie-shrink SECONDS`` limits the time for shrinking, and ``--coterie-artefacts FOLDER`` is where
+  failures are saved.
+- The fixture ``coterie_world`` creates worlds in a test without :func:`worlds`, and ``coterie_seed`` is the
+  value of ``--coterie-seed``.
+
+Examples
+--------
+>>> import coterie.testing
+>>> @coterie.testing.worlds(seeds=20, members=3)
+... def test_leaders_are_found(world):
+...     world.run(60)
+...     assert world.run_until(lambda world: world.leader, seconds=10)
+>>> test_leaders_are_found()
+"""
+
+from typing import TYPE_CHECKING
+
+from coterie._base.exports import import_on_use as _import_on_use
+
+if TYPE_CHECKING:
+    from coterie.testing._runner import replay, worlds
+
+__all__ = ["replay", "worlds"]
+
+# pytest imports this package for its plugin at every start, and must not pay for the simulator.
+__getattr__ = _import_on_use(__name__, dict.fromkeys(__all__, "coterie.testing._runner"))
+
+
+def __dir__() -> list[str]:
+    return sorted(__all__)

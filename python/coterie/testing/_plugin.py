@@ -1,0 +1,145 @@
+"""The pytest plugin: options, fixtures, and reports about simulated worlds that failed.
+
+The compiled module is imported only when a test needs it. Pytest loads the plugin in every project of an
+environment, so it must also work with old versions of pytest; `pytest.StashKey` needs pytest 7.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
+
+import pytest
+
+from coterie.testing import _options
+
+if TYPE_CHECKING:
+    from coterie.sim import World
+
+# The worlds of each running test.
+_worlds: WeakKeyDictionary[Any, list[World]] = WeakKeyDictionary()
+# The options of the sessions that are around this one.
+_before: list[_options.Options] = []
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """Declare the options."""
+    group = parser.getgroup("coterie", "simulated worlds of coterie.testing")
+    group.addoption("--coterie-seed", type=int, metavar="N", help="run the world of this seed alone")
+    group.addoption("--coterie-seeds", type=int, metavar="N", help="run so many worlds in each test")
+    group.addoption(
+        "--coterie-shrink", type=float, metavar="SECONDS", help="how long a failure is shrunk; 0: not at all"
+    )
+    group.addoption(
+        "--coterie-artefacts",
+        default=".coterie",
+        metavar="FOLDER",
+        help="where failures leave their traces and pictures; relative to the root (default: .coterie)",
+    )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Check the options, and store them where `coterie.testing` reads them."""
+    _before.append(_options.current)
+    given = config.getoption
+    seeds = given("--coterie-seeds")
+    if seeds is not None and seeds < 1:
+        raise pytest.UsageError(f"--coterie-seeds {seeds}: a test needs at least one world")
+    shrink = given("--coterie-shrink")
+    # Written this way round, it also refuses NaN.
+    if shrink is not None and not shrink >= 0:
+        raise pytest.UsageError(f"--coterie-shrink is {shrink}; it must be a number of seconds, 0 or more")
+    # The other fields stay: `coterie.testing.replay` sets its world before it starts this session.
+    _options.current = replace(
+        _options.current,
+        seed=given("--coterie-seed"),
+        seeds=seeds,
+        shrink=shrink,
+        artefacts=config.rootpath / Path(given("--coterie-artefacts")),
+        root=config.rootpath,
+        saved=[],
+        remarks=[],
+    )
+
+
+def pytest_unconfigure() -> None:
+    """Restore the previous options, because a pytest session may run inside another one."""
+    _options.current = _before.pop()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Store the id of the test for the reports of its failures."""
+    # Pytest leaves out the path of a file that is outside of its root folder.
+    path = item.path if hasattr(item, "path") else item.fspath  # pytest 6
+    _options.current.test = f"{path}::{item.nodeid.partition('::')[2]}"
+
+
+@pytest.fixture
+def coterie_seed() -> int:
+    """The seed of ``--coterie-seed``; 0 if none is given."""
+    return _options.current.seed or 0
+
+
+@pytest.fixture
+def coterie_world(request: pytest.FixtureRequest, coterie_seed: int) -> Iterator[Callable[..., World]]:
+    """Return a function that creates a :class:`coterie.sim.World`; its default seed is ``coterie_seed``.
+
+    If the test fails and one of its worlds has failed, the report contains the smallest run that still fails.
+    """
+    from coterie.sim import World  # noqa: PLC0415 - the extension is loaded only when a test wants it
+
+    made = _worlds.setdefault(request.node, [])
+
+    def make(factory: Callable[[int], Any] | None = None, *, members: int = 3, **settings: Any) -> World:
+        from coterie.raft import Node  # noqa: PLC0415 - the same
+
+        world = World(factory or Node, members=members, **{"seed": coterie_seed, **settings})
+        made.append(world)
+        return world
+
+    yield make
+    made.clear()
+
+
+# The old form of a hook wrapper, because pluggy before 1.2, as in Debian 12, does not support the new one.
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Generator[None, Any, None]:
+    """Add the stories of the failed worlds to the report of a failed test."""
+    outcome = yield
+    report: pytest.TestReport = outcome.get_result()
+    if call.when == "call" and call.excinfo is not None and (made := _worlds.get(item)):
+        from coterie.testing import _story_of  # noqa: PLC0415 - the extension is loaded by the fixture
+
+        for story in filter(None, (_story_of(world) for world in list(made))):
+            report.sections.append(("simulated world", story))
+
+
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    """In a worker of pytest-xdist, send what the summary needs to the process that writes it."""
+    output = getattr(session.config, "workeroutput", None)
+    if output is not None:
+        output["coterie"] = [str(folder) for folder in _options.current.saved], _options.current.remarks
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_testnodedown(node: Any) -> None:
+    """Collect what a worker of pytest-xdist that has ended has sent for the summary."""
+    saved, remarks = getattr(node, "workeroutput", {}).get("coterie", ((), ()))
+    _options.current.saved.extend(map(Path, saved))
+    _options.current.remarks.extend(remarks)
+
+
+def pytest_terminal_summary(terminalreporter: Any) -> None:
+    """List the folders in which failed worlds were saved, and the tests whose worlds had too few faults."""
+    if _options.current.saved:
+        terminalreporter.section("worlds that failed")
+        for folder in _options.current.saved:
+            terminalreporter.write_line(_options.shown(folder))
+    if _options.current.remarks:
+        terminalreporter.section("worlds without faults")
+        for remark in _options.current.remarks:
+            terminalreporter.write_line(remark)

@@ -1,0 +1,535 @@
+"""Runs a test in many worlds, shrinks the first failure, and reports it."""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import inspect
+import logging
+import os
+import re
+import shlex
+import sys
+import traceback
+from collections import OrderedDict
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable, Iterator
+from dataclasses import dataclass, replace
+from math import inf
+from pathlib import Path
+from typing import Any, ClassVar
+
+from coterie.exceptions import ConfigError
+from coterie.raft import Node
+from coterie.sim import Fault, Faults, Process, Row, Swarm, World
+from coterie.sim._faults import aimed
+from coterie.sim._shrink import OUTSIDE, TimeIsUp, kind_of, seconds_above, smallest, source
+from coterie.testing import _options
+
+# The default time for shrinking a failure, in seconds.
+SHRINK = 30.0
+# The number of last events that a report shows.
+EVENTS = 16
+# The kinds of events that a report leaves out; the saved trace has them.
+MINOR = frozenset({"set", "cancel", "synced", "link"})
+
+
+# The share of the worlds in which messages are lost, repeated and delayed from the first moment on. The others have
+# faults only later, so that they also test protocols that are in the middle of their work.
+EARLY = 0.5
+# The greatest number of steps of a world that runs a second time, with a fault that is aimed at one of them. Longer runs
+# meet enough faults by chance, and would take too much time.
+SHORT = 1000
+
+
+def worlds(
+    factory: Callable[[int], Node | Process] | type[Process] = Node,
+    *,
+    seeds: int | Iterable[int] = 200,
+    members: int = 3,
+    seconds: float = 60.0,
+    faults: Faults | Swarm | Iterable[Fault] | None = None,
+    shrink: float = SHRINK,
+    **settings: Any,
+) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Run a test in many simulated worlds, and shrink the first world that fails.
+
+    The test has a parameter ``world``, a new :class:`coterie.sim.World`, in which it lets simulated time
+    pass, sends requests and checks the results. If the test lets no time pass, the world runs for ``seconds``
+    afterwards. In the end :meth:`World.check` is called. All other parameters are pytest's fixtures and
+    parameters, as in any test.
+
+    Parameters
+    ----------
+    factory : callable, default coterie.raft.Node
+        Returns the member with a given id, as for :class:`coterie.sim.World`. A class whose constructor takes
+        no id is allowed, too.
+    seeds : int or iterable of int, default 200
+        The number of worlds, which get the seeds 0, 1, …; or the seeds themselves.
+    members : int, default 3
+        The number of members in each world.
+    seconds : float, default 60.0
+        The simulated time that the test is expected to take, in seconds. A swarm of faults spreads over the
+        first five sixths of this time.
+    faults : Faults, Swarm or iterable of Fault, optional
+        The faults in each world. By default they are drawn at random for each seed, half of the worlds have
+        faults from the first moment on (``early`` of :class:`coterie.sim.Swarm`), and a world of at most 1,000
+        steps runs a second time with one more fault, which is aimed at one of these steps: a message is lost,
+        late or repeated, or a process crashes.
+    shrink : float, default 30.0
+        The greatest time for shrinking a failure, in seconds; 0: do not shrink.
+    **settings
+        Further settings of :class:`coterie.sim.World`: ``clients``, ``fidelity``, ``latency``, …
+
+    Returns
+    -------
+    callable
+        A decorator.
+
+    Raises
+    ------
+    ConfigError
+        The test has no parameter ``world``, or `seeds` is empty.
+
+    Notes
+    -----
+    The test may run twice for a seed, and many times while a failure is shrunk, so its result must not depend
+    on changes that it makes outside of the world. Its fixtures are set up once for all worlds. A test that lets
+    time pass in a loop should stop at :attr:`coterie.sim.World.end`, so that its failures can be shrunk to
+    shorter runs.
+
+    Examples
+    --------
+    >>> import coterie.testing
+    >>> from coterie import sim
+    >>> class Counter(sim.Process):
+    ...     def start(self, now, random, records, out):
+    ...         self.value = records[-1] if records else 0
+    ...
+    ...     def request(self, now, id, request, out):
+    ...         self.value += 1
+    ...         out.answer(id, self.value)
+    >>> @coterie.testing.worlds(Counter, seeds=50, members=1)
+    ... def test_no_number_is_given_twice(world):
+    ...     numbers = []
+    ...     for _ in range(20):
+    ...         asked = world.request(1, "next")
+    ...         world.run(1)
+    ...         if answer := world.answer(asked):
+    ...             numbers.append(answer.value)
+    ...     assert len(numbers) == len(set(numbers))
+    >>> try:
+    ...     test_no_number_is_given_twice()
+    ... except AssertionError as failure:
+    ...     print(failure.__notes__[0].splitlines()[0])
+    seed ..., world ... of 50, step ...
+    """
+    if inspect.isfunction(factory) and (
+        factory.__name__.startswith("test") or "world" in inspect.signature(factory).parameters
+    ):
+        # `@worlds` without brackets: the only argument is the test.
+        return worlds()(factory)  # type: ignore[return-value]
+    chosen = range(seeds) if isinstance(seeds, int) else tuple(seeds)
+    if not chosen:
+        raise ConfigError(f"seeds is {seeds!r}; a test needs at least one world")
+    plan = Swarm() if faults is None else faults
+    if isinstance(plan, Swarm):
+        early = EARLY if plan.early is None else plan.early
+        # Fixed here, because a world would assume a run of 60 seconds.
+        plan = replace(plan, horizon=plan._horizon(seconds), early=early)
+    elif isinstance(plan, Iterator):
+        plan = list(plan)  # the first world would use it up
+    # The trace keeps all steps of a short world, because `aimed` chooses among them.
+    made = {"members": members, "faults": plan, "trace_rows": 2 * SHORT, **settings}
+
+    def decorate(test: Callable[..., None]) -> Callable[..., None]:
+        signature = inspect.signature(test)
+        if "world" not in signature.parameters:
+            raise ConfigError(
+                f"{test.__qualname__} needs a parameter `world`, which receives the simulated world"
+            )
+
+        others = [it for name, it in signature.parameters.items() if name != "world"]
+        shown = signature.replace(parameters=others)
+
+        @functools.wraps(test)
+        def run(*arguments: Any, **keywords: Any) -> Any:
+            given = shown.bind(*arguments, **keywords).arguments
+
+            def body(world: World) -> Any:
+                # So `world` may stand anywhere among the parameters, also after `self`.
+                call = inspect.BoundArguments(signature, OrderedDict(given, world=world))
+                return test(*call.args, **call.kwargs)
+
+            called = _Test(
+                getattr(test, "__qualname__", repr(test)), factory, made, float(seconds), shrink, body
+            )
+            called.run(chosen)
+            return called.returned
+
+        # Pytest takes the parameters in a signature for fixtures, so `world` must not be among them.
+        run.__signature__ = shown  # type: ignore[attr-defined]
+        return run
+
+    return decorate
+
+
+def replay(
+    test: str | Callable[..., None],
+    *,
+    seed: int,
+    faults: Faults | Iterable[Fault] | None = None,
+    seconds: float = inf,
+) -> None:
+    """Run one world of a test again. The report of a failure contains the call.
+
+    Parameters
+    ----------
+    test : str or callable
+        Pytest's id of the test ("tests/test_bank.py::test_transfer"), which pytest then runs with its
+        fixtures and with the project's settings; or the decorated function itself. The path is relative to the
+        current folder.
+    seed : int
+        The seed of the world.
+    faults : Faults or iterable of Fault, optional
+        The faults, instead of those that the seed would draw.
+    seconds : float, default inf
+        The simulated time at which the world ends.
+
+    Raises
+    ------
+    BaseException
+        Any exception that the test raises in this world.
+    ConfigError
+        No world was run, because the test does not exist or was skipped; or pytest failed for another reason
+        than the world.
+
+    Examples
+    --------
+    >>> import coterie.testing
+    >>> @coterie.testing.worlds(seeds=1, members=3)
+    ... def test_there_is_a_leader(world):
+    ...     assert world.run_until(lambda world: world.leader, seconds=5)
+    >>> coterie.testing.replay(test_there_is_a_leader, seed=7, faults=[])
+    """
+    plan = None if faults is None else Faults(faults)
+    wanted = _options.Replay(seed, plan, seconds)
+    before = _options.current
+    _options.current = replace(before, replay=wanted)
+    try:
+        if callable(test):
+            test()
+            status = 0
+        else:
+            import pytest  # noqa: PLC0415 - the rest works without it
+
+            # Pytest warns that Coterie was imported before it.
+            known = "ignore::pytest.PytestAssertRewriteWarning"
+            status = int(pytest.main([test, "-q", "-W", known], plugins=[_Alone()]))
+    finally:
+        _options.current = before
+    # Pytest catches the test's exception, so it comes back through the options.
+    if wanted.failure is not None:
+        raise wanted.failure
+    if status != 0:
+        whether = "the world held" if wanted.ran else "no world was run"
+        raise ConfigError(
+            f"{whether}, and pytest has ended {test!r} with exit status {status}: see what it says"
+        )
+    if not wanted.ran:
+        raise ConfigError(
+            f"no world was run: {test!r} was skipped, or is not decorated with coterie.testing.worlds"
+        )
+
+
+class _Alone:
+    """A pytest plugin that runs one test in this process, whatever the project's `addopts` select."""
+
+    # The options of pytest and pytest-xdist that choose tests, or run them in other processes.
+    NEUTRAL: ClassVar[dict[str, Any]] = {
+        "keyword": "",
+        "markexpr": "",
+        "deselect": None,
+        "lf": False,
+        "failedfirst": False,
+        "stepwise": False,
+        "collectonly": False,
+        "numprocesses": None,
+        "dist": "no",
+        "tx": [],
+    }
+
+    def pytest_cmdline_main(self, config: Any) -> None:
+        for name, value in self.NEUTRAL.items():
+            if hasattr(config.option, name):
+                setattr(config.option, name, value)
+
+
+class _NotRunError(ConfigError):
+    """The test is a coroutine or a generator function, whose body a call does not run."""
+
+
+# The types that a function returns if calling it does not run its body.
+_LAZY: dict[Any, str] = {
+    Awaitable: "a coroutine",
+    AsyncGenerator: "an asynchronous generator",
+    Generator: "a generator",
+}
+
+
+@dataclass
+class _Test:
+    """One call of a decorated test."""
+
+    name: str
+    factory: Callable[[int], Node | Process] | type[Process]
+    settings: dict[str, Any]
+    seconds: float
+    shrink: float
+    body: Callable[[World], Any]
+    # The first value other than None that the test returned, passed on because pytest warns or fails then.
+    returned: Any = None
+
+    def run(self, seeds: range | tuple[int, ...]) -> None:
+        options = _options.current
+        if options.replay is not None:
+            self.replay(options.replay)
+            return
+        if options.seed is not None:
+            seeds = (options.seed,)
+        elif options.seeds is not None:
+            seeds = range(options.seeds) if isinstance(seeds, range) else seeds[: options.seeds]
+        sent = disturbed = 0
+        plan = self.settings["faults"]
+        aims = isinstance(plan, Swarm) and plan.early
+        for number, seed in enumerate(seeds, 1):
+            world, raised = self.attempt(seed)
+            if aims and raised is None and world.steps <= SHORT and (fault := aimed(world.trace, seed)):
+                world, raised = self.attempt(seed, Faults([*world.faults, fault]))
+            sent += world.statistics["sent"]
+            disturbed += world.statistics["disturbed"]
+            if raised is not None and _is_timeout(raised):
+                # The timer of pytest-timeout fires only once, so running this world again might never end.
+                raised.add_note(f"seed {seed}, step {world.steps}; not run again, because it took too long")
+                raise raised
+            if raised is not None:
+                self.explain(seed, world, raised, f"world {number} of {len(seeds)}")
+        if sent and not disturbed and self.settings["faults"]:
+            self.remark(f"no fault met any of the {sent:,} messages in {len(seeds)} worlds")
+        elif not sent and self.settings["members"] > 1:
+            self.remark(f"no member sent another one a message in {len(seeds)} worlds")
+
+    def remark(self, text: str) -> None:
+        """Say what a test that has passed does not prove: in pytest's summary, and in the log."""
+        told = f"{_options.shown(_options.current.test) or self.name}: {text}"
+        _options.current.remarks.append(told)
+        logging.getLogger("coterie.testing").warning("%s", told)
+
+    def replay(self, wanted: _options.Replay) -> None:
+        _, raised = self.attempt(wanted.seed, wanted.faults, wanted.seconds, record=True)
+        wanted.ran = True
+        if raised is not None:
+            # A test with pytest parameters runs several times: report the first failure.
+            wanted.failure = wanted.failure or raised
+            raise raised
+
+    def attempt(
+        self, seed: int, faults: Faults | None = None, until: float = inf, *, record: bool = False
+    ) -> tuple[World, BaseException | None]:
+        settings = dict(self.settings)
+        if faults is not None:
+            settings["faults"] = faults
+        world = World(self.factory, seed=seed, record=record, **settings)
+        world._end, world._until = self.seconds, until
+        try:
+            returned = self.body(world)
+            self.check_that_it_ran(returned)
+            self.returned = returned if self.returned is None else self.returned
+            if world.now == 0:
+                world.run(self.seconds)
+            world.check()
+        except TimeIsUp:
+            # The run was cut short for shrinking, and has not failed by then.
+            return world, None
+        except _NotRunError:
+            # A mistake in the test's definition, which no seed or shrinking would explain.
+            raise
+        except Exception as error:  # noqa: BLE001 - whatever a test raises is its failure
+            return world, error
+        except BaseException as error:
+            # `pytest.fail` raises no `Exception`, and is a failure all the same. Skips and Ctrl-C pass.
+            outcomes = sys.modules.get("_pytest.outcomes")
+            if outcomes is not None and isinstance(error, outcomes.fail.Exception):
+                return world, error
+            raise
+        return world, None
+
+    def check_that_it_ran(self, returned: object) -> None:
+        """Raise an error if the test returned a coroutine or a generator, because its body has not run."""
+        for kind, what in _LAZY.items():
+            if isinstance(returned, kind):
+                if isinstance(returned, Coroutine):
+                    returned.close()  # suppresses Python's less helpful warning that it was never awaited
+                raise _NotRunError(
+                    f"{self.name} returned {what}, so nothing of it has run: a test of coterie.testing.worlds is a"
+                    " plain `def` without `yield`. Time in a world is simulated: world.run() lets it pass, and there is"
+                    " nothing to await"
+                )
+
+    def explain(self, seed: int, world: World, raised: BaseException, whole: str) -> None:
+        """Shrink a failure, save it, and raise it with a note that explains it."""
+        timeout = self.shrink if _options.current.shrink is None else _options.current.shrink
+        plan, length, kind = world._planned, world.now, kind_of(raised)
+        found = None
+        if timeout > 0:
+            found = smallest(functools.partial(self.attempt, seed), plan, length, kind, timeout)
+            if found is None:
+                raised.add_note(
+                    f"seed {seed}: this failure did not occur again in the same world, because {OUTSIDE};"
+                    " coterie.sim.replay finds the place"
+                )
+                raise raised
+        least = found.faults if found else plan
+        until = found.seconds if found else length
+        # Recording is slow, so only the smallest run is recorded.
+        small, again = self.attempt(seed, least, until, record=True)
+        # The smallest run's exception fits the events in the report, but only the same kind may replace the
+        # first.
+        failure = raised if again is None or kind_of(again) != kind else again
+        story = _Story(small)
+        counts = small.statistics
+        told = [f"seed {seed}, {whole}, step {small.steps}"]
+        if found:
+            told.append(
+                f"shrunk from {len(plan)} faults and {length:.3f} s to {len(least)} and {until:.6g} s"
+                f" in {found.trials} runs{'' if found.exhausted else ', until it was stopped'}"
+            )
+        if counts["sent"]:
+            told.append(f"{counts['disturbed']} of {counts['sent']} messages met a fault")
+        told += story.events()
+        rest = f"seed={seed}, faults={source(least)}"
+        # Only a failure of the world itself has a time. For one of the test, an early end could be the cause.
+        if small._failure() is not None:
+            rest += f", seconds={seconds_above(until)!r}"
+        here = _options.shown(_options.current.test)
+        line = f"coterie.testing.replay({repr(here) if here else self.name}, {rest})"
+        told += ["replay, after `import coterie.testing; from coterie import sim`:", f"  {line}"]
+        if here:
+            told.append(f"the whole world: pytest {shlex.quote(here)} --coterie-seed {seed}")
+        # The saved script starts in pytest's root folder, and the printed line in the current one.
+        told += story.save("\n".join(told), f"coterie.testing.replay({_from_root()!r}, {rest})")
+        failure.add_note("\n".join(told))
+        raise failure
+
+
+def _from_root() -> str:
+    """Return the id of the running test with a path from pytest's root folder; empty outside of pytest."""
+    path, separator, rest = _options.current.test.partition("::")
+    return f"{os.path.relpath(path, _options.current.root)}{separator}{rest}" if path else ""
+
+
+def _is_timeout(raised: BaseException) -> bool:
+    """Return whether pytest-timeout has ended the test."""
+    frames = traceback.walk_tb(raised.__traceback__)
+    return any(frame.f_globals.get("__name__") == "pytest_timeout" for frame, _ in frames)
+
+
+@dataclass
+class _Story:
+    """The report of a failed world."""
+
+    world: World
+
+    def events(self) -> list[str]:
+        rows = [row for row in self.world.trace if row.verb not in MINOR]
+        last = rows[-EVENTS:]
+        before = [row for row in rows[:-EVENTS] if row.verb in {"lost", "crash"}][-EVENTS:]
+        told = (
+            ["the last lost messages and crashes before:", *(f"  {row}" for row in before)] if before else []
+        )
+        return [*told, f"the last {len(last)} events:", *(f"  {row}" for row in last), *self.undone()]
+
+    def undone(self) -> list[str]:
+        """Describe the last effect of a process in Python that a crash may have made untrue."""
+        unsaved: set[int | None] = set()
+        early: dict[int | None, Row] = {}
+        found = []
+        for row in self.world.trace:
+            if row.verb in {"persist", "checkpoint"}:
+                unsaved.add(row.node)
+            elif row.verb == "synced":
+                unsaved.discard(row.node)
+                early.pop(row.node, None)
+            elif row.verb in {"answer", "send"} and row.node in unsaved:
+                early[row.node] = row
+            elif row.verb == "crash" and row.node in early:
+                found = [
+                    "this left before the records of its process were on the disk, and then the process crashed:"
+                ]
+                found += [f"  {early.pop(row.node)}", "  `out.promise` waits for the records"]
+        # Raft's own members send only what a crash cannot make untrue.
+        return found if any(isinstance(node, Process) for node in self.world.nodes.values()) else []
+
+    def save(self, story: str, line: str) -> list[str]:
+        """Save the report, the trace and a picture in the folder for artefacts; return a line about that."""
+        root = _options.current.artefacts
+        if root is None or not _options.current.test:
+            return []
+        folder = root / _folder_name(_from_root())
+        try:
+            folder.mkdir(parents=True, exist_ok=True)
+            _ignore(root)
+            (folder / "story.txt").write_text(f"{story}\n", encoding="utf-8")
+            (folder / "replay.py").write_text(_script(line, folder), encoding="utf-8")
+            (folder / "trace.jsonl").write_text(self.world.trace.to_json(), encoding="utf-8")
+            self.world.plot().save(folder / "picture.svg")
+        except Exception as error:  # noqa: BLE001 - whatever it is, the failure itself must be told
+            return [f"not all files could be saved: {type(error).__name__}: {error}"]
+        _options.current.saved.append(folder)
+        return [f"saved: {_options.shown(folder)}"]
+
+
+def _folder_name(name: str) -> str:
+    """Return a folder's name for pytest's id of a test, which differs for different tests."""
+    folder = re.sub(r"[^\w.]+", "-", name).strip("-.")
+    if len(folder) <= 100 and re.fullmatch(r"\w[\w./:]*(\[[\w.]+\])?", name):
+        return folder
+    # Other characters have become "-", so tests with similar parameters need a distinction.
+    return f"{folder[:100]}-{hashlib.sha256(name.encode(errors='surrogatepass')).hexdigest()[:8]}"
+
+
+def _script(line: str, folder: Path) -> str:
+    """Return a program that replays a failure from any folder."""
+    root = os.path.relpath(_options.current.root or Path.cwd(), folder)
+    return f"""import os
+from pathlib import Path
+
+import coterie.testing
+from coterie import raft, sim
+
+os.chdir(Path(__file__).parent / {root!r})
+{line}
+"""
+
+
+def _ignore(root: Path) -> None:
+    """Keep the folder for artefacts out of version control."""
+    marker = root / ".gitignore"
+    if not marker.exists():
+        marker.write_text("*\n", encoding="utf-8")
+
+
+def _story_of(world: World) -> str | None:
+    """Return the report of a world from the fixture `coterie_world`; None if the world has not failed."""
+    failure = world._failure()
+    if failure is None:
+        return None
+    timeout = SHRINK if _options.current.shrink is None else _options.current.shrink
+    if timeout == 0:
+        story, line, told = _Story(world), world._line(world.faults, world.now), [str(failure)]
+    else:
+        shrunk = world.shrink(timeout=timeout)
+        story, line, told = _Story(shrunk.world), shrunk.line, [repr(shrunk), str(shrunk.failure)]
+    told += story.events()
+    told += ["replay, after `from coterie import raft, sim`:", f"  {line}"]
+    told += story.save("\n".join(told), line)
+    return "\n".join(told)

@@ -1,0 +1,57 @@
+"""On macOS, what must survive a power loss is synced with `F_FULLFSYNC`. A mock stands for that system."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+import coterie
+from coterie._cluster.operations.archive_files import Place
+
+FULL = 51
+
+
+@pytest.fixture
+def macos(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """Return the mock of `fcntl` and `fsync`, with the `inodes` that were fully synced."""
+    system = Mock(inodes=[])
+    system.fcntl.side_effect = lambda file, call: call == FULL and system.inodes.append(os.fstat(file).st_ino)
+    monkeypatch.setattr(fcntl, "F_FULLFSYNC", FULL, raising=False)
+    monkeypatch.setattr(fcntl, "fcntl", system.fcntl)
+    monkeypatch.setattr(os, "fsync", system.fsync)
+    return system
+
+
+def test_a_file_of_an_archive_and_its_new_directory_are_fully_synced(macos: Mock, tmp_path: Path) -> None:
+    Place(str(tmp_path / "new")).write("file", b"content")
+    assert macos.inodes == [(tmp_path / name).stat().st_ino for name in ("", "new/file", "new")]
+    macos.fsync.assert_not_called()
+
+
+def test_each_token_and_the_name_of_a_new_lock_are_fully_synced(macos: Mock, tmp_path: Path) -> None:
+    with coterie.connect(f"file://{tmp_path}") as client:
+        for _ in range(2):
+            with client.lock("door"):
+                pass
+    assert macos.inodes == [(tmp_path / name).stat().st_ino for name in ("door.lock", "", "door.lock")]
+    macos.fsync.assert_not_called()
+
+
+def test_a_file_system_without_it_gets_fsync_and_a_failure_is_raised(macos: Mock, tmp_path: Path) -> None:
+    macos.fcntl.side_effect = OSError(errno.EIO, "the disk has failed")
+    with pytest.raises(coterie.StorageError, match="the disk has failed"):
+        Place(str(tmp_path)).write("file", b"content")
+    assert not list(tmp_path.iterdir())
+    macos.fcntl.side_effect = OSError(errno.ENOTSUP, "not supported")
+    Place(str(tmp_path)).write("file", b"content")
+    assert macos.fsync.call_count == 2
+
+
+def test_no_other_module_calls_fsync() -> None:
+    files = Path(coterie.__file__).parent.rglob("*.py")
+    assert [file.name for file in files if "os.fsync(" in file.read_text()] == ["_durable.py"]

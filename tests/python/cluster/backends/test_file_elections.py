@@ -1,0 +1,62 @@
+"""Asking for the leader of a ``file://`` election keeps nobody from becoming it."""
+
+from __future__ import annotations
+
+import fcntl
+from collections.abc import Iterator
+from pathlib import Path
+from typing import IO
+from unittest.mock import Mock
+
+import pytest
+
+import coterie
+from coterie._cluster.backends import files
+
+
+@pytest.fixture
+def question(tmp_path: Path) -> Iterator[IO[bytes]]:
+    """A question for the leader that is under way, as every release asks it."""
+    with (tmp_path / "chief.election").open("wb") as file:
+        fcntl.flock(file, fcntl.LOCK_SH)
+        yield file
+
+
+def test_a_campaign_without_waiting_outlasts_a_question_but_not_a_leader(
+    tmp_path: Path, question: IO[bytes], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    nap = Mock(side_effect=lambda *_: question.close())
+    monkeypatch.setattr(files._File, "nap", nap)
+    with coterie.connect(f"file://{tmp_path}", timeout=60) as client:
+        first = client.election("chief")
+        assert first.campaign(timeout=0) is not None
+        assert client.election("chief").campaign(timeout=0) is None
+    assert nap.call_count == 1
+
+
+@pytest.mark.usefixtures("question")
+def test_a_question_that_never_ends_is_an_error_and_no_lost_election(tmp_path: Path) -> None:
+    with (
+        coterie.connect(f"file://{tmp_path}", timeout=0.05) as client,
+        pytest.raises(coterie.UnavailableError, match="may be suspended"),
+    ):
+        client.election("chief").campaign(timeout=0)
+
+
+def test_a_vacant_election_is_probed_once_and_each_new_leader_is_seen(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    flock = Mock(wraps=fcntl.flock)
+    monkeypatch.setattr(fcntl, "flock", flock)
+    with coterie.connect(f"file://{tmp_path}") as one, coterie.connect(f"file://{tmp_path}") as other:
+        candidate, asking, lock = one.election("chief"), other.election("chief"), other.lock("chief")
+        for name in (b"ann", b"bob"):
+            candidate.campaign(name)
+            leader = asking.leader()
+            assert leader is not None
+            assert leader.value == name
+            candidate.resign()
+            flock.reset_mock()
+            assert [asking.leader() for _ in range(5)] == [None] * 5
+            assert not lock.locked()
+            assert flock.call_count == 1

@@ -1,0 +1,584 @@
+"""`coterie doctor` names the fault that was planted, first, on real members, disks and networks."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import json
+import os
+import resource
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+from waiting import refusing_address
+
+import coterie
+from coterie import _coterie
+from coterie.__main__ import main
+from coterie._base.ports import free_ports
+from coterie._cluster.operations import certificates
+
+# The chaos tests share the proxy and the small disk.
+sys.path.insert(0, str(Path(__file__).parents[3] / "chaos"))
+
+from faults import small_disk
+from proxy import CLIENT, Link, Proxy
+
+PATIENCE = 60.0
+# `make test-doctor` is for a quiet machine: it takes the default timeout, and 100 healthy clusters.
+IS_THOROUGH = "COTERIE_DOCTOR_THOROUGH" in os.environ
+TIMEOUT = "1" if IS_THOROUGH else "4"
+
+
+class Members:
+    """Members as an operator runs them: processes of `coterie member`, each behind the proxy."""
+
+    def __init__(self, folder: Path, *options: str) -> None:
+        self.folder, self._options, self._ends = folder, options, ExitStack()
+        self.secret = folder / "secret"
+        self.secret.write_bytes(b"s" * 32)
+        self.proxy = Proxy(1)
+        self._ends.callback(self.proxy.close)
+        self.ports = dict(zip("abc", free_ports(3), strict=True))
+        self.addresses = {
+            name: f"127.0.0.1:{self.proxy.serve(name, port)}" for name, port in self.ports.items()
+        }
+        self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        self._preload = folder / "faulty_machine.so"
+        source = Path(__file__).with_name("faulty_machine.c")
+        subprocess.run(
+            [shutil.which("cc"), "-shared", "-fPIC", "-o", self._preload, source, "-ldl"], check=True
+        )
+
+    @property
+    def url(self) -> str:
+        return "coterie://" + ",".join(self.addresses.values())
+
+    def start(self, *names: str, options: Sequence[str] = ()) -> None:
+        peers = ",".join(f"{name}={address}" for name, address in self.addresses.items())
+        for name in names:
+            settings = {
+                "--data-dir": self.folder / name,
+                "--listen": f"127.0.0.1:{self.ports[name]}",
+                "--advertise": self.addresses[name],
+                "--peers": peers,
+                "--secret-file": self.secret,
+            }
+            words = [str(word) for pair in settings.items() for word in pair]
+            with (self.folder / f"{name}.log").open("ab") as log:
+                process = subprocess.Popen(
+                    [sys.executable, "-m", "coterie", "member", name, *words, *self._options, *options],
+                    env=os.environ
+                    | {
+                        "LD_PRELOAD": str(self._preload),
+                        "FAULTY_MACHINE": str(self.folder / f"{name}.faults"),
+                    },
+                    stdout=subprocess.DEVNULL,
+                    stderr=log,
+                )
+            self.processes[name] = process
+            self.proxy.own(process.pid, name)
+
+    def kill(self, name: str) -> None:
+        self.processes[name].kill()
+        self.processes[name].wait()
+
+    @contextlib.contextmanager
+    def faulty(self, name: str, fault: str, seconds: float) -> Iterator[None]:
+        """Plant a fault of `faulty_machine.c`."""
+        file = self.folder / f"{name}.faults" / fault
+        file.parent.mkdir(exist_ok=True)
+        file.write_text(str(seconds))
+        try:
+            yield
+        finally:
+            file.unlink()
+
+    @contextlib.contextmanager
+    def restarted(self, name: str, *options: str) -> Iterator[None]:
+        """Run a member with other options."""
+        self.kill(name)
+        self.start(name, options=options)
+        try:
+            until = time.monotonic() + PATIENCE
+            # While the member starts, the proxy closes connections.
+            while ("stopped", name) in faults(ask(self)):
+                assert time.monotonic() < until
+            yield
+        finally:
+            self.kill(name)
+            self.start(name)
+
+    def leader(self) -> str:
+        """Wait until the cluster serves, and return its leader."""
+        with coterie.connect(self.url, secret=self.secret, timeout=PATIENCE) as client:
+            client.kv["x"] = "1"
+            while (leader := client.members.leader()) is None:
+                time.sleep(0.1)
+        return leader.name
+
+    def close(self) -> None:
+        for process in self.processes.values():
+            process.kill()
+            process.wait()
+        time.sleep(0.1)  # until the proxy has taken the connections that they had begun
+        self._ends.close()
+
+
+@pytest.fixture(scope="module")
+def shared() -> Iterator[Members]:
+    """A cluster on which each test plants a fault that it can take back. The disk of a is small, if possible."""
+    with tempfile.TemporaryDirectory() as folder, small_disk(Path(folder, "a")):
+        members = Members(Path(folder), "--segment-bytes", str(1 << 20), "--quota", str(16 << 20))
+        try:
+            members.start(*"abc")
+            members.leader()
+            yield members
+        finally:
+            members.close()
+
+
+def ask(members: Members, *options: str, url: str = "", text: bool = False) -> dict[str, Any]:
+    """Run the doctor, and return what it says as JSON; with `text`, also what it prints for people."""
+    words = ["doctor", url or members.url, "--timeout", TIMEOUT, *options]
+    if "--secret-file" not in options:
+        words += ["--secret-file", str(members.secret)]
+    told = run([*words, "--json"])
+    if text:
+        told["text"] = run(words)["text"]
+    return told
+
+
+def run(words: list[str]) -> dict[str, Any]:
+    """Run a command in this process."""
+    printed = io.StringIO()
+    with contextlib.redirect_stdout(printed):
+        begun = time.monotonic()
+        status = main(words)
+    text = printed.getvalue()
+    told: dict[str, Any] = json.loads(text) if "--json" in words else {}
+    assert status == (0 if told.get("healthy", "healthy" in text) else 1)
+    if told.get("findings"):
+        # For `make test-doctor`.
+        sys.stderr.write(f"{time.monotonic() - begun:5.2f} s: {faults(told)}\n")
+    return told | {"text": text}
+
+
+def faults(told: dict[str, Any]) -> list[tuple[str, str | None]]:
+    return [(finding["fault"], finding["member"]) for finding in told["findings"]]
+
+
+def first(told: dict[str, Any]) -> tuple[str, str | None]:
+    return faults(told)[0]
+
+
+def await_health(members: Members) -> None:
+    """Wait until nothing is wrong any more."""
+    end = time.monotonic() + PATIENCE
+    # Finding the leader is a write, which shows that a disk is no longer slow.
+    while members.leader() and (found := faults(ask(members))):
+        assert time.monotonic() < end, found
+
+
+def test_the_doctor_has_nothing_to_say_about_a_healthy_cluster(shared: Members) -> None:
+    await_health(shared)
+    leader = shared.leader()
+    told = ask(shared, text=True)
+    assert (told["findings"], told["leader"], told["unchecked_disks"]) == ([], leader, [])
+    assert told["text"] == f"healthy: the leader is {leader}, and all members answer: a, b, c\n"
+    # One address is enough.
+    assert ask(shared, url=f"coterie://{shared.addresses['b']}")["members"] == ["a", "b", "c"]
+
+
+def test_the_doctor_names_the_option_that_is_wrong(shared: Members, tmp_path: Path) -> None:
+    other = tmp_path / "secret"
+    other.write_bytes(b"t" * 32)
+    for options in (["--cluster", "other"], ["--secret-file", str(other)]):
+        told = ask(shared, *options, text=True)
+        assert first(told)[0] == {"--cluster": "wrong cluster", "--secret-file": "wrong secret"}[options[0]]
+        assert f"coterie doctor … {options[0]}" in told["text"]
+
+
+def test_the_doctor_names_a_suspended_member(shared: Members) -> None:
+    await_health(shared)
+    leader = shared.leader()
+    process = shared.processes[leader]
+    process.send_signal(signal.SIGSTOP)
+    try:
+        told = ask(shared)
+    finally:
+        process.send_signal(signal.SIGCONT)
+    assert faults(told) == [("suspended", leader)]
+    assert f"kill -CONT {process.pid}" in told["text"]
+
+
+def test_the_doctor_names_the_leader_that_clients_do_not_reach(shared: Members) -> None:
+    await_health(shared)
+    leader = shared.leader()
+    with shared.proxy.links([(CLIENT, leader), (leader, CLIENT)], Link(cut=True)):
+        told = ask(shared)
+    assert faults(told) == [("leader unreachable", leader)]
+    assert f"nc -vz 127.0.0.1 {shared.addresses[leader].rpartition(':')[2]}" in told["text"]
+
+
+def test_the_doctor_says_that_members_do_not_reach_each_other(shared: Members) -> None:
+    await_health(shared)
+    apart = [(one, other) for one in "abc" for other in "abc" if one != other]
+    with shared.proxy.links(apart, Link(cut=True)):
+        assert faults(ask(shared)) == [("no leader", None)]
+
+
+def test_the_doctor_names_the_member_that_does_not_hear_the_leader(shared: Members) -> None:
+    await_health(shared)
+    leader = shared.leader()
+    deaf = min({*"abc"} - {leader})
+    with shared.proxy.links([(leader, deaf)], Link(cut=True)):
+        time.sleep(1)  # an election timeout
+        assert first(ask(shared)) == ("cut off", deaf)
+
+
+def test_the_doctor_names_the_member_that_the_leader_does_not_hear(shared: Members) -> None:
+    await_health(shared)
+    leader = shared.leader()
+    mute = min({*"abc"} - {leader})
+    with shared.proxy.links([(mute, leader)], Link(cut=True)):
+        time.sleep(1)
+        assert first(ask(shared)) == ("one-way partition", mute)
+
+
+def test_the_doctor_names_the_disk_that_is_slow_or_hangs(shared: Members) -> None:
+    await_health(shared)
+    with shared.faulty("b", "sync", 0.3):
+        for _ in range(4):
+            shared.leader()
+            time.sleep(0.4)
+        assert first(ask(shared)) == ("slow disk", "b")
+    await_health(shared)
+    slow = min({*"abc"} - {shared.leader()})
+    with shared.faulty(slow, "sync", PATIENCE):
+        shared.leader()
+        time.sleep(2.1)
+        assert first(ask(shared)) == ("hanging disk", slow)
+
+
+def test_the_doctor_names_the_clock_that_is_wrong(shared: Members) -> None:
+    await_health(shared)
+    for seconds, word in ((90, "ahead"), (-90, "behind")):
+        with shared.faulty("c", "clock", seconds):
+            told = ask(shared)
+        assert faults(told) == [("wrong clock", "c")]
+        assert f" s {word}" in told["text"]
+    # The times of a member's earlier records do not jump with its clock.
+    with shared.faulty("c", "clock", 100_000), contextlib.redirect_stdout(io.StringIO()) as printed:
+        assert main(["logs", shared.url, "--since", "1d", "--secret-file", str(shared.secret)]) == 0
+    assert "c: starts at" in printed.getvalue()
+
+
+def test_the_doctor_names_the_member_that_was_started_with_other_options(
+    shared: Members, tmp_path: Path
+) -> None:
+    (tmp_path / "secret").write_bytes(b"t" * 32)
+    await_health(shared)
+    with shared.restarted("c", "--secret-file", str(tmp_path / "secret")):
+        told = ask(shared)
+        assert first(told) == ("wrong secret", "c")
+        assert told["findings"][0]["command"].startswith("coterie member c … --secret-file")
+    with shared.restarted("c", "--read-lease", "0.1"):
+        assert ("different settings", "c") in faults(ask(shared))
+
+
+def test_the_doctor_names_the_member_that_stays_with_an_earlier_format(tmp_path: Path) -> None:
+    secret, peers = (
+        tmp_path / "secret",
+        {name: f"127.0.0.1:{port}" for name, port in zip("ab", free_ports(2), strict=True)},
+    )
+    secret.write_bytes(b"s" * 32)
+    with (
+        coterie.Member("a", listen=peers["a"], peers=peers, data_dir=tmp_path / "a", secret=secret) as new,
+        coterie.Member(
+            "b", listen=peers["b"], peers=peers, data_dir=tmp_path / "b", secret=secret, format_version=2
+        ),
+    ):
+        new.kv.put("x", "1", timeout=PATIENCE)
+        words = ["doctor", new.url, "--json", "--timeout", TIMEOUT, "--secret-file", str(secret)]
+        told = run(words)
+        assert (faults(told), told["unchecked_disks"]) == ([], ["b"])
+        assert faults(run([*words, "--upgrade-time", "0.001"])) == [("mixed versions", "b")]
+
+
+def test_the_doctor_names_the_member_that_the_others_do_not_accept(tmp_path: Path) -> None:
+    ours, other = (
+        certificates.issue(tmp_path / "ours", "member"),
+        certificates.issue(tmp_path / "others", "c"),
+    )
+    both = tmp_path / "both.pem"
+    both.write_text(ours[2].read_text() + other[2].read_text())
+    peers = {name: f"127.0.0.1:{port}" for name, port in zip("abc", free_ports(3), strict=True)}
+
+    def start(name: str, tls: tuple[Path, Path, Path]) -> coterie.Member:
+        return coterie.Member(name, listen=peers[name], peers=peers, data_dir=tmp_path / name, tls=tls)
+
+    with start("a", ours) as a, start("b", ours):
+        with start("c", ours) as c:
+            c.kv.put("x", "1", timeout=PATIENCE)
+            c.kv.get("x", timeout=PATIENCE)
+        # It and this client trust the new authority, and the other members not yet.
+        with start("c", (*other[:2], both)):
+            time.sleep(1)
+            trust = [
+                "--tls-certificate",
+                str(ours[0]),
+                "--tls-key",
+                str(ours[1]),
+                "--tls-authority",
+                str(both),
+            ]
+            assert first(run(["doctor", a.url, "--json", "--timeout", TIMEOUT, *trust])) == (
+                "member refused",
+                "c",
+            )
+
+
+def test_the_doctor_names_the_member_that_has_moved(tmp_path: Path) -> None:
+    secret, [old, new] = tmp_path / "secret", (f"127.0.0.1:{port}" for port in free_ports(2))
+    secret.write_bytes(b"s" * 32)
+    with coterie.Member("a", listen=new, advertise=old, data_dir=tmp_path / "a", secret=secret):
+        words = ["doctor", f"coterie://{new}", "--json", "--secret-file", str(secret)]
+        assert first(run(words)) == ("changed address", "a")
+
+
+def test_the_doctor_has_nothing_to_say_about_healthy_clusters(tmp_path: Path) -> None:
+    for number in range(100 if IS_THOROUGH else 3):
+        folder = tmp_path / str(number)
+        with (
+            coterie.Cluster(1 + number % 5, folder, segment_bytes=1 << 20) as cluster,
+            cluster.connect() as client,
+        ):
+            client.kv.put_many({str(key): "x" for key in range(number * 10)})
+            words = [
+                "doctor",
+                cluster.url,
+                "--json",
+                "--timeout",
+                "4",
+                "--secret-file",
+                str(folder / "secret"),
+            ]
+            assert faults(run(words)) == []
+
+
+def test_the_doctor_names_the_member_that_is_behind(shared: Members) -> None:
+    await_health(shared)
+    leader = shared.leader()
+    slow = min({*"abc"} - {leader})
+    with (
+        shared.proxy.links([(leader, slow)], Link(rate=100_000)),
+        coterie.connect(shared.url, secret=shared.secret, timeout=PATIENCE) as client,
+    ):
+        for _ in range(4):
+            client.kv["large"] = bytes(500_000)
+        assert faults(ask(shared)) == [("behind", slow)]
+        client.kv.delete("large")
+
+
+def test_the_doctor_names_the_store_that_is_full(shared: Members) -> None:
+    await_health(shared)
+    with coterie.connect(shared.url, secret=shared.secret, timeout=PATIENCE) as client:
+
+        def fill() -> None:
+            for number in range(100):
+                client.kv[f"large/{number}"] = bytes(1 << 20)
+
+        client.compact(client.status().revision)
+        client.kv.put_many({f"large/first/{number}": bytes(1 << 20) for number in range(14)})
+        assert first(ask(shared)) == ("store nearly full", None)
+        with pytest.raises(coterie.QuotaError):
+            fill()
+        assert first(ask(shared)) == ("store full", None)
+        client.kv.delete(prefix="large/")
+        client.compact(client.status().revision)
+        client.disarm()
+
+
+def test_the_doctor_names_the_member_with_few_file_descriptors(shared: Members) -> None:
+    await_health(shared)
+    process = shared.processes["b"].pid
+    limits = resource.prlimit(process, resource.RLIMIT_NOFILE)
+    time.sleep(1)  # until the connections of clients that have ended are closed
+    used = len(list(Path(f"/proc/{process}/fd").iterdir()))
+    resource.prlimit(process, resource.RLIMIT_NOFILE, (used + 3, limits[1]))
+    try:
+        told = ask(shared)
+    finally:
+        resource.prlimit(process, resource.RLIMIT_NOFILE, limits)
+    assert faults(told) == [("few file descriptors", "b")]
+    assert f"prlimit --pid {process} --nofile=" in told["text"]
+
+
+def test_the_doctor_names_the_disk_that_is_full_and_members_that_are_gone(shared: Members) -> None:
+    folder = shared.folder / "a"
+    if not folder.is_mount():
+        pytest.skip("no small disk can be mounted here")
+    await_health(shared)
+    disk = os.statvfs(folder)
+    with (folder / "ballast").open("wb") as ballast:
+        os.posix_fallocate(ballast.fileno(), 0, disk.f_bavail * disk.f_frsize - (3 << 20))
+    told = ask(shared)
+    assert faults(told) == [("disk nearly full", "a")]
+    assert f"findmnt -no TARGET -T {folder}" in told["text"]
+    # When a majority is down, too.
+    shared.kill("b")
+    shared.kill("c")
+    told = ask(shared)
+    assert faults(told) == [("stopped", "b"), ("stopped", "c"), ("disk nearly full", "a")]
+    assert "coterie member b --data-dir" in told["text"]
+    assert "Writes need 2 of 3 voters, and 1 of them answered" in told["text"]
+    shared.start("b", "c")
+    shared.leader()
+    # Without its process, only the folder can tell.
+    shared.kill("a")
+    assert faults(ask(shared, "--data-dir", str(folder))) == [("disk full", "a")]
+    (folder / "ballast").unlink()
+    assert faults(ask(shared, "--data-dir", str(folder))) == [("stopped", "a")]
+    shared.start("a")
+
+
+def test_a_forwarded_port_that_resets_at_once_is_a_stopped_member(monkeypatch: pytest.MonkeyPatch) -> None:
+    def connect(*_: object) -> None:
+        raise ConnectionResetError  # as when the reset arrives before `connect` has returned
+
+    monkeypatch.setattr(socket, "create_connection", connect)
+    with refusing_address() as address:
+        words = ["doctor", f"coterie://{address}", "--json", "--timeout", TIMEOUT]
+        assert faults(run(words)) == [("stopped", address)]
+
+
+def test_the_doctor_names_a_member_that_was_removed_and_still_runs(tmp_path: Path) -> None:
+    with coterie.Cluster(3) as cluster, cluster.connect(timeout=PATIENCE) as client:
+        (tmp_path / "secret").write_bytes(cluster.secret)
+        client.members.remove("n2")
+        words = [
+            "doctor",
+            cluster.url,
+            "--json",
+            "--timeout",
+            TIMEOUT,
+            "--secret-file",
+            str(tmp_path / "secret"),
+        ]
+        assert faults(run(words)) == [("removed", "n2")]
+
+
+def test_the_doctor_says_that_a_new_cluster_waits_for_its_members(tmp_path: Path) -> None:
+    secret, [port, other] = tmp_path / "secret", free_ports(2)
+    secret.write_bytes(b"s" * 32)
+    peers = {"a": f"127.0.0.1:{port}", "b": f"127.0.0.1:{other}"}
+    words = ["doctor", f"coterie://{peers['a']}", "--json", "--secret-file", str(secret)]
+    assert faults(run(words)) == [("stopped", peers["a"])]
+    with coterie.Member("a", listen=peers["a"], peers=peers, data_dir=tmp_path / "a", secret=secret):
+        assert faults(run([*words, "--timeout", TIMEOUT])) == [("not formed", "a")]
+
+
+def test_the_doctor_finds_members_that_were_started_as_separate_clusters(tmp_path: Path) -> None:
+    secret = tmp_path / "secret"
+    secret.write_bytes(b"s" * 32)
+    with (
+        coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path / "a", secret=secret) as one,
+        coterie.Member("b", listen="127.0.0.1:0", data_dir=tmp_path / "b", secret=secret) as other,
+    ):
+        url = f"coterie://{one.address},{other.address}"
+        told = run(["doctor", url, "--json", "--secret-file", str(secret)])
+        assert first(told)[0] == "separate clusters"
+
+
+def test_the_doctor_finds_members_that_were_restored_from_different_backups(tmp_path: Path) -> None:
+    secret, peers = (
+        tmp_path / "secret",
+        dict(zip("ab", (f"127.0.0.1:{port}" for port in free_ports(2)), strict=True)),
+    )
+    secret.write_bytes(b"s" * 32)
+    with coterie.Member("old", listen="127.0.0.1:0", data_dir=tmp_path / "old") as old, ExitStack() as stack:
+        for name, address in peers.items():
+            old.kv[name] = "1"
+            old._core.backup(tmp_path / "backup", PATIENCE)
+            _coterie.restore(tmp_path / "backup", tmp_path / name, "coterie", name, peers, 1 << 30)
+            stack.enter_context(coterie.Member(name, listen=address, data_dir=tmp_path / name, secret=secret))
+        told = run(
+            ["doctor", f"coterie://{','.join(peers.values())}", "--json", "--secret-file", str(secret)]
+        )
+    assert first(told)[0] == "separate clusters"
+    assert told["findings"][0]["command"].startswith("coterie restore")
+
+
+def test_the_doctor_names_certificates_that_expire_soon_or_are_not_accepted(tmp_path: Path) -> None:
+    def options(folder: str, name: str) -> list[str]:
+        files = {"certificate": name, "key": f"{name}-key", "authority": "authority"}
+        return [
+            word
+            for option, file in files.items()
+            for word in (f"--tls-{option}", str(tmp_path / folder / f"{file}.pem"))
+        ]
+
+    with contextlib.redirect_stdout(io.StringIO()):
+        assert main(["certs", str(tmp_path / "ours"), "member", "client"]) == 0
+        assert main(["certs", str(tmp_path / "others"), "client"]) == 0
+    expiring = issue(tmp_path / "ours", "member", days=12)
+    with coterie.Cluster(3, tls=expiring) as cluster:
+        secret = tmp_path / "secret"
+        secret.write_bytes(cluster.secret)
+        words = ["doctor", cluster.url, "--json", "--secret-file", str(secret)]
+        told = run([*words, *options("ours", "client")])
+        assert sorted(faults(told)) == [("certificate expires", name) for name in cluster.names]
+        assert "expires in 11 days" in told["findings"][0]["text"]
+        assert first(run([*words, *options("others", "client")]))[0] == "wrong certificate"
+        assert first(run(words))[0] == "wrong certificate"
+        # The members take new files without a restart, and keep the earlier ones while these are not complete.
+        words += options("ours", "client")
+        Path(expiring[1]).write_text("half a key")
+        assert first(run(words)) == ("certificate unusable", "n0")
+        certificates.issue(tmp_path / "ours", "member")
+        assert faults(run(words)) == []
+        issue(tmp_path / "ours", "member", days=0)
+        time.sleep(1.1)
+        assert first(run(words))[0] == "certificate expired"
+
+
+def issue(folder: Path, name: str, *, days: int) -> tuple[str, str, str]:
+    """Replace a certificate by one that ends after some days, with the same key."""
+    openssl = shutil.which("openssl")
+    if openssl is None:
+        pytest.skip("there is no openssl")
+    request, names = folder / "request", folder / "names"
+    names.write_text("subjectAltName=DNS:localhost,IP:127.0.0.1\nextendedKeyUsage=serverAuth,clientAuth\n")
+    certificate, key, authority = folder / f"{name}.pem", folder / f"{name}-key.pem", folder / "authority.pem"
+    subprocess.run([openssl, "req", "-new", "-key", key, "-subj", f"/CN={name}", "-out", request], check=True)
+    signing = ["-CA", authority, "-CAkey", folder / "authority-key.pem", "-CAcreateserial"]
+    subprocess.run(
+        [
+            openssl,
+            "x509",
+            "-req",
+            "-in",
+            request,
+            *signing,
+            "-days",
+            str(days),
+            "-extfile",
+            names,
+            "-out",
+            certificate,
+        ],
+        check=True,
+        capture_output=True,
+    )
+    return str(certificate), str(key), str(authority)

@@ -1,0 +1,413 @@
+"""A restore of an archive at a revision equals a backup of that revision, and a time gives that time's state or an error.
+
+``COTERIE_RESTORE_SEEDS=100`` tries more histories.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import hashlib
+import json
+import os
+import random
+import subprocess
+import sys
+import time
+import zlib
+from collections.abc import Iterator
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import coterie
+from coterie import _coterie
+from coterie.__main__ import main
+from coterie._cluster.client.rules import ROLES_KEY
+from coterie._cluster.operations import restoring
+from coterie._cluster.operations.archive_files import (
+    OWN_KEYS,
+    Change,
+    Identity,
+    Piece,
+    Place,
+    Reading,
+    decode_state,
+    encode_state,
+)
+
+SECRET = b"s" * 32
+DATA = Path(__file__).parents[3] / "data"
+
+
+class History:
+    """Random steps that use keys, leases, roles and every recipe."""
+
+    def __init__(self, member: coterie.Member, seed: int) -> None:
+        self.member, self.random = member, random.Random(seed)
+        self.lease = member.lease()
+        self.prices, self.steps = member.object("prices", dict), member.object("steps", list)
+        self.visits, self.jobs = member.counter("visits"), member.queue("jobs", tries=1)
+        self.service = member.service("web")
+        self.square = member.cached("squares", ttl=3600)(lambda number: number**2)
+
+    def step(self) -> None:
+        steps = [name for name in dir(self) if name.startswith("use_")]
+        getattr(self, self.random.choice(steps))(self.random.randrange(1000))
+
+    def key(self) -> bytes:
+        return self.random.choice([b"a", b"b/1", b"b/2", b"b/3", b"\xff\0\n"])
+
+    def use_put(self, number: int) -> None:
+        self.member.kv[self.key()] = self.random.randbytes(number % 3)
+
+    def use_delete(self, number: int) -> None:
+        self.member.kv.delete(self.key() if number % 3 else "b/", prefix=not number % 3)
+
+    def use_transaction(self, number: int) -> None:
+        self.member.kv.transaction().put("b/1", str(number)).put("b/2", "").delete("a").commit()
+
+    def use_lease(self, number: int) -> None:
+        # On the keys that are also set without a lease, before and after.
+        self.lease.put(self.key(), str(number))
+
+    def use_roles(self, number: int) -> None:
+        if number % 4:
+            self.member.roles.grant(f"user{number}", read="")
+        else:
+            self.member.kv.delete(ROLES_KEY)
+
+    def use_objects(self, number: int) -> None:
+        self.prices[number % 3] = number
+        self.steps.append(number)
+
+    def use_counter(self, number: int) -> None:
+        for _ in range(number % 60):  # enough for snapshots, which replace earlier calls
+            self.visits.add()
+
+    def use_producer(self, number: int) -> None:
+        for part in range(3):
+            self.jobs.put(f"{number} {part}", priority=number % 2)
+
+    def use_consumer(self, number: int) -> None:
+        if self.jobs.qsize():
+            with contextlib.suppress(ZeroDivisionError), self.jobs.get(timeout=60):
+                _ = 1 / (number % 3)
+
+    def use_cache(self, number: int) -> None:
+        self.square(number % 10)
+
+    def use_what_ends_with_its_process(self, number: int) -> None:
+        with self.member.lock("door"):
+            self.service.register(f"host:{number}")
+        self.member.barrier("start", 1).wait()
+
+    def put_largest(self) -> None:
+        """Set the largest value that the store takes."""
+        value = self.random.randbytes(3 << 19)
+        for size in range(len(value), 0, -1):
+            with contextlib.suppress(coterie.RequestError):
+                self.member.kv["large"] = value[:size]
+                return
+
+
+def recipes(member: coterie.Member) -> dict[str, Any]:
+    """Return what a program sees of the recipes. This empties the queue."""
+    jobs, values = member.queue("jobs", tries=1), []
+    for _ in range(jobs.qsize()):
+        with jobs.get(timeout=60) as job:
+            values.append(job.value.decode())
+    return {
+        "prices": sorted(map(list, member.object("prices", dict).items())),
+        "steps": list(member.object("steps", list)),
+        "visits": member.counter("visits").value,
+        "jobs": values,
+        "failures": [value.decode() for value in jobs.failures()],
+    }
+
+
+@contextlib.contextmanager
+def archiving(member: coterie.Member, directory: Path, *options: str) -> Iterator[None]:
+    """Archive during a block. The archiver has begun when the block does, and has all changes when it has ended."""
+    (directory / "secret").write_bytes(SECRET)
+    words = ["archive", member.url, directory / "archive", "--secret-file", directory / "secret", *options]
+    with (
+        member.watch("coterie/archive/place") as watch,
+        subprocess.Popen([sys.executable, "-m", "coterie", *words]) as process,
+    ):
+        try:
+            assert watch.next_batch(60)
+            yield
+            last, end = member.kv.put("last", ""), time.monotonic() + 60
+            while Place(str(directory / "archive")).identity().revision < last:
+                assert time.monotonic() < end
+                time.sleep(0.05)
+        finally:
+            process.terminate()
+
+
+@contextlib.contextmanager
+def restored(source: Path, directory: Path, *options: str) -> Iterator[coterie.Member]:
+    assert main(["restore", str(source), "--data-dir", str(directory), "--name", "new", *options]) == 0
+    with coterie.Member("new", listen="127.0.0.1:0", data_dir=directory, secret=SECRET, timeout=60) as member:
+        yield member
+
+
+def assert_equal_to_backup(archive: Path, backup: bytes) -> None:
+    revision, entries = _coterie.decode_backup(backup)
+    again = _coterie.decode_backup(encode_state(*restoring.extract(str(archive), str(revision))))
+    assert again == (revision, [entry for entry in entries if entry[0] not in OWN_KEYS])
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("COTERIE_RESTORE_SEEDS", "1"))))
+def test_a_restore_at_a_revision_equals_the_backup_of_that_revision(tmp_path: Path, seed: int) -> None:
+    backups: list[Path] = []
+
+    def go_on(steps: int) -> None:
+        for _ in range(steps):
+            history.step()
+            if history.random.random() < 0.25:
+                backups.append(tmp_path / f"backup {len(backups)}")
+                member._core.backup(str(backups[-1]), 60)
+
+    with coterie.Member(
+        "a", listen="127.0.0.1:0", data_dir=tmp_path / "a", secret=SECRET, timeout=60
+    ) as member:
+        history = History(member, seed)
+        for _ in range(20):
+            history.step()
+        with archiving(member, tmp_path):
+            go_on(60)
+        go_on(30)
+        with archiving(member, tmp_path, "--every", "0.0002" if seed % 2 else "24"):
+            go_on(30)
+            history.put_largest()
+            go_on(5)
+            revision = member._core.backup(str(tmp_path / "last"), 60)[0]
+            expected = recipes(member)
+    assert restoring.verify(str(tmp_path / "archive"))[0] == []
+    for backup in backups:
+        assert_equal_to_backup(tmp_path / "archive", backup.read_bytes())
+    with (
+        restored(tmp_path / "archive", tmp_path / "one", "--at", str(revision)) as one,
+        restored(tmp_path / "last", tmp_path / "other") as other,
+    ):
+        assert list(one.kv.range()) == list(other.kv.range())
+        assert one.status().revision == other.status().revision
+        assert recipes(one) == expected
+
+
+@pytest.fixture
+def earlier(tmp_path: Path) -> dict[str, Any]:
+    """Unpack the archive that release 924b318 has written, and return what that release has seen."""
+    data: dict[str, Any] = json.loads((DATA / "archive-924b318.json").read_text())
+    (tmp_path / "archive").mkdir()
+    for name, content in data["files"].items():
+        (tmp_path / "archive" / name).write_bytes(base64.b64decode(content))
+    return data
+
+
+def test_an_archive_of_the_last_release_equals_its_backups(tmp_path: Path, earlier: dict[str, Any]) -> None:
+    assert restoring.verify(str(tmp_path / "archive"))[0] == []
+    for backup in earlier["backups"]:
+        assert_equal_to_backup(tmp_path / "archive", zlib.decompress(base64.b64decode(backup)))
+    with restored(tmp_path / "archive", tmp_path / "new", "--at", str(earlier["revision"])) as member:
+        assert recipes(member) == earlier["recipes"]
+
+
+def test_an_outage_in_an_archive_of_the_last_release_is_told_from_an_idle_time(
+    tmp_path: Path, earlier: dict[str, Any]
+) -> None:
+    assert restoring.extract(str(tmp_path / "archive"), earlier["idle"])[1][b"phase"].value == b"idle"
+    with pytest.raises(coterie.ConfigError, match=r"revision \d+ at .*, and revision \d+ at"):
+        restoring.extract(str(tmp_path / "archive"), earlier["outage"])
+
+
+# Archives with chosen times, in seconds after the first full copy.
+
+START = 1_900_000_000
+
+
+class Planted:
+    """An archive that a test writes file by file. Revision N sets one key to N."""
+
+    def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.directory, self.place, self._monkeypatch = directory, Place(str(directory)), monkeypatch
+        self.identity = Identity("one", 0, 0, readings=())
+        self.copy(0, 1)
+
+    def _set_clock(self, second: float, revision: int) -> None:
+        now = int((START + second) * 1000)
+        self._monkeypatch.setattr("coterie._cluster.operations.archive_files.milliseconds", lambda: now)
+        self.note(revision=revision, time=now)
+
+    def note(self, **fields: Any) -> None:
+        self.identity = self.identity._replace(**fields)
+        self.place.write_identity(self.identity)
+
+    def copy(self, second: float, revision: int) -> None:
+        self._set_clock(second, revision)
+        self.place.add_copy(revision, encode_state(revision, {b"n": self._change(revision)}))
+        self.note(copies=(*self.identity.copies, revision))
+
+    def changes(self, second: float, after: int, revision: int, readings: dict[float, int]) -> None:
+        self._set_clock(second, revision)
+        times = {int((START + at) * 1000): seen for at, seen in readings.items()}
+        changes = map(self._change, range(after + 1, revision + 1))
+        self.place.add_changes(after, revision, changes, [Reading(at, at, it) for at, it in times.items()])
+
+    def _change(self, revision: int) -> Change:
+        return Change(revision, b"n", b"%d" % revision, 1, revision)
+
+    def at(self, second: float) -> int:
+        moment = datetime.fromtimestamp(START + second).astimezone().isoformat()
+        revision, state = restoring.extract(str(self.directory), moment)
+        assert state == {b"n": self._change(revision)}
+        return revision
+
+
+@pytest.fixture
+def planted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Planted:
+    return Planted(tmp_path / "archive", monkeypatch)
+
+
+def test_a_time_gives_its_state_or_names_the_nearest_revisions(planted: Planted) -> None:
+    planted.changes(100, 1, 3, {0.2: 1, 99: 1, 99.5: 2, 99.9: 3})  # idle before
+    planted.changes(200, 3, 5, {100.2: 3, 199.9: 9})  # the archiver was away, and catches up with two files
+    planted.changes(210, 5, 9, {209.9: 9})
+    planted.changes(300, 9, 12, {220: 10, 230: 10, 231: 11, 290: 11, 291: 12})  # its store was away
+    known = {50: 1, 99.4: 1, 99.6: 2, 101: 3, 205: 9, 225: 10, 260: 11, 295: 12}
+    assert {second: planted.at(second) for second in known} == known
+    for second in (103, 150, 199):
+        with pytest.raises(
+            coterie.ConfigError, match=r"revision 3 at .*, and revision 9 at .*or one between"
+        ):
+            planted.at(second)
+    with pytest.raises(coterie.ConfigError, match="begins with revision 1"):
+        planted.at(-1)
+    with pytest.raises(coterie.ConfigError, match="the archive ends at"):
+        planted.at(301)
+
+
+def test_a_time_in_a_gap_is_refused_and_gaps_in_a_row_can_be_accepted(planted: Planted) -> None:
+    planted.changes(1, 1, 3, {0.9: 3})
+    planted.copy(100, 10)
+    planted.copy(200, 20)
+    planted.changes(201, 20, 21, {99: 10, 199: 20, 200.9: 21})
+    planted.note(gaps=((2, 10), (10, 20)))  # it was killed before it noted revision 3
+    for second in (50, 150):
+        with pytest.raises(coterie.ConfigError, match=r"one of these revisions$"):
+            planted.at(second)
+    assert len(restoring.verify(str(planted.directory))[0]) == 2
+    assert restoring.verify(str(planted.directory), accepts_gaps=True)[0] == []
+
+
+def test_changes_that_two_files_have_are_applied_once(planted: Planted) -> None:
+    for after, revision in ((1, 3), (1, 4)):
+        lines = [json.dumps([each, "bg==", "MA=="]) for each in range(after + 1, revision + 1)]
+        planted.place._add("changes", after, revision, zlib.compress("\n".join(lines).encode()))
+    assert restoring.extract(str(planted.directory), None) == (4, {b"n": Change(4, b"n", b"0", 1, 4)})
+
+
+def test_the_latest_state_comes_back_if_only_a_copy_after_the_last_note_is_kept(planted: Planted) -> None:
+    planted.copy(10, 7)
+    planted.note(revision=5, copies=(7,))
+    min(planted.directory.glob("full-*")).unlink()
+    assert restoring.verify(str(planted.directory))[0] == []
+    assert restoring.extract(str(planted.directory), None)[0] == 7
+
+
+@pytest.mark.parametrize("kind", ["full", "changes"])
+def test_verify_reads_what_a_restore_reads(planted: Planted, kind: str) -> None:
+    content = b"with the right checksum"
+    name = Piece(kind, kind == "changes", 2, 0, hashlib.sha256(content).hexdigest()).name
+    (planted.directory / name).write_bytes(content)
+    [problem], _ = restoring.verify(str(planted.directory))
+    with pytest.raises(coterie.ConfigError) as refusal:
+        restoring.extract(str(planted.directory), None)
+    assert name in problem
+    assert str(refusal.value) == problem
+
+
+def test_a_damaged_full_copy_is_replaced_by_an_earlier_one_if_no_change_is_missing(
+    planted: Planted, caplog: pytest.LogCaptureFixture
+) -> None:
+    planted.changes(1, 1, 5, {})
+    planted.copy(2, 4)
+    planted.copy(3, 5)
+    planted.changes(4, 5, 6, {})
+    for file in sorted(planted.directory.glob("full-*"))[1:]:
+        file.write_bytes(b"damage")
+    assert restoring.extract(str(planted.directory), None) == (6, {b"n": Change(6, b"n", b"6", 1, 6)})
+    assert caplog.text.count("is damaged") == 2
+    min(planted.directory.glob("changes-*")).unlink()
+    with pytest.raises(coterie.ConfigError, match=r"full-.* is damaged"):
+        restoring.extract(str(planted.directory), None)
+
+
+def test_verify_checks_a_backup(planted: Planted, capsys: pytest.CaptureFixture[str]) -> None:
+    file = min(planted.directory.glob("full-*"))
+    assert main(["archive", "verify", str(file)]) == 0
+    assert "revision 1, with 1 key" in capsys.readouterr().out
+    file.write_bytes(file.read_bytes()[:-1])
+    assert main(["archive", "verify", str(file)]) == 1
+    assert "is damaged" in capsys.readouterr().err
+
+
+def test_a_damaged_identity_and_an_archive_without_a_copy_fail_verify(
+    planted: Planted, capsys: pytest.CaptureFixture[str]
+) -> None:
+    min(planted.directory.glob("full-*")).unlink()
+    planted.note(copies=())
+    assert main(["archive", "verify", str(planted.directory)]) == 1
+    for content in ("", "[]", '{"cluster": "one"}'):
+        (planted.directory / "identity").write_text(content)
+        assert main(["archive", "verify", str(planted.directory)]) == 1
+        assert "identity is damaged" in capsys.readouterr().err
+
+
+def test_stray_files_are_ignored(planted: Planted) -> None:
+    planted.changes(1, 1, 2, {})
+    real = min(planted.directory.glob("changes-*")).name
+    for name in ("full-backup-of-last-week", f"{real}.bak", f".{real}", "changes-1-2-3-4", "README"):
+        (planted.directory / name).write_text("stray")
+    assert restoring.verify(str(planted.directory))[0] == []
+    assert restoring.extract(str(planted.directory), None)[0] == 2
+
+
+def test_a_fresh_volume_is_an_empty_directory(planted: Planted, tmp_path: Path) -> None:
+    (tmp_path / "volume" / "lost+found").mkdir(parents=True)
+    with restored(planted.directory, tmp_path / "volume") as member:
+        assert member.kv["n"] == b"1"
+
+
+@pytest.mark.parametrize("is_archive", [True, False])
+def test_a_second_restore_is_warned_of_the_same_tokens_and_can_go_above_them(
+    planted: Planted, tmp_path: Path, capsys: pytest.CaptureFixture[str], is_archive: bool
+) -> None:
+    source = planted.directory if is_archive else tmp_path / "backup"
+    (tmp_path / "backup").write_bytes(min(planted.directory.glob("full-*")).read_bytes())
+
+    def token_after(name: str, *options: str) -> int:
+        with restored(source, tmp_path / name, *options) as member, member.lock("door") as lock:
+            assert decode_state((tmp_path / "backup").read_bytes())[1][b"n"].value == member.kv["n"]
+            return lock.token
+
+    first = token_after("first")
+    assert main(["restore", str(source), "--data-dir", str(tmp_path / "peer"), "--name", "peer"]) == 0
+    assert capsys.readouterr().err == ""
+    assert token_after("second") == first
+    warning = capsys.readouterr().err
+    assert "the same fencing tokens" in warning
+    assert token_after("third", *warning.split()[-2:]) > first + 10**11
+    assert capsys.readouterr().err == ""
+
+
+def test_a_backup_can_come_through_a_pipe(planted: Planted, tmp_path: Path) -> None:
+    reading, writing = os.pipe()
+    with os.fdopen(writing, "wb") as pipe:
+        pipe.write(min(planted.directory.glob("full-*")).read_bytes())
+    with os.fdopen(reading), restored(Path(f"/dev/fd/{reading}"), tmp_path / "new") as member:
+        assert member.kv["n"] == b"1"

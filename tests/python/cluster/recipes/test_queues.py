@@ -1,0 +1,395 @@
+"""Queues deliver what they accept: after delays, cancellations and shutdowns, and from a full store."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import json
+import queue
+import threading
+import time
+import uuid
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import coterie
+import coterie.aio
+from coterie._cluster.recipes.backlog import Backlog, StoredItem
+from coterie._cluster.recipes.synchronous import mirrors
+from coterie.client import Client
+
+Connect = Callable[[], Client]
+
+
+@pytest.fixture
+def connect() -> Iterator[Connect]:
+    """A function that connects clients to one cluster in memory."""
+    url, clients = f"memory:{uuid.uuid4()}", list[Client]()
+
+    def connect() -> Client:
+        clients.append(coterie.connect(url, timeout=30))
+        return clients[-1]
+
+    connect()
+    yield connect
+    for client in clients:
+        client.close()
+
+
+def until(holds: Callable[[], bool]) -> None:
+    end = time.monotonic() + 30
+    while not holds():
+        assert time.monotonic() < end
+        time.sleep(0.002)
+
+
+def take(jobs: Any, timeout: float | None = 30) -> tuple[bytes, int]:
+    with jobs.get(timeout=timeout) as job:
+        return job.value, job.tries
+
+
+def test_waiting_consumers_wake_for_delayed_items(connect: Connect) -> None:
+    jobs, producer = connect().queue("jobs"), connect().queue("jobs")
+    with ThreadPoolExecutor(3) as threads, jobs:
+        results = [threads.submit(take, jobs, None) for _ in range(3)]
+        until(lambda: len(jobs._changed._waiters) == 3)  # type: ignore[attr-defined]
+        for delay in (1e300, 0.2, 0.1, 0.1):
+            producer.put(str(delay), delay=delay)
+        assert sorted(each.result(30)[0] for each in results) == [b"0.1", b"0.1", b"0.2"]
+
+
+def test_a_poll_sees_the_puts_of_its_own_client(cluster: coterie.Cluster) -> None:
+    name = str(uuid.uuid4())
+    with cluster.connect(timeout=30) as client:
+        for number in range(60):
+            client.queue(name, tries=5 + number % 2).put(str(number))
+            assert take(client.queue(name), 0) == (str(number).encode(), 1)
+
+
+@pytest.mark.parametrize("closes", [False, True])
+def test_a_get_that_is_cancelled_while_it_claims_strands_nothing_and_is_no_try(closes: bool) -> None:
+    async def main() -> None:
+        url = f"memory:{uuid.uuid4()}"
+        async with (
+            coterie.aio.connect(url, timeout=30) as web,
+            coterie.aio.connect(url, timeout=30) as worker,
+        ):
+            await worker.queue("jobs").put("job")
+            transaction, jobs = web._core.transaction, web.queue("jobs")
+
+            async def without_answer(*arguments: Any) -> None:
+                web._core.transaction = transaction  # type: ignore[attr-defined]
+                await transaction(*arguments)
+                raise asyncio.CancelledError
+
+            web._core.transaction = without_answer  # type: ignore[attr-defined]
+            with pytest.raises(asyncio.CancelledError):
+                await jobs.get()
+            if closes:
+                await web.close()
+            async with await worker.queue("jobs").get(timeout=30) as job:
+                assert job.tries == 1
+
+    asyncio.run(main())
+
+
+def test_an_item_whose_end_gets_no_answer_is_ended_later(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def unavailable(*_: object) -> None:
+        monkeypatch.undo()
+        raise coterie.UnavailableError("no quorum")
+
+    jobs = connect().queue("jobs")
+    jobs.put("job")
+    job = jobs.get(timeout=30)
+    monkeypatch.setattr(jobs, "_change", unavailable)
+    with pytest.raises(coterie.UnavailableError), job:
+        pass
+    until(lambda: jobs.qsize() == 0)
+
+
+def test_several_consumers_drain_a_full_store_and_get_each_item_once(tmp_path: Path) -> None:
+    with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path, quota=600_000) as member:
+        values = list[bytes]()
+        with contextlib.suppress(coterie.QuotaError):
+            while True:
+                member.queue("jobs").put(value := str(len(values)).encode().ljust(10_000))
+                values.append(value)
+
+        def drain(_: int) -> list[bytes]:
+            done = []
+            with coterie.connect(member.url, timeout=30) as client, contextlib.suppress(queue.Empty):
+                jobs = client.queue("jobs", ttl=600)
+                while True:
+                    job = jobs.get(timeout=0)
+                    if job.tries == 1 and int(job.value) % 5 == 0:
+                        job.give_back()
+                    else:
+                        job.done()
+                        done.append(job.value)
+            return done
+
+        with ThreadPoolExecutor(3) as threads:
+            assert sorted(value for done in threads.map(drain, range(3)) for value in done) == sorted(values)
+        assert member.kv.count("coterie/queue/") == 0
+
+
+def test_an_item_whose_consumer_dies_in_a_full_store_comes_again(tmp_path: Path) -> None:
+    with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path, quota=100_000) as member:
+        member.queue("jobs").put("job")
+        with pytest.raises(coterie.QuotaError):
+            member.kv["much"] = bytes(200_000)
+        with coterie.connect(member.url, timeout=30) as client:
+            job = client.queue("jobs").get(timeout=0)
+        assert take(member.queue("jobs", ttl=0.2))[0] == job.value
+
+
+def test_what_put_accepts_can_be_delivered(connect: Connect) -> None:
+    client = connect()
+    jobs, size = client.queue("jobs", tries=2), 3 << 19
+    while True:
+        try:
+            jobs.put(bytes(size), key="large")
+            break
+        except coterie.RequestError as error:
+            assert "too large" in str(error)  # noqa: PT017 - most attempts raise
+            size -= 50
+    for _ in range(2):
+        jobs.get(timeout=30).give_back()
+    assert (jobs.retry_failures(), len(take(jobs)[0])) == (1, size)
+    # As 924b318 accepted it: a request with the name of a consumer would be too large.
+    head = json.dumps({"priority": 0, "due": 0.0, "tries": 0, "consumer": ""}).encode() + b"\n"
+    client.kv[f"coterie/queue/jobs/live/item/{uuid.uuid4().hex}"] = head + bytes((3 << 19) - 200)
+    assert len(take(client.queue("jobs", ttl=0.2))[0]) == (3 << 19) - 200
+
+
+def test_the_pause_between_tries_grows(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+    now = [1000.0]
+    monkeypatch.setattr(time, "time", lambda: now[0])
+    jobs = connect().queue("jobs", tries=6)
+    jobs.put("job")
+    for pause in (0, 0, 2, 8, 30):
+        with pytest.raises(ConnectionError), jobs.get(timeout=0):
+            raise ConnectionError
+        if pause:
+            now[0] += pause - 0.5
+            with pytest.raises(queue.Empty):
+                jobs.get(timeout=0)
+            now[0] += 0.5
+    assert take(jobs, 0) == (b"job", 6)
+    jobs = connect().queue("jobs", retry_delays=[5])
+    jobs.put("job")
+    for delay, pause in ((None, 5), (None, 5), (1, 1)):
+        jobs.get(timeout=0).give_back(delay=delay)
+        with pytest.raises(queue.Empty):
+            jobs.get(timeout=0)
+        now[0] += pause
+    assert take(jobs, 0) == (b"job", 4)
+    for wrong in (5, [-1], ["soon"]):
+        with pytest.raises(coterie.ConfigError, match="retry_delays"):
+            connect().queue("jobs", retry_delays=wrong)  # type: ignore[arg-type]
+
+
+def test_an_orderly_shutdown_is_no_try(connect: Connect) -> None:
+    jobs = connect().queue("jobs", tries=1)
+    jobs.put("job")
+    for kind in (KeyboardInterrupt, SystemExit, asyncio.CancelledError):
+        with pytest.raises(kind), jobs.get(timeout=30):
+            raise kind
+    with connect() as client:
+        job = client.queue("jobs", tries=1).get(timeout=30)
+    assert take(jobs) == (job.value, 1)
+
+
+def test_items_with_the_same_key_wait_only_once(connect: Connect) -> None:
+    queues = [connect().queue("jobs") for _ in range(8)]
+    with ThreadPoolExecutor(8) as threads:
+        list(threads.map(lambda jobs: jobs.put("index", key="page/1"), queues))
+    jobs = queues[0]
+    jobs.put("other", key="page/10")
+    assert jobs.qsize() == 2
+    with jobs.get(timeout=0):
+        for value in ("again", "not this"):
+            jobs.put(value, key="page/1")
+    assert [take(jobs, 0)[0], take(jobs, 0)[0], jobs.qsize()] == [b"other", b"again", 0]
+
+
+def test_a_closed_queue_finishes_its_items_and_leaves_nothing(connect: Connect) -> None:
+    client, before = connect(), set(threading.enumerate())
+    jobs = client.queue("jobs")
+    jobs.put("job")
+    with jobs.get(timeout=30), ThreadPoolExecutor(1) as threads:
+        waiting = threads.submit(jobs.get)
+        jobs.close()
+        with pytest.raises(coterie.StoppedError, match="is closed"):
+            waiting.result(30)
+    assert client.status().keys == 0
+    until(lambda: set(threading.enumerate()) <= before)
+    client.queue("jobs").put("next")
+    assert take(client.queue("jobs")) == (b"next", 1)
+
+
+def test_queues_that_nobody_refers_to_leave_nothing(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(mirrors, "_LINGER", 0.05)
+    client, before = connect(), set(threading.enumerate())
+    for number in range(10):
+        client.queue(f"reply-{number}").put("answer")
+        take(client.queue(f"reply-{number}"))
+    gc.collect()
+    until(lambda: set(threading.enumerate()) <= before and client.status().keys == 0)
+
+
+def test_the_work_for_an_item_does_not_grow_with_the_waiting_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
+    looks, next_due = [0], Backlog.next_due
+
+    def counted(backlog: Backlog) -> float:
+        looks[0] += 1
+        return next_due(backlog)
+
+    async def main() -> None:
+        async with coterie.aio.connect("memory:", timeout=30) as client:
+            jobs, done = client.queue("jobs"), asyncio.Queue[None]()
+
+            async def work() -> None:
+                while True:
+                    async with await jobs.get():
+                        done.put_nowait(None)
+
+            workers = [asyncio.create_task(work()) for _ in range(500)]
+            while len(jobs._changed._waiting) < 500:
+                await asyncio.sleep(0.001)
+            monkeypatch.setattr(Backlog, "next_due", counted)
+            for number in range(20):
+                await jobs.put("job", delay=number % 2 / 100)
+                await done.get()
+            assert looks[0] < 20 * 25
+            for worker in workers:
+                worker.cancel()
+            await asyncio.wait(workers)
+
+    asyncio.run(main())
+
+
+def test_items_that_rivals_finish_are_dropped_without_decoding_their_events(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, rival = connect(), connect().queue("jobs")
+    jobs, is_paused, may_go_on = client.queue("jobs"), threading.Event(), threading.Event()
+    for number in range(60):
+        rival.put(str(number))
+
+    def pause(_seconds: float) -> None:
+        if threading.current_thread() is reader:
+            is_paused.set()
+            assert may_go_on.wait(30)
+
+    before, stored, store = set(threading.enumerate()), [], jobs._store
+    jobs._follow()
+    [reader] = set(threading.enumerate()) - before
+    monkeypatch.setattr("coterie._cluster.recipes.synchronous.queues.sleep", pause)
+    assert take(jobs)[0] == b"0"
+    assert is_paused.wait(30)
+    monkeypatch.setattr(jobs, "_store", lambda entry: (stored.append(entry.key), store(entry)))  # type: ignore[func-returns-value]
+    assert [take(rival)[0] for _ in range(40)] == [b"%d" % number for number in range(1, 41)]
+    rival.put("urgent", priority=-1)
+    revision = client.status().revision
+    may_go_on.set()
+    until(lambda: jobs._revision == revision)
+    assert sum(b"/item/" in key for key in stored) == 1
+    assert [take(jobs, 0)[0] for _ in range(20)] == [b"urgent", *(b"%d" % number for number in range(41, 60))]
+
+
+@pytest.mark.parametrize("event", ["close", "compaction"])
+def test_what_happens_between_two_batches_of_events_is_not_missed(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch, event: str
+) -> None:
+    client, before = connect(), set(threading.enumerate())
+    jobs, is_paused, may_go_on = client.queue("jobs"), threading.Event(), threading.Event()
+    for _ in range(10):
+        jobs.put("job")
+    monkeypatch.setattr(
+        "coterie._cluster.recipes.synchronous.queues.sleep", lambda _: is_paused.set() or may_go_on.wait(30)
+    )
+    take(jobs)
+    assert is_paused.wait(30)
+    if event == "close":
+        jobs.close()
+        may_go_on.set()
+        until(lambda: set(threading.enumerate()) <= before)
+    else:
+        connect().queue("jobs").put("last")
+        client.compact(client.kv.put("later", ""))
+        may_go_on.set()
+        assert [take(jobs)[0] for _ in range(10)] == [b"job"] * 9 + [b"last"]
+
+
+def test_rivals_choose_different_items_and_leave_none_behind() -> None:
+    backlogs = {name: Backlog() for name in "abc"}
+    chosen = list[int]()
+    for name, backlog in backlogs.items():
+        backlog.consumers.update({name: set() for name in backlogs})
+        for number in range(150):
+            backlog.store(StoredItem(0, number, b"%d" % number, number, 0.0, 0, "", b""))
+        for _ in range(30):
+            backlog.reserve((item := backlog.choose(name)).key)
+            chosen.append(item.created)
+        backlog.release(first := backlog.items[b"%d" % chosen[-30]])
+        assert backlog.choose(name) == first
+        backlog.store(urgent := StoredItem(-1, 150, b"urgent", 150, 0.0, 0, "", b""))
+        assert backlog.choose(name) == urgent
+    assert len(set(chosen)) == 90
+    assert set(range(50)) <= set(chosen)
+
+
+def test_a_waiting_get_outlasts_an_outage_but_not_its_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    with coterie.connect("memory:", timeout=30) as client:
+        jobs, errors = client.queue("jobs"), [coterie.UnavailableError("no quorum") for _ in range(3)]
+        claim = jobs._claim
+
+        def claim_after_outage(*arguments: Any) -> Any:
+            if errors:
+                raise errors.pop()
+            return claim(*arguments)
+
+        monkeypatch.setattr(jobs, "_claim", claim_after_outage)
+        jobs.put("job")
+        with pytest.raises(coterie.UnavailableError):
+            jobs.get(timeout=0)
+        with jobs.get(timeout=30) as job:
+            assert (job.value, job.tries, errors) == (b"job", 1, [])
+
+
+def test_the_next_get_completes_a_give_back_that_has_failed(connect, monkeypatch):
+    def fail(*_):
+        raise coterie.UnavailableError("a planted outage")
+
+    jobs = connect().queue("jobs")
+    jobs.put("mail")
+    job = jobs.get()
+    with monkeypatch.context() as patch, pytest.raises(coterie.UnavailableError):  # noqa: PT012 - the patch is part of it
+        patch.setattr(jobs, "_change", fail)
+        job.give_back()
+    with jobs.get(timeout=30) as again:
+        assert (again.value, again.tries) == (job.value, 2)
+
+
+def test_a_job_that_awaits_a_cancelled_task_has_failed():
+    async def main():
+        async with coterie.aio.connect("memory:", timeout=30) as client:
+            jobs = client.queue("jobs", tries=1)
+            await jobs.put("mail")
+            with contextlib.suppress(asyncio.CancelledError):
+                async with await jobs.get():
+                    (heartbeat := asyncio.create_task(asyncio.sleep(60))).cancel()
+                    await heartbeat
+            return await jobs.failures()
+
+    assert asyncio.run(main()) == [b"mail"]

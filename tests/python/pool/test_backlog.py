@@ -1,0 +1,169 @@
+"""Large arguments are pickled only shortly before workers need them."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, NoReturn
+
+import pytest
+from waiting import TIMEOUT, eventually, wait_for_file
+
+import coterie
+from coterie import Pool
+
+SIZE = 8 << 20
+TABLE = bytes(SIZE)
+
+
+def take(table: bytes, number: int) -> tuple[int, int]:
+    return number, len(table)
+
+
+class Unsendable:
+    def __reduce__(self) -> NoReturn:
+        raise ValueError("it stays here")
+
+
+PROGRAM = """
+import re, sys, time
+from coterie import Pool
+
+def used():
+    return sum(map(int, re.findall(r"Rss(?:Anon|Shmem):\\s+(\\d+)", open("/proc/self/status").read()))) >> 10
+
+def work(table, number):
+    time.sleep(60)
+
+table = b"x" * (20 << 20)
+with Pool(2) as pool:
+    before = used()
+    if sys.argv[1] == "calls":
+        results = [pool.apply_async(work, (table, number)) for number in range(40)]
+    else:
+        results = pool.starmap_async(work, [(table, number) for number in range(40)])
+    print(used() - before)
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
+@pytest.mark.parametrize("way", ["calls", "map"])
+def test_memory_follows_what_is_done_and_not_what_was_asked_for(way: str) -> None:
+    done = subprocess.run(
+        [sys.executable, "-W", "ignore", "-c", PROGRAM, way],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=True,
+    )
+    assert int(done.stdout) < 200, "40 times 20 MB wait"
+
+
+def test_what_waits_is_done_in_its_order_and_fails_by_itself() -> None:
+    with Pool(2) as pool:
+        heard: list[Any] = []
+        results = [pool.apply_async(take, (TABLE, number), callback=heard.append) for number in range(30)]
+        bad = pool.apply_async(take, (Unsendable(), 0))
+        small = pool.apply_async(take, (b"", 31))
+        assert [result.get(60) for result in results] == [(number, SIZE) for number in range(30)]
+        assert small.get(60) == (31, 0)
+        with pytest.raises(ValueError, match="it stays here"):
+            bad.get(60)
+        assert sorted(heard) == [(number, SIZE) for number in range(30)]
+
+
+def test_a_pool_that_closes_does_what_waits() -> None:
+    pool = Pool(2)
+    call = [pool.apply_async(take, (TABLE, number)) for number in range(20)]
+    several = pool.starmap_async(take, [(TABLE, number) for number in range(30)])
+    lazily = pool.imap(len, [TABLE] * 30)
+    pool.close()
+    pool.join()
+    assert [result.get(0) for result in call] == [(number, SIZE) for number in range(20)]
+    assert several.get(0) == [(number, SIZE) for number in range(30)]
+    assert list(lazily) == [SIZE] * 30
+
+
+def test_a_pool_that_is_terminated_drops_what_waits() -> None:
+    pool = Pool(1)
+    results = [pool.apply_async(time.sleep, (60,)), *(pool.apply_async(take, (TABLE, n)) for n in range(20))]
+    pool.terminate()
+    pool.join()
+    for result in results:
+        with pytest.raises(coterie.StoppedError):
+            result.get(TIMEOUT)
+
+
+def test_calls_that_wait_can_be_cancelled(tmp_path: Path) -> None:
+    with coterie.Executor(2) as executor:
+        busy = [executor.submit(wait_for_file, tmp_path / "go") for _ in range(2)]
+        futures = [executor.submit(take, TABLE, number) for number in range(30)]
+        eventually(lambda: executor.stats().waiting == len(futures) + len(busy))
+        assert all(future.cancel() for future in futures[20:])
+        (tmp_path / "go").touch()
+        for number, future in enumerate(futures):
+            if not future.cancelled():
+                assert future.result(60) == (number, SIZE)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
+def test_memory_of_results_that_were_dropped_goes_back_while_others_flow() -> None:
+    def shared() -> int:
+        found = re.search(r"RssShmem:\s+(\d+)", Path("/proc/self/status").read_text())
+        return int(found[1]) >> 10 if found else 0
+
+    with Pool(2) as pool:
+        kept = [pool.apply_async(bytearray, (SIZE,)) for _ in range(20)]
+        assert sum(len(result.get(60)) for result in kept) == 20 * SIZE
+        before = shared()
+        del kept
+        for _ in range(60):
+            pool.apply(len, (bytes(1 << 16),))
+            if shared() < before / 4:
+                break
+            time.sleep(0.5)
+        else:
+            pytest.fail(f"{shared()} MB of {before} are still there")
+
+
+def test_a_lazy_map_draws_no_more_of_large_items_than_its_workers_need() -> None:
+    drawn = 0
+
+    def tables() -> Iterator[bytes]:
+        nonlocal drawn
+        for _ in range(300):
+            drawn += 1
+            yield TABLE
+
+    most = 0
+    with Pool(2) as pool:
+        for done, size in enumerate(pool.imap(len, tables()), 1):
+            assert size == SIZE
+            most = max(most, drawn - done)
+    assert most < 60, "drawn and not answered"
+
+
+def keep_in_step(path: str) -> int:
+    """Let neither of two workers get ahead during its first five items, however the system schedules them."""
+    directory = Path(path)
+    step = len(list(directory.glob(f"*-{os.getpid()}")))
+    (directory / f"{step}-{os.getpid()}").touch()
+    if step < 5:
+        eventually(lambda: len(list(directory.glob(f"{step}-*"))) == 2, "the other worker has nothing to do")
+    return os.getpid()
+
+
+def test_all_workers_have_something_to_do_when_items_are_large(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> None:
+    with Pool(2) as pool:
+        for map_all in (pool.map, lambda f, items: pool.map_async(f, items).get(60)):
+            path = str(tmp_path_factory.mktemp("steps"))
+            workers = map_all(lambda _, path=path: keep_in_step(path), [TABLE] * 20)
+            assert min(workers.count(worker) for worker in set(workers)) >= 5
+            assert len(set(workers)) == 2

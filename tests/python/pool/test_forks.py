@@ -1,0 +1,414 @@
+"""Workers see what the program has set up, whatever threads it has; where that is impossible, the pool says so."""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import pty
+import select
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from waiting import TIMEOUT, wait_until_busy
+
+from coterie import Pool
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="elsewhere workers are not forked by default")
+
+
+def run(program: str) -> subprocess.CompletedProcess[str]:
+    # Python 3.12 and later warn of the programs' own forks.
+    command = [sys.executable, "-W", "ignore:This process:DeprecationWarning", "-c", program]
+    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+
+
+# A thread without any Python code, which waits until the program ends.
+UNNAMED = """
+import ctypes
+libc = ctypes.CDLL(None)
+semaphore, thread = ctypes.create_string_buffer(64), ctypes.c_ulong()
+libc.sem_init(semaphore, 0, 0)
+libc.pthread_create(ctypes.byref(thread), None, libc.sem_wait, semaphore)
+"""
+NATIVE = UNNAMED + "libc.pthread_setname_np(thread, {name!r})\n"
+PYTHON = "import threading; threading.Thread(target=threading.Event().wait, daemon=True).start()\n"
+WORK = """
+import multiprocessing, string, threading
+from coterie import Pool
+lock, total = multiprocessing.Lock(), multiprocessing.Value("i", 0)
+def begin(values):
+    global table
+    table = values
+def work(x):
+    with lock:
+        total.value += x
+    return table[x], getattr(string, "LEVEL", None)
+string.LEVEL = "changed"
+for _ in range(2):
+    with Pool(2, begin, ("ab",)) as pool:
+        print(pool.map(work, range(2)), total.value)
+"""
+
+
+@pytest.mark.parametrize(
+    "thread",
+    [PYTHON, UNNAMED, *(NATIVE.format(name=name) for name in (b"jemalloc_bg_thd", b"ZMQbg/IO/0"))],
+    ids=["Python's", "unnamed", "jemalloc", "ZeroMQ"],
+)
+def test_workers_see_what_was_set_up_though_harmless_threads_run(thread: str) -> None:
+    done = run(thread + WORK)
+    seen = "[('a', 'changed'), ('b', 'changed')]"
+    assert (done.stdout, done.stderr) == (f"{seen} 1\n{seen} 2\n", "")
+
+
+def test_threads_that_start_again_in_the_template_are_no_error_under_strict_warnings() -> None:
+    program = """
+import os, threading, warnings
+from coterie import Pool
+warnings.simplefilter("error")
+os.register_at_fork(after_in_child=lambda: threading.Thread(target=threading.Event().wait, daemon=True).start())
+with Pool(2) as pool:
+    print(pool.map(abs, [-1]))
+"""
+    done = run(program)
+    assert (done.stdout, done.stderr) == ("[1]\n", "")
+
+
+def test_a_thread_that_no_fork_survives_is_named_once() -> None:
+    program = """
+import string
+from coterie import Pool
+string.LEVEL = "changed"
+for _ in range(2):
+    with Pool(1) as pool:
+        print(pool.map(lambda _: getattr(string, "LEVEL", None), [0]))
+"""
+    done = run(NATIVE.format(name=b"tokio-7") + program)
+    assert done.stdout == "[None]\n[None]\n", done.stderr
+    [told] = done.stderr.splitlines()
+    assert "(tokio-7)" in told
+    assert "initializer=" in told
+
+
+def test_a_pool_waits_for_threads_that_import_modules() -> None:
+    program = """
+import string, sys, threading, types
+from coterie import Pool
+begun = threading.Event()
+class Finder:
+    def find_spec(self, name, path=None, target=None):
+        if name == "slow":
+            begun.set()
+            for _ in range(2_000_000):
+                pass
+sys.meta_path.insert(0, Finder())
+def load():
+    try:
+        import slow
+    except ImportError:
+        string.LEVEL = "changed"
+threading.Thread(target=load).start()
+begun.wait()
+with Pool(1) as pool:
+    print(pool.map(lambda _: __import__("fractions") and getattr(string, "LEVEL", None), [0]))
+"""
+    done = run(program)
+    assert (done.stdout, done.stderr) == ("['changed']\n", "")
+
+
+def test_workers_that_wait_for_a_lost_lock_are_replaced() -> None:
+    # Workers seed NumPy's generator when they start. A thread that draws numbers holds its lock.
+    program = """
+import threading
+import numpy as np
+from coterie import Pool
+held = threading.Event()
+def draw():
+    with np.random.get_bit_generator().lock:
+        held.set()
+        threading.Event().wait()
+threading.Thread(target=draw, daemon=True).start()
+held.wait()
+with Pool(2) as pool:
+    print(pool.map(lambda x: x + 1, range(3)))
+"""
+    done = run(program)
+    assert done.stdout == "[1, 2, 3]\n", done.stderr
+    assert "held a lock" in done.stderr
+
+
+def test_the_garbage_collector_may_find_an_old_pool_while_another_opens() -> None:
+    # A function that is registered before Coterie's runs after it: while the threads of pools are held for the fork.
+    program = """
+import gc, os, warnings
+def make_garbage():
+    gc.set_threshold(1, 1, 1)
+    [[number] for number in range(1000)]
+os.register_at_fork(before=make_garbage)
+from coterie import Pool
+warnings.simplefilter("ignore", ResourceWarning)
+class Service:
+    def __init__(self):
+        self.pool, self.itself = Pool(1), self
+gc.collect()
+gc.freeze()
+gc.collect()  # now the collector takes few objects for old, and looks at those often
+for _ in range(3):
+    gc.set_threshold(0)
+    assert Service().pool.map(abs, [-1]) == [1]
+print("done")
+"""
+    done = run(program)
+    assert (done.stdout, done.stderr) == ("done\n", "")
+
+
+def test_a_forked_process_keeps_nothing_of_a_pool_that_its_garbage_collector_finds_first() -> None:
+    # What it kept open would make the pool's end wait for that process.
+    program = """
+import gc, os, warnings
+os.register_at_fork(after_in_child=gc.collect)  # runs before Coterie's own function
+from coterie import Pool
+warnings.simplefilter("ignore", ResourceWarning)
+class Service:
+    def __init__(self):
+        self.pool, self.itself = Pool(1), self
+def sockets():
+    return sum("socket:" in os.path.realpath(f"/proc/self/fd/{name}") for name in os.listdir("/proc/self/fd"))
+gc.disable()
+before = sockets()
+Service().pool.map(abs, [-1])
+print(sockets() > before, flush=True)
+if os.fork() == 0:
+    print(sockets() == before, flush=True)
+    os._exit(0)
+os.wait()
+"""
+    done = run(program)
+    assert (done.stdout, done.stderr) == ("True\nTrue\n", "")
+
+
+@pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
+def test_a_service_that_handles_sigterm_finishes_its_calls(method: str, tmp_path: Path) -> None:
+    # systemd sends the signal to all processes of the service.
+    program = """
+import multiprocessing, os, pathlib, signal, sys, time
+import coterie
+stopping = []
+here = pathlib.Path(__file__).parent
+def work():
+    (here / f"busy-{os.getpid()}").touch()
+    while not (here / "go").exists():
+        time.sleep(0.01)
+if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, lambda *_: stopping.append(1))
+    with coterie.Executor(2, multiprocessing.get_context(sys.argv[1])) as executor:
+        assert executor.submit(abs, -1).result() == 1
+        calls = [executor.submit(work) for _ in range(3)]
+        print("begun", flush=True)
+        while not stopping:
+            time.sleep(0.01)
+        (here / "go").touch()
+        print([call.result() for call in calls])
+    with coterie.Pool(2) as pool:
+        pool.map_async(time.sleep, [60] * 8)
+        while not pool.stats().user_code:
+            time.sleep(0.01)
+"""
+    script = tmp_path / "service.py"
+    script.write_text(program)
+    command = [sys.executable, str(script), method]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, start_new_session=True) as service:
+        assert service.stdout is not None
+        assert service.stdout.readline() == "begun\n"
+        wait_until_busy(tmp_path, 2)
+        os.killpg(service.pid, signal.SIGTERM)
+        assert service.stdout.read() == "[None, None, None]\n"
+        assert service.wait(TIMEOUT) == 0
+
+
+def test_the_process_that_forks_workers_is_replaced_when_it_dies() -> None:
+    with Pool(2, maxtasksperchild=2) as pool:
+        assert pool.map(abs, range(4), 1) == [0, 1, 2, 3]
+        os.kill(pool._starter._pid, signal.SIGKILL)  # type: ignore[union-attr]
+        for _ in range(3):
+            assert pool.map(lambda x: x + 1, range(8), 1) == list(range(1, 9))
+
+
+@pytest.mark.parametrize("backend", ["process", "thread"])
+def test_an_executor_that_was_not_used_before_a_fork_works_after_it(backend: str) -> None:
+    # As with `gunicorn --preload`.
+    program = f"""
+import os
+import coterie
+executor = coterie.Executor(1, backend={backend!r})
+for _ in range(2):
+    if os.fork() == 0:
+        print(executor.submit(abs, -1).result(), executor.submit(os.getpid).result() != os.getppid(), flush=True)
+        executor.shutdown()
+        os._exit(0)
+    os.wait()
+executor.submit(abs, -1).result()
+if os.fork() == 0:
+    try:
+        executor.submit(abs, -1)
+    except coterie.StoppedError as error:
+        print(error, flush=True)
+    os._exit(0)
+os.wait()
+"""
+    done = run(program)
+    told = "this executor belongs to the parent process; make a new one here"
+    assert (done.stdout, done.stderr) == (f"1 True\n1 True\n{told}\n", "")
+
+
+def test_a_pool_that_a_thread_of_an_executor_has_opened_ends_in_silence() -> None:
+    program = """
+from concurrent.futures import ThreadPoolExecutor
+import coterie
+def work():
+    pool = coterie.Pool(2)
+    print(pool.map(abs, [-1, -2]))
+    pool.close()
+    pool.join()
+with ThreadPoolExecutor() as threads:
+    threads.submit(work).result()
+"""
+    done = run(program)
+    assert (done.stdout, done.stderr) == ("[1, 2]\n", "")
+
+
+def test_a_pool_ends_though_tasks_have_left_executors_open() -> None:
+    # joblib, and so scikit-learn, leaves one open in each process that uses it.
+    program = """
+import concurrent.futures
+from coterie import Pool
+left = []
+def work(x):
+    left.append(concurrent.futures.ProcessPoolExecutor(1))
+    return left[-1].submit(abs, x).result()
+pool = Pool(2, maxtasksperchild=1)
+print(pool.map(work, [-1, -2, -3]))
+pool.close()
+pool.join()
+print("ended")
+"""
+    done = run(program)
+    assert done.stdout == "[1, 2, 3]\nended\n", done.stderr
+
+
+def test_a_daemonic_process_may_open_a_pool(tmp_path: Path) -> None:
+    script = tmp_path / "daemonic.py"
+    script.write_text("""
+import multiprocessing
+from coterie import Pool
+def work():
+    with Pool(1) as pool:
+        print(pool.map(abs, [-1]), flush=True)
+if __name__ == "__main__":
+    multiprocessing.set_start_method("spawn")
+    process = multiprocessing.Process(target=work, daemon=True)
+    process.start()
+    process.join()
+""")
+    done = subprocess.run([sys.executable, script], capture_output=True, text=True, timeout=100, check=False)
+    assert (done.stdout, done.stderr) == ("[1]\n", "")
+
+
+def test_workers_are_among_the_active_children_of_multiprocessing() -> None:
+    program = """
+import multiprocessing, os
+from coterie import Executor, Pool
+with Pool(2) as pool:
+    workers = multiprocessing.active_children()
+    assert {worker.pid for worker in workers} == {worker.pid for worker in pool._pool}
+    child = os.fork()
+    if child == 0:
+        os._exit(len(multiprocessing.active_children()))
+    assert os.waitpid(child, 0)[1] == 0
+    for worker in workers:
+        worker.terminate()
+        worker.join()
+    assert pool.map(abs, [-1, -2]) == [1, 2]
+assert not multiprocessing.active_children()
+with Executor(1) as executor:
+    future = executor.submit(print, "called", flush=True)
+    future.result()
+    assert len(multiprocessing.active_children()) == 1
+print(multiprocessing.active_children())
+"""
+    done = run(program)
+    assert (done.stdout, done.stderr) == ("called\n[]\n", "")
+
+
+def test_a_task_may_use_the_terminal(tmp_path: Path) -> None:
+    script = tmp_path / "ask.py"
+    script.write_text("""
+import getpass
+from coterie import Pool
+if __name__ == "__main__":
+    with Pool(1) as pool:
+        print("got", pool.map(getpass.getpass, ["password: "]))
+""")
+    child, terminal = pty.fork()
+    if child == 0:
+        os.execv(sys.executable, [sys.executable, str(script)])
+    shown, is_typed = b"", False
+    try:
+        while select.select([terminal], [], [], 60)[0]:
+            try:
+                shown += os.read(terminal, 1000)
+            except OSError:  # the program has ended
+                break
+            if b"password:" in shown and not is_typed:
+                os.write(terminal, b"secret\n")
+                is_typed = True
+    finally:
+        os.kill(child, signal.SIGKILL)
+        os.waitpid(child, 0)
+        os.close(terminal)
+    assert b"got ['secret']" in shown
+
+
+@pytest.mark.parametrize("method", ["fork", "spawn"])
+def test_programs_that_tasks_have_started_go_on_after_the_pool(method: str) -> None:
+    with Pool(1, context=multiprocessing.get_context(method)) as pool:
+        program = pool.apply(start_program)
+        assert pool.apply(os.getpgid, (0,)) == os.getpgid(0)
+    state = Path(f"/proc/{program}/stat").read_text().rpartition(")")[2].split()[0]
+    os.kill(program, signal.SIGTERM)
+    assert state != "Z"
+
+
+def start_program() -> int:
+    return subprocess.Popen(["sleep", "60"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL).pid
+
+
+def test_a_pool_ends_though_the_thread_that_reaps_its_workers_collects_it() -> None:
+    done = run("""
+import gc, multiprocessing, os, threading, time, warnings
+from coterie import Pool
+from coterie._pool.starters import _Template
+
+warnings.simplefilter("ignore")
+gc.disable()
+collected, reap = threading.Event(), _Template.reap
+
+def collect_and_reap(template, worker):
+    gc.collect()
+    collected.set()
+    return reap(template, worker)
+
+_Template.reap = collect_and_reap
+pool = Pool(2)
+pool.itself, worker = pool, pool.apply(os.getpid)
+del pool
+os.kill(worker, 9)
+if not collected.wait(50):
+    os._exit(1)
+while multiprocessing.active_children():
+    time.sleep(0.01)
+""")
+    assert (done.returncode, done.stderr) == (0, "")
