@@ -17,7 +17,18 @@ _HOMES = {
     "_histories": ("check",),
     "_member": ("",),
     "_proxy": ("balance",),
-}
+    "array._elsewhere": ("array._core.remote",),
+    "array._standard": ("array._routines.array_api",),
+    "array._xarray": ("array._interop.xarray",),
+    **{f"array._{name}": ("array",) for name in ("dask", "files", "running", "statistics", "storing")},
+    **{
+        f"array._{name}": (f"array._routines.{name}", "array")
+        for name in (
+            "blocks", "creation", "elementwise", "groups", "gufuncs", "indexing", "overlap", "products", "reductions",
+            "shapes", "ufuncs",
+        )
+    },
+}  # fmt: skip
 
 
 class FormerModules:

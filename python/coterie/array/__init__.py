@@ -58,23 +58,6 @@ from numpy import (
 from coterie._base.exports import publish_classes as _publish_classes
 from coterie.array import (
     _array,
-    _blocks,
-    _creation,
-    _dask,
-    _elementwise,
-    _files,
-    _groups,
-    _gufuncs,
-    _indexing,
-    _overlap,
-    _products,
-    _reductions,
-    _running,
-    _shapes,
-    _standard,
-    _statistics,
-    _storing,
-    _ufuncs,
     core as core,
     fft as fft,
     lib as lib,
@@ -86,23 +69,41 @@ from coterie.array import (
     utils as utils,
 )
 from coterie.array._array import *
-from coterie.array._blocks import *
-from coterie.array._creation import *
-from coterie.array._dask import *
-from coterie.array._elementwise import *
-from coterie.array._files import *
-from coterie.array._groups import *
-from coterie.array._gufuncs import *
-from coterie.array._indexing import *
-from coterie.array._overlap import *
-from coterie.array._products import *
-from coterie.array._reductions import *
-from coterie.array._running import *
-from coterie.array._shapes import *
-from coterie.array._standard import *
-from coterie.array._statistics import *
-from coterie.array._storing import *
-from coterie.array._ufuncs import *
+from coterie.array._core import running as _running
+from coterie.array._core.running import *
+from coterie.array._interop import dask as _dask
+from coterie.array._interop.dask import *
+from coterie.array._io import files as _files, storing as _storing
+from coterie.array._io.files import *
+from coterie.array._io.storing import *
+from coterie.array._routines import (
+    array_api as _array_api,
+    blocks as _blocks,
+    creation as _creation,
+    elementwise as _elementwise,
+    groups as _groups,
+    gufuncs as _gufuncs,
+    indexing as _indexing,
+    overlap as _overlap,
+    products as _products,
+    reductions as _reductions,
+    shapes as _shapes,
+    statistics as _statistics,
+    ufuncs as _ufuncs,
+)
+from coterie.array._routines.array_api import *
+from coterie.array._routines.blocks import *
+from coterie.array._routines.creation import *
+from coterie.array._routines.elementwise import *
+from coterie.array._routines.groups import *
+from coterie.array._routines.gufuncs import *
+from coterie.array._routines.indexing import *
+from coterie.array._routines.overlap import *
+from coterie.array._routines.products import *
+from coterie.array._routines.reductions import *
+from coterie.array._routines.shapes import *
+from coterie.array._routines.statistics import *
+from coterie.array._routines.ufuncs import *
 from coterie.array.core import unify_chunks
 from coterie.array.utils import assert_eq
 
@@ -144,7 +145,7 @@ __all__ += _products.__all__
 __all__ += _reductions.__all__
 __all__ += _running.__all__
 __all__ += _shapes.__all__
-__all__ += _standard.__all__
+__all__ += _array_api.__all__
 __all__ += _statistics.__all__
 __all__ += _storing.__all__
 __all__ += _ufuncs.__all__

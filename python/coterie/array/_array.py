@@ -12,31 +12,25 @@ from typing import Any, ClassVar, SupportsIndex
 import numpy as np
 
 from coterie._coterie import ArrayNode
-from coterie.array import (
-    _base,
-    _blocks as blocks,
-    _chunks,
-    _creation as creation,
-    _dask as dask,
-    _earlier as earlier,
-    _elementwise as elementwise,
-    _files as files,
-    _indexing as indexing,
-    _masked as masked,
-    _overlap as overlap,
-    _picture as picture,
-    _products as products,
-    _protocols as protocols,
-    _reductions as reductions,
-    _running as running,
-    _shapes as shapes,
-    _statistics as statistics,
-    _storing as storing,
+from coterie.array._core import base, chunking, earlier, running
+from coterie.array._core.chunking import Chunks
+from coterie.array._core.deferred import Later, is_masked
+from coterie.array._core.earlier import also_accepts
+from coterie.array._interop import dask, picture, protocols
+from coterie.array._interop.dask import from_graph as _from_graph
+from coterie.array._io import files, storing
+from coterie.array._routines import (
+    blocks,
+    creation,
+    elementwise,
+    indexing,
+    masked,
+    overlap,
+    products,
+    reductions,
+    shapes,
+    statistics,
 )
-from coterie.array._chunks import Chunks
-from coterie.array._dask import from_graph as _from_graph
-from coterie.array._deferred import Later, is_masked
-from coterie.array._earlier import also_accepts
 
 __all__ = ["Array"]
 
@@ -62,7 +56,7 @@ def _operators(name: str, ufunc: np.ufunc) -> tuple[_Operator, _Operator]:
     return _operator(f"__{name}__", ufunc), _operator(f"__r{name}__", ufunc, is_reflected=True)
 
 
-@_base.with_methods
+@base.with_methods
 class Array:
     """A lazy array, divided into chunks.
 
@@ -107,7 +101,7 @@ class Array:
         self, dask: Any, name: str, chunks: Any, dtype: Any = None, meta: Any = None, shape: Any = None
     ) -> None:
         if isinstance(dask, tuple):  # the engine's expression, from a call as in release 0.2
-            built = _base.new_array(dask[0], chunks, dtype, dask[1])
+            built = base.new_array(dask[0], chunks, dtype, dask[1])
         else:
             built = _from_graph(dask, name, chunks, dtype, meta, shape)
         self.chunks, self.dtype = built.chunks, built.dtype
@@ -464,7 +458,7 @@ class Array:
         """Return a copy: assignments to one of the two arrays do not change the other."""
         # Expressions never change: an assignment gives an array a new one. So a copy can share the
         # expression.
-        return _base.new_array(self._node, self.chunks, self.dtype, self._deferred)
+        return base.new_array(self._node, self.chunks, self.dtype, self._deferred)
 
     def __deepcopy__(self, _: Any) -> Array:
         return self.copy()
@@ -603,10 +597,10 @@ class Array:
             chunks = tuple(
                 parts if wish is None else wish for wish, parts in zip(chunks, self.chunks, strict=True)
             )
-        found = _chunks.normalize(chunks, self.shape, self.dtype, self.chunks)
+        found = chunking.normalize(chunks, self.shape, self.dtype, self.chunks)
         if balance:
-            found = tuple(map(_chunks.balanced, found))
-        return _base.new_array(self._node, found, self.dtype, self._deferred)
+            found = tuple(map(chunking.balanced, found))
+        return base.new_array(self._node, found, self.dtype, self._deferred)
 
     @also_accepts(earlier.map_blocks)
     def map_blocks(self, func: Callable[..., Any], *args: Any, **settings: Any) -> Array:

@@ -16,13 +16,13 @@ from typing import Any
 import numpy as np
 
 from coterie._base.sizes import parse_bytes
-from coterie.array import _chunks
 from coterie.array._array import Array, _limited  # noqa: F401 - `Array` is here as in dask, too
-from coterie.array._blocks import aligned, blockwise, lengths_of, map_blocks
-from coterie.array._creation import asanyarray, asarray, from_array
-from coterie.array._dask import PerformanceWarning, from_delayed
-from coterie.array._shapes import broadcast_to, concatenate, stack
-from coterie.array._storing import store
+from coterie.array._core import chunking
+from coterie.array._interop.dask import PerformanceWarning, from_delayed
+from coterie.array._io.storing import store
+from coterie.array._routines.blocks import aligned, blockwise, lengths_of, map_blocks
+from coterie.array._routines.creation import asanyarray, asarray, from_array
+from coterie.array._routines.shapes import broadcast_to, concatenate, stack
 
 __all__ = [
     "PerformanceWarning", "asanyarray", "asarray", "blockwise", "broadcast_to", "concatenate", "concatenate3",
@@ -40,7 +40,7 @@ def normalize_chunks(
     limit: float | str | None = None,
     dtype: Any = None,
     previous_chunks: Sequence[Any] | None = None,
-) -> _chunks.Chunks:
+) -> chunking.Chunks:
     """Return the lengths of all chunks that `chunks` describes, in any notation of dask.array.
 
     Parameters
@@ -65,10 +65,10 @@ def normalize_chunks(
     if previous_chunks is not None and any(parts is not None for parts in previous_chunks):
         # A single length stands for all chunks of its axis.
         sizes = [one[0] if np.shape(one) == (1,) else one for one in previous_chunks]
-        previous = _chunks.normalize(tuple(sizes), shape)
+        previous = chunking.normalize(tuple(sizes), shape)
     if limit is not None:
         chunks = _limited(chunks, parse_bytes(limit))
-    return _chunks.normalize(chunks, shape, None if dtype is None else np.dtype(dtype), previous)
+    return chunking.normalize(chunks, shape, None if dtype is None else np.dtype(dtype), previous)
 
 
 def concatenate3(arrays: Any) -> np.ndarray[Any, Any]:
@@ -81,13 +81,13 @@ def concatenate3(arrays: Any) -> np.ndarray[Any, Any]:
     return np.asanyarray(np.block(arrays))
 
 
-def slices_from_chunks(chunks: _chunks.Chunks) -> list[tuple[slice, ...]]:
+def slices_from_chunks(chunks: chunking.Chunks) -> list[tuple[slice, ...]]:
     """Return the part of an array that each chunk is, in C order.
 
     >>> da.core.slices_from_chunks(((2, 2), (3,)))
     [(slice(0, 2, None), slice(0, 3, None)), (slice(2, 4, None), slice(0, 3, None))]
     """
-    parts = [list(itertools.starmap(slice, itertools.pairwise(_chunks.cuts(lengths)))) for lengths in chunks]
+    parts = [list(itertools.starmap(slice, itertools.pairwise(chunking.cuts(lengths)))) for lengths in chunks]
     return list(itertools.product(*parts))
 
 

@@ -18,15 +18,11 @@ from typing import Any
 
 import numpy as np
 
-from coterie.array import (
-    _calls,
-    _creation as creation,
-    _elementwise as elementwise,
-    _reductions as reductions,
-)
-from coterie.array._base import Array
-from coterie.array._deferred import like
-from coterie.array._shapes import roll
+from coterie.array._core import calls
+from coterie.array._core.base import Array
+from coterie.array._core.deferred import like
+from coterie.array._routines import creation, elementwise, reductions
+from coterie.array._routines.shapes import roll
 
 __all__ = [
     "fft", "fft2", "fft_wrap", "fftfreq", "fftn", "fftshift", "hfft", "ifft", "ifft2", "ifftn", "ifftshift",
@@ -72,7 +68,7 @@ def _lines(
 
     if dtype is None:
         dtype = transform(np.ones((2,) * a.ndim, a.dtype), 2).dtype
-    return _calls.along(transform, kind, a, [axis], [_length(kind, length)], dtype)
+    return calls.along(transform, kind, a, [axis], [_length(kind, length)], dtype)
 
 
 def _boxes(
@@ -92,7 +88,7 @@ def _boxes(
     if dtype is None:
         dtype = function(np.ones((2,) * a.ndim, a.dtype), axes=axes, **more).dtype
     new = [*lengths[:-1], _length(kind, lengths[-1])]
-    return _calls.along(lambda block: function(block, lengths, axes, **more), kind, a, axes, new, dtype)
+    return calls.along(lambda block: function(block, lengths, axes, **more), kind, a, axes, new, dtype)
 
 
 def fft_wrap(

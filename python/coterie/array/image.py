@@ -16,8 +16,8 @@ from typing import Any
 
 import numpy as np
 
-from coterie.array._base import Array
-from coterie.array._blocks import call_blocks
+from coterie.array._core.base import Array
+from coterie.array._routines.blocks import call_blocks
 
 __all__ = ["imread"]
 

@@ -24,14 +24,16 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from coterie.array import _calls, _chunks, _elementwise as elementwise, _reductions as reductions, random
-from coterie.array._base import Array
-from coterie.array._blocks import map_blocks
-from coterie.array._creation import arange, eye, zeros
-from coterie.array._deferred import defer, is_deferred
-from coterie.array._products import dot, matmul, one_thread, outer, tensordot
-from coterie.array._shapes import concatenate, diagonal as _diagonal, moveaxis, stack, tril, triu
-from coterie.array._standard import matrix_transpose, vecdot
+from coterie.array import random
+from coterie.array._core import calls, chunking
+from coterie.array._core.base import Array
+from coterie.array._core.deferred import defer, is_deferred
+from coterie.array._routines import elementwise, reductions
+from coterie.array._routines.array_api import matrix_transpose, vecdot
+from coterie.array._routines.blocks import map_blocks
+from coterie.array._routines.creation import arange, eye, zeros
+from coterie.array._routines.products import dot, matmul, one_thread, outer, tensordot
+from coterie.array._routines.shapes import concatenate, diagonal as _diagonal, moveaxis, stack, tril, triu
 
 __all__ = [
     "cholesky", "cross", "det", "diagonal", "eigh", "eigvalsh", "inv", "lstsq", "lu", "matmul", "matrix_norm",
@@ -99,12 +101,12 @@ def _results(
 
     if ahead:
         (many,) = arrays
-        joined = _calls.along(call, name, many, [many.ndim - 2, many.ndim - 1], [1, sum(sizes)], dtype)
+        joined = calls.along(call, name, many, [many.ndim - 2, many.ndim - 1], [1, sum(sizes)], dtype)
     else:
-        joined = _calls.whole(call, name, arrays, ((1,), (sum(sizes),)), dtype)
+        joined = calls.whole(call, name, arrays, ((1,), (sum(sizes),)), dtype)
     return [
         joined[..., 0, start:end].reshape((*ahead, *shape))
-        for (start, end), shape in zip(pairwise(_chunks.cuts(sizes)), shapes, strict=True)
+        for (start, end), shape in zip(pairwise(chunking.cuts(sizes)), shapes, strict=True)
     ]
 
 
@@ -116,7 +118,7 @@ def _result(
 
 def _is_large(a: Array) -> bool:
     """Whether to factorize a matrix in place: NumPy's functions would need several copies of it in memory."""
-    return a.ndim == 2 and a.size > _calls.PIECE and importlib.util.find_spec("scipy") is not None
+    return a.ndim == 2 and a.size > calls.PIECE and importlib.util.find_spec("scipy") is not None
 
 
 def _lapack(name: str, *matrices: Any, **settings: Any) -> list[Any]:
@@ -141,7 +143,7 @@ def _in_place(function: Callable[..., Any], name: str, *matrices: Array) -> Arra
     def call(*blocks: Any) -> Any:
         return function(*(block.T for block in blocks)).T
 
-    return _calls.whole(call, name, turned, turned[-1].chunks, dtype, overwrites=True).T
+    return calls.whole(call, name, turned, turned[-1].chunks, dtype, overwrites=True).T
 
 
 def _solved(routine: str, a: Array, b: Array, **settings: Any) -> Array:
@@ -172,7 +174,7 @@ def qr(a: Any, *, mode: str = "reduced") -> _QRResult:
     if mode == "complete":
         shapes = [(a.shape[-2],) * 2, a.shape[-2:]]
         return _QRResult(*_results(functools.partial(np.linalg.qr, mode="complete"), "qr", [a], shapes))
-    if a.ndim == 2 and a._known()[1] > len(a) and a.size > _calls.PIECE:
+    if a.ndim == 2 and a._known()[1] > len(a) and a.size > calls.PIECE:
         q = qr(a[:, : len(a)]).Q  # the first columns determine it
         return _QRResult(q, triu(matmul(q.conj().T, a)))
     times, r = _factors(a)

@@ -14,10 +14,11 @@ from typing import Any
 
 import numpy as np
 
-from coterie.array import _chunks, _elementwise as elementwise
-from coterie.array._base import Array
-from coterie.array._indexing import take
-from coterie.array._overlap import _borders, _removed, map_overlap
+from coterie.array._core import chunking
+from coterie.array._core.base import Array
+from coterie.array._routines import elementwise
+from coterie.array._routines.indexing import take
+from coterie.array._routines.overlap import _borders, _removed, map_overlap
 
 __all__ = ["map_overlap", "overlap", "trim_internal", "trim_overlap"]
 
@@ -55,7 +56,7 @@ def trim_internal(x: Any, axes: Any, boundary: Any = None) -> Array:
         ends = [_removed(border, place, len(parts)) for place in range(len(parts))]
         kept = [
             np.arange(start + before, end - after)
-            for (start, end), (before, after) in zip(pairwise(_chunks.cuts(parts)), ends, strict=True)
+            for (start, end), (before, after) in zip(pairwise(chunking.cuts(parts)), ends, strict=True)
         ]
         if any(map(any, ends)):
             found = take(found, np.concatenate(kept), axis).rechunk({axis: tuple(map(len, kept))})

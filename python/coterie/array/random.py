@@ -24,9 +24,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from coterie._coterie import ArrayNode
-from coterie.array import _calls, _chunks, _earlier as earlier
-from coterie.array._base import Array, from_node
-from coterie.array._elementwise import asarray, astype, broadcast
+from coterie.array._core import calls, chunking, earlier
+from coterie.array._core.base import Array, from_node
+from coterie.array._routines.elementwise import asarray, astype, broadcast
 
 __all__ = [
     "Generator",
@@ -139,7 +139,7 @@ class Generator:
         # Each array gets a stream of its own when it is built, so computing it twice gives the same numbers.
         drawn = ArrayNode.random(list(shape), law, bound, self._seed, next(self._draws))
         kind = np.dtype(np.uint64 if law == "integers" else float)
-        return from_node(drawn, _chunks.normalize(chunks, shape, kind), kind)
+        return from_node(drawn, chunking.normalize(chunks, shape, kind), kind)
 
     def random(self, size: Any = None, dtype: Any = float, chunks: Any = "auto") -> Array:
         """Draw floats from 0 to below 1."""
@@ -240,8 +240,8 @@ class Generator:
             found = self._numpy((), draw).choice(length, count, replace=replace, p=weights, shuffle=shuffle)
             return found.reshape(shape)
 
-        found = _chunks.normalize(chunks, shape, np.dtype(np.int64))
-        return _calls.whole(pick, "choice", weights, found, np.int64)
+        found = chunking.normalize(chunks, shape, np.dtype(np.int64))
+        return calls.whole(pick, "choice", weights, found, np.int64)
 
     def permutation(self, x: Any, axis: int = 0) -> Array:
         """Return the elements of `x`, or of ``range(x)``, in random order along an axis."""
@@ -281,7 +281,7 @@ class Generator:
             left = -(-left // pieces)
         draw = next(self._draws)
 
-        def fill(block: tuple[int, ...], region: _calls.Region, blocks: list[Any]) -> Any:
+        def fill(block: tuple[int, ...], region: calls.Region, blocks: list[Any]) -> Any:
             lengths = [end - start for start, end in region[: len(shape)]]
             found = iter(blocks)
             given = [next(found) if isinstance(one, Array) else one for one in parameters]
@@ -289,8 +289,8 @@ class Generator:
 
         cuts += [[0, length] for length in inner]
         inputs = [(broadcast(array, shape), list(range(len(shape)))) for array in arrays]
-        parts = (*_chunks.normalize(chunks, shape, np.dtype(dtype)), *((length,) for length in inner))
-        return _calls.on_blocks(fill, name, inputs, cuts, dtype, parts)
+        parts = (*chunking.normalize(chunks, shape, np.dtype(dtype)), *((length,) for length in inner))
+        return calls.on_blocks(fill, name, inputs, cuts, dtype, parts)
 
     if TYPE_CHECKING:
 

@@ -15,12 +15,12 @@ from typing import Any
 
 import numpy as np
 
-from coterie.array import _calls
-from coterie.array._arguments import write
-from coterie.array._base import Array
-from coterie.array._elementwise import asarray
-from coterie.array._reductions import axes_of, reduction
-from coterie.array._sources import takes
+from coterie.array._core import calls
+from coterie.array._core.base import Array
+from coterie.array._core.sources import takes
+from coterie.array._routines.arguments import write
+from coterie.array._routines.elementwise import asarray
+from coterie.array._routines.reductions import axes_of, reduction
 
 __all__ = ["cumreduction", "reduction"]
 
@@ -57,5 +57,5 @@ def cumreduction(
     settings = {"axis": one, "dtype": dtype} if is_typed and dtype is not None else {"axis": one}
     if dtype is None:
         dtype = func(np.ones((1,) * x.ndim, x.dtype), **settings).dtype
-    found = _calls.along(lambda block: func(block, **settings), "scan", x, [one], [x._known()[one]], dtype)
+    found = calls.along(lambda block: func(block, **settings), "scan", x, [one], [x._known()[one]], dtype)
     return found.rechunk(x.chunks) if out is None else write(out, found, "unsafe")

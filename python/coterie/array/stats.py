@@ -19,11 +19,12 @@ from typing import Any, NamedTuple
 import numpy as np
 from scipy import special  # type: ignore[import-untyped]
 
-from coterie.array import _elementwise as elementwise, _reductions as reductions, _running as running
-from coterie.array._base import Array
-from coterie.array._deferred import defer, is_deferred, is_masked, refuse_mask
-from coterie.array._elementwise import asarray, where
-from coterie.array._shapes import broadcast_arrays, stack
+from coterie.array._core import running
+from coterie.array._core.base import Array
+from coterie.array._core.deferred import defer, is_deferred, is_masked, refuse_mask
+from coterie.array._routines import elementwise, reductions
+from coterie.array._routines.elementwise import asarray, where
+from coterie.array._routines.shapes import broadcast_arrays, stack
 
 __all__ = [
     "TestResult", "chisquare", "f_oneway", "kurtosis", "kurtosistest", "moment", "normaltest",

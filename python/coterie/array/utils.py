@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from coterie.array._base import Array
+from coterie.array._core.base import Array
 
 __all__ = ["assert_eq"]
 

@@ -14,10 +14,11 @@ import numpy as np
 
 from coterie._base.sizes import parse_bytes
 from coterie._coterie import array_part, array_steps
-from coterie.array import Array, _calls, _chunks, compute, from_array
-from coterie.array._deferred import Filtered, is_deferred, node
-from coterie.array._elsewhere import _task, _work
-from coterie.array._products import one_thread
+from coterie.array import Array, compute, from_array
+from coterie.array._core import calls, chunking
+from coterie.array._core.deferred import Filtered, is_deferred, node
+from coterie.array._core.remote import _task, _work
+from coterie.array._routines.products import one_thread
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
@@ -41,7 +42,7 @@ def known(array: Any) -> Any:
     later = array._deferred  # noqa: SLF001 - so that the rows that a mask selects need not be in memory
     if isinstance(later, Filtered) and not is_deferred([later.values, later.mask]):
         places = np.flatnonzero(later.mask.compute())
-        counts = np.diff(np.searchsorted(places, _chunks.cuts(later.mask.chunks[0])))
+        counts = np.diff(np.searchsorted(places, chunking.cuts(later.mask.chunks[0])))
         # The rows keep the chunks that they come from, without the empty ones.
         return later.values[places].rechunk({0: tuple(counts[counts > 0].tolist()) or (0,)})
     return array.copy().compute_chunk_sizes() if math.isnan(array.size) else array
@@ -150,7 +151,7 @@ class Rows:
 
         inputs = [(array, [(0, self._ranges), *[None] * (array.ndim - 1)]) for array in self._arrays]
         cuts = [list(range(len(self._ranges) + 1))]
-        _calls.on_blocks(block, "learning", inputs, cuts, bool).compute(memory_limit=self._limit)
+        calls.on_blocks(block, "learning", inputs, cuts, bool).compute(memory_limit=self._limit)
 
 
 def _chunked(array: Any) -> Array:
@@ -165,8 +166,8 @@ def _cuts(arrays: Sequence[Array], size: int) -> list[int]:
     for array in arrays:
         steps, _ = array_steps([node(array)])
         if any(name == "call" for name, _ in steps):
-            return sorted({*_chunks.cuts(_chunks.joined(array.chunks[:1], size)[0])})
-    return _chunks.cuts(_chunks.uniform(len(arrays[0]), size))
+            return sorted({*chunking.cuts(chunking.joined(array.chunks[:1], size)[0])})
+    return chunking.cuts(chunking.uniform(len(arrays[0]), size))
 
 
 def _in_steps(

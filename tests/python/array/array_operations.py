@@ -17,10 +17,11 @@ import numpy as np
 
 import coterie
 import coterie.array as da
-from coterie.array import _calls, _elsewhere, _standard
+from coterie.array._core import calls, remote
+from coterie.array._routines import array_api
 
 # Also small arrays are cut into pieces, as large ones are.
-_calls.PIECE = 16
+calls.PIECE = 16
 
 # `{a}` is the NumPy array behind `#`.
 SOURCES = """
@@ -280,7 +281,7 @@ UFUNCS = {
     count: [
         name
         for name in da.__all__
-        if name not in _standard.__all__  # other names of the same
+        if name not in array_api.__all__  # other names of the same
         and isinstance(ufunc := getattr(da, name), da.Ufunc)
         and (ufunc.nin, ufunc.nout) == (count, 1)
     ]
@@ -337,7 +338,7 @@ class File:
 @functools.cache
 def pool():
     """Return a pool that computes arrays in pieces, however small they are."""
-    _elsewhere._MIN_ELEMENTS = 2
+    remote._MIN_ELEMENTS = 2
     return coterie.Pool(2, warnings.simplefilter, ("ignore",))
 
 

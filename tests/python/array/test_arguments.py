@@ -171,7 +171,7 @@ def test_numpy_arrays_take_chunked_ones_in_place() -> None:
 
 
 def public() -> Iterator[Any]:
-    mine = ("_array", "_products", "_reductions", "_running", "_shapes", "_storing", "_ufuncs")
+    mine = ("_array", "products", "reductions", "running", "shapes", "storing", "ufuncs")
     for owner in (da, da.Array):
         for name, one in vars(owner).items():
             if (
@@ -271,7 +271,7 @@ def test_a_numpy_function_never_changes_a_computed_copy() -> None:
         array[0] = 9
 
     with pytest.raises(TypeError, match=r"changes its argument.*x\.compute\(\)"):
-        da._protocols._computed(change, (x,), {})
+        da._interop.protocols._computed(change, (x,), {})
     assert np.real_if_close(x).flags.writeable
 
 

@@ -13,7 +13,8 @@ import pytest
 import scipy.fft
 
 import coterie.array as da
-from coterie.array import _calls, _order, _running
+from coterie.array._core import calls, running
+from coterie.array._routines import ranking
 
 theirs: Any = dask.array
 A = np.random.default_rng(0).normal(size=(6, 10))
@@ -125,8 +126,8 @@ def test_what_was_stored_has_the_chunks_of_its_source() -> None:
 
 
 def test_one_processor_sorts_a_large_array(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_running, "_processors", lambda _: 1)
-    values = np.random.default_rng(0).random(_calls.PIECE + 1)
+    monkeypatch.setattr(running, "_processors", lambda _: 1)
+    values = np.random.default_rng(0).random(calls.PIECE + 1)
     np.testing.assert_array_equal(da.sort(values), np.sort(values))
 
 
@@ -138,14 +139,14 @@ def test_a_large_array_of_half_precision_is_sorted() -> None:
 def test_the_results_of_many_pieces_are_joined_in_order_and_not_copied_for_each(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(_calls, "PIECE", 1)
+    monkeypatch.setattr(calls, "PIECE", 1)
     copied = []
 
     def merge(one: list[int], other: list[int]) -> list[int]:
         copied.append(len(one) + len(other))
         return one + other
 
-    assert _order._fold(lambda _, start: [start], merge, np.zeros(1000)) == list(range(1000))
+    assert ranking._fold(lambda _, start: [start], merge, np.zeros(1000)) == list(range(1000))
     assert sum(copied) < 20_000
 
 

@@ -9,7 +9,7 @@ import pandas as pd
 import pytest
 
 import coterie.array as da
-from coterie.array import _calls
+from coterie.array._core import calls
 
 RNG = np.random.default_rng(0)
 FLOATS = RNG.normal(size=(3, 50))
@@ -20,10 +20,10 @@ LABELS[3] = np.nan  # is in no group
 
 
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("piece", [_calls.PIECE, 40])
+@pytest.mark.parametrize("piece", [calls.PIECE, 40])
 @pytest.mark.parametrize("kind", ["f8", "f4", "i2"])
 def test_each_group_is_reduced_as_numpy_does(monkeypatch: pytest.MonkeyPatch, piece: int, kind: str) -> None:
-    monkeypatch.setattr(_calls, "PIECE", piece)
+    monkeypatch.setattr(calls, "PIECE", piece)
     elements = (np.nan_to_num(FLOATS) * 9 if kind == "i2" else FLOATS).astype(kind)
     functions = "sum mean min max var std prod any all nansum nanmean nanmin nanmax nanvar nanstd nanprod"
     known: dict[str, Any] = {name: getattr(np, name) for name in functions.split()}
@@ -48,7 +48,7 @@ def test_expected_groups_may_be_empty_and_labels_may_have_several_axes() -> None
 
 
 def test_arrays_larger_than_the_memory_limit_are_grouped_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_calls, "PIECE", 1 << 19)  # other tests use tiny pieces, even for small arrays
+    monkeypatch.setattr(calls, "PIECE", 1 << 19)  # other tests use tiny pieces, even for small arrays
     x = da.random.default_rng(0).random((4, 2_000_000), chunks=(4, 100_000))  # 64 MB
     days = np.arange(2_000_000) % 365
     found, _ = da.groupby_reduce(x, days, "max")

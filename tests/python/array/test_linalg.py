@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import coterie.array as da
-from coterie.array import _calls
+from coterie.array._core import calls
 
 RANDOM = np.random.default_rng(0)
 MANY = RANDOM.normal(size=(2, 3, 4, 4)) + 5 * np.eye(4)
@@ -74,7 +74,7 @@ def test_square_singular_vectors_have_the_signs_that_were_asked_for(shape: tuple
 
 @pytest.mark.parametrize("dtype", ["f4", "f8", "c16", "i8"])
 def test_large_matrices_are_factorized_in_a_copy(dtype: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_calls, "PIECE", 10)
+    monkeypatch.setattr(calls, "PIECE", 10)
     a = (RANDOM.normal(size=(7, 7, 2)) @ [9, 9j if dtype == "c16" else 0]).astype(dtype)
     positive = np.asfortranarray(a @ a.conj().T + 50 * np.eye(7, dtype=dtype))
     given = a.copy(), positive.copy()
@@ -98,7 +98,7 @@ def test_large_matrices_are_factorized_in_a_copy(dtype: str, monkeypatch: pytest
 
 
 def test_a_long_wide_matrix_is_factorized_piece_by_piece(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_calls, "PIECE", 10)
+    monkeypatch.setattr(calls, "PIECE", 10)
     a = RANDOM.normal(size=(3, 40))
     for found, wanted in zip(da.linalg.qr(a), np.linalg.qr(a), strict=True):
         da.assert_eq(found, wanted)

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import coterie.array as da
-from coterie.array import _calls
+from coterie.array._core import calls
 
 # Each with data that are not in memory. The results are small, or are summed up.
 WORK = """
@@ -113,7 +113,7 @@ def test_a_selection_that_does_not_fit_is_refused() -> None:
 def test_many_selected_or_distinct_elements_are_those_that_numpy_finds(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(_calls, "PIECE", 64)
+    monkeypatch.setattr(calls, "PIECE", 64)
     a = np.random.default_rng(0).integers(0, 2000, (1000, 3)).astype(float)
     a[100:400] = np.nan
     x = da.from_array(a, (70, 2)) + 0

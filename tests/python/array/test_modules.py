@@ -14,7 +14,8 @@ import scipy.stats
 import zarr
 
 import coterie.array as da
-from coterie.array import _calls, image, standard, stats
+from coterie.array import image, standard, stats
+from coterie.array._core import calls
 
 RNG = np.random.default_rng(5)
 A = RNG.normal(size=(12, 9))
@@ -63,7 +64,7 @@ def test_transforms_of_other_libraries_can_be_wrapped() -> None:
 def test_factors_have_the_matrix_as_their_product(
     shape: tuple[int, int], kind: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_calls, "PIECE", 50)  # so that a small matrix has several pieces
+    monkeypatch.setattr(calls, "PIECE", 50)  # so that a small matrix has several pieces
     a = RNG.normal(size=shape).astype(kind) + (1j * RNG.normal(size=shape) if kind is complex else 0)
     x = da.from_array(a, chunks=(13, 4))
     q, r = da.compute(*da.linalg.qr(x))

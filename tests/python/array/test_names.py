@@ -12,7 +12,8 @@ import pytest
 from numpy.testing.overrides import get_overridable_numpy_array_functions
 
 import coterie.array as da
-from coterie.array import _calls, _signatures
+from coterie.array._core import calls
+from coterie.array._interop import signatures
 
 A = np.random.default_rng(1).normal(size=(23, 17)).round(2)
 B = np.random.default_rng(2).integers(-5, 6, size=(23, 17))
@@ -149,7 +150,7 @@ def test_a_parameter_that_is_passed_on_to_numpy_with_a_block_is_computed():
         assert type(joined) is np.ndarray
         return joined
 
-    assert _calls.whole(join, "join", [da.arange(1)], ((3,),), int).compute().tolist() == [0, 1, 2]
+    assert calls.whole(join, "join", [da.arange(1)], ((3,),), int).compute().tolist() == [0, 1, 2]
 
 
 def test_each_function_that_numpy_passes_on_has_a_signature() -> None:
@@ -157,4 +158,4 @@ def test_each_function_that_numpy_passes_on_has_a_signature() -> None:
         each for each in get_overridable_numpy_array_functions() if each.__module__.startswith("numpy")
     ]
     assert {np.where, np.concatenate, np.dot} <= {*functions}
-    assert all(isinstance(_signatures.signature(each), inspect.Signature) for each in functions)
+    assert all(isinstance(signatures.signature(each), inspect.Signature) for each in functions)

@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 
 import coterie.array as da
-from coterie.array import _calls, _order
+from coterie.array._core import calls
+from coterie.array._routines import ranking
 
 RANDOM = np.random.default_rng(0)
 COUNT = 20_001
@@ -28,16 +29,16 @@ ARRAYS: dict[str, Any] = {
 @pytest.fixture(autouse=True)
 def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     """Divide even small arrays, and narrow the values around a rank in several steps."""
-    monkeypatch.setattr(_calls, "PIECE", 1 << 12)
-    monkeypatch.setattr(_order, "_SAMPLE", 1 << 10)
-    monkeypatch.setattr(_order, "_SORTED", 1 << 10)
+    monkeypatch.setattr(calls, "PIECE", 1 << 12)
+    monkeypatch.setattr(ranking, "_SAMPLE", 1 << 10)
+    monkeypatch.setattr(ranking, "_SORTED", 1 << 10)
 
 
 @pytest.mark.parametrize("name", ARRAYS)
 def test_quantiles_of_large_arrays_have_the_bits_of_numpy(name: str) -> None:
     array = ARRAYS[name]
     x = da.from_array(array, 1000)
-    for method in _order.METHODS:
+    for method in ranking.METHODS:
         for q in (50, [0, 1, 99.9, 100], np.linspace(0, 100, 12).reshape(3, 4)):
             known = np.percentile(array, q, method=method)
             np.testing.assert_array_equal(da.percentile(x, q, method=method), known, method)
@@ -69,7 +70,7 @@ def test_large_arrays_are_sorted_in_pieces_and_equal_elements_keep_their_order(n
 
 @pytest.mark.parametrize("piece", [2, 1 << 20])
 def test_nan_comes_last_in_descending_order(piece: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_calls, "PIECE", piece)
+    monkeypatch.setattr(calls, "PIECE", piece)
     x = da.from_array(np.array([1, np.nan, 3, np.nan, 3, -2]), chunks=2)
     np.testing.assert_array_equal(da.sort(x, descending=True), [3, 3, 1, -2, np.nan, np.nan])
     np.testing.assert_array_equal(da.argsort(x, descending=True), [2, 4, 0, 5, 1, 3])

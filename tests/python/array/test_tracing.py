@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import coterie.array as da
-from coterie.array import _tracing
+from coterie.array._core import tracing
 
 # Expressions of a block `b` and of others in braces, all of which keep its shape.
 SAME_SHAPE = """
@@ -38,14 +38,14 @@ def drawn(rng: random.Random, depth: int) -> str:
 def traced(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
     """For each kind of block, whether the engine knows what its function does."""
     found: list[bool] = []
-    trace = _tracing.Traced.trace
+    trace = tracing.Traced.trace
 
     def watched(*args: Any) -> Any:
         expression = trace(*args)
         found.append(expression is not None)
         return expression
 
-    monkeypatch.setattr(_tracing.Traced, "trace", watched)
+    monkeypatch.setattr(tracing.Traced, "trace", watched)
     return found
 
 

@@ -13,8 +13,8 @@ import xarray as xr
 from xarray.namedarray.parallelcompat import list_chunkmanagers
 
 import coterie.array as da
-from coterie.array import _running
-from coterie.array._xarray import ChunkManager
+from coterie.array._core import running
+from coterie.array._interop.xarray import ChunkManager
 
 # An installed package has an entry point for it.
 list_chunkmanagers().setdefault("coterie", ChunkManager())
@@ -78,7 +78,7 @@ def test_a_program_is_lazy_and_gives_what_it_gives_with_dask(
     program: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr(_running, "array_compute", computed_too_early)
+        patch.setattr(running, "array_compute", computed_too_early)
         ours = evaluate(program, "coterie")
     theirs = evaluate(program, "dask")
     assert all(isinstance(one, da.Array) for one in holds(ours))

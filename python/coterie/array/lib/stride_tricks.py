@@ -16,10 +16,11 @@ from typing import Any
 import numpy as np
 
 from coterie._coterie import ArrayNode
-from coterie.array import _chunks, _creation as creation, _reductions as reductions
-from coterie.array._base import Array, from_node
-from coterie.array._deferred import like, node
-from coterie.array._elementwise import asarray
+from coterie.array._core import chunking
+from coterie.array._core.base import Array, from_node
+from coterie.array._core.deferred import like, node
+from coterie.array._routines import creation, reductions
+from coterie.array._routines.elementwise import asarray
 
 __all__ = ["sliding_window_view"]
 
@@ -62,7 +63,7 @@ def sliding_window_view(
         shape[one] -= length - 1
         if shape[one] < 1:
             raise ValueError("window shape cannot be larger than input array shape")
-        cuts = np.unique(np.minimum(_chunks.cuts(chunks[one]), shape[one]))
+        cuts = np.unique(np.minimum(chunking.cuts(chunks[one]), shape[one]))
         chunks[one] = tuple(np.diff(cuts).tolist())
         windows.append((one, length))
     if 0 in lengths:

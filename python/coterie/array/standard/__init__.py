@@ -19,8 +19,8 @@ from typing import Any
 import numpy as np
 
 import coterie.array as _package
-from coterie.array import _standard
-from coterie.array._base import Array as _Array
+from coterie.array._core.base import Array as _Array
+from coterie.array._routines import array_api as _array_api
 from coterie.array.standard import linalg as linalg
 
 __all__ = [
@@ -105,31 +105,31 @@ def nonzero(x: Any, /) -> tuple[_Array, ...]:
     return _package.persist(*_package.nonzero(x))
 
 
-def unique_all(x: Any, /) -> _standard.UniqueAll:
+def unique_all(x: Any, /) -> _array_api.UniqueAll:
     """Compute the distinct elements, with their first indices, their places in `x`, and their counts.
 
     >>> da.standard.unique_all(da.ones(3)).counts.shape
     (1,)
     """
-    return _package.persist(_standard.unique_all(x))[0]
+    return _package.persist(_array_api.unique_all(x))[0]
 
 
-def unique_counts(x: Any, /) -> _standard.UniqueCounts:
+def unique_counts(x: Any, /) -> _array_api.UniqueCounts:
     """Compute the distinct elements and how often each occurs.
 
     >>> da.standard.unique_counts(da.ones(3)).counts.shape
     (1,)
     """
-    return _package.persist(_standard.unique_counts(x))[0]
+    return _package.persist(_array_api.unique_counts(x))[0]
 
 
-def unique_inverse(x: Any, /) -> _standard.UniqueInverse:
+def unique_inverse(x: Any, /) -> _array_api.UniqueInverse:
     """Compute the distinct elements, and for each element of `x` its place among them.
 
     >>> da.standard.unique_inverse(da.ones(3)).values.shape
     (1,)
     """
-    return _package.persist(_standard.unique_inverse(x))[0]
+    return _package.persist(_array_api.unique_inverse(x))[0]
 
 
 def unique_values(x: Any, /) -> _Array:
@@ -138,4 +138,4 @@ def unique_values(x: Any, /) -> _Array:
     >>> da.standard.unique_values(da.ones(3)).shape
     (1,)
     """
-    return _standard.unique_values(x).persist()
+    return _array_api.unique_values(x).persist()

@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import Any
 
 from coterie.array import linalg as _linalg
-from coterie.array._base import Array
+from coterie.array._core.base import Array
 
 __all__ = ["cholesky", "pinv", "svd"]
 

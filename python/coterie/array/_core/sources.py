@@ -1,0 +1,160 @@
+"""Reading from files and other objects that are not NumPy arrays.
+
+What such an object gives may differ from what it promises: netCDF4 unpacks and masks elements, and keeps the
+dtype of the packed ones. Here reading gives NumPy arrays of one known dtype, or raises an error.
+"""
+
+from __future__ import annotations
+
+import inspect
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any
+
+import numpy as np
+
+from coterie.array._core import calls
+
+# The libraries behind HDF5 and netCDF files are not thread-safe, not even for two files. h5py has a lock of its own,
+# netCDF4 and PyTables have none, and all may use the same copy of the HDF5 library: so they all share this lock.
+# The thread that holds it may take it again, because reading one source may read another.
+_LIBRARIES = frozenset({"h5netcdf", "h5py", "netCDF4", "tables", "xarray"})
+_library_lock = threading.RLock()
+
+# What stands for a missing element, for each kind of dtype that has something for it.
+_MISSING = {"f": np.nan, "c": np.nan, "M": "NaT", "m": "NaT", "S": b"", "U": ""}
+# The attributes by which a netCDF variable says that elements may be missing.
+_DECLARES_MISSING = ("_FillValue", "missing_value", "valid_min", "valid_max", "valid_range")
+
+
+def lock_of(thing: Any) -> AbstractContextManager[Any]:
+    """Return what a thread has to hold while it reads from an object, or writes to it."""
+    # Base classes count, so that a user's subclass of a library's variable is locked, too.
+    modules = {kind.__module__.partition(".")[0] for kind in type(thing).__mro__}
+    return nullcontext() if modules.isdisjoint(_LIBRARIES) else _library_lock
+
+
+@contextmanager
+def holding(lock: Any) -> Iterator[None]:
+    """Hold a lock that a user has passed, if it is one, while a ``with`` statement runs.
+
+    As dask does, this calls `acquire` and `release`: all libraries' locks have them, and subclasses override them.
+    """
+    if lock and hasattr(lock, "acquire"):
+        lock.acquire()
+        try:
+            yield
+        finally:
+            lock.release()
+    else:
+        with lock or nullcontext():
+            yield
+
+
+def takes(function: Any, name: str) -> bool:
+    """Whether a function has a parameter of this name."""
+    try:
+        return name in inspect.signature(function).parameters
+    except (TypeError, ValueError):
+        return False
+
+
+def dtype_of(source: Any) -> np.dtype[Any]:
+    """Return the dtype of the elements that reading from an object gives.
+
+    Only variables of netCDF4 have another one than they say. An empty part tells it, without a read from the file.
+    """
+    # netCDF4 gives `str` as the dtype of strings of any length, which it reads as objects.
+    declared = np.dtype(source.dtype) if source.dtype is not str else np.dtype(object)
+    if not hasattr(source, "set_auto_maskandscale"):
+        return declared
+    if getattr(source, "chartostring", False) and hasattr(source, "_Encoding") and declared.kind == "S":
+        raise ValueError(
+            "the variable gives strings, which have one axis less than its characters; "
+            "call variable.set_auto_chartostring(False) to read characters"
+        )
+    with lock_of(source):
+        empty = source[(slice(0, 0),) * len(source.shape)]
+    found = np.dtype(getattr(empty, "dtype", declared))
+    may_miss = isinstance(empty, np.ma.MaskedArray) and any(
+        hasattr(source, name) for name in _DECLARES_MISSING
+    )
+    # A missing integer becomes nan. float32 holds all integers of 16 bits, and float64 those of 32.
+    return np.result_type(found, np.float32) if may_miss and found.kind in "iu" else found
+
+
+class Reader:
+    """Reads parts of an object as NumPy arrays of one dtype.
+
+    Parameters
+    ----------
+    source : object
+        It has a shape and elements.
+    dtype : dtype
+        The type of the elements that are returned.
+    lock : bool or lock
+        What a thread has to hold while it reads: True stands for the lock that all files share.
+    getitem : callable, optional
+        Reads a part: ``getitem(source, slices)``. If it has the parameters `asarray` and `lock`, it gets them, and
+        takes the lock itself.
+    asarray : bool, optional
+        Whether to convert what is read to a NumPy array; False refuses anything else.
+    """
+
+    def __init__(
+        self, source: Any, dtype: np.dtype[Any], lock: Any, getitem: Callable[..., Any] | None, asarray: Any
+    ) -> None:
+        self.source, self.dtype, self.lock, self.getitem, self.asarray = source, dtype, lock, getitem, asarray
+
+    def __call__(self, region: tuple[tuple[int, int], ...]) -> np.ndarray[Any, Any]:
+        """Read the part between the two indices along each axis."""
+        part = tuple(slice(start, end) for start, end in region)
+        lock = _library_lock if self.lock is True else self.lock
+        more = {}
+        if takes(self.getitem, "asarray") and takes(self.getitem, "lock"):
+            # The function takes the lock itself, and could wait forever if this thread held it already.
+            more, lock = {"asarray": self.asarray is not False, "lock": lock}, None
+        with holding(lock), lock_of(self.source):
+            found = self.source[part] if self.getitem is None else self.getitem(self.source, part, **more)
+            if self.asarray is False and not isinstance(found, np.ndarray):
+                raise TypeError(
+                    f"reading {self._name} gives {type(found).__name__}, and chunks can only be NumPy arrays; "
+                    "leave out asarray=False to convert them"
+                )
+            # The conversion is still under the locks, because a lazy object reads its file only now.
+            found = found if isinstance(found, np.ndarray) else np.asarray(found)
+        shape = tuple(end - start for start, end in region)
+        if found.shape != shape:
+            raise ValueError(
+                f"reading {self._name} gave an array of shape {found.shape} for a part of shape {shape}"
+            )
+        return self._converted(found)
+
+    @property
+    def _name(self) -> str:
+        return f"{type(self.source).__module__}.{type(self.source).__qualname__}"
+
+    def _converted(self, found: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
+        missing = np.ma.getmask(found)
+        if np.any(missing):
+            return self._filled(np.asarray(found), missing)
+        return calls.exact(np.asarray(found), self.dtype, f"reading {self._name}")
+
+    def _filled(self, found: np.ndarray[Any, Any], missing: Any) -> np.ndarray[Any, Any]:
+        """Return the elements with nan, or what else stands for nothing, where one is missing."""
+        if self.dtype.kind not in _MISSING:
+            raise ValueError(
+                f"elements of {self._name} are missing, which {self.dtype} cannot express; pass from_array() the "
+                "argument meta=np.empty(0, float) to get nan for them, or call variable.set_auto_mask(False) to "
+                "get the numbers that are stored"
+            )
+        filled = found.astype(self.dtype)
+        # Above 2**53, not even float64 has each integer.
+        if found.dtype.kind in "iu" and np.any(np.abs(filled[~missing]) > 2**53):
+            raise ValueError(
+                f"{self._name} has missing elements and integers beyond 2**53, which {self.dtype} cannot both "
+                "express; call variable.set_auto_mask(False) to get the numbers that are stored"
+            )
+        filled[missing] = _MISSING[self.dtype.kind]
+        return filled

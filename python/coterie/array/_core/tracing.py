@@ -1,0 +1,207 @@
+"""Users' functions on blocks as loops of the engine.
+
+A function that only combines its arguments by NumPy's operations is called with lazy arrays, once for each kind of
+block. What it returns is the expression that the engine computes for all blocks of that kind. Its bytecode says
+whether it is such a function: it changes nothing, and reads nothing that could change. All others, and those that ask
+for a value, are called with each block, as they were written.
+"""
+
+from __future__ import annotations
+
+import builtins
+import dis
+import functools
+import types
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+
+from coterie._coterie import ArrayBlock, ArrayNode, array_replace, array_steps
+from coterie.array._core import calls as _calls, running
+from coterie.array._core.base import Array, from_node
+
+# What these instructions do depends on nothing but their operands, and changes nothing that others see. The names are
+# those of several versions of Python. A function with any other instruction is not traced.
+_INSTRUCTIONS = frozenset(
+    """
+    BINARY_OP BINARY_SLICE BINARY_SUBSCR BUILD_LIST BUILD_SLICE BUILD_TUPLE CACHE CALL CALL_KW COMPARE_OP COPY
+    COPY_FREE_VARS EXTENDED_ARG FOR_ITER GET_ITER IMPORT_NAME IS_OP JUMP_BACKWARD JUMP_FORWARD KW_NAMES END_FOR
+    LIST_APPEND LIST_EXTEND LOAD_ATTR LOAD_COMMON_CONSTANT LOAD_CONST LOAD_DEREF LOAD_FAST LOAD_FAST_AND_CLEAR LOAD_FAST_BORROW
+    LOAD_FAST_BORROW_LOAD_FAST_BORROW LOAD_FAST_CHECK LOAD_FAST_LOAD_FAST LOAD_GLOBAL LOAD_METHOD LOAD_SMALL_INT NOP
+    NOT_TAKEN POP_ITER POP_JUMP_FORWARD_IF_FALSE POP_JUMP_FORWARD_IF_TRUE POP_JUMP_IF_FALSE POP_JUMP_IF_TRUE POP_TOP
+    PRECALL PUSH_NULL RESUME RETURN_CONST RETURN_VALUE STORE_FAST STORE_FAST_LOAD_FAST STORE_FAST_STORE_FAST SWAP TO_BOOL
+    UNARY_INVERT UNARY_NEGATIVE UNARY_NOT UNARY_POSITIVE UNPACK_SEQUENCE
+    """.split()  # noqa: SIM905 - shorter than a list
+)
+
+# Attributes of NumPy and of its arrays which give the same on lazy arrays.
+_ATTRIBUTES = frozenset(
+    """
+    T abs absolute add ceil clip copysign cos deg2rad diff divide dtype e equal exp expm1 flip float32 float64 floor
+    full_like greater greater_equal hypot inf isfinite isinf isnan less less_equal log log10 log1p log2 logical_and
+    logical_not logical_or max maximum mean min minimum multiply nan ndim negative newaxis not_equal ones_like pad pi
+    power rint roll shape sign sin size sqrt square subtract sum tan tanh transpose true_divide trunc where zeros_like
+    """.split()  # noqa: SIM905 - shorter than a list
+)
+_BUILTINS = frozenset({abs, enumerate, len, range, slice, sum, tuple, zip})
+_KEYWORDS = frozenset({"axis", "constant_values", "keepdims", "mode", "shift"})
+# What a function may read from outside: values that cannot change.
+_PLAIN = (int, float, str, bool, type(None), np.number, np.bool_, np.dtype)
+
+
+class _NotTraceableError(Exception):
+    """A function has to be called as it was written."""
+
+
+def is_plain(value: Any) -> bool:
+    """Whether a value cannot change."""
+    return all(map(is_plain, value)) if type(value) is tuple else isinstance(value, _PLAIN)
+
+
+@functools.lru_cache(maxsize=1000)
+def _names(code: types.CodeType) -> tuple[str, ...]:
+    """Return the names that a function reads from outside; raise an error if it does more than combine values."""
+    # The names of keyword arguments are among the constants, and an unknown one, such as out=, could change
+    # an array. A function that catches exceptions could hide that it has asked for a value.
+    keywords = {name for one in code.co_consts if type(one) is tuple for name in one if isinstance(name, str)}
+    if code.co_exceptiontable or keywords - _KEYWORDS:
+        raise _NotTraceableError
+    names = []
+    for one in dis.get_instructions(code):
+        is_unknown = one.opname not in _INSTRUCTIONS
+        is_change = one.opname == "BINARY_OP" and "=" in one.argrepr  # others may see the array, too
+        is_other = one.opname == "IMPORT_NAME" and one.argval != "numpy"
+        is_attribute = one.opname in ("LOAD_ATTR", "LOAD_METHOD")
+        if is_unknown or is_change or is_other or (is_attribute and one.argval not in _ATTRIBUTES):
+            raise _NotTraceableError
+        if one.opname in ("LOAD_GLOBAL", "LOAD_DEREF"):
+            names.append(one.argval)
+    return tuple(names)
+
+
+def outside(function: Any, callers: tuple[Any, ...] = ()) -> list[Any]:
+    """Return what a function and those that it calls read from outside; raise an error if they cannot be traced."""
+    name = getattr(function, "__name__", None)
+    if name in _ATTRIBUTES and getattr(np, name, None) is function:
+        return [function]
+    # Other callables have no bytecode to check, and following a recursive function would never end.
+    if type(function) is not types.FunctionType or function in callers or function.__kwdefaults__:
+        raise _NotTraceableError
+    code, defaults = function.__code__, function.__defaults__
+    if not is_plain(defaults):
+        raise _NotTraceableError
+    cells = dict(zip(code.co_freevars, function.__closure__ or (), strict=True))
+    # A function's code and defaults can be replaced, so they are compared like the values that it reads.
+    found = [code, defaults]
+    for name in _names(code):
+        if name in cells:
+            value = cells[name].cell_contents
+        else:
+            value = function.__globals__.get(name, getattr(builtins, name, None))
+        found.append(value)
+        if value is not np and not is_plain(value) and value not in _BUILTINS:
+            found += outside(value, (*callers, function))
+    return found
+
+
+def is_traceable(function: Any) -> bool:
+    """Whether a function only combines its arguments, as far as its bytecode tells."""
+    try:
+        return bool(outside(function))
+    except (_NotTraceableError, ValueError, TypeError):  # also for an empty closure, or a list or array in it
+        return False
+
+
+# With more operations than this, NumPy's loops over whole blocks take little longer.
+_STEPS = 1000
+
+
+class Traced:
+    """A function for the engine to call on blocks, of which the engine may also ask for an expression.
+
+    `call` calls the user's function with arrays of any kind, and `as_written` is what the engine would call otherwise.
+    """
+
+    def __init__(
+        self,
+        function: Any,
+        call: Callable[..., Any],
+        as_written: Callable[..., Any],
+        dtypes: Sequence[np.dtype[Any]],
+        chunks: Sequence[tuple[int, ...]],
+        dtype: np.dtype[Any],
+    ) -> None:
+        self._function, self._call, self._as_written = function, call, as_written
+        self._dtypes, self._chunks, self._dtype = dtypes, chunks, dtype
+        self._known: dict[Any, tuple[ArrayNode, list[ArrayNode]] | None] = {}
+        self._read: list[Any] = []
+
+    def __reduce__(self) -> Any:  # the expressions stay here
+        given = self._function, self._call, self._as_written, self._dtypes, self._chunks, self._dtype
+        return Traced, given
+
+    def __call__(self, block: tuple[int, ...], region: Any, blocks: list[ArrayBlock]) -> Any:
+        arrays = [_calls.as_numpy(one, kind) for one, kind in zip(blocks, self._dtypes, strict=True)]
+        shape = tuple(end - start for start, end in region)
+        found = self.trace(block, shape, [one.shape for one in arrays])
+        if found is None:
+            # The function may change its arguments, which are the caller's memory here.
+            return self._as_written(block, region, [one.copy() for one in arrays])
+        memory = map(ArrayNode.memory, arrays)
+        return array_replace(found[0], list(zip(found[1], memory, strict=True)))
+
+    def trace(
+        self, block: tuple[int, ...], shape: tuple[int, ...], shapes: list[tuple[int, ...]]
+    ) -> tuple[ArrayNode, list[ArrayNode]] | None:
+        """Return the expression for a block, and what stands for its inputs; None if the function has to be called."""
+        if not is_traceable(self._function):
+            return None
+        read = outside(self._function)
+        # Global names may have been bound anew since the last block, and the expressions have the old values
+        # in them. Identity is compared, as 1 and 1.0 are equal but give other dtypes.
+        if len(read) != len(self._read) or any(a is not b for a, b in zip(read, self._read, strict=True)):
+            self._known, self._read = {}, read
+        # Blocks at the ends of an axis may have no neighbour, and so differ in more than their shape.
+        ends = tuple(
+            (one == 0, one == len(parts) - 1) for one, parts in zip(block, self._chunks, strict=True)
+        )
+        kind = (ends, shape, *shapes)
+        if kind not in self._known:
+            self._known[kind] = self._trace(block, shape, shapes)
+        return self._known[kind]
+
+    def _trace(
+        self, block: Any, shape: tuple[int, ...], shapes: list[tuple[int, ...]]
+    ) -> tuple[ArrayNode, list[ArrayNode]] | None:
+        inputs, arrays = [], []
+        for lengths, kind in zip(shapes, self._dtypes, strict=True):
+            cuts = [[0, length] for length in lengths]
+            node = ArrayNode.call(_placeholder, "a block", [], list(lengths), kind.str, cuts, elastic=True)
+            inputs.append(node)
+            arrays.append(from_node(node, [(length,) for length in lengths], kind))
+        try:
+            with running.inside(traces=True):
+                found = self._call(block, arrays)
+        except Exception:  # noqa: BLE001 - the function as it was written may well succeed, or says what is wrong
+            return None
+        if (
+            not isinstance(found, Array)
+            or found._node is None
+            or (found.shape, found.dtype) != (shape, self._dtype)
+        ):
+            return None
+        steps, _ = array_steps([found._node])
+        if len(steps) > _STEPS:
+            return None
+        # Without an operation, the result would be the memory of a block. And for what NumPy has to do in any case, the
+        # function is better called once.
+        names = [name for name, _ in steps]
+        calls = [arguments for name, arguments in steps if name == "call"]
+        if not {"map", "fold"} & {*names} or any(arguments[0] is not _placeholder for arguments in calls):
+            return None
+        return found._node, inputs
+
+
+def _placeholder(*_: Any) -> Any:
+    raise AssertionError("a block is put in the place of this function before anything is computed")

@@ -1,0 +1,1 @@
+"""Arrays in other libraries: NumPy's protocols, Dask, xarray and notebooks."""

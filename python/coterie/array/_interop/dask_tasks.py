@@ -1,0 +1,144 @@
+"""Delayed objects of Dask as sources: a task that several of them need runs once in each computation."""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import functools
+import secrets
+import threading
+import weakref
+from typing import Any
+
+import numpy as np
+
+from coterie._coterie import ArrayNode
+from coterie.array._core.base import Array, from_node
+
+# Dask's scheduler within one of our blocks: the other processors have blocks of their own.
+ALONE = "synchronous"
+
+
+class _Needs:
+    """Which tasks the sources of this process need. Graphs are read only when something is computed."""
+
+    def __init__(self) -> None:
+        self.lock = threading.Lock()
+        self.new: weakref.WeakSet[Source] = weakref.WeakSet()
+        self.gone: list[dict[Any, Any]] = []  # the tasks of sources that no longer exist
+        self.counts: collections.Counter[Any] = collections.Counter()  # how many sources need each task
+        # For each task those that take its result; None stands for a source itself.
+        self.takers: dict[Any, collections.Counter[Any]] = collections.defaultdict(collections.Counter)
+
+    def shared(self, source: Source) -> dict[Any, int]:
+        """Return the tasks of a source after which sources part ways, and how many sources need each."""
+        with self.lock:
+            for one in list(self.new):
+                self.new.discard(one)
+                self._count(one.inputs, 1)
+                # A finalizer may run at any moment, even while this thread holds the lock. So it only notes
+                # the tasks, and they are subtracted below.
+                weakref.finalize(one, self.gone.append, one.inputs)
+            while self.gone:
+                self._count(self.gone.pop(), -1)
+            return {
+                key: count
+                for key in source.inputs
+                # If all takers of a task are shared just as widely, keeping their results is enough.
+                if (count := self.counts[key]) > 1
+                and any(self.counts[taker] < count for taker in self.takers.get(key, ()))
+            }
+
+    def _count(self, inputs: dict[Any, Any], change: int) -> None:
+        for taker, keys in inputs.items():
+            if taker is not None:
+                _add(self.counts, taker, change)
+            for key in keys:
+                _add(self.takers[key], taker, change)
+                if not self.takers[key]:
+                    del self.takers[key]
+
+
+def _add(counts: collections.Counter[Any], key: Any, change: int) -> None:
+    counts[key] += change
+    if not counts[key]:
+        del counts[key]
+
+
+class _Result:
+    """The result of a shared task, until the last source has used it."""
+
+    def __init__(self, users: int) -> None:
+        self.lock, self.users = threading.Lock(), users
+        self.held: list[Any] = []
+
+
+_needs = _Needs()
+_computations: dict[int, dict[Any, _Result]] = {}
+
+
+def _begin(*_: Any) -> np.ndarray[Any, Any]:
+    # The number may travel to a worker in another process. Being random, it matches no computation there.
+    found = np.array(secrets.randbits(63), np.int64)
+    _computations[int(found)] = {}
+    weakref.finalize(found, _computations.pop, int(found), None)  # when the engine drops it
+    return found
+
+
+@functools.cache
+def computation() -> Array:
+    """Return a number that is another one in each computation. All sources have it as their input."""
+    return from_node(ArrayNode.call(_begin, "from_delayed", [], [], np.dtype(np.int64).str, []), (), np.int64)
+
+
+class Source:
+    """A delayed object of Dask, of which an array is made."""
+
+    def __init__(self, value: Any) -> None:
+        self.value = value
+        with _needs.lock:
+            _needs.new.add(self)
+
+    @functools.cached_property
+    def _culled(self) -> tuple[dict[Any, Any], dict[Any, Any]]:
+        return _cull(dict(self.value.__dask_graph__()), [self.value.key])
+
+    @functools.cached_property
+    def inputs(self) -> dict[Any, Any]:
+        """For each task those whose results it takes; None stands for the source itself."""
+        return {**self._culled[1], None: [self.value.key]}
+
+    def compute(self, number: int) -> Any:
+        """Compute the object within the computation of this number."""
+        results, counts = _computations.get(number), _needs.shared(self)
+        if results is None or not counts:
+            return self.value.compute(scheduler=ALONE)
+        # All sources take the locks in the same order.
+        shared = {key: results.setdefault(key, _Result(counts[key])) for key in sorted(counts, key=repr)}
+        with contextlib.ExitStack() as locks:
+            for one in shared.values():
+                locks.enter_context(one.lock)
+            # The first source to get here runs the shared tasks, while the others wait for the locks.
+            known = {key: one.held[0] for key, one in shared.items() if one.held}
+            missing = [key for key in shared if key not in known]
+            known.update(zip(missing, self._run(missing, known), strict=True))
+            for key, one in shared.items():
+                one.users -= 1
+                one.held = [known[key]] if one.users > 0 else []
+        # The locks are released by now, so the sources' own tasks run in parallel.
+        return self._run([self.value.key], known)[0]
+
+    def _run(self, keys: list[Any], known: dict[Any, Any]) -> Any:
+        from dask.local import get_sync  # noqa: PLC0415 - it is loaded already
+
+        # A known result becomes a task that returns it. As a plain value, Dask might take it for a key or a
+        # task.
+        given = {key: (functools.partial(known.__getitem__, key),) for key in known}
+        return get_sync(_cull(self._culled[0] | given, keys)[0], keys) if keys else ()
+
+
+def _cull(graph: dict[Any, Any], keys: list[Any]) -> tuple[dict[Any, Any], dict[Any, Any]]:
+    """Return the tasks that are needed for some, and the inputs of each."""
+    from dask.optimization import cull  # noqa: PLC0415 - it is loaded already
+
+    return cull(graph, keys)  # type: ignore[no-untyped-call]

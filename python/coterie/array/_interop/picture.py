@@ -1,0 +1,112 @@
+"""The display of arrays in notebooks: a table of properties, and a drawing of the chunks."""
+
+from __future__ import annotations
+
+import math
+import sys
+from html import escape
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from coterie.array._core import chunking
+
+if TYPE_CHECKING:
+    from coterie.array._core.base import Array
+
+# The greatest number of chunk boundaries to draw along an axis: more could not be told apart.
+_LINES = 40
+
+
+def _amount(size: Any) -> str:
+    if math.isnan(size):
+        return "unknown"
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if size < 1024:
+            return f"{size:.2f} {unit}" if unit != "B" else f"{size} B"
+        size /= 1024
+    return f"{size:.2f} TiB"
+
+
+def svg(array: Array, size: int = 200) -> str:
+    """Return an SVG image of the chunks along the last two axes."""
+    shape, chunks = array.shape[-2:], array.chunks[-2:]
+    if not shape or any(math.isnan(length) or not length for length in shape):
+        return ""
+    if len(shape) == 1:
+        shape, chunks = (1, *shape), ((1,), *chunks)
+    longest = max(shape)
+    # A side has at least an eighth of the full length, so that it stays visible.
+    height, width = (max(size * length / longest, size / 8) for length in shape)
+    lines = []
+    for axis, (side, parts) in enumerate(zip((height, width), chunks, strict=True)):
+        cuts = chunking.cuts(parts)
+        step = -(-len(cuts) // _LINES)
+        # The step may skip the last cut, which is the edge of the array.
+        for cut in {*cuts[::step], cuts[-1]}:
+            at = side * cut / cuts[-1]
+            ends = (0, at, width, at) if axis == 0 else (at, 0, at, height)
+            lines.append('<line x1="{:.1f}" y1="{:.1f}" x2="{:.1f}" y2="{:.1f}"/>'.format(*ends))
+    return (
+        f'<svg width="{width + 2:.0f}" height="{height + 2:.0f}" viewBox="-1 -1 {width + 2:.0f} {height + 2:.0f}">'
+        f'<rect width="{width:.1f}" height="{height:.1f}" fill="#f2d9b8"/>'
+        f'<g stroke="#8a5a1f" stroke-width="0.7">{"".join(sorted(lines))}</g></svg>'
+    )
+
+
+DASK_OPTIONS = frozenset(
+    {
+        "cmap",
+        "collapse_outputs",
+        "color",
+        "engine",
+        "maxval",
+        "node_attr",
+        "optimize_graph",
+        "rankdir",
+        "size",
+        "verbose",
+    }
+)
+
+
+def drawn(passes: str, filename: str | None, kind: str | None) -> Any:
+    """Draw the lines that describe a computation as boxes, one below the other; return the image."""
+    path = None if filename is None else Path(filename)
+    ending = (path.suffix[1:] if path else "") or "svg"
+    if (kind or ending) != "svg":
+        raise ValueError(
+            f"images can be written as svg, not as {kind or ending}; choose a name like 'passes.svg'"
+        )
+    lines, width, high = passes.splitlines(), 0, 26
+    parts = []
+    for place, line in enumerate(lines):
+        top = 1 + place * 2 * high
+        width = max(width, 8 * len(line) + 20)
+        if place:
+            parts.append(
+                f'<path d="M30 {top - high}v{high - 2}m-4 -6l4 6l4 -6" fill="none" stroke="#8a5a1f"/>'
+            )
+        parts.append(
+            f'<rect x="1" y="{top}" width="{8 * len(line) + 16}" height="{high}" rx="4" fill="#f2d9b8"/>'
+            f'<text x="9" y="{top + 18}" font-family="monospace" font-size="13">{escape(line)}</text>'
+        )
+    image = f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{2 * high * len(lines)}">{"".join(parts)}</svg>'
+    if path is not None:
+        path.with_suffix(".svg").write_text(image)
+    # IPython is not imported for this: where it can show an image, it is loaded already.
+    shown = sys.modules.get("IPython.display")
+    return image if shown is None else shown.SVG(image)
+
+
+def html(array: Array) -> str:
+    """Return a table of the array's properties, beside the drawing of its chunks."""
+    largest = math.prod(array.chunksize) * array.itemsize
+    rows = [
+        ("", "array", "chunk"),
+        ("bytes", _amount(array.nbytes), _amount(largest)),
+        ("shape", str(array.shape), str(array.chunksize)),
+        ("count", "1", str(array.npartitions)),
+        ("type", str(array.dtype), ""),
+    ]
+    cells = "".join(f"<tr>{''.join(f'<td>{escape(cell)}</td>' for cell in row)}</tr>" for row in rows)
+    return f"<table><tr><td><table>{cells}</table></td><td>{svg(array)}</td></tr></table>"

@@ -1,0 +1,290 @@
+"""NumPy's own functions on chunked arrays: `__array_ufunc__` and `__array_function__`."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import numpy as np
+
+from coterie.array._core import calls, running
+from coterie.array._core.base import Array
+from coterie.array._core.deferred import _each, counterpart, defer, is_deferred
+from coterie.array._interop.dask import is_within
+from coterie.array._interop.signatures import signature
+from coterie.array._routines import creation, elementwise, gufuncs, indexing, products, reductions
+from coterie.array._routines.arguments import write
+
+# ── Ufuncs ───────────────────────────────────────────────────────────────────────────────────────────────────────────
+
+_REDUCTIONS: dict[tuple[str, str], Callable[..., Any]] = {
+    ("add", "reduce"): reductions.sum,
+    ("multiply", "reduce"): reductions.prod,
+    ("maximum", "reduce"): reductions.max,
+    ("minimum", "reduce"): reductions.min,
+    ("logical_and", "reduce"): reductions.all,
+    ("logical_or", "reduce"): reductions.any,
+    ("add", "accumulate"): reductions.cumsum,
+    ("multiply", "accumulate"): reductions.cumprod,
+}
+
+
+def ufunc(ufunc: np.ufunc, method: str, inputs: tuple[Any, ...], settings: dict[str, Any]) -> Any:
+    """Call a method of a NumPy ufunc on chunked arrays, as `__array_ufunc__` has to."""
+    if not all(map(elementwise.is_operand, inputs)):
+        return NotImplemented
+    if method == "at":
+        return _change(ufunc.at, inputs, settings)
+    if method in ("__call__", "outer"):
+        return _call(ufunc, method, *inputs, **settings)
+    return _reduce(ufunc, method, *inputs, **settings)
+
+
+def _call(
+    ufunc: np.ufunc,
+    method: str,
+    *inputs: Any,
+    out: Any = None,
+    where: Any = True,
+    dtype: Any = None,
+    casting: Any = "same_kind",
+    order: Any = "K",  # noqa: ARG001 - the order in memory cannot be seen
+    subok: bool = True,  # noqa: ARG001 - there are no subclasses
+    **settings: Any,
+) -> Any:
+    if dtype is not None or casting != "same_kind":
+        inputs = _converted(ufunc, inputs, dtype, casting)
+    if method == "outer":
+        first, second = map(elementwise.asarray, inputs)
+        # With an axis of length one for each of the second array's, broadcasting forms all pairs.
+        inputs = (first[(..., *(None,) * second.ndim)], second)
+    found: Any
+    if ufunc is np.matmul and not settings:
+        found = products.matmul(*inputs)
+    elif ufunc.signature is not None:
+        found = gufuncs.apply_gufunc(ufunc, ufunc.signature, *inputs, **settings)
+    elif settings:
+        raise TypeError(f"{ufunc.__name__}() got an unexpected keyword argument {min(settings)!r}")
+    else:
+        found = elementwise.apply(ufunc, *inputs)
+    results: tuple[Any, ...] = found if ufunc.nout > 1 else (found,)
+    targets = out if isinstance(out, tuple) else (out,) * len(results)
+    results = tuple(_put(one, target, where, casting) for one, target in zip(results, targets, strict=True))
+    return results if ufunc.nout > 1 else results[0]
+
+
+def _converted(ufunc: np.ufunc, inputs: tuple[Any, ...], dtype: Any, casting: Any) -> tuple[Any, ...]:
+    """Convert the inputs to the types with which a ufunc computes a result of type `dtype`."""
+    arrays = [one if isinstance(one, (int, float, complex)) else elementwise.asarray(one) for one in inputs]
+    kinds = [one.dtype if isinstance(one, Array) else type(one) for one in arrays]
+    wanted = ufunc.resolve_dtypes(
+        (*kinds, *(None,) * ufunc.nout),
+        signature=None if dtype is None else (*(None,) * ufunc.nin, *(np.dtype(dtype),) * ufunc.nout),
+        casting=casting,
+    )
+    return tuple(
+        elementwise.astype(elementwise.asarray(one), kind) for one, kind in zip(arrays, wanted, strict=False)
+    )
+
+
+def _put(found: Array, target: Any, where: Any = True, casting: Any = "same_kind") -> Any:
+    """Write a result to `target`, where a mask selects it.
+
+    Without a target, NumPy leaves the other elements undefined; here they are zeros.
+    """
+    if where is not True:
+        old = np.zeros((), found.dtype) if target is None else target
+        if target is not None and not np.can_cast(found.dtype, target.dtype, casting):
+            raise TypeError(
+                f"cannot cast from {found.dtype} to {target.dtype} according to the rule {casting!r}"
+            )
+        found = elementwise.where(elementwise.astype(elementwise.asarray(where), bool), found, old)
+        casting = "unsafe"  # the old elements may have made the type wider
+    return found if target is None else write(target, found, casting, stretches=True)
+
+
+def _reduce(ufunc: np.ufunc, method: str, array: Any, *args: Any, out: Any = None, **settings: Any) -> Any:
+    """Call `reduce`, `accumulate` or `reduceat`."""
+    target = out[0] if isinstance(out, tuple) else out
+    x = elementwise.asarray(array)
+    if (ufunc.__name__, method) in _REDUCTIONS:
+        # The methods of ufuncs work along the first axis by default, whereas sum() and the others take all
+        # axes.
+        return _REDUCTIONS[ufunc.__name__, method](x, *args, out=target, **{"axis": 0, **settings})
+    call = getattr(ufunc, method)
+    if is_deferred([x, settings]):
+        found = defer(call, x, *args, **settings)
+    else:
+        found = _reduce_by_numpy(call, x, args, **{"axis": 0, **settings})
+    return found if target is None else write(target, found, "unsafe")
+
+
+def _reduce_by_numpy(call: Any, x: Array, args: tuple[Any, ...], where: Any = True, **settings: Any) -> Array:
+    axes = reductions.axes_of(settings["axis"], x.ndim)
+    method = call.__name__
+    if method == "reduce":
+        chunks = reductions._kept(x, axes, settings.get("keepdims", False))
+    elif method == "accumulate":
+        chunks = x.chunks
+    else:
+        chunks = tuple((len(args[0]),) if axis in axes else parts for axis, parts in enumerate(x.chunks))
+    # One element shows the dtype of the result.
+    dtype = call(np.ones((1,) * x.ndim, x.dtype), *([0] for _ in args), **settings).dtype
+    masks = [] if where is True else [elementwise.asarray(where)]
+
+    def reduce(block: Any, *masks: Any) -> Any:
+        return call(block, *args, **settings, **({"where": masks[0]} if masks else {}))
+
+    return calls.whole(reduce, method, [x, *masks], chunks, dtype)
+
+
+# ── Other functions ──────────────────────────────────────────────────────────────────────────────────────────────────
+
+# Functions that change their first argument.
+_CHANGING = frozenset({np.fill_diagonal, np.place, np.put, np.put_along_axis, np.putmask})
+
+# Functions that depend on dtypes only.
+_ABOUT_TYPES = frozenset({np.can_cast, np.common_type, np.iscomplexobj, np.isrealobj, np.result_type})
+
+# Functions of xarray's that use what one of NumPy's returns as an index, which only for Dask's arrays may be lazy.
+_INDEXING: dict[Any, str] = {
+    np.any: "least_squares",
+    **dict.fromkeys((np.argmax, np.argmin, np.nanargmax, np.nanargmin), "_calc_idxminmax"),
+}
+
+# Arguments that do not change the values of a result.
+_HINTS = frozenset({"order", "overwrite_input", "subok"})
+
+
+def _size(a: Any, axis: Any = None) -> Any:
+    return a.size if axis is None else a.shape[axis]
+
+
+def _take(a: Any, indices: Any, axis: Any = None) -> Array:
+    # In dask, take() has another default: the first axis.
+    a = elementwise.asarray(a)
+    return indexing.take(a.ravel(), indices) if axis is None else indexing.take(a, indices, axis)
+
+
+def _copyto(dst: Any, src: Any, casting: Any = "same_kind", where: Any = True) -> None:
+    _put(elementwise.asarray(src), dst, where, casting)
+
+
+def _copy(a: Any, order: Any = "K", subok: bool = False) -> Array:  # noqa: ARG001 - NumPy's own
+    return elementwise.asarray(a).copy()
+
+
+# Functions that this package lacks, or has with another meaning.
+_OWN: dict[Any, Callable[..., Any]] = {
+    np.amax: reductions.max,
+    np.amin: reductions.min,
+    np.copy: _copy,
+    np.copyto: _copyto,
+    np.size: _size,
+    np.take: _take,
+}
+
+
+def function(
+    function: Callable[..., Any], types: Iterable[type], args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> Any:
+    """Call a NumPy function on chunked arrays, as `__array_function__` has to.
+
+    If this package has a function of the same name with the same arguments, it is called. Otherwise all
+    arrays are computed in one pass, and NumPy's function is called with the results.
+    """
+    # Another library's array is among the arguments, and NumPy asks it next.
+    if not all(issubclass(one, (Array, np.ndarray)) for one in types):
+        return NotImplemented
+    given = signature(function).bind(*args, **kwargs)
+    if function in _CHANGING:
+        return _change(function, given.args, given.kwargs)
+    if function in _ABOUT_TYPES:
+        # Empty arrays stand in for the real ones, so nothing is computed.
+        return function(*_each(lambda array: np.empty(0, array.dtype), args), **kwargs)
+    # `out` is handled here, so that it works for all functions, also for those that NumPy computes.
+    out = given.arguments.pop("out", None)
+    # One of our functions has passed a chunked parameter on to NumPy's, with a block. To answer with that function
+    # of ours again would never end.
+    is_passed_on = calls.this_thread.is_computing and not running._inside.deep
+    ours = None if is_passed_on else _OWN.get(function) or counterpart(function)
+    call = None if ours is None else _translated(given, ours)
+    found = _computed(function, given.args, given.kwargs) if call is None else call()
+    if out is None:
+        return found.compute() if function in _INDEXING and is_within(_INDEXING[function]) else found
+    # NumPy's reductions convert their result to any type of `out`.
+    is_reduction = ours is not None and ours.__module__ == reductions.__name__
+    return write(out, elementwise.asarray(found), "unsafe" if is_reduction else "same_kind")
+
+
+def _translated(given: inspect.BoundArguments, ours: Callable[..., Any]) -> Callable[..., Any] | None:
+    """Return the call of our function with the arguments of NumPy's; None if ours lacks one of them.
+
+    Both functions may have the same arguments in another order, or with other defaults.
+    """
+    known = signature(ours).parameters
+    args: list[Any] = []
+    named: dict[str, Any] = {}
+    for name, one in given.signature.parameters.items():
+        value = given.arguments.get(name, one.default)
+        if one.kind is one.VAR_POSITIONAL:
+            args += given.arguments.get(name, ())
+        elif one.kind is one.VAR_KEYWORD:
+            named.update(given.arguments.get(name, {}))
+        # Required arguments go by position where they can, since dask's names for them differ from NumPy's.
+        elif one.default is one.empty or (one.kind is one.POSITIONAL_ONLY and name in given.arguments):
+            if name in known and list(known)[len(args)] != name:
+                named[name] = value
+            else:
+                args.append(value)
+        # NumPy's defaults are passed on, too, where ours differ.
+        elif value is not np._NoValue and value is not known.get(name, one).default:
+            named[name] = value
+    if not any(one.kind is one.VAR_KEYWORD for one in known.values()):
+        if named.keys() - known.keys() - _HINTS:
+            return None
+        named = {name: value for name, value in named.items() if name in known}
+    return functools.partial(ours, *args, **named)
+
+
+def _computed(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Call a NumPy function on computed arrays. It must not change them: what it writes would be lost."""
+
+    def compute(arrays: list[Array]) -> tuple[Any, ...]:
+        results = running.compute(*arrays)
+        for one in results:
+            if isinstance(one, np.ndarray):
+                one.setflags(write=False)
+        return results
+
+    args, kwargs = running.replaced(compute, (args, kwargs))
+    try:
+        return _writeable(function(*args, **kwargs))
+    except ValueError as error:
+        if "read-only" not in str(error):
+            raise
+        raise TypeError(
+            f"{function.__name__}() changes its argument, which it cannot do to a chunked array; "
+            "call it with x.compute()"
+        ) from error
+
+
+def _writeable(result: Any) -> Any:
+    # The result may be a view of an argument, which was made read-only for the call.
+    if isinstance(result, np.ndarray) and not result.flags.writeable:
+        return result.copy()
+    return type(result)(map(_writeable, result)) if type(result) in (list, tuple) else result
+
+
+def _change(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    """Let a NumPy function change its first argument, which may be a chunked array."""
+    target, *others = args
+    # The function works on a copy, so the target stays as it was if it raises an error.
+    changed = np.array(target)
+    _computed(functools.partial(function, changed), tuple(others), kwargs)
+    if isinstance(target, Array):
+        target._change(creation.from_array(changed, target.chunks))
+    else:
+        target[...] = changed

@@ -1,0 +1,1 @@
+"""Writing arrays to files, and reading Zarr and HDF5 files by name."""

@@ -1,0 +1,172 @@
+"""Reading and writing Zarr and HDF5 files by name, through the libraries `zarr` and `h5py`."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+from coterie.array._core.base import Array
+from coterie.array._io import storing
+from coterie.array._routines import creation
+
+__all__ = ["from_zarr", "to_hdf5", "to_zarr"]
+
+
+def _name(url: Any) -> Any:
+    return os.fspath(url) if isinstance(url, os.PathLike) else url
+
+
+def from_zarr(
+    url: Any,
+    component: str | None = None,
+    storage_options: Any = None,
+    chunks: Any = None,
+    name: Any = None,  # noqa: ARG001 - dask's own
+    inline_array: bool = False,  # noqa: ARG001 - dask's own
+    **kwargs: Any,
+) -> Array:
+    """Read an array from a Zarr store, piece by piece and only when it is computed.
+
+    Parameters
+    ----------
+    url : str, path, store or zarr.Array
+        Where the array is.
+    component : str, optional
+        The path of the array in a group.
+    storage_options : dict, optional
+        Options for remote storage.
+    chunks : optional
+        The chunks of the array; by default those in the store.
+    **kwargs
+        Other arguments of `zarr.open_array`.
+
+    Examples
+    --------
+    >>> import tempfile
+    >>> with tempfile.TemporaryDirectory() as folder:
+    ...     da.to_zarr(da.arange(4, chunks=2), folder, component="x")
+    ...     da.from_zarr(folder, component="x").compute()
+    array([0, 1, 2, 3])
+    """
+    import zarr  # noqa: PLC0415 - only these functions need it
+
+    if not isinstance(url, zarr.Array):
+        settings = {"mode": "r", "path": component, "storage_options": storage_options, **kwargs}
+        url = zarr.open_array(_name(url), **settings)
+    elif kwargs or component is not None:
+        raise ValueError(f"{min(kwargs, default='component')}= is for opening an array, but this one is open")
+    known = getattr(url, "shards", None) or url.chunks
+    return creation.from_array(url, known if chunks is None else chunks)
+
+
+def to_zarr(
+    arr: Any,
+    url: Any,
+    component: str | None = None,
+    storage_options: Any = None,
+    region: Any = None,
+    compute: bool = True,
+    return_stored: bool = False,
+    mode: str = "a",
+    **kwargs: Any,
+) -> Any:
+    """Write an array to a Zarr store. Each stored chunk has a single writer, whatever the chunks of the array are.
+
+    Parameters
+    ----------
+    arr : array_like
+        The array.
+    url : str, path, store or zarr.Array
+        Where to write: to a new array, or to one that exists.
+    component : str, optional
+        The path of the new array in a group.
+    storage_options : dict, optional
+        Options for remote storage.
+    region : tuple of slice, optional
+        The part of a `zarr.Array` to write to.
+    compute, return_stored : bool
+        As in :func:`store`.
+    mode : {"a", "w", "w-"}, default "a"
+        With "w", an array that exists there is replaced; otherwise that is an error.
+    **kwargs
+        Other arguments of `zarr.create_array`, such as `dtype`, `chunks`, `shards` and `compressors`.
+
+    Examples
+    --------
+    >>> import zarr
+    >>> target = zarr.zeros(5, chunks=2)
+    >>> da.to_zarr(da.ones(3, chunks=1), target, region=(slice(1, 4),))
+    >>> target[:]
+    array([0., 1., 1., 1., 0.])
+    """
+    import zarr  # noqa: PLC0415 - only these functions need it
+
+    arr = creation.asarray(arr)
+    shape = arr._known()
+    if isinstance(url, zarr.Array):
+        if kwargs or component is not None:
+            raise ValueError(f"{min(kwargs, default='component')}= is for a new array, but this one exists")
+    elif region is not None:
+        raise ValueError("region= needs an existing zarr.Array instead of a name")
+    elif mode not in ("a", "w", "w-"):
+        raise ValueError(f"mode must be 'a', 'w' or 'w-' to create an array, not {mode!r}")
+    else:
+        if not hasattr(zarr, "create_array"):
+            raise ImportError(
+                f"to_zarr needs zarr 3 to create an array, and this is zarr {zarr.__version__}. "
+                "Upgrade it (pip install 'zarr>=3'), or create the array with zarr.open_array and pass that"
+            )
+        # An empty axis has a chunk of length 0, but Zarr's chunks need at least one element.
+        given = {"chunks": tuple(max(length, 1) for length in arr.chunksize), "overwrite": mode == "w"}
+        url = zarr.create_array(
+            _name(url),
+            name=component,
+            shape=shape,
+            storage_options=storage_options,
+            **{"dtype": arr.dtype, **given, **kwargs},
+        )
+    # No lock is needed, as store() gives each stored chunk a single writer.
+    return storing.store(arr, url, lock=False, regions=region, compute=compute, return_stored=return_stored)
+
+
+def to_hdf5(filename: Any, *args: Any, chunks: Any = True, **kwargs: Any) -> None:
+    """Write arrays to an HDF5 file: ``to_hdf5(name, path, x)`` or ``to_hdf5(name, {path: x, …})``.
+
+    Parameters
+    ----------
+    filename : str or path
+        The file, which is created if it does not exist.
+    *args : str and Array, or dict
+        The path of each array in the file.
+    chunks : bool or tuple, default True
+        The chunks in the file; True stands for those of the array.
+    **kwargs
+        Other arguments of h5py's `require_dataset`, such as `compression`.
+
+    Examples
+    --------
+    >>> import h5py, tempfile
+    >>> with tempfile.TemporaryDirectory() as folder:
+    ...     da.to_hdf5(f"{folder}/a.h5", "/x", da.ones(4, chunks=2))
+    ...     with h5py.File(f"{folder}/a.h5") as file:
+    ...         file["x"].chunks, file["x"][:]
+    ((2,), array([1., 1., 1., 1.]))
+    """
+    import h5py  # noqa: PLC0415 - only this function needs it
+
+    data = args[0] if len(args) == 1 else dict([args]) if len(args) == 2 else None
+    if not isinstance(data, dict) or not all(isinstance(x, Array) for x in data.values()):
+        raise ValueError("to_hdf5() needs a path and an array, or a dictionary {path: array}")
+    with h5py.File(_name(filename), "a") as file:
+        targets = [
+            file.require_dataset(
+                path,
+                x._known(),
+                x.dtype,
+                # h5py refuses chunks for a scalar, and chunks of length 0.
+                chunks=(x.chunksize if x.ndim and x.size else None) if chunks is True else chunks,
+                **kwargs,
+            )
+            for path, x in data.items()
+        ]
+        storing.store(list(data.values()), targets)

@@ -1,0 +1,376 @@
+"""Writing arrays to files and other targets, and reading them from files."""
+
+from __future__ import annotations
+
+import pickle
+import threading
+from collections.abc import Sequence
+from itertools import pairwise
+from numbers import Integral
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from coterie._coterie import array_steps
+from coterie.array._core import chunking, running
+from coterie.array._core.base import Array
+from coterie.array._core.deferred import Deferred, Part, arrays_in, is_masked, node, promise, refuse_mask
+from coterie.array._core.sources import holding, lock_of
+from coterie.array._routines import creation, shapes
+from coterie.array._routines.blocks import call_blocks
+
+__all__ = ["from_npy_stack", "store", "to_npy_stack"]
+
+
+def store(
+    sources: Any,
+    targets: Any,
+    lock: Any = True,
+    regions: Any = None,
+    compute: bool = True,
+    return_stored: bool = False,
+    **settings: Any,
+) -> Any:
+    """Write arrays chunk by chunk to targets that support assignment: HDF5, Zarr, memory maps.
+
+    If an array reads from a target, and not just the elements that it replaces, all arrays are computed before
+    anything is written: into temporary files if they are large.
+
+    Parameters
+    ----------
+    sources : Array or sequence of Array
+        The arrays to write.
+    targets : object or sequence
+        The targets. Each chunk is written by ``target[slices] = block``.
+    lock : bool or lock, default True
+        Whether only one thread at a time may write, or a lock that a writing thread has to hold.
+    regions : tuple of slice or list, optional
+        The part of the target to write to, or a list with the part of each target.
+    compute : bool, default True
+        Whether to write now. Otherwise lazy arrays are returned, and the targets are written when these are
+        computed.
+    return_stored : bool, default False
+        Whether to return arrays that read what was written.
+    **settings
+        Settings of :func:`coterie.array.compute`.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> target = np.zeros(4)
+    >>> da.store(da.ones(4, chunks=2), target)
+    >>> target
+    array([1., 1., 1., 1.])
+    """
+    if isinstance(sources, Array):
+        sources, targets = [sources], [targets]
+    sources, targets = list(sources), list(targets)
+    if not all(isinstance(source, Array) for source in sources):
+        raise ValueError("all sources must be chunked arrays")
+    if len(sources) != len(targets):
+        raise ValueError(f"there are {len(sources)} sources, but {len(targets)} targets")
+    places = list(regions) if isinstance(regions, list) else [regions] * len(sources)
+    if len(places) != len(sources):
+        raise ValueError(f"there are {len(sources)} sources, but {len(places)} regions")
+    held = threading.Lock() if lock is True else lock
+    parts = [_region(*one) for one in zip(sources, targets, places, strict=True)]
+    # With compute=False, in_two_steps() runs later, and must not see assignments that were made meanwhile.
+    copies = [source.copy() for source in sources]
+
+    def writing(arrays: Sequence[Array]) -> tuple[Array, ...]:
+        reads = return_stored and not compute
+        return tuple(_written(*one, held, reads) for one in zip(arrays, targets, parts, strict=True))
+
+    def in_two_steps() -> tuple[Any, ...]:
+        with running.inside(spills=True):
+            kept = running.persist(*copies, **settings)
+        return running.compute(*writing(kept), **settings)
+
+    written = writing(sources)
+    # Chunks are written in any order, so one could be read after another one has overwritten it.
+    if _overwrites_input(sources, targets, places):
+        call = Deferred(in_two_steps, (), {})
+        written = tuple(promise(Part(call, at), one.chunks, one.dtype) for at, one in enumerate(written))
+    if compute:
+        running.compute(*written, **settings)
+        if not return_stored:
+            return None
+        written = tuple(
+            creation.from_array(target, lock=lock)[... if region is None else region].rechunk(source.chunks)
+            for source, target, region in zip(sources, targets, places, strict=True)
+        )
+    return written[0] if len(written) == 1 else written
+
+
+def _overwrites_input(sources: list[Array], targets: list[Any], regions: list[Any]) -> bool:
+    """Whether elements of a target may be read after they were written."""
+    kinds = {_storage(target) for target in targets}
+    for number, source in enumerate(sources):
+        for array in _expressions(source):
+            steps = array_steps([node(array)])[0]
+            for place, (name, parts) in enumerate(steps):
+                # An expression reads from memory, or from a source that from_array() has noted on its
+                # function.
+                read = np.asarray(parts[0]) if name == "memory" else None
+                read = getattr(parts[0], "source", None) if name == "call" else read
+                if read is None or _storage(read) not in kinds:
+                    continue
+                for at, target in enumerate(targets):
+                    # The one safe overlap is an array that replaces its own source, each element in the same
+                    # place.
+                    is_own = at == number and array is source and regions[at] is None
+                    if _overlaps(read, target) and not (
+                        is_own and _layout(read) == _layout(target) and _stays(steps, place, source.shape)
+                    ):
+                        return True
+    return False
+
+
+def _expressions(source: Array) -> list[Array]:
+    """Return an array of the engine itself; of a deferred one, those that it is made from."""
+    if source._deferred is None:
+        return [source]
+    found, seen, stack = [], {source._deferred}, [source._deferred]
+    while stack:
+        later = stack.pop()
+        found += [one for one in arrays_in(later.inputs) if one._deferred is None]
+        stack += set(later.needs) - seen
+        seen.update(later.needs)
+    return found
+
+
+def _storage(thing: Any) -> Any:
+    """Return what two objects with the same elements have in common; all memory counts as one."""
+    library = type(thing).__module__.partition(".")[0]
+    if isinstance(thing, np.ndarray):
+        return "memory"
+    # Opening a file twice gives two objects for the same elements, so their identity is not enough.
+    if library == "zarr" and hasattr(thing, "store_path"):
+        return str(thing.store_path)
+    return thing.id if library == "h5py" and hasattr(thing, "id") else id(thing)
+
+
+def _overlaps(read: Any, target: Any) -> bool:
+    if isinstance(read, np.ndarray) and isinstance(target, np.ndarray):
+        # This compares only the bounds. A false alarm costs a temporary copy, but never a wrong result.
+        return bool(np.may_share_memory(read, target))
+    return bool(_storage(read) == _storage(target))
+
+
+def _layout(thing: Any) -> Any:
+    return (thing.ctypes.data, thing.shape, thing.strides) if isinstance(thing, np.ndarray) else None
+
+
+def _stays(steps: Sequence[tuple[str, Any]], first: int, shape: tuple[int, ...]) -> bool:
+    """Whether each element of one step is needed only for the same place, or chunk, of the last step."""
+    # Each step comes after its inputs, so one pass finds all that depend on the first one.
+    needing = {first}
+    for place, (name, parts) in enumerate(steps):
+        if name == "map":
+            inputs, stays = parts[1], tuple(parts[2]) == shape
+        elif name == "call":
+            inputs = [one for one, _ in parts[2]]
+            stays = tuple(parts[3]) == shape and all(
+                len(spans) == len(shape)
+                and all(
+                    span in (axis, (axis, list(pairwise(cut)))) or (span is None and len(cut) == 2)
+                    for axis, (span, cut) in enumerate(zip(spans, parts[5], strict=True))
+                )
+                for one, spans in parts[2]
+                if one in needing
+            )
+        elif name == "assemble":
+            inputs, stays = [one for _, one in parts[0]], False
+        else:
+            inputs, stays = [parts[0]] if name in ("view", "reshape", "fold", "scan") else [], False
+        if needing.intersection(inputs):
+            if not stays:
+                return False
+            needing.add(place)
+    return True
+
+
+def _region(source: Array, target: Any, region: Any) -> list[Any]:
+    """Return the indices of the target to write to: a range or an array for each axis of the source."""
+    shape = getattr(target, "shape", None)
+    whole = (slice(None),) * source.ndim if region is None else region
+    parts = list(whole) if isinstance(whole, tuple) else [whole]
+    if shape is None:
+        # This target does not tell how long it is. What is written there is as long as the source.
+        lengths = iter(source.shape)
+        if any(
+            isinstance(one, slice) and min(one.start or 0, one.stop or 0, one.step or 1) < 0 for one in parts
+        ):
+            raise ValueError(
+                f"a target without a shape needs a region without negative indices, not {region}"
+            )
+        shape = tuple(
+            (one.start or 0) + next(lengths) * (one.step or 1) if isinstance(one, slice) else one + 1
+            for one in parts
+        )
+    parts += [slice(None)] * (len(shape) - len(parts))
+    if unlimited := _unlimited(target):
+        shape = _grown(shape, unlimited, parts, source.shape)
+    found = [_places(one, length) for one, length in zip(parts, shape, strict=True)]
+    written = tuple(len(one) for one in found if not isinstance(one, int))
+    if written != source.shape:
+        raise ValueError(f"the array has the shape {source.shape}, and its target {written}")
+    return found
+
+
+def _unlimited(target: Any) -> list[int]:
+    """Return the axes along which a variable of a netCDF file grows when it is written to."""
+    with lock_of(target):
+        if type(target).__module__.startswith("xarray.") and hasattr(target, "get_array"):
+            target = target.get_array()
+        elif type(target).__module__.startswith("xarray.") and hasattr(target, "get_variable"):
+            target = target.get_variable()
+        if hasattr(target, "get_dims"):
+            return [axis for axis, one in enumerate(target.get_dims()) if one.isunlimited()]
+    return [0] if getattr(target, "isrec", False) else []  # SciPy's
+
+
+def _grown(shape: Any, unlimited: list[int], parts: list[Any], written: tuple[int, ...]) -> tuple[int, ...]:
+    """Return a shape whose unlimited axes end where the writing does, unless indices count from their end."""
+    found, lengths = list(shape), iter(written)
+    for axis, part in enumerate(parts):
+        length = 1 if isinstance(part, Integral) else next(lengths, 0)
+        if axis not in unlimited:
+            continue
+        if not isinstance(part, slice):
+            found[axis] = max(found[axis], int(np.max(part, initial=-1)) + 1)
+        elif min(part.start or 0, part.stop or 0, part.step or 1) >= 0:
+            found[axis] = (part.start or 0) + length * (part.step or 1) if part.stop is None else part.stop
+    return tuple(found)
+
+
+def _places(part: Any, length: int) -> Any:
+    if isinstance(part, slice):
+        return range(*part.indices(length))
+    return range(length)[part] if isinstance(part, Integral) else np.arange(length)[part]
+
+
+def _by_stored_chunks(source: Array, target: Any, region: list[Any]) -> Array:
+    """Divide an array so that each chunk of the target has a single writer: two could lose what the other one wrote."""
+    stored = getattr(target, "shards", None) or getattr(target, "chunks", None)
+    if not isinstance(stored, tuple) or not all(
+        isinstance(size, Integral) and int(size) > 0 for size in stored
+    ):
+        return source
+    written = [
+        (places, size) for places, size in zip(region, stored, strict=True) if not isinstance(places, int)
+    ]
+    chunks = []
+    for parts, (places, size) in zip(source.chunks, written, strict=True):
+        cuts = chunking.cuts(parts)
+        if not isinstance(places, range) or places.step != 1:
+            # Such a region may touch any stored chunk, so a single writer takes the whole axis.
+            cuts = [0, len(places)]
+        elif any((places.start + cut) % size for cut in cuts[1:-1]):
+            # The new chunks are about as long as the old ones, and begin where stored chunks do.
+            length = max(max(parts) // size, 1) * int(size)
+            cuts = sorted({0, *range(-places.start % size, len(places), length), len(places)})
+        chunks.append(tuple(end - start for start, end in pairwise(cuts)) or (0,))
+    return source.rechunk(tuple(chunks))
+
+
+def _written(source: Array, target: Any, region: list[Any], lock: Any, reads: bool) -> Array:
+    # Any other target would silently get the elements under the mask.
+    if is_masked(source) and not isinstance(target, np.ma.MaskedArray) and not _knows_masks(target):
+        raise refuse_mask(store)
+    source = _by_stored_chunks(source, target, region)
+    cuts = [chunking.cuts(parts) for parts in source.chunks]
+
+    def write(block: tuple[int, ...], blocks: list[Any]) -> Any:
+        spans = iter([slice(cut[place], cut[place + 1]) for cut, place in zip(cuts, block, strict=True)])
+        part = tuple(one if isinstance(one, int) else _slice(one[next(spans)]) for one in region)
+        if blocks[0].dtype != source.dtype:
+            # The target may have been made for a width that was not known yet.
+            _check_fit(blocks[0], getattr(target, "dtype", None))
+        with holding(lock), lock_of(target):
+            target[part] = blocks[0]
+            # Unless the elements are read back, the engine gets a dummy element for each chunk.
+            return target[part] if reads else np.zeros((1,) * len(block), bool)
+
+    letters = tuple(range(source.ndim))
+    chunks = source.chunks if reads else [(1,) * len(parts) for parts in source.chunks]
+    dtype = getattr(target, "dtype", source.dtype) if reads else np.dtype(bool)
+    return call_blocks(write, "store", [(source, letters)], letters, chunks, dtype)
+
+
+def _check_fit(text: Any, dtype: Any) -> None:
+    kind = getattr(dtype, "kind", "")
+    if kind in ("S", "U") and not np.array_equal(text.astype(dtype), text.astype(kind)):
+        raise ValueError(
+            f"the text turned out to be {text.dtype}, which does not fit into the target's {dtype}; "
+            "give it a width first, by x.astype('U20') for example"
+        )
+
+
+def _knows_masks(target: Any) -> bool:
+    """Whether a target writes its own missing value for masked elements, as variables of netCDF files do."""
+    return type(target).__module__.startswith("netCDF4")
+
+
+def _slice(places: Any) -> Any:
+    if not isinstance(places, range):
+        return places
+    # After its last element, a range with a negative step may stop at -1, which would count from the end.
+    stop = places.stop if places.stop >= 0 else None
+    return slice(places.start, stop, None if places.step == 1 else places.step)
+
+
+def to_npy_stack(dirname: Any, x: Array, axis: int = 0) -> None:
+    """Write an array as a folder of ``.npy`` files, one for each chunk along an axis. Dask can read it, too.
+
+    >>> import tempfile
+    >>> with tempfile.TemporaryDirectory() as folder:
+    ...     da.to_npy_stack(folder, da.arange(4, chunks=2))
+    ...     da.from_npy_stack(folder).compute()
+    array([0, 1, 2, 3])
+    """
+    folder = Path(dirname)
+    folder.mkdir(parents=True, exist_ok=True)
+    x = x.rechunk(tuple(parts if place == axis else -1 for place, parts in enumerate(x.chunks)))
+    # The name and the content of this file are dask's.
+    with (folder / "info").open("wb") as file:
+        pickle.dump({"chunks": x.chunks, "dtype": x.dtype, "axis": axis}, file)
+    letters = tuple(range(x.ndim))
+
+    def write(block: tuple[int, ...], blocks: list[Any]) -> Any:
+        np.save(folder / f"{block[axis]}.npy", blocks[0])
+        return np.zeros((1,) * len(block), bool)
+
+    ones = [(1,) * len(parts) for parts in x.chunks]
+    call_blocks(write, "to_npy_stack", [(x, letters)], letters, ones, np.dtype(bool)).compute()
+
+
+def from_npy_stack(dirname: Any, mmap_mode: Any = "r") -> Array:
+    """Read a folder that :func:`to_npy_stack` or dask has written. Files are mapped into memory.
+
+    >>> da.from_npy_stack("there-is-none")
+    Traceback (most recent call last):
+    FileNotFoundError: [Errno 2] No such file or directory: 'there-is-none/info'
+    """
+    folder = Path(dirname)
+    with (folder / "info").open("rb") as file:
+        info = _Facts(file).load()
+    chunks, axis, dtype = info["chunks"], info["axis"], info["dtype"]
+    parts = [
+        creation.from_array(
+            np.load(folder / f"{place}.npy", mmap_mode=mmap_mode),
+            tuple((length,) if one == axis else lengths for one, lengths in enumerate(chunks)),
+        )
+        for place, length in enumerate(chunks[axis])
+    ]
+    return shapes.concatenate(parts, axis) if parts else creation.from_array(np.empty((0,), dtype))
+
+
+class _Facts(pickle.Unpickler):
+    """Unpickles the description of a stack: numbers, text and a dtype, but nothing that could run code."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        if (module.split(".", maxsplit=1)[0], name) in (("numpy", "dtype"), ("numpy", "scalar")):
+            return super().find_class(module, name)
+        raise pickle.UnpicklingError(f"the description of a stack must not contain {module}.{name}")

@@ -1,0 +1,298 @@
+"""Functions that only the Python array API standard 2024.12 names, not NumPy 1 or dask."""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy import can_cast, finfo, iinfo, isdtype
+
+from coterie.array._core import calls
+from coterie.array._core.base import Array
+from coterie.array._core.deferred import defer, like
+from coterie.array._routines import (
+    creation,
+    elementwise,
+    products,
+    ranking,
+    reductions,
+    shapes,
+    statistics,
+    ufuncs,
+)
+
+__all__ = [
+    "acos", "acosh", "argsort", "asin", "asinh", "astype", "atan", "atan2", "atanh", "bitwise_invert",
+    "bitwise_left_shift", "bitwise_right_shift", "can_cast", "concat", "cumulative_prod", "cumulative_sum",
+    "finfo", "from_dlpack", "iinfo", "isdtype", "matrix_transpose", "permute_dims", "pow", "sort",
+    "take_along_axis", "unique_all", "unique_counts", "unique_inverse", "unique_values", "unstack", "vecdot",
+]  # fmt: skip
+
+acos, acosh, asin, asinh = ufuncs.arccos, ufuncs.arccosh, ufuncs.arcsin, ufuncs.arcsinh
+atan, atan2, atanh = ufuncs.arctan, ufuncs.arctan2, ufuncs.arctanh
+bitwise_invert, bitwise_left_shift, bitwise_right_shift = ufuncs.invert, ufuncs.left_shift, ufuncs.right_shift
+pow = ufuncs.power
+concat, permute_dims = shapes.concatenate, shapes.transpose
+
+
+def astype(x: Any, dtype: Any, /, *, copy: bool = True, device: Any = None) -> Array:
+    """Convert the elements to another type, as the method :meth:`Array.astype` does.
+
+    >>> da.astype(da.ones(2), int).compute()
+    array([1, 1])
+    """
+    creation.check("astype", creation.Layout, {"device": device})
+    return elementwise.asarray(x).astype(dtype, copy=copy)
+
+
+def from_dlpack(x: Any, /, *, device: Any = None, copy: bool | None = None) -> Array:
+    """Return an array over the memory of an object of another library, as :func:`numpy.from_dlpack` does.
+
+    >>> import numpy as np
+    >>> da.from_dlpack(np.arange(3)).sum().compute()
+    np.int64(3)
+    """
+    creation.check("from_dlpack", creation.Layout, {"device": device})
+    return creation.from_array(np.from_dlpack(x, copy=copy))
+
+
+def matrix_transpose(x: Any, /) -> Array:
+    """Exchange the last two axes, as :func:`numpy.matrix_transpose` does.
+
+    >>> da.matrix_transpose(da.ones((2, 3, 4))).shape
+    (2, 4, 3)
+    """
+    x = elementwise.asarray(x)
+    if x.ndim < 2:
+        raise ValueError(f"Input array must be at least 2-dimensional, but it is {x.ndim}")
+    return shapes.swapaxes(x, -1, -2)
+
+
+@like(np.vecdot)
+def vecdot(x1: Any, x2: Any, /, *, axis: int = -1) -> Array:
+    """Return the dot products of vectors along an axis, the first ones conjugated, as :func:`numpy.vecdot` does.
+
+    >>> da.vecdot(da.ones((2, 3)), da.ones(3)).compute()
+    array([3., 3.])
+    """
+    first, second = (shapes.moveaxis(elementwise.asarray(one), axis, -1) for one in (x1, x2))
+    if first.shape[-1] != second.shape[-1]:
+        raise ValueError(f"the vectors have different lengths: {first.shape[-1]} and {second.shape[-1]}")
+    # Each pair of vectors is a row times a column, and matmul() broadcasts the other axes.
+    return products.matmul(first.conj()[..., None, :], second[..., None])[..., 0, 0]
+
+
+def unstack(x: Any, /, *, axis: int = 0) -> tuple[Array, ...]:
+    """Divide an array into those that it has along an axis, as :func:`numpy.unstack` does.
+
+    >>> [one.compute().tolist() for one in da.unstack(da.asarray([[1, 2], [3, 4]]))]
+    [[1, 2], [3, 4]]
+    """
+    return tuple(shapes.moveaxis(elementwise.asarray(x), axis, 0))
+
+
+# ── Order ────────────────────────────────────────────────────────────────────────────────────────────────────────────
+
+
+def _ordered(
+    function: Any, x: Any, axis: int | None, descending: bool, stable: bool, dtype: Any = None
+) -> Array:
+    x = elementwise.asarray(x)
+    x, axis = (x.ravel(), 0) if axis is None else (x, axis)
+    if math.isnan(x.size):
+        return defer(_ordered, function, x, axis, descending, stable, dtype)
+    (one,) = reductions.axes_of(axis, x.ndim)
+    # The order of equal numbers shows only in their indices.
+    is_quick = dtype is None and ranking.sorts(x.dtype)
+    if x.ndim == 1 and x.size > calls.PIECE and is_quick:
+        # As in NumPy, nan comes last in both directions.
+        is_negated = descending and x.dtype.kind == "f"
+        ordered = calls.whole(
+            ranking.sort, "sort", [-x if is_negated else x], x.chunks, x.dtype, overwrites=True
+        )
+        return -ordered if is_negated else ordered[::-1] if descending else ordered
+
+    def order(block: Any) -> Any:
+        # The order of equal elements must not be reversed, so the elements are, ahead and afterwards.
+        block = np.flip(block, one) if descending else block
+        ordered = function(block, axis=one, stable=stable and not is_quick)
+        if not descending:
+            return ordered
+        ordered = np.flip(ordered, one)
+        if block.dtype.kind in "fcmM" and np.isnan(block).any():
+            values = ordered if dtype is None else np.take_along_axis(block, ordered, one)
+            # Complex numbers whose imaginary part alone is nan come first among them, and nan + nanj last.
+            rank = np.isnan(values)
+            if block.dtype.kind == "c":
+                rank = 2 * np.isnan(values.real) + np.isnan(values.imag)
+            ordered = np.take_along_axis(ordered, np.argsort(rank, axis=one, stable=True), one)
+        # The indices count in the reversed line.
+        return ordered if dtype is None else block.shape[one] - 1 - ordered
+
+    if x.dtype.hasobject:
+        return defer(order, x)
+    return calls.along(order, function.__name__, x, [one], [x._known()[one]], dtype or x.dtype)
+
+
+def _is_stable(stable: bool, kind: Any) -> bool:
+    """Whether equal elements keep their order: that is right for each of NumPy's kinds of sorting."""
+    np.empty(0).sort(kind=kind)  # raises NumPy's error for other kinds
+    return stable or kind is not None
+
+
+def sort(
+    x: Any, /, axis: int | None = -1, *, descending: bool = False, stable: bool = True, kind: Any = None
+) -> Array:
+    """Sort along an axis, or with None the flattened array. Each line has to fit into memory.
+
+    >>> da.sort(da.asarray([3, 1, 2]), descending=True).compute()
+    array([3, 2, 1])
+    """
+    return _ordered(np.sort, x, axis, descending, _is_stable(stable, kind))
+
+
+def argsort(
+    x: Any, /, axis: int | None = -1, *, descending: bool = False, stable: bool = True, kind: Any = None
+) -> Array:
+    """Return the indices that sort an array along an axis. Each line has to fit into memory.
+
+    >>> da.argsort(da.asarray([3, 1, 2])).compute()
+    array([1, 2, 0])
+    """
+    return _ordered(np.argsort, x, axis, descending, _is_stable(stable, kind), np.int64)
+
+
+def take_along_axis(x: Any, indices: Any, /, axis: int | None = -1) -> Array:
+    """Take elements along an axis by an array of indices, as :func:`numpy.take_along_axis` does.
+
+    >>> x = da.asarray([[3, 1], [5, 6]])
+    >>> da.take_along_axis(x, da.argsort(x), axis=1).compute()
+    array([[1, 3],
+           [5, 6]])
+    """
+    x, indices = elementwise.asarray(x), elementwise.asarray(indices)
+    x, axis = (x.ravel(), 0) if axis is None else (x, axis)
+    if math.isnan(x.size * indices.size):
+        return defer(take_along_axis, x, indices, axis)
+    (one,) = reductions.axes_of(axis, x.ndim)
+    if indices.ndim != x.ndim:
+        raise ValueError("`indices` and `arr` must have the same number of dimensions")
+    if indices.dtype.kind not in "iu":
+        raise IndexError("`indices` must be an integer array")
+    others = [(*each._known()[:one], 1, *each.shape[one + 1 :]) for each in (x, indices)]
+    lengths = list(np.broadcast_shapes(*others))
+    lengths[one] = indices.shape[one]
+    # An index may point anywhere along its axis, so pieces are cut only across the others.
+    letters = [[None if axis == one else axis for axis in range(x.ndim)]] * 2
+    chunks = tuple(
+        parts if axis == one or sum(parts) == length else (length,)
+        for axis, (parts, length) in enumerate(zip(indices.chunks, lengths, strict=True))
+    )
+    take = functools.partial(np.take_along_axis, axis=one)
+    output = ["along" if axis == one else axis for axis in range(x.ndim)]
+    return calls.in_pieces(take, "take_along_axis", [x, indices], letters, output, chunks, x.dtype)
+
+
+# ── Sets ─────────────────────────────────────────────────────────────────────────────────────────────────────────────
+
+
+class UniqueAll(NamedTuple):
+    """What :func:`unique_all` returns."""
+
+    values: Array
+    indices: Array
+    inverse_indices: Array
+    counts: Array
+
+
+class UniqueCounts(NamedTuple):
+    """What :func:`unique_counts` returns."""
+
+    values: Array
+    counts: Array
+
+
+class UniqueInverse(NamedTuple):
+    """What :func:`unique_inverse` returns."""
+
+    values: Array
+    inverse_indices: Array
+
+
+def unique_all(x: Any, /) -> UniqueAll:
+    """Return the distinct elements, with their first indices, their places in `x`, and their counts.
+
+    >>> da.unique_all(da.asarray([3, 1, 3])).counts.compute()
+    array([1, 2])
+    """
+    # The standard counts each nan as a distinct element.
+    return UniqueAll(*statistics.unique(x, True, True, True, equal_nan=False))
+
+
+def unique_counts(x: Any, /) -> UniqueCounts:
+    """Return the distinct elements and how often each occurs.
+
+    >>> da.unique_counts(da.asarray([3, 1, 3])).values.compute()
+    array([1, 3])
+    """
+    return UniqueCounts(*statistics.unique(x, return_counts=True, equal_nan=False))
+
+
+def unique_inverse(x: Any, /) -> UniqueInverse:
+    """Return the distinct elements, and for each element of `x` its place among them.
+
+    >>> da.unique_inverse(da.asarray([3, 1, 3])).inverse_indices.compute()
+    array([1, 0, 1])
+    """
+    return UniqueInverse(*statistics.unique(x, return_inverse=True, equal_nan=False))
+
+
+def unique_values(x: Any, /) -> Array:
+    """Return the distinct elements.
+
+    >>> da.unique_values(da.asarray([3, 1, 3])).compute()
+    array([1, 3])
+    """
+    return statistics.unique(x, equal_nan=False)
+
+
+# ── Scans ────────────────────────────────────────────────────────────────────────────────────────────────────────────
+
+
+def _scanned(scan: Any, start: int, x: Any, axis: int | None, dtype: Any, include_initial: bool) -> Array:
+    x = elementwise.asarray(x)
+    if axis is None:
+        if x.ndim != 1:
+            raise ValueError("For arrays which have more than one dimension ``axis`` argument is required.")
+        axis = 0
+    (axis,) = reductions.axes_of(axis, x.ndim)
+    found: Array = scan(x, axis, dtype)
+    if not include_initial:
+        return found
+    shape: Sequence[int] = [1 if one == axis else length for one, length in enumerate(x.shape)]
+    return shapes.concatenate([creation.full(shape, start, found.dtype), found], axis)
+
+
+def cumulative_sum(
+    x: Any, /, *, axis: int | None = None, dtype: Any = None, include_initial: bool = False
+) -> Array:
+    """Return the cumulative sum along an axis, as :func:`numpy.cumulative_sum` does.
+
+    >>> da.cumulative_sum(da.arange(4), include_initial=True).compute()
+    array([0, 0, 1, 3, 6])
+    """
+    return _scanned(reductions.cumsum, 0, x, axis, dtype, include_initial)
+
+
+def cumulative_prod(
+    x: Any, /, *, axis: int | None = None, dtype: Any = None, include_initial: bool = False
+) -> Array:
+    """Return the cumulative product along an axis, as :func:`numpy.cumulative_prod` does.
+
+    >>> da.cumulative_prod(da.arange(1, 4)).compute()
+    array([1, 2, 6])
+    """
+    return _scanned(reductions.cumprod, 1, x, axis, dtype, include_initial)

@@ -1,0 +1,672 @@
+"""Applying users' functions to chunks."""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from itertools import pairwise
+from typing import Any, cast
+
+import numpy as np
+
+from coterie._coterie import ArrayNode
+from coterie.array._core import calls, chunking, running, tracing
+from coterie.array._core.base import Array, from_node, new_array
+from coterie.array._core.deferred import (
+    MASKED,
+    Deferred,
+    Filtered,
+    _each as each_array,
+    is_deferred,
+    is_masked,
+    node,
+    with_mask,
+)
+from coterie.array._core.sources import takes
+from coterie.array._routines import elementwise, shapes
+
+__all__ = ["apply_along_axis", "apply_over_axes", "blockwise", "map_blocks"]
+
+
+@dataclass(frozen=True)
+class Blocks:
+    """An array as an argument of a function on blocks, where the blocks are not its chunks: they may overlap."""
+
+    array: Array
+    ranges: tuple[tuple[tuple[int, int], ...], ...]  # the start and end of each block, for each axis
+
+    @property
+    def chunks(self) -> chunking.Chunks:
+        """The lengths of the blocks."""
+        return tuple(tuple(end - start for start, end in parts) for parts in self.ranges)
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """The shape of all blocks together."""
+        return tuple(map(sum, self.chunks))
+
+    @property
+    def ndim(self) -> int:
+        """The number of axes."""
+        return len(self.ranges)
+
+    @property
+    def dtype(self) -> np.dtype[Any]:
+        """The type of the elements."""
+        return self.array.dtype
+
+
+def infer(
+    function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any], name: str
+) -> np.dtype[Any]:
+    """Find out the dtype of a function's result by calling it with arrays of one element."""
+    try:
+        found = trial(function, args, kwargs)
+    except Exception as error:
+        raise ValueError(
+            f"{name}: the dtype that {name_of(function)} returns could not be found by calling it with an "
+            f"array of one element; say it with dtype=. The call raised {type(error).__name__}: {error}"
+        ) from error
+    return promised(getattr(found, "dtype", type(found)), [found])
+
+
+def promised(dtype: Any, things: Sequence[Any]) -> np.dtype[Any]:
+    """Return the dtype of a function's blocks: if one of `things` is masked, these are records with a mask."""
+    if not _has_mask(things):
+        return np.dtype(dtype)
+    calls.check_width(np.dtype(dtype), "a function on masked arrays")
+    return with_mask(dtype)
+
+
+def _has_mask(things: Sequence[Any]) -> bool:
+    held = [one.array if isinstance(one, Blocks) else one for one in things]
+    return any(is_masked(one) or isinstance(one, np.ma.MaskedArray) for one in held)
+
+
+def trial(function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+    """Call a function with arrays of one element."""
+
+    def small(array: Any) -> np.ndarray[Any, Any]:
+        found = np.zeros((1,) * array.ndim, array.dtype)
+        # Only with masked arguments does the trial show whether the function returns masks.
+        return np.ma.MaskedArray(found, False) if _has_mask([array]) else found
+
+    plain = [small(arg) if isinstance(arg, Blocks) else arg for arg in args]
+    plain, named = each_array(small, [plain, kwargs])
+    # The elements are zeros, so a division or a logarithm would warn of data that the user never had.
+    with np.errstate(all="ignore"):
+        return function(*plain, **named)
+
+
+def name_of(function: Any) -> str:
+    return str(getattr(function, "__name__", type(function).__name__)).strip("<>")
+
+
+def blockwise(
+    func: Callable[..., Any],
+    out_ind: Any,
+    *args: Any,
+    name: Any = None,  # noqa: ARG001 - dask's own
+    token: Any = None,  # noqa: ARG001 - dask's own
+    dtype: Any = None,
+    adjust_chunks: dict[Any, Any] | None = None,
+    new_axes: dict[Any, Any] | None = None,
+    align_arrays: bool = True,
+    concatenate: bool | None = None,
+    meta: Any = None,
+    **kwargs: Any,
+) -> Array:
+    """Call a function on the chunks of several arrays that correspond; letters say which axes do.
+
+    Parameters
+    ----------
+    func : callable
+        Receives a block of each array, and returns a block of the result.
+    out_ind : str or tuple
+        A letter for each axis of the result.
+    *args : array_like and str, in turns
+        Arrays, each followed by a letter for each of its axes. An argument followed by None is passed
+        unchanged to each call.
+    adjust_chunks : dict, optional
+        The lengths of the returned blocks, by letter: a function of the input's length, a number, or all
+        lengths.
+    new_axes : dict, optional
+        The lengths of the result's axes that no array has, by letter.
+    concatenate : bool, optional
+        Whether the blocks along an axis that the result lacks are passed as one array; by default they are a
+        list.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> x = da.arange(4, chunks=2)
+    >>> da.blockwise(np.add.outer, "ij", x, "i", x, "j", dtype=int).compute()[3]
+    array([3, 4, 5, 6])
+    """
+    pairs = list(zip(args[::2], args[1::2], strict=True))
+    pairs = [(elementwise.asarray(arg) if letters is not None else arg, letters) for arg, letters in pairs]
+    lengths = lengths_of(pairs, align_arrays)
+    lengths |= {letter: _parts(length) for letter, length in (new_axes or {}).items()}
+    unknown = [letter for letter in out_ind if letter not in lengths]
+    if unknown:
+        raise ValueError(
+            f"unknown dimension: no array has the axis {unknown[0]!r}; give its length in new_axes="
+        )
+    if len(set(out_ind)) < len(out_ind):
+        raise ValueError(f"out_ind must not name an axis twice: {out_ind!r}")
+    if align_arrays:
+        pairs = [(aligned(arg, letters, lengths), letters) for arg, letters in pairs]
+    chunks = [_adjusted(lengths[letter], (adjust_chunks or {}).get(letter)) for letter in out_ind]
+    dtype = meta.dtype if dtype is None and meta is not None else dtype
+    given = [arg for arg, _ in pairs]
+    dtype = infer(func, given, kwargs, "blockwise") if dtype is None else promised(dtype, [meta, *given])
+    return call_blocks(
+        lambda _block, blocks, /, **named: func(*blocks, **named),
+        name_of(func),
+        pairs,
+        out_ind,
+        chunks,
+        np.dtype(dtype),
+        as_lists=not concatenate,
+        kwargs=kwargs,
+    )
+
+
+def lengths_of(pairs: Sequence[tuple[Any, Any]], align: bool) -> dict[Any, tuple[Any, ...]]:
+    """Return for each letter the chunks that fit all arrays, or without `align` those of one array."""
+    met: dict[Any, list[tuple[Any, ...]]] = {}
+    for array, letters in pairs:
+        if letters is not None:
+            if len(letters) != array.ndim:
+                raise ValueError(f"{letters!r} names {len(letters)} axes, but the array has {array.ndim}")
+            for letter, parts in zip(letters, array.chunks, strict=True):
+                met.setdefault(letter, []).append(parts)
+    if align:
+        for letter, found in met.items():
+            # A length of 1 is broadcast, and unknown lengths cannot be compared yet.
+            totals = [sum(parts) for parts in found]
+            if len({*totals} - {1}) > 1 and not any(map(math.isnan, totals)):
+                raise ValueError(f"axis {letter!r} has different lengths in arrays: {totals}")
+        return {
+            letter: chunking.common([parts for parts in found if sum(parts) != 1] or found)
+            for letter, found in met.items()
+        }
+    return {letter: max(found, key=len) for letter, found in met.items()}
+
+
+def aligned(array: Array, letters: Any, lengths: dict[Any, tuple[Any, ...]]) -> Array:
+    """Return an array with the chunks of its letters; an argument without letters is returned unchanged."""
+    if letters is None:
+        return array
+    axes = zip(letters, array.chunks, strict=True)
+    return array.rechunk(tuple(parts if sum(parts) == 1 else lengths[letter] for letter, parts in axes))
+
+
+def _adjusted(parts: tuple[Any, ...], change: Any) -> tuple[Any, ...]:
+    if change is None:
+        return parts
+    if callable(change):
+        return tuple(map(change, parts))
+    if isinstance(change, (tuple, list)):
+        if len(change) != len(parts):
+            raise ValueError(
+                f"an axis has {len(parts)} blocks, but {len(change)} lengths were given for them: {change}"
+            )
+        return tuple(change)
+    return (change,) * len(parts)
+
+
+def call_blocks(
+    function: Callable[..., Any],
+    name: str,
+    pairs: Sequence[tuple[Any, Any]],
+    out_ind: Sequence[Any],
+    chunks: Sequence[tuple[Any, ...]],
+    dtype: np.dtype[Any],
+    as_lists: bool = False,
+    kwargs: dict[str, Any] | None = None,
+    users: Any = None,
+) -> Array:
+    """Return an array that a function computes block by block: ``function(block, blocks, **kwargs)``.
+
+    An argument without letters is passed unchanged to each call, and so is what `kwargs` has. Arrays in them are
+    passed whole, as NumPy arrays. If `function` does no more than call `users`, that is the user's function, which may
+    become a loop of the engine.
+    """
+    # The engine knows no masks. They travel as arrays of their own on the way in, and as a field of records
+    # on the way out, so that the function still runs only once for each block.
+    if dtype.names == MASKED or _has_mask([arg for arg, letters in pairs if letters is not None]):
+        from coterie.array._routines import masked  # noqa: PLC0415 - which needs this module
+
+        on_parts, parts, record = masked.on_blocks(function, pairs, dtype)
+        result = call_blocks(on_parts, name, parts, out_ind, chunks, record, as_lists, kwargs)
+        return masked.make(result["data"], result["mask"]) if dtype.names == MASKED else result
+    if any(letters is not None and is_deferred(array) for array, letters in pairs):
+        # Copies, as assignments to the caller's arrays must not change the result.
+        held, settings = each_array(Array.copy, [[_copied(array) for array, _ in pairs], kwargs])
+        pairs = [(array, letters) for array, (_, letters) in zip(held, pairs, strict=True)]
+        compute = functools.partial(
+            _after_inputs, function, name, pairs, out_ind, chunks, dtype, as_lists, settings
+        )
+        return new_array(None, tuple(chunks), dtype, Deferred(compute, (), {}))
+    inputs: list[tuple[ArrayNode, list[Any]]] = []
+    dtypes = [array.dtype for array, letters in pairs if letters is not None]
+    for array, letters in pairs:
+        if letters is not None:
+            held = array.array if isinstance(array, Blocks) else array
+            spans = [_span(array, axis, letters[axis], out_ind) for axis in range(array.ndim)]
+            inputs.append((node(held), spans))
+    # Arrays among the other arguments become inputs, too, so that they are computed in the same computation
+    # and not again for each block. They follow those with letters, which `call` relies on.
+    whole: list[Array] = []
+    plain = [None if letters is not None else arg for arg, letters in pairs]
+    each_array(whole.append, [plain, kwargs or {}])
+    inputs += [(node(array), [None] * array.ndim) for array in whole]
+    dtypes += [array.dtype for array in whole]
+
+    def call(block: tuple[int, ...], blocks: list[np.ndarray[Any, Any]]) -> Any:
+        found = iter(blocks[: len(blocks) - len(whole)])
+        known = dict(zip(map(id, whole), blocks[len(blocks) - len(whole) :], strict=True))
+        others, named = each_array(lambda array: known[id(array)], [plain, kwargs or {}])
+        given = []
+        for (arg, letters), other in zip(pairs, others, strict=True):
+            one: Any = other if letters is None else next(found)
+            given.append(_listed(one, arg, letters, out_ind) if as_lists and letters is not None else one)
+        # The other processors have blocks of their own, so what the function computes itself gets no threads.
+        with running.inside(deep=True):
+            return function(block, given, **named)
+
+    # The engine has to know the size of the result in bytes before it calls the function.
+    is_unknown = any(math.isnan(length) for parts in chunks for length in parts)
+    if is_unknown or dtype.hasobject or calls.is_open(dtype):
+        return _collected(call, name, dtypes, inputs, chunks, dtype)
+
+    def checked(block: tuple[int, ...], region: Any, blocks: list[np.ndarray[Any, Any]]) -> Any:
+        shape = tuple(end - start for start, end in region)
+        return calls.exact(fitting(call(block, blocks), shape, name), dtype, name)
+
+    adapted: Callable[..., Any] = calls.wrap(checked, name, dtypes, dtype)
+    others = [*(arg for arg, letters in pairs if letters is None), *(kwargs or {}).values()]
+    # A trace is reused for all blocks of a kind, which is right only if no other argument can change
+    # meanwhile.
+    is_traced = tracing.is_traceable(users) and all(map(tracing.is_plain, others))
+    if is_traced:
+        adapted = tracing.Traced(users, call, adapted, dtypes, chunks, dtype)
+    # A user's function may change its blocks, so it must not get the memory of a source. A traced one may
+    # borrow it: `Traced` copies the blocks if it has to call the function after all.
+    cuts = [chunking.cuts(parts) for parts in chunks]
+    found = ArrayNode.call(
+        adapted, name, inputs, [cut[-1] for cut in cuts], dtype.str, cuts, elastic=False, borrows=is_traced
+    )
+    return from_node(found, list(chunks), dtype)
+
+
+def _copied(thing: Any) -> Any:
+    return replace(thing, array=thing.array.copy()) if isinstance(thing, Blocks) else thing
+
+
+def _after_inputs(
+    function: Callable[..., Any], name: str, pairs: Sequence[tuple[Any, Any]], *others: Any
+) -> np.ndarray[Any, Any]:
+    """Call a function on blocks of inputs that the engine cannot represent: of unknown length, or of objects."""
+    known = list(pairs)
+    objects: dict[int, np.ndarray[Any, Any]] = {}
+    for place, (array, letters) in enumerate(pairs):
+        if letters is None or not is_deferred(array):
+            continue
+        # count() stores what it finds in the array, and a later computation has to count again.
+        counted = array.copy()
+        if isinstance(array._deferred, Filtered):
+            running.count(counted)
+        # If counting does not give an array of the engine with the promised number of blocks, NumPy computes
+        # the whole array, which is then divided.
+        if is_deferred(counted) or counted.numblocks != array.numblocks:
+            whole = np.asarray(counted, object if array.dtype == object else None, order="C")
+            parts = tuple(map(_completed, array.chunks, whole.shape))
+            if array.dtype.hasobject:
+                # The engine divides the indices of the objects.
+                objects[place] = whole.reshape(-1)
+                counted = from_node(ArrayNode.count([whole.size]).reshape(list(whole.shape)), parts, np.int64)
+            else:
+                counted = from_node(ArrayNode.memory(whole), parts, whole.dtype)
+        known[place] = counted, letters
+
+    def call(block: tuple[int, ...], blocks: list[Any], /, **named: Any) -> Any:
+        given = [
+            _deep(functools.partial(_taken, objects[place]), one) if place in objects else one
+            for place, one in enumerate(blocks)
+        ]
+        return function(block, given, **named)
+
+    # All inputs are arrays of the engine by now, so this call takes the ordinary path.
+    return np.asarray(call_blocks(call, name, known, *others))
+
+
+def _taken(objects: np.ndarray[Any, Any], places: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
+    """Return the objects at some indices; a single one as an array, too."""
+    return objects[places.reshape(-1)].reshape(places.shape)
+
+
+def _completed(parts: tuple[Any, ...], length: int) -> tuple[int, ...]:
+    """Return chunks for a length that is known now; those of unknown length share what the others leave."""
+    unknown = sum(math.isnan(part) for part in parts)
+    left = length - sum(part for part in parts if not math.isnan(part))
+    shares = iter([left // max(unknown, 1) + (place < left % max(unknown, 1)) for place in range(unknown)])
+    return tuple(next(shares) if math.isnan(part) else part for part in parts)
+
+
+def _span(array: Array | Blocks, axis: int, letter: Any, out_ind: Sequence[Any]) -> Any:
+    """Return which part of an axis each block of the result gets; None stands for the whole axis."""
+    # A single chunk goes to all blocks along its axis: that is how arrays are broadcast.
+    if letter not in out_ind or len(array.chunks[axis]) == 1:
+        return None
+    ranges = array.ranges[axis] if isinstance(array, Blocks) else pairwise(chunking.cuts(array.chunks[axis]))
+    return list(out_ind).index(letter), list(ranges)
+
+
+# What a function on blocks can say about its results.
+REMEDY = (
+    "chunks= says how large blocks are when a function changes that, and drop_axis= and new_axis= which axes it "
+    "removes and adds"
+)
+
+
+def fitting(found: Any, shape: tuple[int, ...], name: str, remedy: str = REMEDY) -> np.ndarray[Any, Any]:
+    """Return what a function gave for a block in its promised shape, which may differ by axes of length one."""
+    # A traced function returns a lazy array, which must not be computed.
+    found = found if isinstance(found, Array) else np.asanyarray(found)
+    if found.shape == shape:
+        return found
+    if [length for length in found.shape if length != 1] != [length for length in shape if length != 1]:
+        raise ValueError(
+            f"{name} gave an array of shape {found.shape} for a block that should have the shape {shape}; {remedy}"
+        )
+    return found.reshape(shape)
+
+
+def _listed(block: np.ndarray[Any, Any], array: Array, letters: Any, out_ind: Any) -> Any:
+    """Split a block along the axes that the result lacks: there dask passes nested lists of blocks."""
+    for axis in reversed([axis for axis, letter in enumerate(letters) if letter not in out_ind]):
+        cut = functools.partial(
+            np.split, indices_or_sections=chunking.cuts(array.chunks[axis])[1:-1], axis=axis
+        )
+        block = _deep(cut, block)
+    return block
+
+
+def _deep(cut: Callable[..., Any], block: Any) -> Any:
+    return [_deep(cut, one) for one in block] if isinstance(block, list) else cut(block)
+
+
+def _collected(
+    call: Callable[..., Any],
+    name: str,
+    dtypes: Sequence[np.dtype[Any]],
+    inputs: Any,
+    chunks: Sequence[tuple[Any, ...]],
+    dtype: np.dtype[Any],
+) -> Array:
+    """Return an array whose blocks are joined when all are computed: their shapes or sizes are not known before."""
+    blocks = tuple(map(len, chunks))
+
+    def compute() -> np.ndarray[Any, Any]:
+        found = np.empty(blocks, object)
+
+        def keep(block: tuple[int, ...], _region: Any, given: Any) -> Any:
+            found[block] = np.asarray(call(block, given))
+            # The engine only runs the calls on its threads here. It gets a dummy element for each block.
+            return np.zeros((1,) * len(block), bool)
+
+        adapted = calls.wrap(keep, name, dtypes, np.dtype(bool))
+        cuts = [list(range(count + 1)) for count in blocks]
+        made = ArrayNode.call(adapted, name, inputs, list(blocks), "|b1", cuts, elastic=False, borrows=False)
+        from_node(made, [(1,) * count for count in blocks], bool).compute()
+        joined = cast("np.ndarray[Any, Any]", np.block(found.tolist()))
+        # Only text of a promised width is checked, since astype() would cut it without an error.
+        if dtype.kind not in "SU" or calls.is_open(dtype):
+            return joined.astype(dtype, copy=False)
+        return calls.exact(joined, dtype, name)
+
+    return new_array(None, tuple(chunks), dtype, Deferred(compute, (), {}))
+
+
+def map_blocks(
+    func: Callable[..., Any],
+    *args: Any,
+    name: Any = None,  # noqa: ARG001 - dask's own
+    token: Any = None,  # noqa: ARG001 - dask's own
+    dtype: Any = None,
+    chunks: Any = None,
+    drop_axis: Any = None,
+    new_axis: Any = None,
+    enforce_ndim: bool = False,
+    meta: Any = None,
+    **kwargs: Any,
+) -> Array:
+    """Call a function on each chunk.
+
+    A function that only combines its arguments by common operations of NumPy's becomes a loop of the engine.
+
+    Parameters
+    ----------
+    func : callable
+        Receives a block of each array as a NumPy array. If it has a parameter `block_id`, that is the number
+        of the block along each axis; `block_info` describes the block's position, as in dask.
+    *args : array_like or object
+        Arrays, and other arguments of the function, which are passed unchanged.
+    dtype : dtype, optional
+        The type of the returned elements. By default the function is called with arrays of one element to
+        find out.
+    chunks : tuple, optional
+        The lengths of the returned blocks, if they differ from those that the function receives.
+    drop_axis, new_axis : int or sequence of int, optional
+        Axes that the returned blocks lack, and axes that they have in addition. Without `chunks`, a call with
+        arrays of one element tells how long new axes are.
+    enforce_ndim : bool, default False
+        Whether each returned block must have the promised number of axes. By default axes of length one may be
+        missing.
+    meta : numpy.ndarray, optional
+        An array with the dtype of the returned elements, instead of `dtype`.
+    **kwargs : object
+        Other arguments of the function. Chunked arrays in them, and in lists among `args`, are passed whole.
+
+    Examples
+    --------
+    >>> da.arange(6, chunks=3).map_blocks(lambda block: block - block.mean()).compute()
+    array([-1.,  0.,  1., -1.,  0.,  1.])
+    """
+    settings = {"dtype": dtype, "chunks": chunks, "drop_axis": drop_axis, "new_axis": new_axis, "meta": meta}
+    return Plan(func, *args, enforce_ndim=enforce_ndim, **settings, **kwargs).array()
+
+
+class Plan:
+    """How :func:`map_blocks` calls a function, and which blocks that gives; the arguments are the same."""
+
+    def __init__(
+        self,
+        func: Callable[..., Any],
+        /,
+        *args: Any,
+        name: Any = None,  # noqa: ARG002 - dask's own
+        token: Any = None,  # noqa: ARG002 - dask's own
+        dtype: Any = None,
+        chunks: Any = None,
+        drop_axis: Any = None,
+        new_axis: Any = None,
+        enforce_ndim: bool = False,
+        meta: Any = None,
+        **kwargs: Any,
+    ) -> None:
+        if not callable(func):
+            raise TypeError(
+                f"the first argument must be the function, as in map_blocks(function, x), not {type(func).__name__}"
+            )
+        self.func, self.kwargs, self.enforce_ndim, self.name = func, kwargs, enforce_ndim, name_of(func)
+        # As in dask, a function asks for these by having parameters of their names. The trial call passes
+        # None.
+        self._extra = {key: None for key in ("block_id", "block_info") if takes(func, key)}
+        # Letters count axes from the last one, where arrays of different dimensions are aligned.
+        self.pairs = [
+            (arg, tuple(range(arg.ndim))[::-1] if isinstance(arg, (Array, Blocks)) else None) for arg in args
+        ]
+        ndim = max((arg.ndim for arg, letters in self.pairs if letters is not None), default=0)
+        if dtype is None and meta is not None:
+            dtype = meta.dtype
+        self.dtype = (
+            infer(func, args, {**self._extra, **kwargs}, "map_blocks")
+            if dtype is None
+            else promised(dtype, [meta, *args])
+        )
+        dropped, made = _axes(drop_axis), _axes(new_axis)
+        if any(not -ndim <= axis < ndim for axis in dropped):
+            raise ValueError(f"drop_axis={drop_axis} is out of range for {ndim} axes")
+        kept = [axis for axis in range(ndim) if axis not in [one % ndim for one in dropped]]
+        self.letters: list[int] = [ndim - 1 - axis for axis in kept]
+        lengths = lengths_of(self.pairs, align=False)
+        # As in dask, further entries of chunks= stand for new axes in front.
+        if new_axis is None and chunks is not None and len(self.letters) < len(chunks):
+            made = list(range(len(chunks) - len(self.letters)))
+        made = [shapes._axis(axis, len(self.letters) + len(made)) for axis in made]
+        added = self._added(args, kwargs, made, len(self.letters)) if made and chunks is None else {}
+        # In ascending order, no insertion moves a new axis that is in its place already.
+        for axis in sorted(made):
+            # The inputs' letters are below `ndim`, and this one is at least that, so no input has it.
+            letter = len(self.letters) + len(dropped)
+            self.letters.insert(axis, letter)
+            lengths[letter] = (added.get(axis, 1),) if chunks is None else _parts(chunks[axis])
+        if chunks is not None and len(chunks) != len(self.letters):
+            raise ValueError(f"chunks= is for {len(chunks)} axes, but the blocks have {len(self.letters)}")
+        given = [None] * len(self.letters) if chunks is None else list(chunks)
+        self.chunks = [
+            _adjusted(lengths[letter], change) for letter, change in zip(self.letters, given, strict=True)
+        ]
+
+    def _added(self, args: Any, kwargs: dict[str, Any], made: list[int], kept: int) -> dict[int, int]:
+        """Return how long the new axes are in a trial."""
+        try:
+            shape = np.shape(trial(self.func, args, {**self._extra, **kwargs}))
+        except Exception:  # noqa: BLE001 - a function may not like arrays of one element; the length is 1 then
+            return {}
+        return {axis: shape[axis] for axis in made} if len(shape) == kept + len(made) else {}
+
+    def call(self, block: tuple[int, ...], blocks: list[Any], /, **kwargs: Any) -> Any:
+        """Call the function for a block, with its position if the function asks for that."""
+        if "block_id" in self._extra:
+            kwargs["block_id"] = block
+        if "block_info" in self._extra:
+            kwargs["block_info"] = self._info(block)
+        found = self.func(*blocks, **kwargs)
+        if self.enforce_ndim and np.ndim(found) != len(block):
+            raise ValueError(
+                f"{self.name} gave an array of {np.ndim(found)} axes for a block that should have {len(block)}"
+            )
+        return found
+
+    def _info(self, block: tuple[int, ...]) -> dict[Any, Any]:
+        """Return dask's `block_info`: where a block lies in each argument, and under None in the result."""
+        location = dict(zip(self.letters, block, strict=True))
+        found: dict[Any, Any] = {}
+        for place, (array, letters) in enumerate(self.pairs):
+            if letters is None:
+                continue
+            parts = [
+                one if letter in location else (sum(one),)
+                for one, letter in zip(array.chunks, letters, strict=True)
+            ]
+            at = [location[letter] if len(one) > 1 else 0 for one, letter in zip(parts, letters, strict=True)]
+            found[place] = _position(parts, at)
+        shape = tuple(parts[place] for parts, place in zip(self.chunks, block, strict=True))
+        found[None] = {**_position(self.chunks, block), "chunk-shape": shape, "dtype": self.dtype}
+        return found
+
+    def array(self, call: Callable[..., Any] | None = None) -> Array:
+        """Return the array that the calls give; `call` may do more with their results."""
+        return call_blocks(
+            call or self.call,
+            self.name,
+            self.pairs,
+            self.letters,
+            self.chunks,
+            self.dtype,
+            kwargs=self.kwargs,
+            # A function that is told its position may compute something else for each block, so it is not
+            # traced.
+            users=None if self._extra or self.enforce_ndim else self.func,
+        )
+
+
+def _parts(length: Any) -> tuple[Any, ...]:
+    return tuple(length) if isinstance(length, (tuple, list)) else (length,)
+
+
+def _axes(given: Any) -> list[int]:
+    return [] if given is None else [int(axis) for axis in np.atleast_1d(given)]
+
+
+def _position(chunks: Sequence[tuple[Any, ...]], block: Sequence[int]) -> dict[str, Any]:
+    """Return the entries of `block_info` that say where a block lies in an array with these chunks."""
+    cuts = map(chunking.cuts, chunks)
+    return {
+        "shape": tuple(map(sum, chunks)),
+        "num-chunks": tuple(map(len, chunks)),
+        "array-location": [(cut[place], cut[place + 1]) for cut, place in zip(cuts, block, strict=True)],
+        "chunk-location": tuple(block),
+    }
+
+
+# ── Along axes ───────────────────────────────────────────────────────────────────────────────────────────────────────
+
+
+def apply_along_axis(
+    func1d: Callable[..., Any],
+    axis: int,
+    arr: Any,
+    *args: Any,
+    dtype: Any = None,
+    shape: Any = None,
+    **kwargs: Any,
+) -> Array:
+    """Call a function on each one-dimensional slice along an axis, as :func:`numpy.apply_along_axis` does.
+
+    >>> da.apply_along_axis(lambda row: row.max() - row.min(), 1, da.asarray([[1, 5], [2, 3]])).compute()
+    array([4, 1])
+    """
+    arr = elementwise.asarray(arr)
+    arr._known()
+    axis = shapes._axis(axis, arr.ndim)
+    if dtype is None or shape is None:
+        # The line has its full length, as the shape of the result may depend on it.
+        probe = np.asarray(func1d(np.ones(arr.shape[axis], arr.dtype), *args, **kwargs))
+        dtype = probe.dtype if dtype is None else dtype
+        shape = probe.shape if shape is None else shape
+    new = [(length,) for length in shape]
+    pairs: list[tuple[Any, Any]] = [(arr, tuple(range(arr.ndim)))]
+    letters = [*range(axis), *(("new", place) for place in range(len(new))), *range(axis + 1, arr.ndim)]
+    chunks = [*arr.chunks[:axis], *new, *arr.chunks[axis + 1 :]]
+
+    def call(_block: Any, blocks: list[Any], /, **named: Any) -> Any:
+        return (np.ma if has_mask else np).apply_along_axis(func1d, axis, *blocks, **named)
+
+    has_mask = is_masked(arr)
+    pairs += [(arg, None) for arg in args]
+    return call_blocks(call, name_of(func1d), pairs, letters, chunks, promised(dtype, [arr]), kwargs=kwargs)
+
+
+def apply_over_axes(func: Callable[..., Any], a: Any, axes: Any) -> Array:
+    """Apply a reducing function along one axis after the other, as :func:`numpy.apply_over_axes` does.
+
+    >>> da.apply_over_axes(da.sum, da.ones((2, 3)), [0, 1]).compute()
+    array([[6.]])
+    """
+    found = elementwise.asarray(a)
+    for axis in np.atleast_1d(axes):
+        place = shapes._axis(axis, found.ndim)
+        result = func(found, place)
+        if result.ndim == found.ndim - 1:
+            result = shapes.expand_dims(result, place)
+        if result.ndim != found.ndim:
+            raise ValueError("function is not returning an array of the correct shape")
+        found = result
+    return found

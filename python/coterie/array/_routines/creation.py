@@ -1,0 +1,620 @@
+"""Creating arrays: filled, from ranges, and from NumPy arrays, files and other sources."""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections.abc import Callable, Sequence
+from numbers import Integral
+from typing import Any, TypedDict, Unpack
+
+import numpy as np
+
+from coterie._coterie import ArrayNode
+from coterie.array._core import calls, chunking, earlier, running
+from coterie.array._core.base import Array, from_node, new_array
+from coterie.array._core.deferred import Deferred, from_objects, like
+from coterie.array._core.sources import Reader, dtype_of
+from coterie.array._routines import elementwise, shapes
+
+__all__ = [
+    "arange", "array", "asanyarray", "asarray", "empty", "empty_like", "eye", "from_array", "fromfunction",
+    "full", "full_like", "indices", "linspace", "meshgrid", "ones", "ones_like", "tri", "zeros",
+    "zeros_like",
+]  # fmt: skip
+
+# How many bytes to read from a file at a time, if its chunks are shorter.
+_READ = 1 << 20
+
+
+class Layout(TypedDict, total=False):
+    """Arguments of NumPy's that say how and where an array is stored: they cannot change an element."""
+
+    order: str | None
+    device: str | None
+    like: Any
+
+
+class Named(Layout, total=False):
+    """The same with those that only dask has."""
+
+    name: Any
+    meta: Any
+
+
+class Similar(Named, total=False):
+    """The same with those of the functions that create an array like another one."""
+
+    subok: bool
+
+
+def check(function: str, kind: Any, given: Any) -> None:
+    """Refuse arguments that a function does not have, or that ask for anything but NumPy arrays in memory."""
+    for name, value in given.items():
+        if name not in kind.__optional_keys__:
+            raise TypeError(f"{function}() got an unexpected keyword argument {name!r}")
+        if name == "order" and value not in (None, *"CFAK"):
+            raise ValueError(f"order must be one of 'C', 'F', 'A', or 'K' (got {value!r})")
+        if name == "device" and value not in (None, "cpu"):
+            raise ValueError(f"the device {value!r} is not supported; only 'cpu' is")
+        if name in ("like", "meta") and not (
+            value is None or isinstance(value, (Array, np.ndarray, np.generic))
+        ):
+            raise TypeError(f"{name}= must be a NumPy or a chunked array, not {type(value).__name__}")
+
+
+def _shape(shape: Any) -> tuple[int, ...]:
+    # Iterating over it would start a computation for each length.
+    if isinstance(shape, Array):
+        raise TypeError("the shape must be numbers, not a chunked array; call shape.compute() first")
+    lengths = (shape,) if isinstance(shape, Integral) else tuple(shape)
+    if lengths and min(lengths) < 0:
+        raise ValueError(f"negative dimensions are not allowed: {lengths}")
+    return tuple(map(int, lengths))
+
+
+def full(
+    shape: Any, fill_value: Any, dtype: Any = None, chunks: Any = "auto", **layout: Unpack[Named]
+) -> Array:
+    """Return an array filled with one value, as :func:`numpy.full` does.
+
+    >>> da.full((2, 2), 7, chunks=1).compute()
+    array([[7, 7],
+           [7, 7]])
+    """
+    check("full", Named, layout)
+    lengths = _shape(shape)
+    value = np.asarray(fill_value, dtype)
+    if value.ndim:
+        raise ValueError(f"fill_value must be scalar, not an array of shape {value.shape}")
+    found = chunking.normalize(chunks, lengths, value.dtype)
+    if value.dtype.hasobject:
+        return from_objects(np.full(lengths, fill_value, value.dtype), found)
+    # Only one element is stored, whatever the shape is.
+    return from_node(ArrayNode.memory(value).broadcast(list(lengths)), found, value.dtype)
+
+
+def ones(shape: Any, dtype: Any = float, chunks: Any = "auto", **layout: Unpack[Named]) -> Array:
+    """Return an array of ones, as :func:`numpy.ones` does.
+
+    >>> da.ones((1000, 1000), chunks=(100, 100)).sum().compute()
+    np.float64(1000000.0)
+    """
+    check("ones", Named, layout)
+    return full(shape, 1, dtype or float, chunks)
+
+
+def zeros(shape: Any, dtype: Any = float, chunks: Any = "auto", **layout: Unpack[Named]) -> Array:
+    """Return an array of zeros, as :func:`numpy.zeros` does.
+
+    >>> da.zeros(3).compute()
+    array([0., 0., 0.])
+    """
+    check("zeros", Named, layout)
+    return full(shape, np.zeros((), dtype or float), dtype or float, chunks)
+
+
+def empty(shape: Any, dtype: Any = float, chunks: Any = "auto", **layout: Unpack[Named]) -> Array:
+    """Return an array with arbitrary elements, as :func:`numpy.empty` does; here they are zeros.
+
+    >>> da.empty((2, 3)).shape
+    (2, 3)
+    """
+    check("empty", Named, layout)
+    return full(shape, np.zeros((), dtype or float), dtype or float, chunks)
+
+
+def _like(a: Any, value: Any, dtype: Any, chunks: Any, shape: Any) -> Array:
+    a = elementwise.asarray(a)
+    lengths = a._known() if shape is None else _shape(shape)
+    same = chunks is None and lengths == a.shape
+    return full(lengths, value, dtype or a.dtype, a.chunks if same else chunks or "auto")
+
+
+@like(np.full_like)
+def full_like(
+    a: Any,
+    fill_value: Any,
+    dtype: Any = None,
+    chunks: Any = None,
+    shape: Any = None,
+    **layout: Unpack[Similar],
+) -> Array:
+    """Return an array of one value, with the shape, dtype and chunks of another array.
+
+    >>> da.full_like(da.arange(3), 5).compute()
+    array([5, 5, 5])
+    """
+    check("full_like", Similar, layout)
+    return _like(a, fill_value, dtype, chunks, shape)
+
+
+@like(np.ones_like)
+def ones_like(
+    a: Any, dtype: Any = None, chunks: Any = None, shape: Any = None, **layout: Unpack[Similar]
+) -> Array:
+    """Return an array of ones, with the shape, dtype and chunks of another array.
+
+    >>> da.ones_like(da.arange(3)).compute()
+    array([1, 1, 1])
+    """
+    check("ones_like", Similar, layout)
+    return _like(a, 1, dtype, chunks, shape)
+
+
+@like(np.zeros_like)
+def zeros_like(
+    a: Any, dtype: Any = None, chunks: Any = None, shape: Any = None, **layout: Unpack[Similar]
+) -> Array:
+    """Return an array of zeros, with the shape, dtype and chunks of another array.
+
+    >>> da.zeros_like(da.arange(3)).compute()
+    array([0, 0, 0])
+    """
+    check("zeros_like", Similar, layout)
+    a = elementwise.asarray(a)
+    # The zero of a text is empty, whereas the number 0 would be converted to "0".
+    return _like(a, np.zeros((), dtype or a.dtype), dtype, chunks, shape)
+
+
+@like(np.empty_like)
+def empty_like(
+    a: Any, dtype: Any = None, chunks: Any = None, shape: Any = None, **layout: Unpack[Similar]
+) -> Array:
+    """Return an array with arbitrary elements, with the shape, dtype and chunks of another array.
+
+    >>> da.empty_like(da.ones((2, 3))).shape
+    (2, 3)
+    """
+    check("empty_like", Similar, layout)
+    return _like(a, 0, dtype, chunks, shape)
+
+
+def _count(length: int, chunks: Any, dtype: Any = np.int64) -> Array:
+    return from_node(
+        ArrayNode.count([length]), chunking.normalize(chunks, (length,), np.dtype(dtype)), np.int64
+    )
+
+
+def arange(
+    start: Any = None,
+    stop: Any = None,
+    step: Any = 1,
+    *,
+    chunks: Any = "auto",
+    dtype: Any = None,
+    **layout: Unpack[Layout],
+) -> Array:
+    """Return evenly spaced values, as :func:`numpy.arange` does.
+
+    >>> da.arange(2, 10, 3).compute()
+    array([2, 5, 8])
+    """
+    check("arange", Layout, layout)
+    if start is None and stop is None:
+        raise TypeError("arange() requires stop to be specified.")
+    if stop is None:
+        start, stop = 0, start
+    start = 0 if start is None else start
+    step = 1 if step is None else step
+    start, stop, step = _with_time_unit(dtype, start, stop, step)
+    if isinstance(start, np.datetime64) and not isinstance(stop, (np.datetime64, str)):
+        stop = start + stop  # as in NumPy: so much later
+    # An empty array of the same arguments has the dtype.
+    kind = np.result_type(*(np.arange(*(one, one, step), dtype=dtype).dtype for one in (start, stop)))
+    if kind.kind in "mM":
+        return _dates(start, stop, step, kind, chunks)
+    if kind.kind == "b":
+        # NumPy refuses more than two booleans, so this array is small.
+        return from_array(np.arange(start, stop, step, dtype=bool), chunks)
+    if step == 0:
+        raise ZeroDivisionError("the step of arange() is 0")
+    length = max(math.ceil((stop - start) / step), 0)
+    if kind.kind in "iu":
+        # This raises NumPy's error for integers that the type lacks.
+        np.array([start, start + step][:length], kind)
+    # As in NumPy, the step is the difference of the first two values, with the rounding errors of their dtype.
+    exact = np.dtype(np.float32) if kind == np.float16 else kind
+    first, second = (np.asarray(value).astype(kind).astype(exact) for value in (start, start + step))
+    found = elementwise.astype(_count(length, chunks, kind), exact)
+    difference = np.subtract(second, first)  # which wraps, where `-` of scalars would warn
+    if difference != 1:
+        found = found * difference
+    if first != 0:
+        found = found + first
+    return elementwise.astype(found, kind)
+
+
+def _with_time_unit(dtype: Any, *bounds: Any) -> tuple[Any, ...]:
+    """Give integers the unit of the dates or time spans beside them: NumPy deprecates time spans without one."""
+    kinds = [np.dtype(dtype)] if dtype is not None and np.dtype(dtype).kind in "mM" else []
+    if not kinds or np.datetime_data(kinds[0])[0] == "generic":
+        dated = (np.datetime64(one) if kinds and isinstance(one, str) else one for one in bounds)
+        kinds = [one.dtype for one in dated if isinstance(one, (np.datetime64, np.timedelta64))]
+    if not kinds:
+        return bounds
+    unit = np.datetime_data(np.result_type(*(kind.str.replace("m8", "M8") for kind in kinds)))
+    is_date = dtype is not None and np.dtype(dtype).kind == "M" and isinstance(bounds[0], (int, np.integer))
+    scalars: Any = (np.datetime64 if is_date else np.timedelta64,) * 2 + (np.timedelta64,)
+    return tuple(
+        scalar(int(one), unit) if np.asarray(one).dtype.kind in "iu" else one
+        for scalar, one in zip(scalars, bounds, strict=True)
+    )
+
+
+def _dates(start: Any, stop: Any, step: Any, kind: np.dtype[Any], chunks: Any) -> Array:
+    """Return evenly spaced dates or times: the engine counts in their unit."""
+    lengths = np.dtype(kind.str.replace("M8", "m8"))
+    first, last = (int(np.asarray(one, kind).astype(np.int64)) for one in (start, stop))
+    every = int(np.asarray(step, lengths).astype(np.int64))
+    return elementwise.astype(arange(first, last, every, chunks=chunks, dtype=np.int64), kind)
+
+
+def linspace(
+    start: Any,
+    stop: Any,
+    num: int = 50,
+    endpoint: bool = True,
+    retstep: bool = False,
+    chunks: Any = "auto",
+    dtype: Any = None,
+    **layout: Unpack[Layout],
+) -> Any:
+    """Return `num` evenly spaced values, as :func:`numpy.linspace` does.
+
+    >>> da.linspace(0, 1, 5).compute()
+    array([0.  , 0.25, 0.5 , 0.75, 1.  ])
+    """
+    check("linspace", Layout, layout)
+    num = int(num)
+    if num < 0:
+        raise ValueError(f"Number of samples, {num}, must be non-negative.")
+    if np.ndim(start) or np.ndim(stop):
+        raise TypeError("start and stop of linspace() must be numbers, not arrays")
+    # NumPy computes in the precision of the two numbers, of which Python's adapt to others, and converts the result.
+    exact = np.result_type(start, stop)
+    exact = exact if exact.kind in "fc" else np.dtype(float)
+    start, stop = (exact.type(one) for one in (start, stop))
+    kind = exact if dtype is None else np.dtype(dtype)
+    gaps = num - 1 if endpoint else num
+    step = (stop - start) / gaps if gaps > 0 else math.nan
+    places = _count(num, chunks, kind)
+    found = elementwise.astype(places, exact) * (step if gaps > 0 else stop - start) + start
+    if endpoint and num > 1:
+        # Rounding may miss `stop`, so the last element is set to it, as in NumPy.
+        found = elementwise.where(places == num - 1, stop, found)
+    if kind.kind in "iu":
+        # NumPy rounds down here, whereas the conversion would round negative numbers up.
+        found = elementwise.apply(np.floor, found)
+    found = elementwise.astype(found, kind)
+    return (found, step) if retstep else found
+
+
+def eye(
+    N: int,  # noqa: N803 - NumPy's own names
+    chunks: Any = "auto",
+    M: int | None = None,  # noqa: N803
+    k: int = 0,
+    dtype: Any = float,
+    **layout: Unpack[Layout],
+) -> Array:
+    """Return a matrix with ones on a diagonal and zeros elsewhere, as :func:`numpy.eye` does.
+
+    >>> da.eye(3, k=1, dtype=int).compute()
+    array([[0, 1, 0],
+           [0, 0, 1],
+           [0, 0, 0]])
+    """
+    check("eye", Layout, layout)
+    if np.dtype(dtype).kind in "SU":
+        # Booleans would become "True" and "False".
+        ones, zeros = np.ones((), dtype), np.zeros((), dtype)
+        return elementwise.where(_ordered(np.equal, N, M, k, bool, chunks), ones, zeros)
+    return _ordered(np.equal, N, M, k, dtype, chunks)
+
+
+def tri(
+    N: int,  # noqa: N803 - NumPy's own names
+    M: int | None = None,  # noqa: N803
+    k: int = 0,
+    dtype: Any = float,
+    chunks: Any = "auto",
+    **layout: Unpack[Layout],
+) -> Array:
+    """Return a matrix with ones on and below a diagonal and zeros above, as :func:`numpy.tri` does.
+
+    >>> da.tri(3, dtype=int).compute()
+    array([[1, 0, 0],
+           [1, 1, 0],
+           [1, 1, 1]])
+    """
+    check("tri", Layout, layout)
+    return _ordered(np.less_equal, N, M, k, dtype, chunks)
+
+
+def _ordered(compare: np.ufunc, rows: int, columns: int | None, k: int, dtype: Any, chunks: Any) -> Array:
+    shape = (int(rows), int(rows if columns is None else columns))
+    found = chunking.normalize(chunks, shape, np.dtype(dtype))
+    row, column = _count(shape[0], -1), _count(shape[1], -1)
+    # Limiting `k` to the matrix changes no element, and keeps a huge one from overflowing.
+    answer = elementwise.apply(compare, column[None, :], row[:, None] + min(max(int(k), -shape[0]), shape[1]))
+    return from_node(elementwise.astype(answer, dtype)._node, found, dtype)  # type: ignore[arg-type]
+
+
+def indices(dimensions: Sequence[int], dtype: Any = int, chunks: Any = "auto") -> Array:
+    """Return the index of each element along each axis, as :func:`numpy.indices` does.
+
+    >>> da.indices((2, 2)).compute().tolist()
+    [[[0, 0], [1, 1]], [[0, 1], [0, 1]]]
+    """
+    shape = _shape(dimensions)
+    found = chunking.normalize(chunks, shape, np.dtype(dtype))
+    grids = meshgrid(
+        *(arange(length, chunks=(parts,)) for length, parts in zip(shape, found, strict=True)), indexing="ij"
+    )
+    if not grids:
+        return empty((0,), dtype)
+    return elementwise.astype(shapes.stack(grids), dtype)
+
+
+@like(np.meshgrid)
+def meshgrid(*xi: Any, sparse: bool = False, indexing: str = "xy", copy: bool = True) -> tuple[Array, ...]:  # noqa: ARG001 - NumPy's own
+    """Return the coordinate arrays of a grid, as :func:`numpy.meshgrid` does.
+
+    >>> x, y = da.meshgrid([1, 2], [10, 20, 30])
+    >>> (x + y).compute()
+    array([[11, 12],
+           [21, 22],
+           [31, 32]])
+    """
+    if indexing not in ("xy", "ij"):
+        raise ValueError(f"`indexing` must be 'xy' or 'ij', and not {indexing!r}")
+    arrays = [shapes.reshape(elementwise.asarray(x), -1) for x in xi]
+    order = list(range(len(arrays)))
+    if indexing == "xy" and len(arrays) > 1:
+        # The first coordinate, x, runs along the columns.
+        order[:2] = [1, 0]
+    placed = [
+        array[tuple(slice(None) if axis == order[place] else None for axis in range(len(arrays)))]
+        for place, array in enumerate(arrays)
+    ]
+    if sparse or not arrays:
+        return tuple(placed)
+    shape = elementwise.shape_of(placed)
+    chunks = elementwise.chunks_of(placed, shape)
+    return tuple(shapes.broadcast_to(array, shape, chunks) for array in placed)
+
+
+def fromfunction(
+    func: Callable[..., Any], chunks: Any = "auto", shape: Any = None, dtype: Any = None, **kwargs: Any
+) -> Array:
+    """Call a function with the indices of all elements, as :func:`numpy.fromfunction` does.
+
+    >>> da.fromfunction(lambda i, j: 10 * i + j, shape=(2, 3), chunks=2).compute()
+    array([[ 0.,  1.,  2.],
+           [10., 11., 12.]])
+    """
+    lengths = _shape(shape)
+    found = chunking.normalize(chunks, lengths, np.dtype(dtype or float))
+    places = indices(lengths, dtype or float, found)
+    return elementwise.asarray(func(*(places[axis] for axis in range(len(lengths))), **kwargs))
+
+
+def from_array(
+    x: Any,
+    chunks: Any = "auto",
+    name: Any = None,  # noqa: ARG001 - dask's own
+    lock: Any = False,
+    asarray: bool | None = None,
+    fancy: bool = True,  # noqa: ARG001 - only slices are asked for
+    getitem: Callable[..., Any] | None = None,
+    meta: Any = None,
+    inline_array: bool = False,  # noqa: ARG001 - dask's own
+    copy: bool = False,
+) -> Array:
+    """Create an array from a NumPy array, or from another object with a shape, a dtype and elements.
+
+    That may be a variable of an HDF5, Zarr or netCDF file, or an object of pandas or xarray. Missing elements of a
+    netCDF variable become nan, or NaT in dates.
+
+    Parameters
+    ----------
+    x : array_like
+        The source of the elements. Memory is borrowed, so later changes to it are seen. From any other
+        source, only the parts that are needed are read.
+    chunks : int, str, tuple or dict, default "auto"
+        How the array is divided. A source that is not in memory is read in whole chunks.
+    lock : bool or lock, default False
+        A lock that a thread has to hold while it reads `x`. True stands for one lock that all such sources share.
+        Files of h5py, netCDF4, PyTables and xarray are always read by one thread at a time, because the libraries
+        behind them are not thread-safe.
+    asarray : bool, optional
+        Whether to convert what `x` gives to NumPy arrays. False refuses anything that is not one.
+    getitem : callable, optional
+        A function that reads a part of `x`, called as ``getitem(x, slices)``.
+    meta : numpy.ndarray, optional
+        An array, which may be empty, with the dtype that reading `x` gives, if that is not ``x.dtype``.
+    copy : bool, default False
+        Whether to copy memory, so that later changes to it are not seen.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> da.from_array(np.arange(6), chunks=2).sum().compute()
+    np.int64(15)
+    """
+    if isinstance(x, Array):
+        raise ValueError("x is already a chunked array; use x.rechunk() to change its chunks")  # noqa: TRY004 - as dask has it
+    if isinstance(x, np.ma.MaskedArray):
+        from coterie.array._routines import masked  # noqa: PLC0415 - which needs this module
+
+        data = from_array(x.data, chunks, copy=copy)
+        mask = from_array(np.ma.getmaskarray(x), data.chunks, copy=copy)
+        return masked.make(data, mask, x.fill_value)
+    if not (meta is None or isinstance(meta, (np.ndarray, np.generic))):
+        raise TypeError(
+            f"meta= must be a NumPy array, not {type(meta).__name__}: chunks can only be NumPy arrays"
+        )
+    if getattr(x, "chunks", None) is not None and isinstance(getattr(x, "data", None), Array):
+        # An object of xarray that holds a chunked array.
+        return x.data if isinstance(chunks, str) and chunks == "auto" else x.data.rechunk(chunks)
+    x = _with_elements(x)
+    shape = tuple(map(int, x.shape))
+    # With a lock or a function for reading, even a NumPy array has to be read like a file.
+    memory = isinstance(x, np.ndarray) and not lock and getitem is None
+    dtype = x.dtype if isinstance(x, np.ndarray) else dtype_of(x) if meta is None else np.dtype(meta.dtype)
+    # Chunks that are "auto" become multiples of those in the file, so that no stored chunk is read twice.
+    previous = getattr(x, "shards", None) or getattr(x, "chunks", None)
+    previous = chunking.normalize(previous, shape) if isinstance(previous, tuple) and shape else None
+    # The size of objects is not known, so chunks cannot be chosen by bytes.
+    if dtype.hasobject and isinstance(chunks, str):
+        chunks = -1
+    found = chunking.normalize(chunks, shape, dtype, previous)
+    if memory:
+        if dtype.hasobject:
+            return from_objects(x.copy() if copy else x, found)
+        # The engine's loops need aligned elements.
+        held = np.array(x) if copy or not x.flags.aligned else np.asarray(x)
+        return from_node(ArrayNode.memory(held), found, dtype)
+    read = Reader(x, dtype, lock, getitem, asarray)
+    if dtype.hasobject:
+        everything = tuple((0, length) for length in shape)
+        return new_array(None, found, dtype, Deferred(lambda: read(everything), (), {}))
+    return from_node(_reading(read, shape, found), found, dtype)
+
+
+def _with_elements(x: Any) -> Any:
+    """Return a source as it is if parts of it can be read, else as a NumPy array."""
+    if hasattr(x, "shape") and x.shape is None:
+        raise ValueError("the data set is empty: it has a dtype, but neither a shape nor elements")
+    try:
+        np.dtype(x.dtype)
+        # Objects of pandas and their like have elements in memory, which their indices find by label.
+        known = hasattr(x, "shape") and hasattr(x, "__getitem__")
+        known = known and (hasattr(x, "chunks") or not hasattr(x, "to_numpy"))
+    except (AttributeError, TypeError):
+        known = False
+    # NumPy's scalars have a shape and a dtype, too, and would be read like a file.
+    if known and not isinstance(x, np.generic):
+        return x
+    found = np.asarray(x)
+    if found.dtype == object and found.ndim == 0 and getattr(x, "shape", None):
+        raise TypeError(
+            f"{type(x).__name__} has a shape, but no dtype; pass its elements, such as x[:] or x.data"
+        )
+    return found
+
+
+def _reading(read: Reader, shape: Sequence[int], chunks: chunking.Chunks) -> ArrayNode:
+    def part(_block: calls.Block, region: calls.Region, _blocks: Any) -> Any:
+        with running.inside(deep=True):  # the source may itself compute chunked arrays
+            return read(region)
+
+    source = type(read.source)
+    name = f"{source.__module__.split('.')[0]}.{source.__name__}"
+    call = calls.wrap(part, name, [], read.dtype)
+    vars(call)["source"] = read.source  # store() looks for its targets among these
+    # A read takes libraries a fraction of a millisecond, however short it is: so small chunks are read together.
+    joined = chunking.joined(chunks, _READ // max(read.dtype.itemsize, 1))
+    cuts = [chunking.cuts(parts) for parts in joined]
+    return ArrayNode.call(call, name, [], list(shape), read.dtype.str, cuts, elastic=True, borrows=True)
+
+
+def asarray(
+    a: Any,
+    dtype: Any = None,
+    chunks: Any = None,
+    *,
+    copy: bool | None = None,
+    allow_unknown_chunksizes: bool = False,  # noqa: ARG001 - dask's own: it stacks such arrays anyway
+    inline_array: bool = False,  # noqa: ARG001 - dask's own
+    **layout: Unpack[Named],
+) -> Array:
+    """Convert any object that NumPy accepts to an array; chunked arrays are returned unchanged.
+
+    >>> da.asarray([1, 2, 3])
+    coterie.array<shape=(3,), dtype=int64, chunksize=(3,)>
+    """
+    check("asarray", Named, layout)
+    if isinstance(a, Array):
+        found = a if chunks is None else a.rechunk(chunks)
+        found = found.copy() if copy else found
+    # np.asarray() would compute the lazy arrays in the list.
+    elif isinstance(a, (list, tuple)) and any(isinstance(one, Array) for one in a):
+        found = shapes.stack(a)
+        found = found if chunks is None else found.rechunk(chunks)
+    else:
+        known = hasattr(a, "shape") and hasattr(a, "dtype") and not isinstance(a, np.generic)
+        found = from_array(
+            a if known else np.asarray(a, dtype, copy=copy), -1 if chunks is None else chunks, copy=bool(copy)
+        )
+    if copy is False and dtype is not None and found.dtype != dtype:
+        raise ValueError(
+            f"copy=False is not possible: the elements have to be converted to {np.dtype(dtype)}"
+        )
+    return found if dtype is None else elementwise.astype(found, dtype)
+
+
+def asanyarray(a: Any, dtype: Any = None, chunks: Any = None, **layout: Any) -> Array:
+    """Convert any object that NumPy accepts to an array, as :func:`asarray` does.
+
+    >>> da.asanyarray([1, 2, 3]).sum().compute()
+    np.int64(6)
+    """
+    return asarray(a, dtype, chunks, **layout)
+
+
+@earlier.also_accepts(earlier.array, is_method=False)
+def array(
+    x: Any,
+    dtype: Any = None,
+    ndmin: int | None = None,
+    *,
+    copy: bool | None = True,
+    subok: bool = False,  # noqa: ARG001 - chunks are never of a subclass
+    chunks: Any = None,
+    **layout: Unpack[Layout],
+) -> Array:
+    """Create an array from any object that NumPy accepts, as :func:`numpy.array` does: memory is copied.
+
+    >>> da.array([1, 2], ndmin=2).compute()
+    array([[1, 2]])
+    """
+    check("array", Layout, layout)
+    found = asarray(x, dtype, chunks, copy=copy)
+    return found[(None,) * max((ndmin or 0) - found.ndim, 0)]
+
+
+def _show_layout(function: Any) -> None:
+    """Let help() and other tools see the arguments that `**layout` stands for."""
+    signature = inspect.signature(function)
+    *others, last = signature.parameters.values()
+    kind = {f"Unpack[{kind.__name__}]": kind for kind in (Layout, Named, Similar)}.get(last.annotation)
+    if kind is not None:
+        names = dict.fromkeys([*Layout.__annotations__, *kind.__annotations__])
+        more = [inspect.Parameter(name, last.KEYWORD_ONLY, default=None) for name in names]
+        function.__signature__ = signature.replace(parameters=[*others, *more])
+
+
+for _name in __all__:
+    _show_layout(globals()[_name])

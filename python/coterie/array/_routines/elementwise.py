@@ -1,0 +1,563 @@
+"""Elementwise operations: NumPy's ufuncs, and functions that are built on them."""
+
+from __future__ import annotations
+
+import functools
+import math
+import operator
+import typing
+from collections.abc import Sequence
+from datetime import date, timedelta
+from typing import Any
+
+import numpy as np
+
+from coterie._coterie import ArrayNode
+from coterie.array._core import calls, chunking
+from coterie.array._core.base import Array, from_node, new_array
+from coterie.array._core.deferred import (
+    LIKE,
+    Deferred,
+    Filtered,
+    Later,
+    Part,
+    before_mask,
+    defer,
+    is_deferred,
+    is_masked,
+    like,
+    node,
+    promise,
+)
+
+__all__ = [
+    "angle", "around", "choose", "clip", "conj", "fix", "i0", "imag", "isclose", "iscomplex", "isneginf",
+    "isnull", "isposinf", "isreal", "nan_to_num", "notnull", "piecewise", "real", "round", "select", "sinc",
+    "where",
+]  # fmt: skip
+
+# Python's numbers are weakly typed: they take the dtype of the array that they are combined with.
+_WEAK = (int, float, complex)
+_COMPARISONS = frozenset({"equal", "not_equal", "less", "less_equal", "greater", "greater_equal"})
+_LOGICAL = frozenset({"logical_and", "logical_or", "logical_xor", "logical_not"})
+
+
+def is_operand(thing: Any) -> bool:
+    """Whether operators accept an object. For any other, Python tries the operators of that object."""
+    # Arrays of pandas and xarray have a higher priority, and know what to do with others.
+    if (
+        # NumPy's masked arrays have a higher priority, too, but would compute this array at once.
+        not isinstance(thing, np.ma.MaskedArray)
+        and getattr(thing, "__array_priority__", 0) > Array.__array_priority__
+    ):
+        return False
+    known = (Array, np.ndarray, np.generic, list, tuple, str, bytes, date, timedelta, *_WEAK)
+    return isinstance(thing, known) or hasattr(thing, "__array__")
+
+
+def asarray(thing: Any, dtype: Any = None) -> Array:
+    """Convert any object that NumPy accepts to a chunked array."""
+    if isinstance(thing, Array):
+        return thing if dtype is None else astype(thing, dtype)
+    from coterie.array._routines import creation  # noqa: PLC0415 - which casts, and so needs this module
+
+    if dtype is not None or isinstance(thing, (list, tuple)):  # there may be lazy arrays in it
+        return creation.asarray(thing, dtype)
+    return creation.from_array(thing if isinstance(thing, np.ndarray) else np.asarray(thing))
+
+
+def shape_of(arrays: Sequence[Array]) -> tuple[int, ...]:
+    """Return the shape to which arrays are broadcast together."""
+    shapes = [array.shape for array in arrays]
+    if len(set(shapes)) == 1:
+        return shapes[0]
+    try:
+        return np.broadcast_shapes(*shapes)
+    except ValueError:
+        text = " ".join(str(shape).replace(" ", "") for shape in shapes)
+        raise ValueError(f"operands could not be broadcast together with shapes {text}") from None
+
+
+def chunks_of(arrays: Sequence[Array], shape: Sequence[int]) -> chunking.Chunks:
+    """Return the chunks of the result when arrays are broadcast together to `shape`."""
+    first = arrays[0].chunks
+    if len(first) == len(shape) and all(array.chunks == first for array in arrays):
+        return first
+    found = []
+    for axis, length in enumerate(shape, -len(shape)):
+        met = [array.chunks[axis] for array in arrays if array.ndim >= -axis]
+        # An array that is broadcast along this axis has no say in its chunks.
+        found.append(chunking.common([parts for parts in met if sum(parts) == length] or [(length,)]))
+    return tuple(found)
+
+
+@functools.lru_cache(4096)
+def _resolved(ufunc: np.ufunc, *kinds: Any) -> tuple[np.dtype[Any], ...]:
+    return ufunc.resolve_dtypes((*kinds, *(None,) * ufunc.nout))
+
+
+def apply(ufunc: np.ufunc, *operands: Any) -> Any:
+    """Apply a NumPy ufunc lazily."""
+    # It is type() and not isinstance(): np.float64 is a subclass of float, but is not weakly typed.
+    operands = tuple(
+        one if isinstance(one, Array) or type(one) in _WEAK else asarray(one) for one in operands
+    )
+    if is_deferred(operands):
+        found = before_mask(functools.partial(apply, ufunc), operands, {})
+        return defer(ufunc, *operands) if found is None else found
+    # NumPy itself chooses the loop, so the dtypes and the errors are its own, without an element being
+    # computed.
+    kinds: tuple[Any, ...] = tuple(one.dtype if isinstance(one, Array) else type(one) for one in operands)
+    try:
+        resolved = _resolved(ufunc, *kinds)
+    except TypeError:
+        # The operators == and != also compare records, and types that are never equal.
+        if ufunc not in (np.equal, np.not_equal):
+            raise
+        compare = operator.eq if ufunc is np.equal else operator.ne
+        return mapped(compare, compare.__name__, list(map(asarray, operands)), bool)
+    try:
+        arrays = [
+            one if isinstance(one, Array) else _scalar(one, kind)
+            for one, kind in zip(operands, resolved, strict=False)
+        ]
+    except OverflowError:
+        # NumPy also compares an array with an integer that does not fit its dtype.
+        if ufunc.__name__ not in _COMPARISONS:
+            raise
+        return apply(ufunc, *(_unbounded(one) if type(one) is int else one for one in operands))
+    shape = shape_of(arrays)
+    chunks = chunks_of(arrays, shape)
+    if any(kind.hasobject for kind in resolved[ufunc.nin :]):  # what np.frompyfunc() returns gives objects
+        later: Later = Deferred(ufunc, operands, {})
+        each = [Part(later, place) for place in range(ufunc.nout)] if ufunc.nout > 1 else [later]
+        objects = tuple(promise(one, chunks, object) for one in each)
+        return objects if ufunc.nout > 1 else objects[0]
+    nodes = _nodes(ufunc, arrays, resolved, shape)
+    found = [from_node(one, chunks, kind) for one, kind in zip(nodes, resolved[ufunc.nin :], strict=True)]
+    return tuple(found) if ufunc.nout > 1 else found[0]
+
+
+def _nodes(
+    ufunc: np.ufunc, arrays: Sequence[Array], resolved: tuple[np.dtype[Any], ...], shape: Sequence[int]
+) -> list[ArrayNode]:
+    """Return an expression for each output of a ufunc."""
+    name = ufunc.__name__
+    # These look only at the truth of their operands, so the loop for booleans serves all types.
+    if name in _LOGICAL:
+        resolved = (np.dtype(bool),) * len(resolved)
+    nodes = [cast(array, kind) for array, kind in zip(arrays, resolved, strict=False)]
+    # The engine's loops take operands of one type; NumPy compares signed with unsigned integers unconverted.
+    if ufunc.nout == 1 and None not in nodes and len(set(resolved[: ufunc.nin])) == 1:
+        found = ArrayNode.map(name, [node for node in nodes if node], list(shape))
+        if found is not None:
+            return [found]
+    return [
+        calls.elementwise(
+            ufunc if ufunc.nout == 1 else functools.partial(_one_of, ufunc, place), name, arrays, shape, kind
+        )
+        for place, kind in enumerate(resolved[ufunc.nin :])
+    ]
+
+
+def mapped(function: Any, name: str, arrays: Sequence[Array], dtype: Any) -> Array:
+    """Apply an elementwise function of NumPy's to arrays, which are broadcast together."""
+    shape = shape_of(arrays)
+    found = calls.elementwise(function, name, arrays, shape, np.dtype(dtype))
+    return from_node(found, chunks_of(arrays, shape), dtype)
+
+
+def _unbounded(number: int) -> Array:
+    """Return an array for the comparison of any integer with others.
+
+    Infinity stands for an integer beyond the range of all 64-bit types: no element reaches either of them.
+    """
+    return asarray(number if -(1 << 63) <= number < 1 << 64 else math.copysign(math.inf, number))
+
+
+def _one_of(ufunc: np.ufunc, place: int, *blocks: Any) -> Any:
+    return ufunc(*blocks)[place]
+
+
+def _scalar(value: Any, dtype: np.dtype[Any]) -> Array:
+    return from_node(ArrayNode.memory(np.asarray(value, dtype)), (), dtype)
+
+
+def apply_mask(values: Array, mask: Array, chunks: chunking.Chunks) -> Array:
+    """Return the elements that a mask selects along the first axis."""
+    return new_array(None, chunks, values.dtype, Filtered(values, mask))
+
+
+def cast(array: Array, dtype: np.dtype[Any]) -> ArrayNode | None:
+    """Convert an array to another type in the engine; return None if the engine lacks one of the types."""
+    if array.dtype == dtype:
+        return node(array)
+    # To the engine, dates and complex numbers of eight bytes are one opaque type, which it would not convert.
+    if array.dtype.kind in "biuf" and dtype.kind in "biuf" and array.dtype.isnative and dtype.isnative:
+        return node(array).cast(dtype.str)
+    return None
+
+
+def broadcast(array: Array, shape: Sequence[int]) -> Array:
+    """Broadcast an array to a shape, with a single chunk."""
+    if array._deferred is not None:
+        return typing.cast("Array", defer(np.broadcast_to, array, shape))
+    if array.ndim > len(shape):
+        raise ValueError(f"cannot broadcast shape {array.shape} to shape {tuple(shape)}")
+    return from_node(node(array).broadcast(list(shape)), [(length,) for length in shape], array.dtype)
+
+
+def astype(array: Array, dtype: Any, casting: Any = "unsafe") -> Array:
+    """Convert the elements to another type."""
+    dtype = np.dtype(dtype)
+    if array.dtype == dtype:
+        return array
+    if not np.can_cast(array.dtype, dtype, casting):
+        raise TypeError(
+            f"cannot cast array from {array.dtype!r} to {dtype!r} according to the rule {casting!r}"
+        )
+    if dtype.kind in "mM" and np.datetime_data(dtype)[0] == "generic" and not is_masked(array):
+        dtype = _with_unit(array, dtype)
+    if array._deferred is not None:
+        found = None if dtype.hasobject else before_mask(astype, [array, dtype], {})
+        return defer(_method("astype"), array, dtype) if found is None else found
+    if dtype.hasobject:
+        return promise(Deferred(_method("astype"), [array, dtype], {}), array.chunks, dtype)
+    if not dtype.itemsize:  # such as str: NumPy chooses the length
+        dtype = np.zeros(1, array.dtype).astype(dtype).dtype
+    converted = cast(array, dtype)
+    if converted is None:
+        return mapped(lambda block: block.astype(dtype), "astype", [array], dtype)
+    return from_node(converted, array.chunks, dtype)
+
+
+_UNITS = ("generic", "Y", "M", "W", "D", "h", "m", "s", "ms", "us", "ns", "ps", "fs", "as")
+
+
+def _with_unit(array: Array, dtype: np.dtype[Any]) -> np.dtype[Any]:
+    """Return the type that NumPy chooses for times without a unit. Texts and objects are read for it at once."""
+    if array.dtype.kind not in "OSU":
+        return np.empty(0, array.dtype).astype(dtype).dtype
+    if array._deferred is not None:
+        return np.asarray(array).astype(dtype).dtype
+
+    def unit(block: Any) -> int:
+        return _UNITS.index(np.datetime_data(block.astype(dtype).dtype)[0])
+
+    # Each piece reports the unit that it needs, and the finest one holds all elements.
+    finest = int(mapped(unit, "unit", [array], np.int8).max(initial=0))
+    return np.dtype(f"{dtype.kind}8[{_UNITS[finest]}]")
+
+
+def _method(name: str) -> Any:
+    """Return a function that calls a method, which NumPy's and chunked arrays have."""
+
+    def call(array: Any, *args: Any) -> Any:
+        return getattr(array if isinstance(array, Array) else np.asarray(array), name)(*args)
+
+    call.__name__ = name
+    return call
+
+
+def view(array: Array, dtype: Any) -> Array:
+    """Reinterpret the bytes of the elements as another type; if its size differs, the last axis changes."""
+    dtype = np.dtype(dtype)
+    if array._deferred is not None:
+        return defer(_method("view"), array, dtype)
+    if dtype.itemsize == array.itemsize:
+        return mapped(lambda block: block.view(dtype), "view", [array], dtype)
+    length, rest = divmod(array.shape[-1] * array.itemsize, dtype.itemsize) if array.ndim else (0, 1)
+    if rest:
+        raise ValueError(
+            f"the last axis of an array of shape {array.shape} and {array.dtype} cannot be divided into {dtype}"
+        )
+
+    def viewed(block: Any) -> Any:
+        return np.ascontiguousarray(block).view(dtype)
+
+    # The bytes of neighbouring elements are regrouped, so a block needs whole lines of the last axis.
+    return calls.along(viewed, "view", array, [array.ndim - 1], [length], dtype)
+
+
+@like(np.real, elementwise=True)
+def real(x: Any) -> Array:
+    """Return the real parts, as :func:`numpy.real` does.
+
+    >>> da.real(da.asarray([1 + 2j])).compute()
+    array([1.])
+    """
+    x = asarray(x)
+    return mapped(np.real, "real", [x], np.empty(0, x.dtype).real.dtype) if x.dtype.kind == "c" else x
+
+
+@like(np.imag, elementwise=True)
+def imag(x: Any) -> Array:
+    """Return the imaginary parts, as :func:`numpy.imag` does.
+
+    >>> da.imag(da.asarray([1 + 2j])).compute()
+    array([2.])
+    """
+    x = asarray(x)
+    if x.dtype.kind == "c":
+        return mapped(np.imag, "imag", [x], np.empty(0, x.dtype).real.dtype)
+    zero = _scalar(np.zeros((), x.dtype), x.dtype)
+    return from_node(node(zero).broadcast(list(x.shape)), x.chunks, x.dtype)
+
+
+@like(np.conj, elementwise=True)
+def conj(x: Any) -> Array:
+    """Return the complex conjugates, as :func:`numpy.conj` does.
+
+    >>> da.conj(da.asarray([1 + 2j])).compute()
+    array([1.-2.j])
+    """
+    x = asarray(x)
+    return apply(np.conjugate, x) if x.dtype.kind in "cb" else x.copy()  # NumPy turns booleans into int8 here
+
+
+@like(np.angle, elementwise=True)
+def angle(x: Any, deg: bool = False) -> Array:
+    """Return the angles of complex numbers, as :func:`numpy.angle` does.
+
+    >>> da.angle(da.asarray([1j]), deg=True).compute()
+    array([90.])
+    """
+    x = asarray(x)
+    found = apply(np.arctan2, imag(x) if x.dtype.kind == "c" else 0, real(x))
+    return found * (180 / np.pi) if deg else found
+
+
+def where(condition: Any, x: Any = None, y: Any = None) -> Any:
+    """Take elements of `x` where the condition is true, and of `y` elsewhere, as :func:`numpy.where` does.
+
+    >>> x = da.arange(4)
+    >>> da.where(x > 1, x, -x).compute()
+    array([ 0, -1,  2,  3])
+    """
+    if (x is None) != (y is None):
+        raise ValueError("either both or neither of x and y should be given")
+    if x is None:
+        from coterie.array._routines.indexing import nonzero  # noqa: PLC0415 - which needs this module
+
+        return nonzero(asarray(condition))
+    if any(is_masked(one) or isinstance(one, np.ma.MaskedArray) for one in (condition, x, y)):
+        from coterie.array._routines import masked  # noqa: PLC0415 - which needs this module
+
+        return masked.where(condition, x, y)
+    # Only if both are alike does the one that is not chosen have no effect on the shape and the dtype.
+    is_alike = isinstance(x, Array) and isinstance(y, Array) and (x.shape, x.dtype) == (y.shape, y.dtype)
+    if is_alike and np.isscalar(condition):
+        return x if condition else y
+    return _either(condition, x, y)
+
+
+@like(np.where, elementwise=True)
+def _either(condition: Any, x: Any, y: Any) -> Any:
+    arrays, dtype = _of_one_type([x, y])
+    mask = astype(asarray(condition), bool)
+    shape = shape_of([mask, *arrays])
+    chunks = chunks_of([mask, *arrays], shape)
+    yes, no = (astype(array, dtype) for array in arrays)
+    found = ArrayNode.select(node(mask), node(yes), node(no), list(shape))
+    if found is None:
+        found = calls.elementwise(np.where, "where", [mask, yes, no], shape, dtype)
+    return from_node(found, chunks, dtype)
+
+
+# This replaces the entry of `_either`: np.where() may also be called with a condition alone, or with masks.
+LIKE[np.where] = where
+
+
+def _of_one_type(things: Sequence[Any]) -> tuple[list[Array], np.dtype[Any]]:
+    """Return arrays, and the type that they have in common, to which Python's numbers are converted."""
+    given = [one if isinstance(one, Array) or type(one) in _WEAK else asarray(one) for one in things]
+    dtype = np.result_type(*(one.dtype if isinstance(one, Array) else one for one in given))
+    # As in NumPy, a number that does not fit the type is cut off.
+    arrays = [
+        one if isinstance(one, Array) else _scalar(np.asarray(one).astype(dtype), dtype) for one in given
+    ]
+    return arrays, dtype
+
+
+@like(np.clip, elementwise=True)
+def clip(a: Any, a_min: Any = None, a_max: Any = None, *, min: Any = None, max: Any = None) -> Array:  # noqa: A002
+    """Limit elements to a range, as :func:`numpy.clip` does.
+
+    >>> da.clip(da.arange(5), 1, 3).compute()
+    array([1, 1, 2, 3, 3])
+    """
+    found = asarray(a).copy()
+    low, high = a_min if min is None else min, a_max if max is None else max
+    if found.dtype.kind in "iu":
+        # Python's integers may be beyond the type's range; there is nothing to limit then.
+        low = None if type(low) is int and low <= np.iinfo(found.dtype).min else low
+        high = None if type(high) is int and high >= np.iinfo(found.dtype).max else high
+    # The maximum comes first, so that the upper limit wins if it is below the lower one, as in NumPy.
+    if low is not None:
+        found = apply(np.maximum, found, low)
+    if high is not None:
+        found = apply(np.minimum, found, high)
+    return found
+
+
+@like(np.around, elementwise=True)
+def around(x: Any, decimals: int = 0) -> Array:
+    """Round to a number of decimals, as :func:`numpy.around` does.
+
+    >>> da.around(da.asarray([1.25, 1.35]), 1).compute()
+    array([1.2, 1.4])
+    """
+    x = asarray(x)
+    if decimals == 0 and x.dtype.kind == "f":
+        return apply(np.rint, x)
+    if x.dtype.kind in "iu" and decimals >= 0:
+        return x.copy()
+    # NumPy has its own rules for the dtype here: booleans become floats, for example.
+    dtype = np.around(np.ones(1, x.dtype), decimals).dtype
+    return mapped(lambda block: np.around(block, decimals), "around", [x], dtype)
+
+
+round = around
+
+
+@like(np.nan_to_num, elementwise=True)
+def nan_to_num(x: Any, copy: bool = True, nan: float = 0.0, posinf: Any = None, neginf: Any = None) -> Array:
+    """Replace nan and infinities by finite numbers, as :func:`numpy.nan_to_num` does.
+
+    >>> da.nan_to_num(da.asarray([1.0, da.nan])).compute()
+    array([1., 0.])
+    """
+    x = asarray(x)
+    if x.dtype.kind not in "fc":
+        return x.copy() if copy else x
+    change = functools.partial(np.nan_to_num, nan=nan, posinf=posinf, neginf=neginf)
+    found = mapped(change, "nan_to_num", [x], x.dtype)
+    if not copy:
+        x[...] = found
+    return found if copy else x
+
+
+def _lazily(function: Any) -> Any:
+    """Return the version for chunked arrays of a NumPy function of a single argument."""
+
+    def call(x: Any) -> Array:
+        x = asarray(x)
+        return mapped(function, function.__name__, [x], function(np.ones(1, x.dtype)).dtype)
+
+    name = call.__name__ = call.__qualname__ = function.__name__
+    call.__doc__ = f"Do what :func:`numpy.{name}` does, later.\n\n>>> found = da.{name}(da.ones(3))"
+    return like(function, elementwise=True)(call)
+
+
+@like(getattr(np, "fix", np.trunc), elementwise=True)
+def fix(x: Any) -> Array:
+    """Round towards zero, as :func:`numpy.trunc` does.
+
+    >>> da.fix(da.asarray([-1.5, 2.5])).compute()
+    array([-1.,  2.])
+    """
+    return apply(np.trunc, asarray(x))
+
+
+i0 = _lazily(np.i0)
+iscomplex = _lazily(np.iscomplex)
+isneginf = _lazily(np.isneginf)
+isposinf = _lazily(np.isposinf)
+isreal = _lazily(np.isreal)
+sinc = _lazily(np.sinc)
+
+
+def isnull(values: Any) -> Array:
+    """Test for each element whether it is missing: nan, NaT or None.
+
+    >>> da.isnull(da.asarray([1.0, da.nan])).compute()
+    array([False,  True])
+    """
+    x = asarray(values)
+    if not x.dtype.hasobject:
+        return apply(np.not_equal, x, x)  # only nan and NaT differ from themselves
+    from pandas import isnull as find  # type: ignore[import-untyped]  # noqa: PLC0415 - only objects need it
+
+    return promise(Deferred(find, [x], {}), x.chunks, bool)
+
+
+def notnull(values: Any) -> Array:
+    """Test for each element whether it is there: the opposite of :func:`isnull`.
+
+    >>> da.notnull(da.asarray([1.0, da.nan])).compute()
+    array([ True, False])
+    """
+    return apply(np.logical_not, isnull(values))
+
+
+@like(np.isclose, elementwise=True)
+def isclose(a: Any, b: Any, rtol: float = 1e-5, atol: float = 1e-8, equal_nan: bool = False) -> Array:
+    """Test for each element whether two arrays are nearly equal, as :func:`numpy.isclose` does.
+
+    >>> da.isclose(da.asarray([1.0, 2.0]), [1.0, 2.1]).compute()
+    array([ True, False])
+    """
+    # Python's numbers take the precision of the other operand.
+    a, b = _of_one_type([a, b])[0] if float in (type(a), type(b)) else (asarray(a), asarray(b))
+    compare = functools.partial(np.isclose, rtol=rtol, atol=atol, equal_nan=equal_nan)
+    return mapped(compare, "isclose", [a, b], bool)
+
+
+@like(np.choose)
+def choose(a: Any, choices: Any, mode: Any = "raise") -> Array:
+    """Take each element from the array whose number `a` has there, as :func:`numpy.choose` does.
+
+    >>> da.choose(da.asarray([0, 1]), [da.asarray([5, 6]), da.asarray([7, 8])]).compute()
+    array([5, 8])
+    """
+    picked, dtype = _of_one_type(choices)
+
+    def pick(place: Any, *blocks: Any) -> Any:
+        return np.choose(place, [each.astype(dtype) for each in blocks], mode=mode)
+
+    return mapped(pick, "choose", [asarray(a), *picked], dtype)
+
+
+@like(np.select)
+def select(condlist: Sequence[Any], choicelist: Sequence[Any], default: Any = 0) -> Array:
+    """Take each element from the choice of the first condition that is true, as :func:`numpy.select` does.
+
+    >>> x = da.arange(4)
+    >>> da.select([x < 1, x > 2], [x + 10, x * 10]).compute()
+    array([10,  0,  0, 30])
+    """
+    if len(condlist) != len(choicelist):
+        raise ValueError("list of cases must be same length as list of conditions")
+    if not len(condlist):
+        raise ValueError("select with an empty condition list is not possible")
+    found: Any = default
+    # The first condition is applied last, so that it overrides the others.
+    for condition, choice in reversed(list(zip(condlist, choicelist, strict=True))):
+        if asarray(condition).dtype != bool:
+            raise TypeError("the conditions of select() must be boolean arrays")
+        found = where(condition, choice, found)
+    kinds = (one if type(one) in _WEAK else asarray(one).dtype for one in (*choicelist, default))
+    return astype(asarray(found), np.result_type(*kinds))
+
+
+@like(np.piecewise)
+def piecewise(x: Any, condlist: Any, funclist: Sequence[Any], *args: Any, **kw: Any) -> Array:
+    """Apply each function to the elements for which its condition is true, as :func:`numpy.piecewise` does.
+
+    >>> x = da.arange(4.0)
+    >>> da.piecewise(x, [x < 2, x >= 2], [lambda x: -x, lambda x: x * x]).compute()
+    array([-0., -1.,  4.,  9.])
+    """
+    x = asarray(x)
+    single = isinstance(condlist, (Array, np.ndarray)) and condlist.ndim == x.ndim
+    conditions = [astype(asarray(one), bool) for one in ([condlist] if single else condlist)]
+    if len(funclist) - len(conditions) not in (0, 1):
+        raise ValueError(
+            f"with {len(conditions)} condition(s), either {len(conditions)} or {len(conditions) + 1} functions are expected"
+        )
+
+    def apply_each(block: Any, *conditions: Any) -> Any:
+        return np.piecewise(block, list(conditions), list(funclist), *args, **kw)
+
+    found = calls.elementwise(apply_each, "piecewise", [x, *conditions], x.shape, x.dtype)
+    return from_node(found, x.chunks, x.dtype)

@@ -1,0 +1,210 @@
+"""Reductions of groups: the elements that have the same label are reduced together."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import numpy as np
+
+from coterie.array._core import calls
+from coterie.array._core.base import Array
+from coterie.array._core.deferred import is_masked, refuse_mask
+from coterie.array._routines import creation, elementwise, indexing, reductions, shapes
+
+__all__ = ["groupby_reduce"]
+
+# For each reduction: the ufunc that combines two elements, and its identity; for extremes, the sign of the identity.
+_FOLDS: dict[str, tuple[np.ufunc, float]] = {
+    "all": (np.logical_and, 1),
+    "any": (np.logical_or, 0),
+    "max": (np.maximum, -1),
+    "min": (np.minimum, 1),
+    "prod": (np.multiply, 1),
+    "sum": (np.add, 0),
+}
+_NAMES = (
+    *_FOLDS,
+    "count",
+    "mean",
+    "std",
+    "var",
+    *(f"nan{one}" for one in ("max", "mean", "min", "prod", "std", "sum", "var")),
+)
+# What can be found of elements that are not real numbers, besides their count, by the kind of their dtype.
+_POSSIBLE = {
+    "c": ("all", "any", "mean", "prod", "std", "sum", "var"),
+    "m": ("max", "mean", "min", "sum"),
+    "M": ("max", "mean", "min"),
+}
+
+
+def groupby_reduce(
+    array: Any, by: Any, func: str = "mean", *, expected_groups: Any = None, ddof: float = 0
+) -> tuple[Array, np.ndarray[Any, Any]]:
+    """Reduce the elements of each group, in one pass over the array, as `flox.groupby_reduce` does.
+
+    Parameters
+    ----------
+    array : array_like
+        The elements: numbers, dates or durations.
+    by : array_like
+        A label for each element along the last axis, or the last axes. Elements whose label is masked, None, nan or NaT
+        are left out.
+    func : str
+        ``"sum"``, ``"mean"``, ``"count"``, ``"min"``, ``"max"``, ``"var"``, ``"std"``, ``"prod"``, ``"any"`` or ``"all"``. With "nan"
+        ahead, they skip nan and NaT; "count" always does.
+    expected_groups : array_like, optional
+        The labels to look for; by default all that there are, in order.
+    ddof : float, default 0
+        What `var` and `std` subtract from the number of elements.
+
+    Returns
+    -------
+    tuple of Array and numpy.ndarray
+        The results, with the groups along the last axis, and the label of each group.
+
+    Examples
+    --------
+    >>> month = [1, 1, 2, 2, 2]
+    >>> found, months = da.groupby_reduce(da.arange(5), month, "mean")
+    >>> found.compute(), months
+    (array([0.5, 3. ]), array([1, 2]))
+    """
+    if func not in _NAMES:
+        raise ValueError(f"func={func!r} is not one of {', '.join(_NAMES)}")
+    x, labels = elementwise.asarray(array), np.asanyarray(by)
+    if is_masked(x):
+        raise refuse_mask(groupby_reduce)
+    kind = x.dtype.kind
+    if kind not in "biuf" and func.removeprefix("nan") not in ("count", *_POSSIBLE.get(kind, ())):
+        raise TypeError(f"func={func!r} is not possible for elements of {x.dtype}; convert them by astype()")
+    if not labels.ndim or labels.shape != x._known()[-labels.ndim :]:
+        raise ValueError(
+            f"by= needs a label for each element: its shape is {labels.shape}, that of the array {x.shape}"
+        )
+    # With the labelled axes merged into one, all cases are groups along the last axis.
+    x = shapes.reshape(x, (*x.shape[: x.ndim - labels.ndim], labels.size))
+    groups, codes = _numbered(labels.reshape(-1), expected_groups)
+    return _Groups(codes, len(groups), func).reduce(x, ddof), groups
+
+
+def _numbered(labels: np.ndarray[Any, Any], expected: Any) -> tuple[Any, np.ndarray[Any, Any]]:
+    """Return the labels of groups, and for each element the number of its group, or -1."""
+    known, labels = ~np.ma.getmaskarray(labels), np.asarray(labels)
+    known &= np.fromiter(map(_is_label, labels), bool) if labels.dtype == object else labels == labels  # noqa: PLR0124 - nan and NaT differ from themselves
+    codes = np.full(len(labels), -1)
+    labels = labels[known]
+    if expected is None:
+        groups, codes[known] = np.unique(labels, return_inverse=True)
+        return groups, codes
+    if np.ma.is_masked(expected):
+        raise ValueError("expected_groups= must not have masked labels; leave them out")
+    groups = np.asarray(expected)
+    if len(np.unique(groups)) < len(groups) or not len(groups):
+        raise ValueError("expected_groups= must have labels that all differ")
+    # The groups keep the caller's order. A label that is not among them finds a neighbour, which the
+    # comparison below rejects.
+    order = np.argsort(groups)
+    places = order[np.minimum(np.searchsorted(groups, labels, sorter=order), len(groups) - 1)]
+    codes[known] = np.where(groups[places] == labels, places, -1)
+    return groups, codes
+
+
+def _is_label(thing: Any) -> bool:
+    """Whether an object is not None and equals itself, which nan, NaT and pandas' NA do not."""
+    same = thing == thing  # noqa: PLR0124 - as said
+    return thing is not None and (same is True or same is np.True_)
+
+
+class _Groups:
+    """The groups of the elements along the last axis."""
+
+    def __init__(self, codes: np.ndarray[Any, Any], count: int, func: str) -> None:
+        self._codes, self._count, self._func = codes, count, func
+
+    def reduce(self, x: Array, ddof: float) -> Array:
+        """Apply the function to each group."""
+        name, is_inexact = self._func.removeprefix("nan"), x.dtype.kind in "fc"
+        if x.dtype.kind in "mM":
+            return self._of_times(name, x)
+        numbers = None
+        if is_inexact and (name != self._func or name == "count"):
+            numbers = ~elementwise.apply(np.isnan, x)
+        sizes = creation.from_array(np.bincount(self._codes[self._codes >= 0], minlength=self._count))
+        if numbers is not None:
+            sizes = self._fold("sum", elementwise.astype(numbers, np.int64))
+        if name == "count":
+            return shapes.broadcast_to(sizes, (*x.shape[:-1], self._count))
+        if name in ("mean", "var", "std"):
+            found = self._mean(x, sizes, numbers)
+            if name != "mean":
+                # Squares of deviations keep the digits that a difference of two large sums would lose.
+                # Elements without a group get the mean of group 0, and _fold() leaves them out.
+                off = x - indexing.take(found, np.maximum(self._codes, 0), -1)
+                squares = self._fold("sum", elementwise.astype(abs(off) ** 2, float), numbers)
+                found = squares / elementwise.apply(np.maximum, sizes - ddof, 0)
+            found = elementwise.apply(np.sqrt, found) if name == "std" else found
+            return elementwise.astype(found, x.dtype) if x.dtype.kind == "f" else found
+        if name in ("sum", "prod"):
+            x = elementwise.astype(x, reductions._sum_type(x.dtype))
+        found = self._fold(name, elementwise.astype(x, bool) if name in ("any", "all") else x, numbers)
+        # A group without elements would show the identity, the greatest or least value of the dtype.
+        if name in ("min", "max") and (
+            numbers is not None or not np.isin(range(self._count), self._codes).all()
+        ):
+            return elementwise.where(sizes > 0, found, math.nan)
+        return found
+
+    def _of_times(self, name: str, x: Array) -> Array:
+        """Reduce dates or durations as the integers that they are."""
+        dtype = x.dtype.newbyteorder("=")
+        ticks, known = elementwise.astype(x, np.int64), ~elementwise.apply(np.isnat, x)
+        sizes = self._fold("sum", elementwise.astype(known, np.int64))
+        if name == "count":
+            return sizes
+        found = self._fold("min" if name == "mean" else name, ticks, known)
+        if name == "mean":  # counted from the least, as floats would round the dates themselves
+            off = ticks - indexing.take(found, np.maximum(self._codes, 0), -1)
+            found += elementwise.astype(
+                self._mean(off, elementwise.apply(np.maximum, sizes, 1), known), np.int64
+            )
+        is_time = sizes >= (0 if name == "sum" else 1)
+        if name == self._func:
+            is_time &= self._fold("all", known)
+        # NaT is stored as the least 64-bit integer.
+        return elementwise.view(elementwise.where(is_time, found, np.iinfo(np.int64).min), dtype)
+
+    def _mean(self, x: Array, sizes: Array, numbers: Array | None) -> Array:
+        wide = np.result_type(x.dtype, float)
+        return self._fold("sum", elementwise.astype(x, wide), numbers) / sizes
+
+    def _fold(self, name: str, x: Array, numbers: Array | None = None) -> Array:
+        ufunc, neutral = _FOLDS[name]
+        if name in ("min", "max"):
+            neutral = reductions._limit(x.dtype, int(neutral))
+        if numbers is not None:
+            x = elementwise.where(numbers, x, np.asarray(neutral, x.dtype))
+
+        def fold(block: Any, codes: Any) -> Any:
+            # reduceat() needs the elements of each group side by side. Those without a group, -1, sort first
+            # and are cut off.
+            order = np.argsort(codes, kind="stable")
+            order = order[np.searchsorted(codes[order], 0) :]
+            found = np.full((*block.shape[:-1], self._count), neutral, x.dtype)
+            if order.size:
+                present, starts = np.unique(codes[order], return_index=True)
+                found[..., present] = ufunc.reduceat(block[..., order], starts, axis=-1)
+            return found
+
+        ahead = list(range(x.ndim - 1))
+        return calls.in_pieces(
+            fold,
+            f"{self._func} of groups",
+            [x, creation.from_array(self._codes)],
+            [[*ahead, "element"], ["element"]],
+            [*ahead, "group"],
+            (*x.chunks[:-1], (self._count,)),
+            x.dtype,
+            joining=name,
+        )

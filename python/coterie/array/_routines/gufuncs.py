@@ -1,0 +1,248 @@
+"""Generalized ufuncs: functions that need some axes whole."""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections.abc import Callable
+from numbers import Integral
+from typing import Any
+
+import numpy as np
+
+from coterie.array._core.base import Array
+from coterie.array._routines import elementwise, shapes
+from coterie.array._routines.blocks import aligned, call_blocks, fitting, lengths_of, name_of
+
+__all__ = ["apply_gufunc", "as_gufunc", "gufunc"]
+
+_REMEDY = "the signature says which axes the function returns, and output_sizes= how long new ones are"
+
+
+def _signature(text: str) -> tuple[list[tuple[str, ...]], list[tuple[str, ...]] | tuple[str, ...]]:
+    """Return the names of the core axes of inputs and outputs in a signature like ``"(i,j),(j)->(i)"``."""
+    ahead, _, behind = text.replace(" ", "").partition("->")
+
+    def groups(text: str) -> list[tuple[str, ...]]:
+        return [tuple(one for one in part.split(",") if one) for part in re.findall(r"\(([^)]*)\)", text)]
+
+    found = groups(behind)
+    if not found or (not groups(ahead) and ahead):
+        raise ValueError(f"not a valid gufunc signature: {text!r}; it looks like '(i,j),(j)->(i)'")
+    return groups(ahead), found if len(found) > 1 or behind.endswith(",") else found[0]
+
+
+def _sizes(arrays: list[Array], inner: list[tuple[str, ...]]) -> dict[str, int]:
+    sizes: dict[str, int] = {}
+    for array, names in zip(arrays, inner, strict=True):
+        if array.ndim < len(names):
+            raise ValueError(f"an array of shape {array.shape} does not have the axes {names}")
+        for name, length in zip(names, array._known()[array.ndim - len(names) :], strict=True):
+            if sizes.setdefault(name, length) != length:
+                raise ValueError(f"axis {name!r} has different lengths: {sizes[name]} and {length}")
+    return sizes
+
+
+def _types(
+    func: Callable[..., Any],
+    arrays: list[Array],
+    inner: list[tuple[str, ...]],
+    sizes: dict[str, int],
+) -> Any:
+    """Find out what a function returns by calling it for one item."""
+    small = []
+    for array, names in zip(arrays, inner, strict=True):
+        ahead = (1,) * (array.ndim - len(names))
+        # Core axes have their real lengths, since the function may depend on them.
+        small.append(np.ones(ahead + tuple(sizes[name] for name in names), array.dtype))
+    try:
+        with np.errstate(all="ignore"):
+            return func(*small)
+    except Exception as error:
+        raise ValueError(
+            "apply_gufunc: the dtype of the results could not be found by calling the function for one item; say it "
+            f"with output_dtypes=. The call raised {type(error).__name__}: {error}"
+        ) from error
+
+
+def _vectorized(func: Callable[..., Any], signature: str, dtypes: list[np.dtype[Any]]) -> Callable[..., Any]:
+    """Return a loop over a function of one item. With a signature, NumPy's would cut text to one letter."""
+    loop = np.vectorize(
+        func, signature=signature, otypes=[object if one.kind in "SU" else one for one in dtypes]
+    )
+
+    def call(*blocks: Any) -> Any:
+        found = loop(*blocks)
+        results = tuple(
+            np.asarray(one, dtype.kind) if dtype.kind in "SU" else one
+            for one, dtype in zip(found if len(dtypes) > 1 else [found], dtypes, strict=True)
+        )
+        return results if len(dtypes) > 1 else results[0]
+
+    return call
+
+
+def _places(
+    axes: Any, axis: int | None, keepdims: bool, inner: list[tuple[str, ...]], outer: list[tuple[str, ...]]
+) -> tuple[list[tuple[int, ...]], list[tuple[int, ...]]]:
+    """Return where each input has the axes that the function needs whole, and each output those that it returns."""
+    if keepdims:
+        if any(outer) or len({len(names) for names in inner}) > 1:
+            raise ValueError("keepdims= needs inputs with equally many core axes, and outputs without any")
+        outer = [inner[0]] * len(outer)
+    every = [*inner, *outer]
+    if axis is not None:
+        if axes is not None:
+            raise ValueError("only one of axis= and axes= can be given")
+        if len({names for names in inner if names}) != 1 or max(map(len, every)) > 1:
+            raise ValueError("axis= is for functions with a single core axis; use axes= for others")
+        axes = [(axis,) * len(names) for names in every]
+    if axes is None:
+        axes = [tuple(range(-len(names), 0)) for names in every]
+    if not isinstance(axes, (list, tuple)):
+        raise ValueError(f"axes= must be a list with an entry for each array, not {axes!r}")  # noqa: TRY004 - as dask has it
+    places = [(one,) if isinstance(one, Integral) else tuple(one) for one in axes]
+    if len(places) == len(inner):  # results without such axes, or with the same ones, need not be listed
+        places += [places[0] if keepdims else ()] * len(outer)
+    if list(map(len, places)) != list(map(len, every)):
+        raise ValueError(f"axes={axes} does not fit the core axes {every}")
+    return places[: len(inner)], places[len(inner) :]
+
+
+def apply_gufunc(
+    func: Callable[..., Any],
+    signature: str,
+    *args: Any,
+    axes: Any = None,
+    axis: int | None = None,
+    keepdims: bool = False,
+    output_dtypes: Any = None,
+    output_sizes: dict[str, int] | None = None,
+    vectorize: bool | None = None,
+    allow_rechunk: bool = False,  # noqa: ARG001 - the function always gets these axes whole
+    meta: Any = None,
+    **kwargs: Any,
+) -> Any:
+    """Call a generalized ufunc: a function that needs some axes whole and loops over all others.
+
+    Parameters
+    ----------
+    func : callable
+        A function that behaves like a generalized ufunc of NumPy's.
+    signature : str
+        The axes that the function needs whole, which are the last ones of each array, and those that it
+        returns: ``"(i,j),(j)->(i)"``.
+    axes : list of tuple of int, optional
+        For each array, and each result, the places of these axes, if they are not the last ones.
+    axis : int, optional
+        The same for functions that need a single axis whole.
+    keepdims : bool, default False
+        Whether results keep the axes that the function removes, with the length one.
+    output_dtypes : dtype or sequence, optional
+        The types of the returned elements.
+    output_sizes : dict, optional
+        The lengths of returned axes that no array has.
+    vectorize : bool, default False
+        Whether the function accepts only one item at a time, so that it has to be called in a loop.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> da.apply_gufunc(
+    ...     lambda x: np.mean(x, axis=-1), "(i)->()", da.ones((3, 4)), output_dtypes=float
+    ... ).compute()
+    array([1., 1., 1.])
+    """
+    inner, outer = _signature(signature)
+    several = isinstance(outer, list)
+    outputs: list[tuple[str, ...]] = outer if isinstance(outer, list) else [outer]
+    if len(inner) != len(args):
+        raise ValueError(f"{signature!r} is for {len(inner)} arrays, but {len(args)} were given")
+    if meta is not None and output_dtypes is not None:
+        raise ValueError("only one of meta= and output_dtypes= can be given")
+    ahead, behind = _places(axes, axis, keepdims, inner, outputs)
+    arrays = [
+        elementwise.asarray(arg)
+        if place == tuple(range(-len(place), 0))
+        else shapes.moveaxis(elementwise.asarray(arg), place, range(-len(place), 0))
+        for arg, place in zip(args, ahead, strict=True)
+    ]
+    sizes = _sizes(arrays, inner)
+    if output_dtypes is None:
+        called: Callable[..., Any] = functools.partial(func, **kwargs)
+        called = np.vectorize(called, signature=signature) if vectorize else called
+        found = _types(called, arrays, inner, sizes) if meta is None else meta
+        is_listed = isinstance(found, (list, tuple))
+        output_dtypes = [np.asarray(one).dtype for one in found] if is_listed else np.asarray(found).dtype
+    single = not isinstance(output_dtypes, (list, tuple))
+    dtypes = [np.dtype(one) for one in ([output_dtypes] if single else output_dtypes)]
+    if len(dtypes) != len(outputs) or (single and several):
+        raise ValueError(f"{signature!r} has {len(outputs)} results, but there are dtypes for {len(dtypes)}")
+    loops = max((array.ndim - len(names) for array, names in zip(arrays, inner, strict=True)), default=0)
+    pairs: list[tuple[Any, Any]] = [
+        # Axes that are looped over are numbered from the last one, where broadcasting aligns them. Core axes
+        # go by their names.
+        (array, (*range(array.ndim - len(names))[::-1], *names))
+        for array, names in zip(arrays, inner, strict=True)
+    ]
+    # Each core axis becomes a single chunk. That costs nothing here, so `allow_rechunk` is not needed.
+    lengths = lengths_of(pairs, align=True) | {name: (size,) for name, size in sizes.items()}
+    pairs = [(aligned(array, letters, lengths), letters) for array, letters in pairs]
+    # This comes after the inputs are aligned, because a result may have another length for one of their axes.
+    lengths |= {name: (size,) for name, size in (output_sizes or {}).items()}
+    results = []
+    # A call of the engine has a single result, so the function runs once for each output.
+    for number, (names, place, dtype) in enumerate(zip(outputs, behind, dtypes, strict=True)):
+        missing = [name for name in names if name not in lengths]
+        if missing:
+            raise ValueError(f"output_sizes= must have the length of the new axis {missing[0]!r}")
+        letters = (*range(loops)[::-1], *names)
+        chunks = [lengths[letter] for letter in letters]
+
+        # Defaults bind the values of this round: the function is called long after the loop has ended.
+        def call(
+            block: Any, blocks: list[Any], /, *, _number: int = number, _chunks: Any = chunks, **named: Any
+        ) -> Any:
+            # Keyword arguments are bound first, or np.vectorize() would loop over them, too.
+            called: Callable[..., Any] = functools.partial(func, **named)
+            called = _vectorized(called, signature, dtypes) if vectorize else called
+            result = called(*blocks)
+            shape = tuple(parts[place] for parts, place in zip(_chunks, block, strict=True))
+            return fitting(result[_number] if several else result, shape, name_of(func), _REMEDY)
+
+        one = call_blocks(call, name_of(func), pairs, letters, chunks, dtype, kwargs=kwargs)
+        if keepdims:
+            one = one[(..., *(None,) * len(place))]
+        results.append(shapes.moveaxis(one, range(-len(place), 0), place))
+    return tuple(results) if several else results[0]
+
+
+class gufunc:  # noqa: N801 - dask's own name
+    """A function with the arguments of :func:`apply_gufunc`, which are given once.
+
+    >>> import numpy as np
+    >>> mean = da.gufunc(lambda x: np.mean(x, axis=-1), signature="(i)->()", output_dtypes=float)
+    >>> mean(da.ones((3, 4))).compute()
+    array([1., 1., 1.])
+    """
+
+    def __init__(self, pyfunc: Callable[..., Any], *, signature: str, **settings: Any) -> None:
+        self.pyfunc, self.signature, self._settings = pyfunc, signature, settings
+        functools.update_wrapper(self, pyfunc)
+
+    def __call__(self, *args: Any, allow_rechunk: bool = False, **kwargs: Any) -> Any:
+        return apply_gufunc(
+            self.pyfunc, self.signature, *args, **{**self._settings, "allow_rechunk": allow_rechunk, **kwargs}
+        )
+
+
+def as_gufunc(signature: str, **settings: Any) -> Callable[[Callable[..., Any]], gufunc]:
+    """Return a decorator that makes a :class:`gufunc` of a function.
+
+    >>> @da.as_gufunc("(i)->()", output_dtypes=float)
+    ... def total(x):
+    ...     return x.sum(axis=-1)
+    >>> total(da.ones((3, 4))).compute()
+    array([4., 4., 4.])
+    """
+    return lambda pyfunc: gufunc(pyfunc, signature=signature, **settings)

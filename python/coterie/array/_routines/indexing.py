@@ -1,0 +1,768 @@
+"""Indexing: selecting, replacing and finding elements."""
+
+from __future__ import annotations
+
+import math
+import operator
+from collections.abc import Sequence
+from itertools import pairwise
+from numbers import Integral
+from typing import Any, cast
+
+import numpy as np
+
+from coterie._coterie import ArrayNode
+from coterie.array._core import calls, chunking
+from coterie.array._core.base import Array, from_node, new_array
+from coterie.array._core.deferred import (
+    Deferred,
+    Filtered,
+    Later,
+    Part,
+    Postponed,
+    Run,
+    before_mask,
+    defer,
+    describe,
+    is_deferred,
+    is_same,
+    like,
+    node,
+    promise,
+)
+from coterie.array._routines import creation, elementwise, reductions
+from coterie.array._routines.shapes import moveaxis, stack
+
+__all__ = [
+    "argwhere", "compress", "extract", "flatnonzero", "nonzero", "ravel_multi_index", "shuffle", "take",
+    "tril_indices", "tril_indices_from", "triu_indices", "triu_indices_from", "unravel_index",
+]  # fmt: skip
+
+
+def _each_axis(key: Any, ndim: int) -> list[Any]:
+    """Return the parts of an index, with the ellipsis written out as slices; None stands for a new axis."""
+    parts = list(key) if isinstance(key, tuple) else [key]
+    # Arrays are copied, as the caller may change them before they are used.
+    parts = [
+        # An empty list would become an array of floats, which is no index.
+        np.array(part, np.intp if type(part) is list and not part else None)
+        if isinstance(part, (list, bool, np.bool_, np.ndarray))
+        else part
+        for part in parts
+    ]
+    used = sum(
+        part.ndim if _is_mask(part) else 1 for part in parts if part is not None and part is not Ellipsis
+    )
+    if used > ndim:
+        raise IndexError(f"too many indices for array: array is {ndim}-dimensional, but {used} were indexed")
+    dots = [place for place, part in enumerate(parts) if part is Ellipsis]
+    if len(dots) > 1:
+        raise IndexError("an index can only have a single ellipsis ('...')")
+    place = dots[0] if dots else len(parts)
+    parts[place : place + len(dots)] = [slice(None)] * (ndim - used)
+    return parts
+
+
+def _is_mask(part: Any) -> bool:
+    return isinstance(part, (Array, np.ndarray)) and part.dtype.kind == "b"
+
+
+def _is_pointer(part: Any) -> bool:
+    return part is not None and not isinstance(part, slice)
+
+
+def _is_whole(part: Any) -> bool:
+    return isinstance(part, slice) and part == slice(None)
+
+
+def _is_everything(part: Any, length: Any) -> bool:
+    if not isinstance(part, slice) or math.isnan(length):
+        return _is_whole(part)
+    return part.indices(length) == (0, length, 1)
+
+
+def _is_field(key: Any) -> bool:
+    names = key if isinstance(key, list) else [key]
+    return bool(names) and all(isinstance(name, str) for name in names)
+
+
+def _place(part: Any, axis: int, length: int) -> int:
+    try:
+        place = operator.index(part)
+    except TypeError:
+        raise IndexError(
+            "only integers, slices (`:`), ellipsis (`...`), None and arrays of integers or booleans are valid "
+            f"indices, not {part!r}"
+        ) from None
+    if not -length <= place < length:
+        raise IndexError(f"index {place} is out of bounds for axis {axis} with size {length}")
+    return place % length
+
+
+def _places(part: np.ndarray[Any, Any], axis: int, length: int) -> np.ndarray[Any, Any]:
+    if part.dtype.kind not in "iu" and part.size:
+        raise IndexError(f"arrays used as indices must be of integer (or boolean) type, and not {part.dtype}")
+    if not part.size:
+        return np.empty(part.shape, np.int64)
+    wrong = part[(part < -length) | (part >= length)]
+    if wrong.size:
+        raise IndexError(f"index {wrong.flat[0]} is out of bounds for axis {axis} with size {length}")
+    # The conversion comes first, as the length may not fit the type of the indices.
+    found = part.astype(np.int64)
+    return np.where(found < 0, found + length, found)
+
+
+def get(x: Array, key: Any) -> Array:
+    """Return the elements that an index selects, as NumPy does."""
+    if _is_field(key):
+        return _field(x, key)
+    parts = _each_axis(key, x.ndim)
+    dots = _separator(key, parts)
+    if dots is None:
+        return _get_parts(x, parts)
+    # A new axis does the same as such an ellipsis, and is taken out again.
+    found = get(x, (*parts[:dots], None, *parts[dots:]))
+    place = found.ndim - 1 - sum(not _is_pointer(part) for part in parts[dots:])
+    return found[(slice(None),) * place + (0,)]
+
+
+def _separator(key: Any, parts: list[Any]) -> int | None:
+    """Return the place of an ellipsis that stands for no axis, but lies between index arrays.
+
+    Like any other ellipsis there, it moves their axes to the front.
+    """
+    # There are fewer parts than items in the key only if an ellipsis has been replaced by no slice.
+    if not isinstance(key, tuple) or len(parts) >= len(key) or not any(map(np.ndim, parts)):
+        return None
+    dots = next(place for place, part in enumerate(key) if part is Ellipsis)
+    return dots if any(map(_is_pointer, parts[:dots])) and any(map(_is_pointer, parts[dots:])) else None
+
+
+def _get_parts(x: Array, parts: list[Any]) -> Array:
+    if any(_is_mask(part) and not part.ndim for part in parts):
+        return _get_by_flag(x, parts)
+    if len(parts) == x.ndim and all(map(_is_everything, parts, x.shape)):
+        return x  # as in dask; NumPy returns a view
+    if x.dtype.hasobject:
+        # NumPy selects the objects. The shape follows from the same index on an array of integers.
+        later = Deferred(_elements, [x, parts], {})
+        return cast("Array", describe(later, _alike, [x, *_unknown(parts)], {}, np.empty(0, x.dtype)))
+    if x._deferred is not None or any(isinstance(part, Array) for part in parts):
+        return _get_lazy(x, parts)
+    return _pick(x, parts, ahead=False)
+
+
+def _field(x: Array, key: Any) -> Array:
+    """Return a field of records, or records of several fields."""
+    one = np.zeros(1, x.dtype)[key]  # raises NumPy's error if there is no such field
+    inner = [(length,) for length in one.shape[1:]]
+    if x.dtype.hasobject:
+        later = Deferred(operator.getitem, [x, key], {})
+        return promise(later, (*x.chunks, *inner), one.dtype)
+    if x._deferred is not None:
+        found = before_mask(_field, [x], {"key": key})
+        return cast("Array", defer(operator.getitem, x, key) if found is None else found)
+    read = operator.itemgetter(key)
+    if inner:
+        # A field that is an array itself adds axes, so this is no elementwise function.
+        return calls.whole(read, f"x[{key!r}]", [x], (*x.chunks, *inner), one.dtype)
+    return elementwise.mapped(read, f"x[{key!r}]", [x], one.dtype)
+
+
+def _get_by_flag(x: Array, parts: list[Any]) -> Array:
+    """Return the elements for an index with single booleans, which are masks of a new axis of length one."""
+    axes: list[Any] = []
+    for part in parts:
+        if _is_mask(part):
+            axes += [slice(None)] * part.ndim or [None]
+        elif part is not None:
+            axes.append(slice(None))
+    inner = [part.reshape(1) if _is_mask(part) and not part.ndim else part for part in parts]
+    return get(get(x, tuple(axes)), tuple(inner))
+
+
+def _elements(x: np.ndarray[Any, Any], parts: list[Any]) -> np.ndarray[Any, Any]:
+    # With an ellipsis NumPy returns an array, even of a single object.
+    return np.asarray(x)[(*parts, ...)]
+
+
+def _get_lazy(x: Array, parts: list[Any]) -> Array:
+    """Return the elements that an index selects if the array or the index is not known yet."""
+    later = x._deferred
+    pointers = [place for place, part in enumerate(parts) if isinstance(part, Array)]
+    has_mask = any(_is_mask(parts[place]) for place in pointers)
+    if pointers == [0] and has_mask and all(map(_is_whole, parts[1:])):
+        found = _get_masked(x, parts[0])
+        if found is not None:
+            return found
+    elif isinstance(later, Filtered) and not pointers and parts and _is_whole(parts[0]):
+        # Two index arrays, or one and a number, could move the masked axis.
+        if sum(map(_is_pointer, parts)) < 2:
+            # The index leaves the masked axis alone, so it can be applied before the mask, which stays lazy.
+            values = get(later.values, tuple(parts))
+            return elementwise.apply_mask(values, later.mask, (x.chunks[0], *values.chunks[1:]))
+    elif not has_mask and not is_deferred([x, parts]):
+
+        def pick(block: np.ndarray[Any, Any], *places: np.ndarray[Any, Any]) -> Any:
+            known = list(parts)
+            for place, found in zip(pointers, places, strict=True):
+                known[place] = found
+            return block[tuple(known)]
+
+        arrays = [x, *(parts[place] for place in pointers)]
+        chunks = list(_alike(x, *parts).chunks)
+        first = pointers[0]
+        if sum(map(_is_pointer, parts)) == 1:
+            # With a single index array, the axes that it gives keep its chunks.
+            chunks[first : first + arrays[1].ndim] = arrays[1].chunks
+        # Lazy indices may point anywhere, so NumPy gets the whole array.
+        return calls.whole(pick, "x[places]", arrays, tuple(chunks), x.dtype)
+    # The arrays of the index are computed first, and then only the elements that they select.
+    selected = Postponed(lambda x, parts: get(x, tuple(parts)), [x], {}, values=parts)
+    return cast("Array", describe(selected, _alike, [x, *_unknown(parts)], {}))
+
+
+def _get_masked(x: Array, mask: Array) -> Array | None:
+    """Return the elements that a lazy mask of the first axes selects; None if either of them is deferred."""
+    if isinstance(x._deferred, Filtered) and isinstance(mask._deferred, Filtered):
+        inner, outer = mask._deferred, x._deferred
+        if inner.values.ndim == 1 and is_same(inner.mask, outer.mask):
+            # One mask after the other is a single mask.
+            return elementwise.apply_mask(outer.values, outer.mask & inner.values, x.chunks)
+    if is_deferred([x, mask]):
+        return None
+    _check_mask(x, mask)
+    blocks = math.prod(x.numblocks[: mask.ndim])
+    if mask.ndim > 1:
+        # `Filtered` selects along the first axis only, so the masked axes are merged into one.
+        x, mask = x.reshape(-1, *x.shape[mask.ndim :]), mask.reshape(-1)
+    return elementwise.apply_mask(x, mask, ((np.nan,) * blocks, *x.chunks[1:]))
+
+
+def _check_mask(x: Array, mask: Array) -> None:
+    if mask.shape != x.shape[: mask.ndim]:
+        raise IndexError(
+            f"boolean index of shape {mask.shape} did not match indexed array of shape {x.shape}"
+        )
+
+
+def _unknown(parts: list[Any]) -> list[Any]:
+    """Return an index with results of the same shape. It has arrays of unknown lengths instead of masks."""
+    found: list[Any] = []
+    for part in parts:
+        if _is_mask(part):
+            counted = np.nan if isinstance(part, Array) else int(np.count_nonzero(part))
+            found += [promise(Later(), [(counted,)], int)] * part.ndim
+        else:
+            found.append(0 if isinstance(part, Integral) else part)
+    return found
+
+
+def _alike(x: Array, *parts: Any, ahead: bool = False) -> Array:
+    """Return an array with the shape that an index gives, which does not depend on the values of its arrays."""
+    zeros = [np.zeros(part.shape, int) if isinstance(part, (Array, np.ndarray)) else part for part in parts]
+    return _pick(x, zeros, ahead)
+
+
+def _pick(x: Array, parts: list[Any], ahead: bool) -> Array:
+    """Return a view, by an integer, a slice or an index array for each axis.
+
+    Several index arrays are combined point by point. With `ahead`, their axes always come first in the
+    result.
+    """
+    parts = _without_masks(parts, x)
+    # As in NumPy, integers count as index arrays as soon as there is a real one, which affects the order of
+    # axes.
+    has_table = any(isinstance(part, np.ndarray) and part.ndim for part in parts)
+    tables: dict[int, np.ndarray[Any, Any]] = {}
+    shape: list[int] = []
+    chunks: list[tuple[int, ...]] = []
+    axes: list[Any] = []
+    runs: list[int] = []  # the positions of index arrays in the key
+    axis = 0
+    at = None  # the axis of the result where the first index array stands
+    for place, part in enumerate(parts):
+        if part is None:
+            shape.append(1)
+            chunks.append((1,))
+            continue
+        length = x.shape[axis]
+        if isinstance(part, slice):
+            chosen = range(*part.indices(length))
+            # The start of an empty slice may lie outside of the axis.
+            axes.append((len(shape), chosen.start if chosen else 0, chosen.step))
+            shape.append(len(chosen))
+            chunks.append(
+                x.chunks[axis] if part == slice(None) else chunking.selected(x.chunks[axis], chosen)
+            )
+        elif has_table:
+            tables[axis] = _places(np.asarray(part), axis, length)
+            runs.append(place)
+            axes.append(None)
+            at = len(shape) if at is None else at
+        else:
+            axes.append(_place(part, axis, length))
+        axis += 1
+    if not tables:
+        return from_node(node(x).view(shape, axes), chunks, x.dtype)
+    together = np.broadcast_shapes(*(table.shape for table in tables.values()))
+    # As in NumPy, index arrays with a slice between them put their axes first.
+    apart = ahead or any(after - before > 1 for before, after in pairwise(runs))
+    first = 0 if apart or at is None else at
+    count = math.prod(together)
+    # All points lie along one new axis, so the axes behind it move up by one. Its real shape comes at the
+    # end.
+    axes = [one if not isinstance(one, tuple) or one[0] < first else (one[0] + 1, *one[1:]) for one in axes]
+    for axis, table in tables.items():
+        axes[axis] = (first, np.ascontiguousarray(np.broadcast_to(table, together)).reshape(-1))
+    shape.insert(first, count)
+    source = next(iter(tables))
+    chunks.insert(first, chunking.taken(x.chunks[source], count))
+    found = from_node(node(x).view(shape, axes), chunks, x.dtype)
+    if len(together) == 1:
+        return found
+    chunks[first : first + 1] = [(length,) for length in together]
+    shape[first : first + 1] = together
+    return from_node(node(found).reshape(shape), chunks, x.dtype)
+
+
+def _without_masks(parts: list[Any], x: Array) -> list[Any]:
+    found: list[Any] = []
+    axis = 0
+    for part in parts:
+        if isinstance(part, np.ndarray) and part.dtype == bool:
+            if part.shape != x.shape[axis : axis + part.ndim]:
+                raise IndexError(
+                    f"boolean index of shape {part.shape} did not match axes {axis} and on of an array of shape {x.shape}"
+                )
+            found += part.nonzero()
+            axis += part.ndim
+        else:
+            found.append(part)
+            axis += part is not None
+    return found
+
+
+class Points:
+    """The implementation of `Array.vindex`: index arrays are combined point by point, their axes first."""
+
+    def __init__(self, array: Array) -> None:
+        self._array = array
+
+    def __getitem__(self, key: Any) -> Array:
+        parts = _each_axis(key, self._array.ndim)
+        if any(part is None for part in parts):
+            raise IndexError("vindex does not support new axes (None)")
+        if is_deferred(self._array) or any(isinstance(part, Array) for part in parts):
+            later = Postponed(lambda x, parts: Points(x)[tuple(parts)], [self._array], {}, values=parts)
+            return cast("Array", describe(later, _alike, [self._array, *_unknown(parts)], {"ahead": True}))
+        parts = [np.asarray(part) if isinstance(part, (list, Integral)) else part for part in parts]
+        if not any(isinstance(part, np.ndarray) for part in parts):
+            raise IndexError(
+                "vindex needs an array of indices for at least one axis; use x[...] if all are slices"
+            )
+        return _pick(self._array, parts, ahead=True)
+
+
+class Blocks:
+    """The implementation of `Array.blocks`, which selects whole chunks by their numbers."""
+
+    def __init__(self, array: Array) -> None:
+        self._array = array
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """The number of chunks along each axis."""
+        return self._array.numblocks
+
+    @property
+    def size(self) -> int:
+        """The number of chunks."""
+        return self._array.npartitions
+
+    def ravel(self) -> list[Array]:
+        """Return each chunk as an array."""
+        return [self[place] for place in np.ndindex(self.shape)]
+
+    def __getitem__(self, key: Any) -> Array:
+        x = self._array
+        chosen = [
+            list(range(len(lengths))[part])
+            if isinstance(part, slice)
+            else [_place(one, axis, len(lengths)) for one in np.atleast_1d(part)]
+            for axis, (part, lengths) in enumerate(zip(_each_axis(key, x.ndim), x.chunks, strict=True))
+        ]
+        chunks = [
+            tuple(lengths[number] for number in numbers) or (0,)
+            for numbers, lengths in zip(chosen, x.chunks, strict=True)
+        ]
+        if math.isnan(x.size):
+            # Where the chunks begin is known only when the array is counted.
+            return promise(Postponed(lambda x: Blocks(x)[key], [x], {}), chunks, x.dtype)
+        keys: list[Any] = []
+        for numbers, lengths in zip(chosen, x.chunks, strict=True):
+            cuts = chunking.cuts(lengths)
+            # Consecutive chunks are a slice, which needs no index for each element.
+            if numbers and numbers == list(range(numbers[0], numbers[-1] + 1)):
+                keys.append(slice(cuts[numbers[0]], cuts[numbers[-1] + 1]))
+            else:
+                ranges = [np.arange(cuts[number], cuts[number + 1]) for number in numbers]
+                keys.append(np.concatenate(ranges) if ranges else slice(0, 0))
+        found = x
+        # One axis at a time, because several index arrays in one key would be combined point by point.
+        for axis, one in enumerate(keys):
+            found = found[(slice(None),) * axis + (one,)]
+        return new_array(found._node, tuple(chunks), x.dtype, found._deferred)
+
+
+def put(x: Array, key: Any, value: Any) -> Array:
+    """Return the array with the selected elements replaced by `value`."""
+    if x.dtype.hasobject:  # then a list may be an element
+        return promise(Deferred(_assigned, [x, key, value], {}), x.chunks, x.dtype)
+    if _is_field(key):
+        return _put_field(x, key, value)
+    # Python's numbers are converted to the dtype directly, so that NumPy refuses those that do not fit.
+    given = value if isinstance(value, (Array, np.ndarray)) else np.asarray(value, x.dtype)
+    value = elementwise.astype(elementwise.asarray(given), x.dtype)
+    parts = _each_axis(key, x.ndim)
+    if parts and _is_mask(parts[0]) and all(map(_is_whole, parts[1:])):
+        found = _put_masked(x, elementwise.asarray(parts[0]), value)
+        if found is not None:
+            return found
+    if is_deferred([x, parts, value]):
+        return promise(Postponed(_assigned, [x, tuple(parts), value], {}), x.chunks, x.dtype)
+    arrays = [part for part in parts if isinstance(part, Array)]
+    dots = _separator(key, parts)
+    if dots is not None:
+        parts.insert(dots, Ellipsis)
+    elif not arrays and not any(_is_mask(part) and not part.ndim for part in parts):
+        plain = _without_masks(parts, x)
+        tables = [part for part in plain if isinstance(part, np.ndarray) and part.ndim]
+        if not tables or (len(tables) == 1 and tables[0].ndim == 1):
+            return _overlaid(x, plain, value)
+
+    def assign(block: Any, value: Any, *found: Any) -> Any:
+        known = iter(found)
+        return _assigned(
+            block, tuple(next(known) if isinstance(part, Array) else part for part in parts), value
+        )
+
+    # The engine has no expression for the remaining kinds of indices, so NumPy assigns to a copy of the whole
+    # array.
+    return calls.whole(assign, "x[places] = value", [x, value, *arrays], x.chunks, x.dtype)
+
+
+def _put_field(x: Array, key: Any, value: Any) -> Array:
+    value = elementwise.asarray(value)
+    if is_deferred([x, value]):
+        return promise(Postponed(_assigned, [x, key, value], {}), x.chunks, x.dtype)
+
+    def assign(block: Any, value: Any) -> Any:
+        return _assigned(block, key, value)
+
+    if np.zeros(1, x.dtype)[key].ndim > 1:
+        return calls.whole(assign, f"x[{key!r}] = value", [x, value], x.chunks, x.dtype)
+    found = calls.elementwise(assign, f"x[{key!r}] = value", [x, value], x.shape, x.dtype)
+    return from_node(found, x.chunks, x.dtype)
+
+
+def _put_masked(x: Array, mask: Array, value: Array) -> Array | None:
+    """Replace elements under a mask by an elementwise choice, which the engine can fuse, or return None.
+
+    That is possible for a single value, and for values that the same mask has selected, as in ``x[m] *= 2``.
+    """
+    if is_deferred([x, mask]):
+        if value.ndim or x.ndim != mask.ndim:
+            return None
+        return cast("Array | None", before_mask(elementwise.where, [mask, value, x], {}))
+    _check_mask(x, mask)
+    if isinstance(value._deferred, Filtered):
+        chosen, inner = value._deferred, x.shape[mask.ndim :]
+        if chosen.values.shape != (mask.size, *inner) or not is_same(chosen.mask, mask.reshape(-1)):
+            return None
+        value = chosen.values.reshape(x.shape)
+    elif value.ndim or value._deferred is not None:
+        return None
+    mask = mask[(..., *(None,) * (x.ndim - mask.ndim))]
+    return _replaced(mask, value, x)
+
+
+def _replaced(mask: Any, value: Array, x: Array) -> Array:
+    found = elementwise.where(mask, value, x)
+    # The choice has the byte order of this machine, and `x` keeps its own.
+    return from_node(node(elementwise.astype(found, x.dtype)), x.chunks, x.dtype)
+
+
+def _assigned(x: Any, key: Any, value: Any) -> Any:
+    found = x.copy() if isinstance(x, Array) else np.array(x)
+    found[key] = value
+    return found
+
+
+def _overlaid(x: Array, parts: Sequence[Any], value: Array) -> Array:
+    """Replace elements at an integer or a slice for each axis; one axis may have an index array instead."""
+    chosen: list[Any] = []
+    for axis, (part, length) in enumerate(
+        zip([part for part in parts if part is not None], x.shape, strict=True)
+    ):
+        if isinstance(part, slice):
+            chosen.append(range(*part.indices(length)))
+        elif isinstance(part, np.ndarray) and part.ndim:
+            chosen.append(_places(part, axis, length))
+        else:
+            place = _place(part, axis, length)
+            chosen.append(range(place, place + 1))
+    wanted = _alike(x, *parts).shape
+    # NumPy accepts a value with additional leading axes of length one.
+    while value.ndim > len(wanted) and value.shape[0] == 1:
+        value = value[0]
+    try:
+        fits = np.broadcast_shapes(value.shape, wanted) == wanted
+    except ValueError:
+        fits = False
+    # NumPy writes any number of empty lines to an empty selection by a list.
+    if not fits and not (wanted == value.shape[-1:] == (0,) and any(map(np.ndim, parts))):
+        raise ValueError(f"could not broadcast input array from shape {value.shape} into shape {wanted}")
+    if 0 in wanted:
+        return x
+    box = _in_order(elementwise.broadcast(value, wanted), parts).reshape([len(places) for places in chosen])
+    if all(isinstance(places, range) and places.step == 1 for places in chosen):
+        # Where the parts of an assembled array overlap, the last one counts.
+        parts_of_it = [([0] * x.ndim, node(x)), ([places.start for places in chosen], box)]
+        return from_node(ArrayNode.assemble(parts_of_it, list(x.shape)), x.chunks, x.dtype)
+    # Find for each element of `x` the element of `value` that replaces it, and a mask of those replaced.
+    axes = []
+    mask: Any = None
+    for axis, (places, length) in enumerate(zip(chosen, x.shape, strict=True)):
+        back = np.full(length, -1)
+        # If an index is repeated, its last value wins, as in NumPy.
+        back[np.asarray(places)] = np.arange(len(places))
+        axes.append((axis, np.maximum(back, 0)))
+        met = elementwise.asarray(back >= 0)[(slice(None), *(None,) * (x.ndim - axis - 1))]
+        mask = met if mask is None else mask & met
+    spread = from_node(box.view(list(x.shape), axes), x.chunks, x.dtype)
+    return _replaced(mask, spread, x)
+
+
+def take(a: Any, indices: Any, axis: int | None = 0, mode: Any = "raise") -> Array:
+    """Take elements along an axis, as :func:`numpy.take` does; along the first one by default, as in dask.
+
+    >>> da.take(da.arange(10) * 2, [1, 3]).compute()
+    array([2, 6])
+    """
+    # np.take() flattens the array by default, so the function that stands for it is a separate one.
+    return _take(a, indices, axis=axis, mode=mode)
+
+
+def _in_order(value: Array, parts: Sequence[Any]) -> ArrayNode:
+    """Return the value of an assignment with its axes in the order of the index."""
+    pointers = [place for place, part in enumerate(parts) if _is_pointer(part)]
+    tables = [place for place in pointers if np.ndim(parts[place])]
+    # NumPy puts the axis of an index array first if a slice separates it from an integer.
+    if tables and pointers[-1] - pointers[0] >= len(pointers):
+        value = moveaxis(value, 0, sum(place not in pointers for place in range(tables[0])))
+    return node(value)
+
+
+@like(np.take)
+def _take(a: Any, indices: Any, axis: int | None = None, mode: Any = "raise") -> Array:
+    a = elementwise.asarray(a)
+    if axis is None or not a.ndim:
+        a, axis = a.ravel(), axis or 0
+    (axis,) = reductions.axes_of(axis, a.ndim)
+    places: Any = indices if isinstance(indices, (Array, Integral)) else np.asarray(indices)
+    if mode == "wrap":
+        # The length may not fit the type of the indices. NumPy would combine uint64 with int64 to floats.
+        is_unsigned = getattr(places, "dtype", np.dtype(int)).kind == "u"
+        places = places % (np.uint64 if is_unsigned else np.int64)(max(a.shape[axis], 1))
+    elif mode == "clip":
+        places = elementwise.clip(places, 0, a.shape[axis] - 1)
+    elif mode != "raise":
+        raise ValueError(f"mode must be 'raise', 'wrap' or 'clip', not {mode!r}")
+    return a[(slice(None),) * axis + (places,)]
+
+
+def shuffle(x: Any, indexer: Sequence[Sequence[int]], axis: int, chunks: str = "auto") -> Array:
+    """Reorder an axis by groups of indices, so that each group lies in a single chunk.
+
+    >>> x = da.shuffle(da.arange(8, chunks=4), [[6, 5, 2], [4, 1], [3, 0, 7]], axis=0)
+    >>> x.compute(), x.chunks
+    (array([6, 5, 2, 4, 1, 3, 0, 7]), ((5, 3),))
+    """
+    x = elementwise.asarray(x)
+    if chunks != "auto":
+        raise ValueError(f"chunks must be 'auto', not {chunks!r}; use rechunk() for others")
+    (axis,) = reductions.axes_of(axis, x.ndim)
+    mean = x._known()[axis] / len(x.chunks[axis])
+    sizes = [0]
+    # As in dask, a chunk takes further groups while it is shorter than those of `x`.
+    for group in indexer:
+        if sizes[-1] and (sizes[-1] > mean or sizes[-1] + len(group) > int(mean * chunking.TOLERANCE)):
+            sizes.append(0)
+        sizes[-1] += len(group)
+    order = (
+        np.concatenate([np.asarray(group, np.int64) for group in indexer]) if indexer else np.empty(0, int)
+    )
+    return take(x, order, axis).rechunk({axis: tuple(sizes)})
+
+
+@like(np.compress)
+def compress(condition: Any, a: Any, axis: int | None = None) -> Array:
+    """Select the slices along an axis for which a condition is true, as :func:`numpy.compress` does.
+
+    >>> da.compress([True, False, True], da.arange(3)).compute()
+    array([0, 2])
+    """
+    a = elementwise.asarray(a)
+    if axis is None or not a.ndim:
+        a, axis = a.ravel(), axis or 0
+    (axis,) = reductions.axes_of(axis, a.ndim)
+    known = (
+        elementwise.astype(condition, bool) if isinstance(condition, Array) else np.asarray(condition, bool)
+    )
+    if known.ndim != 1:
+        raise ValueError("condition must be a 1-d array")
+    # A shorter condition leaves out what follows it.
+    ahead = (slice(None),) * axis
+    return a[(*ahead, slice(len(known)))][(*ahead, known)]
+
+
+@like(np.extract)
+def extract(condition: Any, arr: Any) -> Array:
+    """Return the elements that satisfy a condition, as :func:`numpy.extract` does.
+
+    >>> x = da.arange(5)
+    >>> da.extract(x > 2, x).compute()
+    array([3, 4])
+    """
+    return compress(elementwise.astype(elementwise.asarray(condition), bool).ravel(), arr)
+
+
+class _Places(Deferred):
+    """A call of `nonzero` or `argwhere`. If the places may not fit the memory limit, the engine finds them."""
+
+    def step(self, run: Run) -> Any:
+        ((a,), _) = run.known(self.inputs)
+        if a.size <= calls.PIECE or 32 * a.size * a.ndim <= run.limit or a.dtype.kind not in "biufc":
+            return super().step(run)
+        # One flat index is stored for each element, in a file if need be, and those along the axes follow
+        # from it.
+        flat = elementwise.asarray(run.compute(creation.arange(a.size)[(a != 0).ravel()]))
+        found = [flat // math.prod(a.shape[axis + 1 :]) % length for axis, length in enumerate(a.shape)]
+        return found if self._function is np.nonzero else stack(found, 1)
+
+
+@like(np.nonzero)
+def nonzero(a: Any) -> tuple[Array, ...]:
+    """Return the indices of the elements that are not zero, as :func:`numpy.nonzero` does.
+
+    >>> da.nonzero(da.asarray([0, 5, 0, 7]))[0].compute()
+    array([1, 3])
+    """
+    a = elementwise.asarray(a)
+    if not a.ndim:
+        raise ValueError("nonzero() needs an array with at least one axis; use atleast_1d() first")
+    found = _Places(np.nonzero, [a], {})
+    return tuple(promise(Part(found, axis), [(np.nan,)], np.int64) for axis in range(a.ndim))
+
+
+@like(np.flatnonzero)
+def flatnonzero(a: Any) -> Array:
+    """Return the indices of nonzero elements in the flattened array, as :func:`numpy.flatnonzero` does.
+
+    >>> da.flatnonzero(da.asarray([0, 5, 0, 7])).compute()
+    array([1, 3])
+    """
+    return nonzero(elementwise.asarray(a).ravel())[0]
+
+
+@like(np.argwhere)
+def argwhere(a: Any) -> Array:
+    """Return the indices of nonzero elements, a row for each, as :func:`numpy.argwhere` does.
+
+    >>> da.argwhere(da.eye(2)).compute()
+    array([[0, 0],
+           [1, 1]])
+    """
+    a = elementwise.asarray(a)
+    return promise(_Places(np.argwhere, [a], {}), [(np.nan,), (a.ndim,)], np.int64)
+
+
+@like(np.tril_indices)
+def tril_indices(n: int, k: int = 0, m: int | None = None, chunks: Any = "auto") -> tuple[Array, ...]:
+    """Return the indices of the lower triangle of a matrix, as :func:`numpy.tril_indices` does.
+
+    >>> da.tril_indices(2)[0].compute()
+    array([0, 1, 1])
+    """
+    return nonzero(creation.tri(n, m, k, bool, chunks))
+
+
+@like(np.triu_indices)
+def triu_indices(n: int, k: int = 0, m: int | None = None, chunks: Any = "auto") -> tuple[Array, ...]:
+    """Return the indices of the upper triangle of a matrix, as :func:`numpy.triu_indices` does.
+
+    >>> da.triu_indices(2)[0].compute()
+    array([0, 0, 1])
+    """
+    return nonzero(~creation.tri(n, m, k - 1, bool, chunks))
+
+
+def _matrix(arr: Any) -> Array:
+    arr = elementwise.asarray(arr)
+    if arr.ndim != 2:
+        raise ValueError("input array must be 2-d")
+    return arr
+
+
+@like(np.tril_indices_from)
+def tril_indices_from(arr: Any, k: int = 0) -> tuple[Array, ...]:
+    """Return the indices of the lower triangle of an array, as :func:`numpy.tril_indices_from` does.
+
+    >>> da.tril_indices_from(da.ones((2, 2)))[1].compute()
+    array([0, 0, 1])
+    """
+    arr = _matrix(arr)
+    return tril_indices(arr.shape[0], k, arr.shape[1], arr.chunks)
+
+
+@like(np.triu_indices_from)
+def triu_indices_from(arr: Any, k: int = 0) -> tuple[Array, ...]:
+    """Return the indices of the upper triangle of an array, as :func:`numpy.triu_indices_from` does.
+
+    >>> da.triu_indices_from(da.ones((2, 2)))[1].compute()
+    array([0, 1, 1])
+    """
+    arr = _matrix(arr)
+    return triu_indices(arr.shape[0], k, arr.shape[1], arr.chunks)
+
+
+@like(np.unravel_index)
+def unravel_index(indices: Any, shape: Any, order: Any = "C") -> tuple[Array, ...]:
+    """Turn indices of a flattened array into one for each axis, as :func:`numpy.unravel_index` does.
+
+    >>> [one.compute() for one in da.unravel_index(da.asarray([1, 5]), (2, 3))]
+    [array([0, 1]), array([1, 2])]
+    """
+    x = elementwise.asarray(indices)
+    axes = len(np.unravel_index(np.zeros(0 if np.size(shape) else (), x.dtype), shape, order))
+
+    def find(axis: int) -> Any:
+        return lambda block: np.unravel_index(block, shape, order)[axis]
+
+    return tuple(elementwise.mapped(find(axis), "unravel_index", [x], np.int64) for axis in range(axes))
+
+
+@like(np.ravel_multi_index)
+def ravel_multi_index(multi_index: Any, dims: Any, mode: Any = "raise", order: Any = "C") -> Array:
+    """Turn an index for each axis into one of the flattened array, as :func:`numpy.ravel_multi_index` does.
+
+    >>> da.ravel_multi_index(da.asarray([[0, 1], [1, 2]]), (2, 3)).compute()
+    array([1, 5])
+    """
+    arrays = [elementwise.asarray(one) for one in multi_index]
+    # This raises NumPy's errors for the arguments now, and not when the array is computed.
+    np.ravel_multi_index([np.zeros(1, one.dtype) for one in arrays], np.maximum(dims, 1), mode, order)
+    return elementwise.mapped(
+        lambda *blocks: np.ravel_multi_index(blocks, dims, mode, order), "ravel_multi_index", arrays, np.int64
+    )

@@ -1,0 +1,285 @@
+"""Masked arrays: what an operation does to the elements, and what to the mask.
+
+A masked array is two arrays of the engine, its elements and its mask, so operations are fused and computed piece by piece
+as those of other arrays. The operations that are not listed here refuse masked arrays instead of ignoring the mask.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+import operator
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from coterie.array._core.base import Array, new_array
+from coterie.array._core.deferred import (
+    MASKED,
+    Masked,
+    _each,
+    arrays_in,
+    counterpart,
+    is_masked,
+    refuse_mask,
+)
+from coterie.array._routines import creation, elementwise, indexing, reductions
+from coterie.array._routines.blocks import Blocks
+
+
+def make(data: Array, mask: Array, fill_value: Any = None) -> Array:
+    """Return a masked array; `fill_value` is one for its dtype, or None."""
+    if mask.shape != data.shape and not math.isnan(data.size):
+        mask = elementwise.broadcast(mask, data.shape)
+    return new_array(None, data.chunks, data.dtype, Masked(data, mask, fill_value))
+
+
+def data_of(x: Array) -> Array:
+    """Return the elements, also those under the mask."""
+    held = x._deferred.data if isinstance(x._deferred, Masked) else x
+    # The chunks are those of `x`: rechunk() changes them without touching the arrays inside.
+    return new_array(held._node, x.chunks, x.dtype, held._deferred)
+
+
+def mask_of(x: Array) -> Array:
+    """Return whether each element is masked."""
+    if not isinstance(x._deferred, Masked):
+        return creation.zeros_like(x, bool)
+    held = x._deferred.mask
+    return new_array(held._node, x.chunks, held.dtype, held._deferred)
+
+
+def fill_of(x: Array, dtype: np.dtype[Any]) -> Any:
+    """Return the value of an array that replaces masked elements in one of type `dtype`, or None for the usual one."""
+    # The fill value of numbers means nothing for the result of a comparison.
+    return x._deferred.fill_value if isinstance(x._deferred, Masked) and dtype.kind != "b" else None
+
+
+def filled(x: Array, value: Any) -> Array:
+    """Replace masked elements by a value."""
+    if not is_masked(x):
+        return x
+    return elementwise.where(mask_of(x), np.asarray(value).astype(x.dtype), data_of(x))
+
+
+# ── Elementwise functions ────────────────────────────────────────────────────────────────────────────────────────────
+
+# NumPy masks what these functions give beyond the numbers. For others, it has a table of the arguments that they accept.
+_FINITE = frozenset({np.power, np.float_power, np.reciprocal})
+
+
+def apply(function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+    """Apply an elementwise function: a result is masked if an operand is, or if the function is undefined there."""
+    arrays = arrays_in([args, kwargs])
+    given, named = _each(data_of, [list(args), kwargs])
+    # Masked elements are computed, too. That is harmless, as the engine neither warns nor raises for
+    # undefined results.
+    found = function(*given, **named)
+    mask = functools.reduce(operator.or_, map(mask_of, filter(is_masked, arrays)))
+    # elementwise.apply() passes itself here, with the ufunc as its first argument.
+    ufunc = function.args[0] if isinstance(function, functools.partial) else None
+    domain = np.ma.core.ufunc_domain.get(ufunc)  # type: ignore[attr-defined]
+    if ufunc in _FINITE:
+        mask = mask | ~elementwise.apply(np.isfinite, found)
+    elif domain is not None and len(given) == 2:
+        # The quotient would be greater than all numbers.
+        first, second = (elementwise.apply(np.absolute, one) for one in given)
+        mask = mask | (first * np.finfo(float).tiny >= second)
+    elif domain is not None:
+        mask = mask | domain(*given)
+    kept = next(filter(is_masked, arrays))
+    if isinstance(found, tuple):
+        return tuple(make(one, mask, fill_of(kept, one.dtype)) for one in found)
+    return make(found, mask, fill_of(kept, found.dtype))
+
+
+def where(condition: Any, x: Any, y: Any) -> Array:
+    """Take elements and their masks from `x` or `y`; where the condition is masked, so is the result."""
+    condition = elementwise.asarray(condition)
+    x, y = (
+        elementwise.asarray(one) if isinstance(one, np.ndarray) and one is not np.ma.masked else one
+        for one in (x, y)
+    )
+    # The constant `masked` takes the dtype of the other operand, as False does.
+    values = [False if one is np.ma.masked else one for one in _each(data_of, [x, y])]
+    masks = [mask_of(one) if isinstance(one, Array) else one is np.ma.masked for one in (x, y)]
+    chosen = data_of(condition)
+    found = elementwise.where(chosen, *values)
+    return make(found, elementwise.where(chosen, *masks) | mask_of(condition))
+
+
+# ── Other functions ──────────────────────────────────────────────────────────────────────────────────────────────────
+
+
+def call(function: Callable[..., Any], args: Any, kwargs: dict[str, Any]) -> Any:
+    """Call the version for masked arrays of a function of NumPy's; refuse functions without a rule."""
+    own = counterpart(function)
+    if function not in _RULES or own is None:
+        raise refuse_mask(function)
+    return _RULES[function](function, own, *args, **kwargs)
+
+
+def _moved(function: Any, own: Any, *args: Any, **kwargs: Any) -> Array:
+    """Move the elements, and those of the mask in the same way."""
+    found = own(*_each(data_of, args), **kwargs)
+    kept = next(filter(is_masked, arrays_in(args)))
+    is_joint = function is np.concatenate  # other arrays without a mask say where elements go
+    masks = _each(lambda one: mask_of(one) if is_joint or is_masked(one) else one, args)
+    return make(found, own(*masks, **kwargs), fill_of(kept, found.dtype))
+
+
+def _composed(_: Any, own: Any, *args: Any, **kwargs: Any) -> Any:
+    """Call a function that only combines operations with rules, and does not ask how many elements there are."""
+    # The wrapper of @like would see the mask, and come back here.
+    return own.__wrapped__(*args, **kwargs)
+
+
+def _like(_: Any, own: Any, x: Array, *args: Any, **kwargs: Any) -> Array:
+    found = own(data_of(x), *args, **kwargs)
+    is_alike = found.shape == x.shape or math.isnan(found.size)
+    return make(found, mask_of(x) if is_alike else creation.zeros_like(found, bool))
+
+
+def _padded(function: Any, own: Any, x: Array, width: Any, mode: Any = "constant", **kwargs: Any) -> Array:
+    # Other modes compute the border, and would use masked elements for that.
+    if mode not in ("constant", "edge", "reflect", "symmetric", "wrap"):
+        raise refuse_mask(function)
+    # A constant border is not masked, whatever its value is.
+    settings = {} if mode == "constant" else kwargs
+    return make(own(data_of(x), width, mode, **kwargs), own(mask_of(x), width, mode, **settings))
+
+
+def _multiplied(_: Any, own: Any, first: Any, second: Any, *args: Any, **kwargs: Any) -> Array:
+    """Multiply matrices without the masked elements; a result is masked if there are no others."""
+    pair = [elementwise.asarray(one) for one in (first, second)]
+    found = own(*(filled(one, 0) for one in pair), *args, **kwargs)
+    # The same product of ones and zeros counts the terms in which neither factor is masked.
+    terms = own(*(elementwise.astype(~mask_of(one), float) for one in pair), *args, **kwargs)
+    return make(found, terms == 0)
+
+
+def _scanned(function: Any, own: Any, x: Array, *args: Any, **kwargs: Any) -> Array:
+    found = own(filled(x, 0 if function is np.cumsum else 1), *args, **kwargs)
+    return make(found, mask_of(x).reshape(found.shape))
+
+
+def _reduced(
+    function: Any,
+    own: Any,
+    x: Array,
+    axis: Any = None,
+    keepdims: bool = False,
+    where: Any = None,
+    **settings: Any,
+) -> Array:
+    """Reduce the elements that are not masked. A result is masked if there are none, or too few for a variance."""
+    kept = ~mask_of(x) if where is None else ~mask_of(x) & where
+    if function in _EXTREMES:
+        if x.dtype.kind not in "biuf":
+            raise refuse_mask(function)
+        # argmin() and argmax() have no `where`, and min() would raise an error if it excluded all elements.
+        limit = np.asarray(reductions._limit(x.dtype, _EXTREMES[function]), x.dtype)
+        found = own(elementwise.where(kept, data_of(x), limit), axis=axis, keepdims=keepdims, **settings)
+        if function in (np.argmin, np.argmax):
+            return found
+    else:
+        found = own(data_of(x), axis=axis, keepdims=keepdims, where=kept, **settings)
+    return make(found, reductions.sum(kept, axis=axis, keepdims=keepdims) <= settings.get("ddof", 0))
+
+
+def _range(_: Any, __: Any, x: Array, **kwargs: Any) -> Any:
+    return reductions.max(x, **kwargs) - reductions.min(x, **kwargs)
+
+
+# For each extreme, the sign of the infinite value that takes the place of masked elements.
+_EXTREMES = {np.min: 1, np.max: -1, np.argmin: 1, np.argmax: -1}
+
+_FUNCTIONS: dict[Callable[..., Any], tuple[Any, ...]] = {
+    _moved: (
+        np.broadcast_to, np.concatenate, np.diagonal, np.repeat, np.reshape, np.roll, np.squeeze, np.transpose,
+    ),
+    _composed: (
+        np.append, np.broadcast_arrays, np.compress, np.delete, np.diff, np.expand_dims, np.extract, np.flip,
+        np.insert, np.meshgrid, np.moveaxis, np.outer, np.rollaxis, np.rot90, np.swapaxes, np.take, np.tile,
+        np.trace, np.tril, np.triu, np.vdot,
+    ),
+    _like: (np.empty_like, np.full_like, np.ones_like, np.zeros_like),
+    _padded: (np.pad,),
+    _multiplied: (np.dot, np.matmul, np.tensordot),
+    _scanned: (np.cumprod, np.cumsum),
+    _reduced: (
+        np.all, np.any, np.argmax, np.argmin, np.max, np.mean, np.min, np.nanmean, np.nanprod, np.nanstd,
+        np.nansum, np.nanvar, np.prod, np.std, np.sum, np.var,
+    ),
+    _range: (np.ptp,),
+}  # fmt: skip
+_RULES = {function: rule for rule, functions in _FUNCTIONS.items() for function in functions}
+
+
+# ── Indexing ─────────────────────────────────────────────────────────────────────────────────────────────────────────
+
+
+def plain(key: Any) -> Any:
+    """Return an index without the masks of its arrays, which NumPy does not look at."""
+    if type(key) is tuple:
+        return tuple(map(plain, key))
+    return data_of(key) if is_masked(key) else key
+
+
+def get(x: Array, key: Any) -> Array:
+    """Return the elements that an index selects, with their masks."""
+    found = indexing.get(data_of(x), key)
+    return make(found, indexing.get(mask_of(x), key), fill_of(x, found.dtype))
+
+
+def put(x: Array, key: Any, value: Any) -> Array:
+    """Return the array with the selected elements replaced: by masked ones if `value` is masked."""
+    data, mask = data_of(x), mask_of(x)
+    if value is np.ma.masked:
+        return make(data, indexing.put(mask, key, True), fill_of(x, x.dtype))
+    value = elementwise.asarray(value)
+    flags = mask_of(value) if is_masked(value) else False
+    return make(indexing.put(data, key, data_of(value)), indexing.put(mask, key, flags), fill_of(x, x.dtype))
+
+
+# ── Functions on chunks ──────────────────────────────────────────────────────────────────────────────────────────────
+
+
+def on_blocks(
+    function: Callable[..., Any], pairs: Sequence[tuple[Any, Any]], dtype: np.dtype[Any]
+) -> tuple[Callable[..., Any], list[tuple[Any, Any]], np.dtype[Any]]:
+    """Return the function, the inputs and the dtype without masks that stand for a call on chunks with masks.
+
+    Chunks of the elements and of the mask are joined for the function, and its results are records of both.
+    """
+    has_mask = dtype.names == MASKED
+    record = np.dtype([("data", dtype[0]), ("mask", bool)]) if has_mask else dtype
+    inputs: list[tuple[Any, Any]] = []
+    joint: list[bool] = []
+    for one, letters in pairs:
+        held = one.array if isinstance(one, Blocks) else one
+        joint.append(letters is not None and is_masked(held))
+        parts = [data_of(held), mask_of(held)] if joint[-1] else [held]
+        inputs += [(replace(one, array=part) if isinstance(one, Blocks) else part, letters) for part in parts]
+
+    def call(block: tuple[int, ...], blocks: list[Any], /, **named: Any) -> Any:
+        given = iter(blocks)
+        found = function(
+            block, [_joined(next(given), next(given)) if both else next(given) for both in joint], **named
+        )
+        if not has_mask:
+            return found
+        records = np.empty(np.shape(found), record)
+        records["data"], records["mask"] = np.ma.getdata(found), np.ma.getmaskarray(found)
+        return records
+
+    return call, inputs, record
+
+
+def _joined(data: Any, mask: Any) -> Any:
+    if isinstance(data, list):
+        return list(map(_joined, data, mask))
+    # The function may change the mask, and NumPy would not copy it.
+    return np.ma.MaskedArray(data, mask.copy())

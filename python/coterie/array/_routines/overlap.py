@@ -1,0 +1,257 @@
+"""Applying functions to chunks that overlap with their neighbours."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import pairwise
+from numbers import Integral
+from typing import Any
+
+import numpy as np
+
+from coterie.array._core import chunking
+from coterie.array._core.base import Array
+from coterie.array._routines import elementwise, shapes
+from coterie.array._routines.blocks import REMEDY, Blocks, Plan, aligned, fitting, lengths_of
+
+__all__ = ["map_overlap"]
+
+
+def _for_each_axis(thing: Any, ndim: int, default: Any) -> list[Any]:
+    if isinstance(thing, dict):
+        for axis in thing:
+            if not -ndim <= axis < ndim:
+                raise np.exceptions.AxisError(axis, ndim)
+        return [thing.get(axis, thing.get(axis - ndim, default)) for axis in range(ndim)]
+    if isinstance(thing, (tuple, list)):
+        if len(thing) != ndim:
+            raise ValueError(f"{thing} has values for {len(thing)} axes, but the array has {ndim}")
+        return list(thing)
+    return [default if thing is None else thing] * ndim
+
+
+_REMEDY = f"trim=False is for a function that removes the added elements itself; {REMEDY}"
+# Dask's "reflect" repeats the element at the edge, which NumPy calls "symmetric".
+_MODES = {"reflect": "symmetric", "periodic": "wrap", "nearest": "edge"}
+
+
+def map_overlap(
+    func: Any,
+    *args: Any,
+    depth: Any = None,
+    boundary: Any = None,
+    trim: bool = True,
+    align_arrays: bool = True,
+    allow_rechunk: bool = True,
+    **kwargs: Any,
+) -> Array:
+    """Call a function on each chunk, extended by elements of its neighbours.
+
+    Parameters
+    ----------
+    func : callable
+        Receives a block that is longer at both ends, and returns a block of the same shape.
+    *args : array_like
+        Arrays that have the same shape, or can be broadcast to it.
+    depth : int, tuple, dict or list
+        The number of elements to add at each end of a block, for each axis. An axis may have two numbers, one
+        for each end. A list has a depth for each array.
+    boundary : str, number, tuple, dict or list, optional
+        The elements beyond the edges of the array: "reflect", "periodic", "nearest", or a value. With "none",
+        the default, blocks are not extended there. A list has a boundary for each array.
+    trim : bool, default True
+        Whether to remove the results for the added elements. With False the function does that itself; if it
+        does not, they stay.
+    align_arrays : bool, default True
+        Whether to cut chunks so that those of all arrays match. Otherwise there must be as many of each.
+    allow_rechunk : bool, default True
+        Whether to join chunks that are shorter than the overlap, instead of an error.
+    **kwargs : object
+        Arguments of :func:`map_blocks`, and of the function.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> x = da.arange(6, chunks=3)
+    >>> x.map_overlap(lambda b: b + np.roll(b, 1), depth=1, boundary=0).compute()
+    array([0, 1, 3, 5, 7, 9])
+    """
+    if isinstance(func, Array) and args and callable(args[0]):
+        # Old programs for dask pass the array first, and the settings behind the function.
+        func, args, given = args[0], (func,), args[1:]
+        depth, boundary, trim = (*given, *(depth, boundary, trim)[len(given) :])
+    if not callable(func):
+        raise TypeError(
+            f"the first argument must be the function, as in map_overlap(function, x), not {type(func).__name__}"
+        )
+    arrays = [elementwise.asarray(arg) for arg in args]
+    depths, boundaries = (one if isinstance(one, list) else [one] * len(arrays) for one in (depth, boundary))
+    borders = [
+        _borders(deep, edge, array.ndim) for array, deep, edge in zip(arrays, depths, boundaries, strict=True)
+    ]
+    arrays = _aligned(arrays, borders, align_arrays, allow_rechunk)
+    plan = Plan(func, *map(_widened, arrays, borders), **kwargs)
+    # Letters count axes from the last one. The first array with the most axes says what to remove from results.
+    most = max(range(len(arrays)), key=lambda place: arrays[place].ndim)
+    edges = dict(enumerate(reversed(borders[most])))
+    lengths = dict(enumerate(reversed(arrays[most].chunks)))
+    edges = {letter: edge for letter, edge in edges.items() if any(edge[:2]) and letter in plan.letters}
+    if not trim:
+        # Without trimming, the function may return the extended blocks or trim them itself. The engine needs
+        # their lengths in advance, so a trial decides, unless chunks= says it.
+        if kwargs.get("chunks") is None and edges and not _keeps(plan, edges):
+            plan.chunks = [
+                lengths[letter] if letter in edges else parts
+                for letter, parts in zip(plan.letters, plan.chunks, strict=True)
+            ]
+        return plan.array()
+    # The function returns blocks with these extended lengths. The plan then gets the trimmed ones, which
+    # `call` returns.
+    whole = plan.chunks
+    cut = [
+        [_removed(edges.get(letter), place, len(parts)) for place in range(len(parts))]
+        for letter, parts in zip(plan.letters, whole, strict=True)
+    ]
+
+    def call(block: tuple[int, ...], blocks: list[Any], /, **named: Any) -> Any:
+        shape = tuple(parts[place] for parts, place in zip(whole, block, strict=True))
+        found = fitting(plan.call(block, blocks, **named), shape, plan.name, _REMEDY)
+        ends = [each[place] for each, place in zip(cut, block, strict=True)]
+        return found[
+            tuple(slice(before, length - after) for (before, after), length in zip(ends, shape, strict=True))
+        ]
+
+    plan.chunks = [
+        tuple(length - before - after for length, (before, after) in zip(parts, ends, strict=True))
+        for parts, ends in zip(whole, cut, strict=True)
+    ]
+    return plan.array(call)
+
+
+def _removed(border: tuple[int, int, Any] | None, place: int, count: int) -> tuple[int, int]:
+    """Return how many elements a block has in addition at each end."""
+    if border is None:
+        return 0, 0
+    before, after, edge = border
+    if edge is not None:
+        return before, after
+    return (0 if place == 0 else before), (0 if place == count - 1 else after)
+
+
+def _keeps(plan: Plan, edges: dict[int, tuple[int, int, Any]]) -> bool:
+    """Whether a function that should remove the results for added elements keeps them: small blocks tell it."""
+
+    def shape(letters: Sequence[int]) -> tuple[int, ...]:
+        # These blocks are longer than what is trimmed, so a function that trims them still has something to
+        # return.
+        return tuple(2 * sum(edges[one][:2]) + 3 if one in edges else 1 for one in letters)
+
+    given = [arg if letters is None else np.zeros(shape(letters), arg.dtype) for arg, letters in plan.pairs]
+    try:
+        with np.errstate(all="ignore"):
+            return np.shape(plan.call((0,) * len(plan.letters), given, **plan.kwargs)) == shape(plan.letters)
+    except Exception:  # noqa: BLE001 - a function may not like such blocks; it is taken at its word
+        return False
+
+
+def _borders(depth: Any, boundary: Any, ndim: int) -> list[tuple[int, int, Any]]:
+    """Return for each axis the depth before and after a block, and the boundary; None stands for "none"."""
+    found = []
+    for wish, edge in zip(
+        _for_each_axis(depth, ndim, 0), _for_each_axis(boundary, ndim, "none"), strict=True
+    ):
+        before, after = (wish, wish) if isinstance(wish, Integral) else wish
+        if min(before, after) < 0:
+            raise ValueError(f"depth= must not be negative: {depth}")
+        found.append((int(before), int(after), None if isinstance(edge, str) and edge == "none" else edge))
+    return found
+
+
+def _aligned(
+    arrays: Sequence[Array], borders: Sequence[list[tuple[int, int, Any]]], align: bool, allow_rechunk: bool
+) -> list[Array]:
+    """Return the arrays with chunks that match, and that are as long as the overlap at least."""
+    deepest: dict[int, int] = {}
+    for several in borders:
+        for letter, border in enumerate(reversed(several)):
+            deepest[letter] = max(deepest.get(letter, 0), *border[:2])
+    letters = [tuple(range(array.ndim))[::-1] for array in arrays]
+    if align and len(arrays) > 1:
+        common = lengths_of(list(zip(arrays, letters, strict=True)), align=True)
+        arrays = [aligned(array, each, common) for array, each in zip(arrays, letters, strict=True)]
+    found = []
+    for array, each in zip(arrays, letters, strict=True):
+        array._known()
+        chunks = tuple(
+            parts
+            # An axis of length one is broadcast against the other arrays, and may be shorter than the
+            # overlap.
+            if sum(parts) == 1 and deepest[letter] and len(arrays) > 1
+            else _long_enough(parts, deepest[letter])
+            for letter, parts in zip(each, array.chunks, strict=True)
+        )
+        if chunks != array.chunks and not allow_rechunk:
+            raise ValueError(
+                f"the overlap is longer than the shortest of the chunks {array.chunks}; rechunk the array, or leave out "
+                "allow_rechunk=False"
+            )
+        found.append(array.rechunk(chunks))
+    return found
+
+
+def _widened(array: Array, borders: Sequence[tuple[int, int, Any]]) -> Blocks:
+    """Return the extended blocks of an array."""
+    found, ranges = array, []
+    for axis, (length, (before, after, edge)) in enumerate(zip(array.shape, borders, strict=True)):
+        parts = list(pairwise(chunking.cuts(array.chunks[axis])))
+        if edge is None:
+            ranges.append(tuple((max(a - before, 0), min(b + after, length)) for a, b in parts))
+        else:
+            found = _padded(found, axis, before, after, edge) if before or after else found
+            # The padding has moved all elements by `before`, so the extended block starts at `a`.
+            ranges.append(tuple((a, b + before + after) for a, b in parts))
+    return Blocks(found, tuple(ranges))
+
+
+def _long_enough(parts: tuple[int, ...], depth: int) -> tuple[int, ...]:
+    """Return chunks that are as long as the overlap at least.
+
+    As in dask, the chunks ahead of short ones are extended: by all of them, or by what they can spare.
+    """
+    if min(parts) >= depth:
+        return parts
+    found: list[int] = []
+    was_long = False  # whether the chunk ahead can lend elements, or take a short one
+    for length in parts:
+        if found and found[-1] < depth:
+            found[-1] += length
+            was_long = length >= depth
+        elif length < depth and was_long:
+            lent = depth - length
+            if found[-1] - lent > depth:
+                found[-1:] = [found[-1] - lent, depth]
+            else:
+                found[-1] += length
+            was_long = False
+        else:
+            found.append(length)
+            was_long = length >= depth
+    if len(found) > 1 and found[-1] < depth:
+        found[-2:] = [found[-2] + found[-1]]
+    if found[0] < depth:
+        raise ValueError(
+            f"an overlap of {depth} is longer than the whole axis, which has the length {sum(parts)}"
+        )
+    return tuple(found)
+
+
+def _padded(array: Array, axis: int, before: int, after: int, edge: Any) -> Array:
+    widths = [(0, 0)] * array.ndim
+    widths[axis] = (before, after)
+    if isinstance(edge, str):
+        if edge not in _MODES:
+            raise ValueError(
+                f"boundary is {edge!r}; it must be 'reflect', 'periodic', 'nearest', 'none' or a value"
+            )
+        return shapes.pad(array, widths, _MODES[edge])
+    return shapes.pad(array, widths, constant_values=edge)

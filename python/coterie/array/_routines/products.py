@@ -1,0 +1,263 @@
+"""Products of matrices and tensors. NumPy computes them on whole arrays."""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import os
+import string
+import threading
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+
+from coterie._pool import limits
+from coterie.array._core import calls
+from coterie.array._core.base import Array
+from coterie.array._core.deferred import like, node
+from coterie.array._routines.arguments import check_split
+from coterie.array._routines.blocks import lengths_of
+from coterie.array._routines.elementwise import apply, asarray
+from coterie.array._routines.shapes import _axis
+
+__all__ = ["dot", "einsum", "matmul", "outer", "tensordot", "vdot"]
+
+
+@functools.cache
+def _openblas(paths: tuple[str, ...]) -> list[tuple[Callable[[], int], Callable[[int], None]]]:
+    """Return the functions of each loaded OpenBLAS that tell and set its number of threads. NumPy and SciPy have one each."""
+    found = []
+    for path in paths:
+        if "openblas" not in path.rsplit("/", 1)[1]:
+            continue
+        # The library is loaded already, so this returns a handle of the same copy.
+        library = ctypes.CDLL(path)
+        # The builds in wheels have a prefix, and those with 64-bit integers a suffix.
+        for name in ("scipy_openblas_{}64_", "openblas_{}64_", "scipy_openblas_{}", "openblas_{}"):
+            if hasattr(library, name.format("get_num_threads")):
+                get, put = (getattr(library, name.format(f"{verb}_num_threads")) for verb in ("get", "set"))
+                found.append((get, put))
+                break
+    return found
+
+
+class _OneThread:
+    """A context in which OpenBLAS uses the calling thread alone, because others compute pieces at the same time.
+
+    Several threads may be in it: the last one that leaves restores what the first one found.
+    """
+
+    def __init__(self) -> None:
+        self._lock, self._inside = threading.Lock(), 0
+        self._before: list[tuple[Callable[[int], None], int]] = []
+
+    def __enter__(self) -> None:
+        with self._lock:
+            self._inside += 1
+            # The setting is one for the whole process. A second thread would find 1, and restore that for
+            # good.
+            if self._inside == 1:
+                self._before = [(put, get()) for get, put in _openblas(limits.loaded())]
+                for put, _ in self._before:
+                    put(1)
+
+    def __exit__(self, *_: object) -> None:
+        with self._lock:
+            self._inside -= 1
+            if not self._inside:
+                self._restore()
+
+    def _restore(self) -> None:
+        for put, count in self._before:
+            put(count)
+        self._before = []
+
+    def forked(self) -> None:
+        """Leave the context in a forked child, which has none of the threads that were in it."""
+        self._restore()
+        # The lock is replaced, too: a thread of the parent may have held it at the fork.
+        self.__init__()  # type: ignore[misc]
+
+
+one_thread = _OneThread()
+os.register_at_fork(after_in_child=one_thread.forked)
+
+
+def _alone(function: Callable[..., Any], *blocks: Any) -> Any:
+    with one_thread:
+        return function(*blocks)
+
+
+def _product(
+    function: Any, name: str, arrays: list[Array], letters: Any, output: Any, chunks: Any, dtype: Any = None
+) -> Array:
+    kind = np.dtype(dtype) if dtype is not None else np.result_type(*(array.dtype for array in arrays))
+    # NumPy's products of whole arrays use all processors. What is not in memory need not come there as a whole.
+    if all(node(array).is_memory for array in arrays) or kind.kind == "b":
+        return calls.whole(function, name, arrays, tuple(chunks), kind)
+    return calls.in_pieces(
+        functools.partial(_alone, function), name, arrays, letters, output, tuple(chunks), kind
+    )
+
+
+@like(np.matmul)
+def matmul(a: Any, b: Any) -> Array:
+    """Multiply matrices, as :func:`numpy.matmul` does.
+
+    >>> da.matmul(da.eye(2), da.asarray([3.0, 4.0])).compute()
+    array([3., 4.])
+    """
+    a, b = asarray(a), asarray(b)
+    if a.ndim == 0 or b.ndim == 0:
+        raise ValueError("matmul: Input operand does not have enough dimensions")
+    inner = b.shape[0] if b.ndim == 1 else b.shape[-2]
+    if a.shape[-1] != inner:
+        raise ValueError(
+            f"matmul: shapes {a.shape} and {b.shape} do not match: {a.shape[-1]} columns, but {inner} rows"
+        )
+    ahead = [(length,) for length in np.broadcast_shapes(a.shape[:-2], b.shape[:-2])]
+    rows = [] if a.ndim == 1 else [a.chunks[-2]]
+    columns = [] if b.ndim == 1 else [b.chunks[-1]]
+    # Axes ahead of the matrices are numbered from the last one, where those of both arrays correspond.
+    more = range(len(ahead))[::-1]
+    letters = [
+        [*more[len(ahead) - max(a.ndim - 2, 0) :], *["row"] * len(rows), "inner"],
+        [*more[len(ahead) - max(b.ndim - 2, 0) :], "inner", *["column"] * len(columns)],
+    ]
+    output = [*more, *["row"] * len(rows), *["column"] * len(columns)]
+    return _product(np.matmul, "matmul", [a, b], letters, output, [*ahead, *rows, *columns])
+
+
+@like(np.dot)
+def dot(a: Any, b: Any) -> Array:
+    """Multiply arrays, as :func:`numpy.dot` does.
+
+    >>> da.dot(da.ones(3), da.ones(3)).compute()
+    np.float64(3.0)
+    """
+    a, b = asarray(a), asarray(b)
+    if a.ndim == 0 or b.ndim == 0:
+        return a * b
+    return tensordot(a, b, ((a.ndim - 1,), (max(b.ndim - 2, 0),)))
+
+
+@like(np.vdot)
+def vdot(a: Any, b: Any) -> Array:
+    """Return the dot product of two flattened arrays, the first one conjugated, as :func:`numpy.vdot` does.
+
+    >>> da.vdot(da.ones((2, 2)), da.ones((2, 2))).compute()
+    np.float64(4.0)
+    """
+    return dot(asarray(a).conj().ravel(), asarray(b).ravel())
+
+
+@like(np.outer)
+def outer(a: Any, b: Any) -> Array:
+    """Return the outer product of two flattened arrays, as :func:`numpy.outer` does.
+
+    >>> da.outer([1, 2], [3, 4]).compute()
+    array([[3, 4],
+           [6, 8]])
+    """
+    return apply(np.multiply, asarray(a).ravel()[:, None], asarray(b).ravel())
+
+
+@like(np.tensordot)
+def tensordot(lhs: Any, rhs: Any, axes: Any = 2) -> Array:
+    """Sum products along axes of two arrays, as :func:`numpy.tensordot` does.
+
+    >>> da.tensordot(da.ones((2, 3)), da.ones((3, 4)), axes=1).compute()[0]
+    array([3., 3., 3., 3.])
+    """
+    lhs, rhs = asarray(lhs), asarray(rhs)
+    if isinstance(axes, (int, np.integer)):
+        axes = (range(lhs.ndim - axes, lhs.ndim), range(axes))
+    left, right = (
+        [int(axis) for axis in np.atleast_1d(list(one) if isinstance(one, range) else one)] for one in axes
+    )
+    left, right = [_axis(axis, lhs.ndim) for axis in left], [_axis(axis, rhs.ndim) for axis in right]
+    if [lhs.shape[axis] for axis in left] != [rhs.shape[axis] for axis in right]:
+        raise ValueError(f"shape-mismatch for sum: {lhs.shape} along {left}, and {rhs.shape} along {right}")
+    chunks = [parts for axis, parts in enumerate(lhs.chunks) if axis not in left]
+    chunks += [parts for axis, parts in enumerate(rhs.chunks) if axis not in right]
+    letters = [
+        [("sum", left.index(axis)) if axis in left else ("left", axis) for axis in range(lhs.ndim)],
+        [("sum", right.index(axis)) if axis in right else ("right", axis) for axis in range(rhs.ndim)],
+    ]
+    output = [letter for axes in letters for letter in axes if letter[0] != "sum"]
+    return _product(
+        lambda a, b: np.tensordot(a, b, (left, right)), "tensordot", [lhs, rhs], letters, output, chunks
+    )
+
+
+@like(np.einsum)
+def einsum(
+    *operands: Any,
+    dtype: Any = None,
+    optimize: Any = False,
+    order: Any = "K",
+    casting: Any = "safe",
+    split_every: Any = None,
+) -> Array:
+    """Evaluate an expression in Einstein's summation convention, as :func:`numpy.einsum` does.
+
+    >>> da.einsum("ij,jk->ik", da.ones((2, 3)), da.ones((3, 2))).compute()
+    array([[3., 3.],
+           [3., 3.]])
+    """
+    check_split(split_every)
+    subscripts, *terms = operands if isinstance(operands[0], str) else _as_letters(operands)
+    arrays = [asarray(term) for term in terms]
+    terms, output, chunks = _einsum_axes(subscripts.replace(" ", ""), arrays)
+
+    def multiply(*blocks: Any) -> Any:
+        return np.einsum(subscripts, *blocks, dtype=dtype, optimize=optimize, order=order, casting=casting)
+
+    return _product(multiply, "einsum", arrays, terms, output, chunks, dtype)
+
+
+def _as_letters(operands: Sequence[Any]) -> list[Any]:
+    """Turn ``a, [0, 1], b, [1, 2], [0, 2]`` into ``"AB,BC->AC", a, b``."""
+    # An implicit output is sorted by its letters, so these must be in the order of the numbers.
+    alphabet = string.ascii_uppercase + string.ascii_lowercase
+
+    def letters(axes: Any) -> str:
+        return "".join("..." if axis is Ellipsis else alphabet[axis] for axis in axes)
+
+    arrays, axes = operands[: len(operands) // 2 * 2 : 2], operands[1::2]
+    output = "->" + letters(operands[-1]) if len(operands) % 2 else ""
+    return [",".join(map(letters, axes)) + output, *arrays]
+
+
+def _einsum_axes(subscripts: str, arrays: list[Array]) -> tuple[list[str], str, list[tuple[Any, ...]]]:
+    """Return the letters of each array and of the result, and the chunks of the result."""
+    inputs, arrow, output = subscripts.partition("->")
+    terms = inputs.split(",")
+    if len(terms) != len(arrays):
+        raise ValueError(
+            f"einsum: {subscripts!r} has {len(terms)} terms, but {len(arrays)} arrays were given"
+        )
+    # The axes that "..." stands for get unused letters, counted from the last axis.
+    spare = [letter for letter in string.ascii_letters if letter not in subscripts]
+    most = 0
+    for place, (term, array) in enumerate(zip(terms, arrays, strict=True)):
+        if "..." in term:
+            count = array.ndim - len(term.replace("...", ""))
+            most = max(most, count)
+            terms[place] = term.replace("...", "".join(reversed(spare[:count])))
+    dots = "".join(reversed(spare[:most]))
+    if arrow:
+        output = output.replace("...", dots)
+    else:
+        # NumPy's implicit output: the broadcast axes, then the letters that occur once, in alphabetical
+        # order.
+        letters = "".join(terms)
+        output = dots + "".join(
+            sorted(one for one in set(letters) if letters.count(one) == 1 and one not in dots)
+        )
+    try:
+        chunks = lengths_of(list(zip(arrays, terms, strict=True)), align=True)
+    except ValueError as error:
+        raise ValueError(f"einsum: {error}") from None
+    return terms, output, [chunks[letter] for letter in output]

@@ -1,0 +1,310 @@
+"""Quantiles, order and distinct elements of large arrays, found piece by piece.
+
+NumPy's functions need two to four copies of the whole array. The functions here need little more than a piece for each
+thread, so the array may lie in a file, and all processors work.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from itertools import islice, pairwise
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from coterie.array._core import calls
+from coterie.array._core.base import Array
+from coterie.array._core.running import _threads
+
+__all__ = ["TooManyError", "distinct", "find", "first_places", "is_for", "sort", "sorts"]
+
+_Elements = np.ndarray[Any, Any]
+# For methods that look at the neighbours of a place in the sorted array, the one that they choose; None stands for both.
+METHODS: dict[str, Callable[..., Any] | None] = {
+    "linear": None,
+    "midpoint": None,
+    "lower": np.floor,
+    "higher": np.ceil,
+    "nearest": np.around,
+}
+# How many elements show which values are near a rank, and how many around it are sorted in the end.
+_SAMPLE = 1 << 18
+_SORTED = 1 << 21
+_LEAST = 1 << 10  # a smaller sample would hardly narrow a span
+
+
+def _pieces(array: _Elements, start: int = 0) -> Iterator[tuple[int, _Elements]]:
+    """Return views of an array in C order, each with the number of its first element."""
+    if array.size <= calls.PIECE or not array.ndim:
+        yield start, array
+        return
+    row = array.size // len(array)
+    step = calls.PIECE // row
+    # A single row is larger than a piece, so it is divided itself.
+    if not step:
+        for number, one in enumerate(array):
+            yield from _pieces(one, start + number * row)
+        return
+    for first in range(0, len(array), step):
+        yield start + first * row, array[first : first + step]
+
+
+def _fold(
+    function: Callable[[_Elements, int], Any], merge: Callable[[Any, Any], Any], array: _Elements
+) -> Any:
+    """Call a function for the elements of each piece, and join the results in their order."""
+    count, pieces = max(_threads(None, None, None), 1), _pieces(array)
+    # Like the digits of a binary counter: only results of equally many pieces are joined, so none is copied often.
+    joined: list[tuple[int, Any]] = []
+    with ThreadPoolExecutor(count) as threads:
+        # map() submits all its work at once, so it gets only a few pieces for each thread: their results wait
+        # in memory.
+        while some := list(islice(pieces, 8 * count)):
+            for found in threads.map(lambda piece: function(piece[1].ravel(), piece[0]), some):
+                joined.append((1, found))
+                while len(joined) > 1 and joined[-2][0] == joined[-1][0]:
+                    joined[-2:] = [(2 * joined[-1][0], merge(joined[-2][1], joined[-1][1]))]
+    return functools.reduce(merge, (found for _, found in joined))
+
+
+# ── Quantiles ────────────────────────────────────────────────────────────────────────────────────────────────────────
+
+
+class _Span(NamedTuple):
+    """A range of values, with both of its ends."""
+
+    low: Any
+    high: Any
+    below: int  # how many elements are less than `low`
+    size: int  # how many are in the range
+    known: _Elements  # some or all of these, in order
+
+
+def sorts(dtype: np.dtype[Any]) -> bool:
+    """Whether NumPy's quick, unstable sort serves for a type. On some processors it misplaces half precision."""
+    return dtype.kind in "iuf" and dtype != np.float16
+
+
+def is_for(array: Array, axes: Sequence[int], weights: Any, method: str) -> bool:
+    """Whether :func:`find` finds such quantiles: of all elements of a large array."""
+    is_plain = len(axes) == array.ndim and weights is None and sorts(array.dtype)
+    return is_plain and array.size > calls.PIECE and method in (*METHODS, "median")
+
+
+def find(array: _Elements, name: str, q: Any, method: str, keepdims: bool) -> Any:
+    """Return what the function of NumPy's with this name returns for all elements."""
+    q = np.true_divide(q, 100) if name.endswith("percentile") else q
+    found = quantiles(array, q, method, name.startswith("nan"))
+    return np.reshape(found, np.shape(q) + (1,) * array.ndim) if keepdims else found
+
+
+def quantiles(array: _Elements, q: Any, method: str, skips_nan: bool) -> Any:
+    """Return what :func:`numpy.quantile` returns for all elements; with the method "median", :func:`numpy.median`."""
+    span = _whole(array)
+    count = span.size
+    # nan is in no span, so a count below the size says that there is one.
+    if not count or (count < array.size and not skips_nan):
+        return np.full(np.shape(q), np.nan)
+    if method == "median":
+        return np.mean(_at(array, span, sorted({(count - 1) // 2, count // 2})))
+    places = (count - 1) * np.asarray(q, float)
+    if method == "midpoint":
+        places = (np.floor(places) + np.ceil(places)) / 2
+    rounded = METHODS[method]
+    before = (rounded or np.floor)(places).astype(int)
+    after = before if rounded else np.minimum(before + 1, count - 1)
+    ranks, where = np.unique(np.stack([before, after]), return_inverse=True)
+    least, most = _at(array, span, ranks.tolist())[where.reshape(2, *places.shape)]
+    if rounded:
+        return least
+    # As NumPy does, so that both results have the same bits.
+    share = places - before if np.ndim(q) else float(places - before)
+    apart = most - least
+    return np.where(np.asarray(share) < 0.5, least + apart * share, most - apart * (1 - share))
+
+
+def _whole(array: _Elements) -> _Span:
+    """Return the span of all numbers."""
+    is_float = array.dtype.kind == "f"
+    limits = (-np.inf, np.inf) if is_float else (np.iinfo(array.dtype).min, np.iinfo(array.dtype).max)
+    low, high = map(array.dtype.type, limits)
+    return _look(array, [(low, high)], [_share(array.size, 1)])[0]
+
+
+def _at(array: _Elements, span: _Span, ranks: list[int]) -> _Elements:
+    """Return the elements that have these ranks in the sorted array, all of which are in `span`."""
+    if len(span.known) == span.size:
+        return span.known[ranks]
+    found: dict[int, Any] = {}
+    near = dict.fromkeys(ranks, span)
+    # Each round is one pass over the array for all ranks. The sample suggests a narrow span for each rank,
+    # and the pass counts exactly. So a bad sample costs another round, but never gives a wrong result.
+    while near:
+        wanted = {rank: _narrowed(one, rank) for rank, one in near.items()}
+        spans = sorted(set(wanted.values()))
+        shares = [_share(_count(span, *one), len(spans)) for one in spans]
+        seen = _look(array, spans, shares)
+        for rank, ends in wanted.items():
+            place = spans.index(ends)
+            one = seen[place]
+            if not one.below <= rank < one.below + one.size:
+                near[rank] = _outside(near[rank], one, is_below=rank < one.below)
+            elif one.low == one.high:
+                found[rank] = one.low
+            elif shares[place] == 1:
+                # All elements of the span were kept, so the rank can be read off.
+                found[rank] = one.known[rank - one.below]
+            else:
+                near[rank] = one
+        near = {rank: one for rank, one in near.items() if rank not in found}
+    return np.array([found[rank] for rank in ranks], array.dtype)
+
+
+def _count(span: _Span, low: Any, high: Any) -> float:
+    """Estimate how many elements of a span are between two values."""
+    return span.size * float(np.mean((span.known >= low) & (span.known <= high)))
+
+
+def _share(count: float, spans: int) -> float:
+    """Return which part of a span's elements is needed, if there are so many: all of them, or a sample."""
+    # The spans share the budgets, so that many quantiles need little more memory than one.
+    if count <= max(_SORTED / spans, 4 * _LEAST):
+        return 1
+    return max(_SAMPLE / spans, _LEAST) / count
+
+
+def _narrowed(span: _Span, rank: int) -> tuple[Any, Any]:
+    """Return the ends of a narrower span that has the element with this rank almost certainly."""
+    low, high, below, count, known = span
+    if len(known) < _LEAST // 4:
+        return low, high  # what is left beside another span: it gets a new sample
+    # The rank's place in the sample is binomially distributed, with a standard deviation of at most √n / 2.
+    middle = int((rank - below) / count * len(known))
+    reach = int(4 * math.sqrt(len(known)))  # eight standard deviations at least
+    first = middle // reach * reach - reach  # in steps, so that neighbours have the same span
+    last = first + 3 * reach
+    ends = known[first] if first >= 0 else low, known[last] if last < len(known) else high
+    # If many elements are equal, only a single value may narrow the span.
+    likely = known[middle]
+    return (likely, likely) if likely in ends or ends == (low, high) else ends
+
+
+def _outside(span: _Span, one: _Span, is_below: bool) -> _Span:
+    """Return the part of a span that is below, or above, another one within it."""
+    low, high, below, count, known = span
+    if is_below:
+        return _Span(low, _next(one.low, low), below, one.below - below, known[known < one.low])
+    passed = one.below + one.size
+    return _Span(_next(one.high, high), high, passed, below + count - passed, known[known > one.high])
+
+
+def _next(value: Any, towards: Any) -> Any:
+    """Return the number of the same type that comes after another one."""
+    if value.dtype.kind == "f":
+        return np.nextafter(value, towards)
+    return value.dtype.type(int(value) + (1 if towards > value else -1))
+
+
+def _look(array: _Elements, spans: Sequence[tuple[Any, Any]], shares: Sequence[float]) -> list[_Span]:
+    """Count the elements below and in each span, and return a share of the latter."""
+
+    def look(piece: _Elements, start: int) -> list[tuple[int, int, list[_Elements]]]:
+        # Each span costs several comparisons of the whole piece. For many spans, one sort and binary searches
+        # replace them.
+        many = len(spans) > 8
+        piece = np.sort(piece) if many else piece
+        # The seed depends on the piece alone, so the samples are the same with any number of threads.
+        random = np.random.default_rng(start)
+        found = []
+        for (low, high), share in zip(spans, shares, strict=True):
+            if many:
+                first = int(np.searchsorted(piece, low))
+                inside = piece[first : np.searchsorted(piece, high, "right")]
+            else:
+                first = int(np.count_nonzero(piece < low))
+                inside = piece[(piece >= low) & (piece <= high)]
+            count = len(inside)
+            if low == high:
+                # All these elements are equal, so their count says everything.
+                inside = inside[:0]
+            elif share < 1 and count:
+                inside = inside[random.integers(0, count, math.ceil(count * share))]
+            # A view would keep the whole piece in memory.
+            found.append((first, count, [inside.copy()]))
+        return found
+
+    def merge(one: Any, other: Any) -> Any:
+        return [tuple(a + b for a, b in zip(*both, strict=True)) for both in zip(one, other, strict=True)]
+
+    found = _fold(look, merge, array)
+    return [
+        _Span(*span, below, count, np.sort(np.concatenate(inside)))
+        for span, (below, count, inside) in zip(spans, found, strict=True)
+    ]
+
+
+# ── Sorting ──────────────────────────────────────────────────────────────────────────────────────────────────────────
+
+
+def sort(array: _Elements) -> _Elements:
+    """Sort all elements in place, with all processors."""
+    count = max(_threads(None, None, None), 1)
+    cuts = [len(array) * part // count for part in range(count + 1)]
+    if count > 1:
+        # Afterwards each part has its own range of values, so the sorted parts need no merge.
+        array.partition(cuts[1:-1])
+    with ThreadPoolExecutor(count) as threads:
+        # NumPy releases the interpreter's lock while it sorts numbers.
+        list(threads.map(lambda part: array[part[0] : part[1]].sort(), pairwise(cuts)))
+    return array
+
+
+# ── Distinct elements ────────────────────────────────────────────────────────────────────────────────────────────────
+
+
+class TooManyError(Exception):
+    """There are more distinct elements than memory has room for."""
+
+
+def first_places(array: _Elements, values: _Elements, places: _Elements) -> _Elements:
+    """Lower the place of each distinct value to that of its first element in an array."""
+    for start, piece in _pieces(array):
+        found, first = np.unique(piece, return_index=True)
+        at = np.searchsorted(values, found)
+        places[at] = np.minimum(places[at], first + start)
+    return places
+
+
+def distinct(
+    array: _Elements, return_index: bool, return_counts: bool, most: float = math.inf
+) -> list[_Elements]:
+    """Return what :func:`numpy.unique` returns for all elements, unless more than `most` come together."""
+
+    def find(piece: _Elements, start: int) -> list[_Elements]:
+        found: Any = np.unique(piece, return_index=return_index, return_counts=return_counts)  # type: ignore[call-overload]
+        found = list(found) if isinstance(found, tuple) else [found]
+        if return_index:
+            found[1] += start
+        return found
+
+    def merge(one: list[_Elements], other: list[_Elements]) -> list[_Elements]:
+        if len(one[0]) + len(other[0]) > most:
+            raise TooManyError
+        values, first, where = np.unique(
+            np.concatenate([one[0], other[0]]), return_index=True, return_inverse=True
+        )
+        merged = [values]
+        if return_index:
+            # `one` is the earlier part of the array, and unique() names first occurrences, so this is the
+            # least index.
+            merged.append(np.concatenate([one[1], other[1]])[first])
+        if return_counts:
+            counts = np.zeros(len(values), np.int64)
+            np.add.at(counts, where, np.concatenate([one[-1], other[-1]]))
+            merged.append(counts)
+        return merged
+
+    return _fold(find, merge, array)

@@ -1,0 +1,1080 @@
+"""Reductions along axes, such as sums and extremes, and cumulative sums and products."""
+
+from __future__ import annotations
+
+import builtins
+import functools
+import inspect
+import math
+import warnings
+from collections.abc import Callable
+from itertools import pairwise
+from numbers import Integral
+from typing import Any, Unpack
+
+import numpy as np
+
+from coterie.array._core import calls, chunking
+from coterie.array._core.base import Array, from_node
+from coterie.array._core.deferred import (
+    Deferred,
+    Filtered,
+    defer,
+    is_deferred,
+    is_masked,
+    is_same,
+    node,
+    promise,
+    refuse_mask,
+)
+from coterie.array._core.sources import takes
+from coterie.array._routines import blocks, creation, elementwise, shapes
+from coterie.array._routines.arguments import Options, check_split, write
+from coterie.array._routines.elementwise import asarray, astype
+
+__all__ = [
+    "all", "any", "argmax", "argmin", "average", "count_nonzero", "cumprod", "cumsum", "max", "mean", "min",
+    "moment", "nanargmax", "nanargmin", "nancumprod", "nancumsum", "nanmax", "nanmean", "nanmin", "nanprod",
+    "nanstd", "nansum", "nanvar", "prod", "ptp", "push", "reduction", "std", "sum", "var",
+]  # fmt: skip
+
+
+def axes_of(axis: Any, ndim: int) -> tuple[int, ...]:
+    """Return the axes that `axis` names, counted from 0; raise an error for axes that do not exist."""
+    if axis is None:
+        return tuple(range(ndim))
+    axes = axis if isinstance(axis, tuple) else (axis,) if np.ndim(axis) == 0 else tuple(axis)
+    for one in axes:
+        if not -ndim <= one < ndim:
+            raise np.exceptions.AxisError(one, ndim)
+    found = tuple(one % ndim for one in axes)
+    if len(set(found)) < len(found):
+        raise ValueError("duplicate value in 'axis'")
+    return found
+
+
+def _kept(x: Array, axes: tuple[int, ...], keepdims: bool) -> chunking.Chunks:
+    if keepdims:
+        return tuple((1,) if axis in axes else parts for axis, parts in enumerate(x.chunks))
+    return tuple(parts for axis, parts in enumerate(x.chunks) if axis not in axes)
+
+
+# ── What all reductions have in common ───────────────────────────────────────────────────────────────────────────────
+
+
+# NumPy's ufuncs take a scalar for an array of one axis; these functions do not.
+_STRICT = (np.mean, np.var, np.std)
+
+
+@functools.cache
+def _options_of(core: Callable[..., Array]) -> frozenset[str]:
+    return frozenset(inspect.signature(core).parameters) | {"out", "split_every"}
+
+
+def _reduce(
+    numpy_function: Callable[..., Any],
+    core: Callable[..., Array],
+    a: Any,
+    axis: Any,
+    keepdims: bool,
+    options: Options,
+    **own: Any,
+) -> Array:
+    """Reduce any array, with the arguments that all reductions share.
+
+    `core` reduces an array that the engine can represent. Its parameters say which options it has; a mask
+    that it gets as `where` has the shape of the array. Masked arrays are reduced with their mask as `where`,
+    and NumPy reduces the other arrays that the engine cannot represent.
+    """
+    given: dict[str, Any] = {}
+    if options:
+        # None stands for an option that was not given.
+        given = {name: value for name, value in options.items() if value is not None}
+        unknown = options.keys() - _options_of(core)
+        if unknown:
+            raise TypeError(
+                f"{numpy_function.__name__}() got an unexpected keyword argument {builtins.min(unknown)!r}"
+            )
+        check_split(given.pop("split_every", None))
+        if given.get("where") is True:
+            del given["where"]
+    out = given.pop("out", None)
+    x = asarray(a)
+    if x.ndim == 0 and isinstance(axis, Integral) and axis in (0, -1) and numpy_function not in _STRICT:
+        axis = None
+    axes = axes_of(axis, x.ndim)
+    if x.dtype.hasobject:
+        chunks = _kept(x, axes, keepdims)
+        found = _by_numpy(numpy_function, x, chunks, axis=axis, keepdims=keepdims, **own, **given)
+    elif x._deferred is not None or (given and is_deferred(given)):
+        found = _before_mask(core, x, axes, keepdims, {**own, **given})
+        if found is None:
+            found = defer(numpy_function, x, axis=axis, keepdims=keepdims, **own, **given)
+    else:
+        if "where" in given:
+            mask = astype(asarray(given["where"]), bool)
+            given["where"] = from_node(node(elementwise.broadcast(mask, x.shape)), x.chunks, bool)
+        joined = None if given or keepdims else _over_windows(numpy_function, x, axes, **own)
+        found = core(x, axes, keepdims, **own, **given) if joined is None else joined
+    return found if out is None else write(out, found, "unsafe")
+
+
+# What combines two windows that follow each other.
+_JOINING: dict[Any, np.ufunc] = {
+    np.sum: np.add,
+    np.prod: np.multiply,
+    np.min: np.minimum,
+    np.max: np.maximum,
+    np.any: np.logical_or,
+    np.all: np.logical_and,
+}
+
+
+def _over_windows(
+    function: Any, x: Array, axes: tuple[int, ...], dtype: Any = None, **_: Any
+) -> Array | None:
+    """Reduce windows that slide over an array without building them; return None if `x` has none in these axes."""
+    if function is np.mean and x._windows is not None and x.size and dtype is None:
+        # The mean of two windows does not follow from one ufunc, but their sum does.
+        total = _over_windows(np.sum, x, axes, float)
+        kind = x.dtype if x.dtype.kind == "f" else float
+        return None if total is None else astype(total / _count(x, axes), kind)
+    if x._windows is None or function not in _JOINING or x.dtype.kind not in "biuf":
+        return None
+    found, windows = x._windows
+    # The shortcut holds only if exactly the axes of the windows, the last ones, are reduced.
+    if axes != tuple(range(found.ndim, x.ndim)):
+        return None
+    if function in (np.sum, np.prod):
+        found = astype(found, _sum_type(x.dtype, dtype))
+    elif function in (np.any, np.all):
+        found = astype(found, bool)
+    for axis, length in windows:
+        if length == 1:
+            continue
+        # On whole lines, so that what is slow to read or to compute is needed once and not for each window.
+        found = calls.along(
+            functools.partial(_joined, _JOINING[function], axis, length),
+            f"{function.__name__} of windows",
+            found,
+            [axis],
+            [found.shape[axis] - length + 1],
+            found.dtype,
+        )
+    return from_node(node(found), x.chunks[: found.ndim], found.dtype)
+
+
+def _joined(ufunc: np.ufunc, axis: int, length: int, block: Any) -> Any:
+    """Combine each element with those that follow it in a window; windows of 1, 2, 4, 8… elements build it."""
+
+    def part(windows: Any, start: int, end: int) -> Any:
+        return windows[(*(slice(None),) * axis, slice(start, end))]
+
+    count = block.shape[axis] - length + 1
+    windows, size = block, 1
+    found, done = None, 0
+    while done < length:
+        # `windows` has the results for `size` elements. The binary digits of `length` say which sizes make up
+        # a window, so the work grows with the logarithm of the length.
+        if length & size:
+            more = part(windows, done, done + count)
+            found = more if found is None else ufunc(found, more)
+            done += size
+        left = windows.shape[axis] - size
+        if done < length:
+            windows = ufunc(part(windows, 0, left), part(windows, size, size + left))
+            size *= 2
+    return found
+
+
+def _before_mask(
+    core: Callable[..., Array], x: Array, axes: tuple[int, ...], keepdims: bool, settings: dict[str, Any]
+) -> Any:
+    """Reduce the array from which a mask selects `x`, so that the selected elements need no copy.
+
+    Return None if there is no such array.
+    """
+    later = x._deferred
+    if not isinstance(later, Filtered) or is_deferred([later.values, later.mask]):
+        return None
+    chosen = settings.get("where")
+    if chosen is not None:
+        # The elements to reduce can be chosen before the mask, too, if it has selected them from as many.
+        inner = asarray(chosen)._deferred
+        if not isinstance(inner, Filtered) or not is_same(inner.mask, later.mask) or chosen.ndim != x.ndim:
+            return None
+        chosen = settings["where"] = elementwise.broadcast(inner.values, later.values.shape)
+    # The masked axis is kept, so all rows can be reduced first, and the mask selects among the results.
+    if 0 not in axes:
+        found = core(later.values, axes, keepdims, **settings)
+        return elementwise.apply_mask(found, later.mask, _kept(x, axes, keepdims))
+    if "where" not in _options_of(core):
+        return None
+    mask = elementwise.broadcast(later.mask[(slice(None), *(None,) * (x.ndim - 1))], later.values.shape)
+    settings["where"] = mask if chosen is None else mask & chosen
+    return core(later.values, axes, keepdims, **settings)
+
+
+def _by_numpy(function: Callable[..., Any], x: Array, chunks: chunking.Chunks, **settings: Any) -> Array:
+    """Return an array for the call of a NumPy function on an array of objects."""
+    # One element shows the dtype of the result. With `keepdims` it stays an array, whose dtype may be object.
+    probe = np.ones((1,) * x.ndim, x.dtype)
+    kept = {"keepdims": True} if "keepdims" in settings else {}
+    shown = {name: value for name, value in settings.items() if name not in ("where", "mean")}
+    with np.errstate(all="ignore"), warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        dtype = np.asarray(function(probe, **{**shown, **kept})).dtype
+    return promise(Deferred(function, (x,), settings), chunks, dtype)
+
+
+def _fold(
+    x: Array, name: str, axis: Any, keepdims: bool, dtype: Any, numpy_function: Callable[..., Any]
+) -> Array:
+    """Reduce in the engine, or block by block with NumPy if the engine does not support the dtype."""
+    axes = axes_of(axis, x.ndim)
+    chunks = _kept(x, axes, keepdims)
+    dtype = np.dtype(dtype)
+    is_native = x.dtype.isnative and x.dtype.kind in "biuf"
+    found = node(x).fold(name, [place in axes for place in range(x.ndim)]) if is_native else None
+    if found is None:
+        # Reducing twice is right for sums, products and extremes. The callers keep other reductions of such
+        # types away from here.
+        name, first = numpy_function.__name__, functools.partial(numpy_function, axis=axes, keepdims=True)
+        last = functools.partial(numpy_function, axis=axes, keepdims=keepdims)
+        return calls.whole(last, name, [_each_reduced(first, name, [x], axes)], chunks, dtype)
+    if keepdims:
+        found = found.reshape([builtins.sum(parts) for parts in chunks])
+    # The engine may accumulate in a wider type than the result has.
+    return astype(from_node(found, chunks, np.dtype(found.kind)), dtype)
+
+
+def _filled(x: Array, where: Array | None, value: Any) -> Array:
+    """Replace the elements that a mask excludes by a value that does not change the result."""
+    return x if where is None else elementwise.where(where, x, np.asarray(value, x.dtype))
+
+
+def _started(ufunc: np.ufunc, found: Array, initial: Any) -> Array:
+    """Combine the result of a reduction with the value that it was to start with."""
+    if initial is None:
+        return found
+    value = np.empty((), found.dtype)
+    value[()] = initial  # converts it as NumPy does
+    return elementwise.apply(ufunc, found, value)
+
+
+def _count(x: Array, axis: Any) -> int:
+    return math.prod(x._known()[one] for one in axes_of(axis, x.ndim))
+
+
+# ── Sums and means ───────────────────────────────────────────────────────────────────────────────────────────────────
+
+
+def _sum_type(dtype: np.dtype[Any], wanted: Any = None) -> np.dtype[Any]:
+    if dtype.kind == "M":
+        np.add(np.empty(0, dtype), np.empty(0, dtype))  # raises NumPy's error: dates have no sum
+    if wanted is not None:
+        return np.dtype(wanted)
+    if dtype.kind in "bi" and dtype.itemsize < 8:
+        return np.dtype(np.int64)
+    return np.dtype(np.uint64) if dtype.kind == "u" and dtype.itemsize < 8 else dtype
+
+
+# The types in which float16 and complex64 are summed.
+_WIDER = {"e": np.float64, "F": np.complex128}
+
+
+def _total(
+    ufunc: np.ufunc,
+    x: Array,
+    axis: Any,
+    keepdims: bool = False,
+    dtype: Any = None,
+    initial: Any = None,
+    where: Any = None,
+) -> Array:
+    """Add or multiply elements."""
+    kind = _sum_type(x.dtype, dtype)
+    x = _filled(x, where, ufunc.identity)
+    # As in NumPy, dtype= converts the elements before they are combined: floats are cut off one by one.
+    x = x if dtype is None else astype(x, kind)
+    if ufunc is np.add and x.dtype.char in _WIDER:
+        # NumPy adds the rows of a block one by one in their own type, in which 2048 + 1 may be 2048.
+        wide = _WIDER[x.dtype.char]
+        total = _fold(astype(x, wide), "sum", axis, keepdims, wide, np.sum)
+        return _started(ufunc, astype(total, kind), initial)
+    name, function = ("sum", np.sum) if ufunc is np.add else ("product", np.prod)
+    return _started(ufunc, _fold(x, name, axis, keepdims, kind, function), initial)
+
+
+_sum = functools.partial(_total, np.add)
+_prod = functools.partial(_total, np.multiply)
+
+
+def _mean(x: Array, axis: Any, keepdims: bool = False, dtype: Any = None, where: Any = None) -> Array:
+    kind = np.dtype(dtype or (float if x.dtype.kind in "biu" else x.dtype))
+    # Half and single precision are summed in double precision.
+    wide = np.result_type(kind, float) if kind.kind == "f" else kind
+    x = astype(x, wide) if x.dtype.kind in "biu" or x.dtype.itemsize == 2 else x
+    count = _count(x, axis) if where is None else _sum(where, axis, keepdims)
+    return astype(_sum(x, axis, keepdims, wide, where=where) / count, kind)
+
+
+def _squared(x: Array) -> Array:
+    if x.dtype.kind == "c":
+        # abs(x) ** 2 would take a root only to square it again.
+        return elementwise.real(x) ** 2 + elementwise.imag(x) ** 2
+    return x**2
+
+
+def _var(
+    x: Array,
+    axis: Any,
+    keepdims: bool = False,
+    dtype: Any = None,
+    ddof: float = 0,
+    where: Any = None,
+    mean: Any = None,
+) -> Array:
+    x = astype(x, dtype) if dtype is not None else x
+    x = astype(x, float) if x.dtype.kind in "biu" else x
+    # The variance of complex numbers is real.
+    kind = np.empty(0, x.dtype).real.dtype
+    if where is None and mean is None and x.dtype.isnative and x.dtype in (np.float32, np.float64):
+        # The engine finds the mean and the squared deviations in one pass. The other branch needs two.
+        squares = _fold(x, "deviations", axis, keepdims, float, np.sum)
+    else:
+        x = astype(x, np.result_type(x.dtype, float))
+        middle = _mean(x, axis, keepdims=True, where=where) if mean is None else asarray(mean)
+        squares = _sum(_squared(x - middle), axis, keepdims, where=where)
+    if where is None:
+        # As in NumPy, too few elements give a division by zero, and not a negative variance.
+        return astype(squares / builtins.max(_count(x, axis) - ddof, 0), kind)
+    return astype(squares / elementwise.apply(np.maximum, _sum(where, axis, keepdims) - ddof, 0), kind)
+
+
+def _corrected(ddof: float, correction: float | None) -> float:
+    """Return what is subtracted from the number of elements; `correction` is another name of it."""
+    if ddof and correction is not None:
+        raise ValueError("ddof and correction can't be provided simultaneously.")
+    return ddof if correction is None else correction
+
+
+def sum(
+    a: Any, axis: Any = None, dtype: Any = None, keepdims: bool = False, **options: Unpack[Options]
+) -> Array:
+    """Sum along axes, as :func:`numpy.sum` does.
+
+    >>> da.sum(da.ones((2, 3)), axis=0).compute()
+    array([2., 2., 2.])
+    """
+    return _reduce(np.sum, _sum, a, axis, keepdims, options, dtype=dtype)
+
+
+def prod(
+    a: Any, axis: Any = None, dtype: Any = None, keepdims: bool = False, **options: Unpack[Options]
+) -> Array:
+    """Multiply along axes, as :func:`numpy.prod` does.
+
+    >>> da.prod(da.arange(1, 6)).compute()
+    np.int64(120)
+    """
+    return _reduce(np.prod, _prod, a, axis, keepdims, options, dtype=dtype)
+
+
+def mean(
+    a: Any, axis: Any = None, dtype: Any = None, keepdims: bool = False, **options: Unpack[Options]
+) -> Array:
+    """Average along axes, as :func:`numpy.mean` does.
+
+    >>> da.mean(da.arange(5)).compute()
+    np.float64(2.0)
+    """
+    return _reduce(np.mean, _mean, a, axis, keepdims, options, dtype=dtype)
+
+
+def var(
+    a: Any,
+    axis: Any = None,
+    dtype: Any = None,
+    keepdims: bool = False,
+    ddof: float = 0,
+    *,
+    correction: float | None = None,
+    **options: Unpack[Options],
+) -> Array:
+    """Return the variance along axes, as :func:`numpy.var` does.
+
+    >>> da.var(da.arange(5)).compute()
+    np.float64(2.0)
+    """
+    ddof = _corrected(ddof, correction)
+    return _reduce(np.var, _var, a, axis, keepdims, options, dtype=dtype, ddof=ddof)
+
+
+def std(
+    a: Any,
+    axis: Any = None,
+    dtype: Any = None,
+    keepdims: bool = False,
+    ddof: float = 0,
+    *,
+    correction: float | None = None,
+    **options: Unpack[Options],
+) -> Array:
+    """Return the standard deviation along axes, as :func:`numpy.std` does.
+
+    >>> da.std(da.asarray([1.0, 3.0])).compute()
+    np.float64(1.0)
+    """
+    ddof = _corrected(ddof, correction)
+    return _reduce(np.std, _root(_var), a, axis, keepdims, options, dtype=dtype, ddof=ddof)
+
+
+@functools.cache
+def _root(core: Callable[..., Array]) -> Callable[..., Array]:
+    @functools.wraps(core)
+    def root(*args: Any, **settings: Any) -> Array:
+        return elementwise.apply(np.sqrt, core(*args, **settings))
+
+    return root
+
+
+def moment(
+    a: Any,
+    order: int,
+    axis: Any = None,
+    dtype: Any = None,
+    keepdims: bool = False,
+    ddof: float = 0,
+    split_every: Any = None,
+    out: Any = None,
+) -> Array:
+    """Return the central moment of an order: the mean of that power of the deviations from the mean.
+
+    >>> da.moment(da.arange(5), 2).compute()
+    np.float64(2.0)
+    """
+    check_split(split_every)
+    if not isinstance(order, int) or order < 0:
+        raise ValueError(f"order must be an integer of at least 0, not {order!r}")
+    x = asarray(a)
+    if is_masked(x):
+        raise refuse_mask(moment)
+    off = x - mean(x, axis, dtype, keepdims=True)
+    found = sum(off**order, axis, dtype, keepdims=keepdims) / (_count(x, axis) - ddof)
+    return found if out is None else write(out, found, "unsafe")
+
+
+# ── Extremes ─────────────────────────────────────────────────────────────────────────────────────────────────────────
+
+
+def _limit(dtype: np.dtype[Any], sign: int) -> Any:
+    if dtype.kind == "f":
+        return sign * math.inf
+    if dtype.kind == "b":
+        return sign > 0
+    return np.iinfo(dtype).max if sign > 0 else np.iinfo(dtype).min
+
+
+def _extreme(
+    function: Callable[..., Any],
+    combine: np.ufunc,
+    x: Array,
+    axis: Any,
+    keepdims: bool = False,
+    initial: Any = None,
+    where: Any = None,
+) -> Array:
+    name, sign = ("minimum", 1) if function in (np.min, np.nanmin) else ("maximum", -1)
+    skips_nan = function in (np.nanmin, np.nanmax)
+    message = f"zero-size array to reduction operation {combine.__name__} which has no identity"
+    # _limit() has no value for these types that could stand in for the excluded elements.
+    if x.dtype.kind not in "biuf" and where is not None:
+
+        def of_selected(block: Any, mask: Any) -> Any:
+            if initial is not None:
+                return function(block, axis=axis, keepdims=keepdims, where=mask, initial=initial)
+            # A selected element of the same line stands in for the excluded ones.
+            axes = axes_of(axis, x.ndim)
+            block, mask = np.broadcast_arrays(block, mask)
+            if not mask.any(axis=axes).all():
+                raise ValueError(message)
+            numbers = np.where(mask, np.arange(block.size).reshape(block.shape), 0)
+            chosen = block.flat[numbers.max(axis=axes, keepdims=True)]
+            return function(np.where(mask, block, chosen), axis=axis, keepdims=keepdims)
+
+        return calls.whole(
+            of_selected,
+            name,
+            [x, where],
+            _kept(x, axes_of(axis, x.ndim), keepdims),
+            x.dtype,
+        )
+    if _count(x, axis) == 0:
+        if initial is None:
+            raise ValueError(message)
+        return _filled_like(x, axis, keepdims, initial)
+    fold = f"skip_{name}" if skips_nan and x.dtype.kind == "f" else name
+    filled = x if where is None else _filled(x, where, _limit(x.dtype, sign))
+    found = _fold(filled, fold, axis, keepdims, x.dtype, function)
+    if where is not None and initial is None:
+        # NumPy would demand initial= here, but x[mask].min() comes this way, too. So it is an error only if
+        # nothing is selected, which shows when the array is computed.
+        return _checked(found, _any(where, axis, keepdims), message)
+    return _started(combine, found, initial)
+
+
+def _checked(x: Array, good: Array, message: str) -> Array:
+    """Return `x`, with an error when it is computed if an element of `good` is false."""
+
+    def check(block: Any, good: Any) -> Any:
+        if not np.all(good):
+            raise ValueError(message)
+        return block
+
+    found = calls.elementwise(check, "check", [x, good], x.shape, x.dtype)
+    return from_node(found, x.chunks, x.dtype)
+
+
+def _filled_like(x: Array, axis: Any, keepdims: bool, value: Any, dtype: Any = None) -> Array:
+    """Return what the reduction of no elements gives: one value everywhere."""
+    chunks = _kept(x, axes_of(axis, x.ndim), keepdims)
+    return creation.full([builtins.sum(parts) for parts in chunks], value, dtype or x.dtype, chunks)
+
+
+_minimum = functools.partial(_extreme, np.min, np.minimum)
+_maximum = functools.partial(_extreme, np.max, np.maximum)
+_skip_minimum = functools.partial(_extreme, np.nanmin, np.fmin)
+_skip_maximum = functools.partial(_extreme, np.nanmax, np.fmax)
+
+
+def min(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
+    """Return the minimum along axes, as :func:`numpy.min` does.
+
+    >>> da.min(da.asarray([3, 1, 2])).compute()
+    np.int64(1)
+    """
+    return _reduce(np.min, _minimum, a, axis, keepdims, options)
+
+
+def max(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
+    """Return the maximum along axes, as :func:`numpy.max` does.
+
+    >>> da.max(da.asarray([3, 1, 2])).compute()
+    np.int64(3)
+    """
+    return _reduce(np.max, _maximum, a, axis, keepdims, options)
+
+
+def _ptp(x: Array, axis: Any, keepdims: bool = False) -> Array:
+    return _maximum(x, axis, keepdims) - _minimum(x, axis, keepdims)
+
+
+def ptp(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
+    """Return the difference between maximum and minimum along axes, as :func:`numpy.ptp` does.
+
+    >>> da.ptp(da.asarray([3, 1, 2])).compute()
+    np.int64(2)
+    """
+    return _reduce(np.ptp, _ptp, a, axis, keepdims, options)
+
+
+def _any(x: Array, axis: Any, keepdims: bool = False, where: Any = None) -> Array:
+    if not _count(x, axis):
+        return _filled_like(x, axis, keepdims, False, bool)
+    return _fold(_filled(astype(x, bool), where, False), "maximum", axis, keepdims, bool, np.any)
+
+
+def _all(x: Array, axis: Any, keepdims: bool = False, where: Any = None) -> Array:
+    if not _count(x, axis):
+        return _filled_like(x, axis, keepdims, True, bool)
+    return _fold(_filled(astype(x, bool), where, True), "minimum", axis, keepdims, bool, np.all)
+
+
+def any(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
+    """Test whether any element along axes is true, as :func:`numpy.any` does.
+
+    >>> da.any(da.arange(3) > 1).compute()
+    np.True_
+    """
+    return _reduce(np.any, _any, a, axis, keepdims, options)
+
+
+def all(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
+    """Test whether all elements along axes are true, as :func:`numpy.all` does.
+
+    >>> da.all(da.arange(3) > 1).compute()
+    np.False_
+    """
+    return _reduce(np.all, _all, a, axis, keepdims, options)
+
+
+def _place(function: Callable[..., Any], x: Array, axis: Any, keepdims: bool = False) -> Array:
+    axes = axes_of(axis, x.ndim)
+    if len(axes) not in (1, x.ndim):
+        raise TypeError(
+            f"{function.__name__} needs a single axis, or None for the flattened array: axis={axis!r}"
+        )
+    if _count(x, axis) == 0:
+        raise ValueError(f"attempt to get {function.__name__} of an empty sequence")
+    name = "where_minimum" if function is np.argmin else "where_maximum"
+    if x.dtype.kind in "biuf" and x.dtype.isnative and x.dtype != np.float16:
+        return _fold(x, name, axis, keepdims, np.int64, function)
+    # Indices of chunks cannot be reduced a second time, as _fold() would do, so NumPy gets the whole array.
+    one = axes[0] if len(axes) == 1 else None
+    find = functools.partial(function, axis=one, keepdims=keepdims)
+    return calls.whole(find, name, [x], _kept(x, axes, keepdims), np.int64)
+
+
+_least = functools.partial(_place, np.argmin)
+_greatest = functools.partial(_place, np.argmax)
+
+
+def argmin(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
+    """Return the index of the minimum along an axis, as :func:`numpy.argmin` does.
+
+    >>> da.argmin(da.asarray([3, 1, 2])).compute()
+    np.int64(1)
+    """
+    return _reduce(np.argmin, _least, a, axis, keepdims, options)
+
+
+def argmax(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
+    """Return the index of the maximum along an axis, as :func:`numpy.argmax` does.
+
+    >>> da.argmax(da.asarray([3, 1, 2])).compute()
+    np.int64(0)
+    """
+    return _reduce(np.argmax, _greatest, a, axis, keepdims, options)
+
+
+def count_nonzero(a: Any, axis: Any = None, keepdims: bool = False) -> Array:
+    """Count the elements that are not zero, as :func:`numpy.count_nonzero` does.
+
+    >>> da.count_nonzero(da.asarray([0, 1, 2])).compute()
+    np.int64(2)
+    """
+    return sum(astype(asarray(a), bool), axis, keepdims=keepdims)
+
+
+def average(
+    a: Any, axis: Any = None, weights: Any = None, returned: bool = False, keepdims: bool = False
+) -> Any:
+    """Return the weighted average along axes, as :func:`numpy.average` does.
+
+    >>> da.average(da.asarray([1.0, 4.0]), weights=[2, 1]).compute()
+    np.float64(2.0)
+    """
+    x = asarray(a)
+    if weights is None:
+        found = mean(x, axis, keepdims=keepdims)
+        return (
+            (found, sum(creation.ones_like(x, found.dtype), axis, keepdims=keepdims)) if returned else found
+        )
+    weights = asarray(weights)
+    has_mask = is_masked(x) or is_masked(weights)
+    if is_deferred([x, weights]) and not has_mask:
+        return defer(np.average, x, axis, weights, returned, keepdims=keepdims)
+    kind = np.result_type(x.dtype, weights.dtype, *([float] if x.dtype.kind in "biu" else []))
+    if weights.shape != x.shape:
+        if axis is None:
+            raise TypeError("Axis must be specified when shapes of a and weights differ.")
+        axes = axes_of(axis, x.ndim)
+        if weights.shape != tuple(x.shape[one] for one in axes):
+            raise ValueError("Shape of weights must be consistent with shape of a along specified axis.")
+        # The axes of the weights are in the order of `axis`, which need not be ascending.
+        weights = shapes.transpose(weights, np.argsort(axes))
+        weights = weights[tuple(slice(None) if one in axes else None for one in range(x.ndim))]
+        weights = elementwise.broadcast(weights, x.shape)
+    if has_mask:
+        from coterie.array._routines import masked  # noqa: PLC0415 - which needs this module
+
+        # The weights of masked elements must not count in the divisor either.
+        weights = masked.make(masked.data_of(weights), masked.mask_of(weights) | masked.mask_of(x))
+    scale = sum(weights, axis, kind, keepdims)
+    if scale.size and not _count(x, axis):
+        raise ZeroDivisionError("Weights sum to zero, can't be normalized")
+    found = sum(astype(x, kind) * weights, axis, kind, keepdims) / scale
+    return (found, scale) if returned else found
+
+
+# ── Ignoring nan ─────────────────────────────────────────────────────────────────────────────────────────────────────
+
+
+@functools.cache
+def _without_nan(core: Callable[..., Array]) -> Callable[..., Array]:
+    """Return a reduction that excludes nan as it excludes the elements that `where` does not select."""
+
+    @functools.wraps(core)
+    def reduce(x: Array, *args: Any, where: Any = None, **settings: Any) -> Array:
+        if x.dtype.kind in "fc":
+            numbers = ~elementwise.apply(np.isnan, x)
+            where = numbers if where is None else where & numbers
+        return core(x, *args, where=where, **settings)
+
+    return reduce
+
+
+@functools.wraps(_var)
+def _nanvar(x: Array, axis: Any, keepdims: bool = False, *, ddof: float = 0, **settings: Any) -> Array:
+    found = _without_nan(_var)(x, axis, keepdims, ddof=ddof, **settings)
+    if x.dtype.kind not in "fc" or ddof < 2:
+        return found
+    # Where there are too few numbers, var() returns inf, but nanvar() nan.
+    numbers = _without_nan(_sum)(x * 0 + 1, axis, keepdims, where=settings.get("where"))
+    return elementwise.where(numbers > ddof, found, found.dtype.type(np.nan))
+
+
+def nansum(
+    a: Any, axis: Any = None, dtype: Any = None, keepdims: bool = False, **options: Unpack[Options]
+) -> Array:
+    """Sum along axes without nan, as :func:`numpy.nansum` does.
+
+    >>> da.nansum(da.asarray([1.0, da.nan])).compute()
+    np.float64(1.0)
+    """
+    return _reduce(np.nansum, _without_nan(_sum), a, axis, keepdims, options, dtype=dtype)
+
+
+def nanprod(
+    a: Any, axis: Any = None, dtype: Any = None, keepdims: bool = False, **options: Unpack[Options]
+) -> Array:
+    """Multiply along axes without nan, as :func:`numpy.nanprod` does.
+
+    >>> da.nanprod(da.asarray([2.0, da.nan])).compute()
+    np.float64(2.0)
+    """
+    return _reduce(np.nanprod, _without_nan(_prod), a, axis, keepdims, options, dtype=dtype)
+
+
+def nanmean(
+    a: Any, axis: Any = None, dtype: Any = None, keepdims: bool = False, **options: Unpack[Options]
+) -> Array:
+    """Average along axes without nan, as :func:`numpy.nanmean` does.
+
+    >>> da.nanmean(da.asarray([2.0, da.nan, 4.0])).compute()
+    np.float64(3.0)
+    """
+    return _reduce(np.nanmean, _without_nan(_mean), a, axis, keepdims, options, dtype=dtype)
+
+
+def nanvar(
+    a: Any,
+    axis: Any = None,
+    dtype: Any = None,
+    keepdims: bool = False,
+    ddof: float = 0,
+    *,
+    correction: float | None = None,
+    **options: Unpack[Options],
+) -> Array:
+    """Return the variance along axes without nan, as :func:`numpy.nanvar` does.
+
+    >>> da.nanvar(da.asarray([2.0, da.nan, 4.0])).compute()
+    np.float64(1.0)
+    """
+    ddof = _corrected(ddof, correction)
+    return _reduce(np.nanvar, _nanvar, a, axis, keepdims, options, dtype=dtype, ddof=ddof)
+
+
+def nanstd(
+    a: Any,
+    axis: Any = None,
+    dtype: Any = None,
+    keepdims: bool = False,
+    ddof: float = 0,
+    *,
+    correction: float | None = None,
+    **options: Unpack[Options],
+) -> Array:
+    """Return the standard deviation along axes without nan, as :func:`numpy.nanstd` does.
+
+    >>> da.nanstd(da.asarray([2.0, da.nan, 4.0])).compute()
+    np.float64(1.0)
+    """
+    ddof = _corrected(ddof, correction)
+    return _reduce(np.nanstd, _root(_nanvar), a, axis, keepdims, options, dtype=dtype, ddof=ddof)
+
+
+def nanmin(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
+    """Return the minimum along axes without nan, as :func:`numpy.nanmin` does.
+
+    >>> da.nanmin(da.asarray([2.0, da.nan, 4.0])).compute()
+    np.float64(2.0)
+    """
+    return _reduce(np.nanmin, _skip_minimum, a, axis, keepdims, options)
+
+
+def nanmax(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
+    """Return the maximum along axes without nan, as :func:`numpy.nanmax` does.
+
+    >>> da.nanmax(da.asarray([2.0, da.nan, 4.0])).compute()
+    np.float64(4.0)
+    """
+    return _reduce(np.nanmax, _skip_maximum, a, axis, keepdims, options)
+
+
+def _place_of_number(function: Callable[..., Any], x: Array, axis: Any, keepdims: bool = False) -> Array:
+    if x.dtype.kind not in "fc":
+        return _place(function, x, axis, keepdims)
+    numbers = ~elementwise.apply(np.isnan, x)
+    # An infinity takes the place of each nan, so that it loses against all finite numbers.
+    found = _place(
+        function, _filled(x, numbers, math.inf if function is np.argmin else -math.inf), axis, keepdims
+    )
+    return _checked(found, _any(numbers, axis, keepdims), "All-NaN slice encountered")
+
+
+_least_number = functools.partial(_place_of_number, np.argmin)
+_greatest_number = functools.partial(_place_of_number, np.argmax)
+
+
+def nanargmin(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
+    """Return the index of the minimum without nan, as :func:`numpy.nanargmin` does.
+
+    >>> da.nanargmin(da.asarray([da.nan, 4.0, 2.0])).compute()
+    np.int64(2)
+    """
+    return _reduce(np.nanargmin, _least_number, a, axis, keepdims, options)
+
+
+def nanargmax(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
+    """Return the index of the maximum without nan, as :func:`numpy.nanargmax` does.
+
+    >>> da.nanargmax(da.asarray([da.nan, 4.0, 2.0])).compute()
+    np.int64(1)
+    """
+    return _reduce(np.nanargmax, _greatest_number, a, axis, keepdims, options)
+
+
+# ── Cumulative sums and products ─────────────────────────────────────────────────────────────────────────────────────
+
+
+def _scan(a: Any, axis: int | None, dtype: Any, out: Any, method: str, function: Any) -> Array:
+    if method not in ("sequential", "blelloch"):
+        raise ValueError(
+            f"method must be 'sequential' or 'blelloch', not {method!r}; it does not change the result"
+        )
+    found = _scanned(asarray(a), axis, dtype, function)
+    return found if out is None else write(out, found, "unsafe")
+
+
+def _scanned(x: Array, axis: int | None, dtype: Any, function: Any) -> Array:
+    if x.dtype.hasobject:
+        chunks = x.chunks if axis is not None or x.ndim == 1 else ((x.size,),)
+        return _by_numpy(function, x, chunks, axis=axis, dtype=dtype)
+    if x._deferred is not None:
+        return defer(function, x, axis=axis, dtype=dtype)
+    if axis is None or (x.ndim == 0 and axis in (0, -1)):
+        x, axis = x.ravel(), 0
+    (axis,) = axes_of(axis, x.ndim)
+    name, neutral = ("sum", 0) if function in (np.cumsum, np.nancumsum) else ("product", 1)
+    if function in (np.nancumsum, np.nancumprod) and x.dtype.kind in "fc":
+        x = _filled(x, ~elementwise.apply(np.isnan, x), neutral)
+    kind = _sum_type(x.dtype, dtype)
+    wide = {"f": np.dtype(float), "i": np.dtype(np.int64), "u": np.dtype(np.uint64)}.get(kind.kind, kind)
+    # The engine scans only numbers of 64 bits. Integers that are cut to their type afterwards wrap as in
+    # NumPy.
+    is_native = kind.itemsize != 2 and wide.kind in "iuf"
+    found = node(astype(astype(x, kind), wide)).scan(name, axis) if is_native else None
+    if found is not None:
+        return astype(from_node(found, x.chunks, wide), kind)
+    scan = functools.partial(function, axis=axis, dtype=kind)
+    return calls.along(scan, function.__name__, x, [axis], [x.shape[axis]], kind)
+
+
+def cumsum(
+    a: Any, axis: int | None = None, dtype: Any = None, out: Any = None, *, method: str = "sequential"
+) -> Array:
+    """Return the cumulative sum along an axis, as :func:`numpy.cumsum` does.
+
+    >>> da.cumsum(da.arange(5)).compute()
+    array([ 0,  1,  3,  6, 10])
+    """
+    return _scan(a, axis, dtype, out, method, np.cumsum)
+
+
+def cumprod(
+    a: Any, axis: int | None = None, dtype: Any = None, out: Any = None, *, method: str = "sequential"
+) -> Array:
+    """Return the cumulative product along an axis, as :func:`numpy.cumprod` does.
+
+    >>> da.cumprod(da.arange(1, 5)).compute()
+    array([ 1,  2,  6, 24])
+    """
+    return _scan(a, axis, dtype, out, method, np.cumprod)
+
+
+def nancumsum(
+    a: Any, axis: int | None = None, dtype: Any = None, out: Any = None, *, method: str = "sequential"
+) -> Array:
+    """Return the cumulative sum with nan as 0, as :func:`numpy.nancumsum` does.
+
+    >>> da.nancumsum(da.asarray([1.0, da.nan, 2.0])).compute()
+    array([1., 1., 3.])
+    """
+    return _scan(a, axis, dtype, out, method, np.nancumsum)
+
+
+def nancumprod(
+    a: Any, axis: int | None = None, dtype: Any = None, out: Any = None, *, method: str = "sequential"
+) -> Array:
+    """Return the cumulative product with nan as 1, as :func:`numpy.nancumprod` does.
+
+    >>> da.nancumprod(da.asarray([2.0, da.nan, 3.0])).compute()
+    array([2., 2., 6.])
+    """
+    return _scan(a, axis, dtype, out, method, np.nancumprod)
+
+
+def push(array: Any, n: int | None, axis: int) -> Array:
+    """Fill missing elements with the last one before them along an axis, at most `n` in a row.
+
+    >>> da.push(da.asarray([1.0, da.nan, da.nan, 4.0]), 1, 0).compute()
+    array([ 1.,  1., nan,  4.])
+    """
+    x = asarray(array)
+    if x.dtype.kind not in "fcmM":
+        return x.copy()
+    (one,) = axes_of(axis, x.ndim)
+
+    def fill(block: Any) -> Any:
+        places = np.arange(block.shape[one]).reshape([-1 if axis == one else 1 for axis in range(block.ndim)])
+        # The running maximum of the indices of present elements is the index of the last one so far.
+        last = np.maximum.accumulate(np.where(np.isnan(block), 0, places), axis=one)
+        # An element that is too far from the last one points at itself, and so stays missing.
+        last = last if n is None else np.where(places - last > n, places, last)
+        return np.take_along_axis(block, last, one)
+
+    return calls.along(fill, "push", x, [one], [x._known()[one]], x.dtype)
+
+
+# ── Reductions by users' functions ───────────────────────────────────────────────────────────────────────────────────
+
+
+def reduction(
+    x: Any,
+    chunk: Callable[..., Any],
+    aggregate: Callable[..., Any],
+    axis: Any = None,
+    keepdims: bool = False,
+    dtype: Any = None,
+    split_every: Any = None,
+    combine: Callable[..., Any] | None = None,  # noqa: ARG001 - what blocks give is aggregated at once
+    name: str | None = None,
+    out: Any = None,
+    concatenate: bool = True,
+    output_size: int = 1,
+    meta: Any = None,  # noqa: ARG001
+    weights: Any = None,
+) -> Array:
+    """Reduce an array by two functions: one reduces each chunk, the other the results of the chunks.
+
+    Parameters
+    ----------
+    x : array_like
+        The array to reduce.
+    chunk, aggregate : callable
+        Both are called as ``f(block, axis=axis, keepdims=True)``, but `aggregate` gets the `keepdims` that
+        was passed here.
+    axis : int or tuple of int, optional
+        The axes to reduce; all by default.
+    dtype : dtype, optional
+        The type of the result of `aggregate`; by default that of `x`. Functions with such a parameter get it.
+    concatenate : bool, default True
+        Whether `aggregate` gets one array. If not, `chunk` may return anything, and `aggregate` gets nested lists of
+        that, one level for each reduced axis.
+    output_size : int, default 1
+        The length of the reduced axes in the result of `aggregate`, with `keepdims`.
+    weights : array_like, optional
+        It is broadcast to the shape of `x`, and `chunk` gets its part as the second argument.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> da.reduction(da.ones((4, 4), chunks=2), np.sum, np.sum, dtype=float).compute()
+    np.float64(16.0)
+    """
+    check_split(split_every)
+    x = asarray(x)
+    axes = axes_of(axis, x.ndim)
+    if dtype is not None:
+        chunk, aggregate = (
+            functools.partial(f, dtype=dtype) if takes(f, "dtype") else f for f in (chunk, aggregate)
+        )
+    dtype = np.dtype(dtype if dtype is not None else x.dtype)
+    label = name or getattr(getattr(chunk, "func", chunk), "__name__", "reduction")
+    first = functools.partial(chunk, axis=axes, keepdims=True)
+    last = functools.partial(aggregate, axis=axes, keepdims=keepdims)
+    arrays = [x] if weights is None else [x, shapes.broadcast_to(weights, x.shape, x.chunks)]
+    # If each chunk gives one element of an array, the engine holds these results. Any others are kept as
+    # objects.
+    if concatenate and output_size == 1 and not is_deferred(arrays):
+        found = calls.whole(
+            last, label, [_each_reduced(first, label, arrays, axes)], _kept(x, axes, keepdims), dtype
+        )
+    else:
+        found = _by_objects(
+            first, last, label, arrays, axes, dtype, concatenate, output_size if keepdims else None
+        )
+    return found if out is None else write(out, found, "unsafe")
+
+
+def _each_reduced(
+    function: Callable[..., Any], name: str, arrays: list[Array], axes: tuple[int, ...]
+) -> Array:
+    """Return the results of a function for all chunks, each of which has the length one along `axes`."""
+    x = arrays[0]
+    # Call it on one element to find out the dtype of its results.
+    dtype = np.asarray(function(*(np.ones((1,) * x.ndim, one.dtype) for one in arrays))).dtype
+    cuts = [chunking.cuts(parts) for parts in x.chunks]
+    spans = [(axis, list(pairwise(cut))) for axis, cut in enumerate(cuts)]
+    places = [list(range(len(cut))) if axis in axes else cut for axis, cut in enumerate(cuts)]
+    inputs = [(one, spans) for one in arrays]
+    return calls.on_blocks(
+        lambda _block, _region, blocks: function(*blocks), name, inputs, places, dtype, borrows=False
+    )
+
+
+def _by_objects(
+    first: Callable[..., Any],
+    last: Callable[..., Any],
+    name: str,
+    arrays: list[Array],
+    axes: tuple[int, ...],
+    dtype: np.dtype[Any],
+    concatenate: bool,
+    length: int | None,
+) -> Array:
+    """Reduce by functions whose results for chunks may be anything. `length` is that of axes that are kept."""
+    x = arrays[0]
+
+    def boxed(_block: Any, given: list[Any]) -> Any:
+        # Assigning to an element keeps the result as one object, where np.array() would unpack a list or an
+        # array.
+        box = np.empty(1, object)
+        box[0] = first(*given)
+        return box.reshape((1,) * x.ndim)
+
+    def joined(things: Any, left: list[int]) -> Any:
+        if not left:
+            return things
+        parts = [joined(one, left[1:]) for one in things]
+        return (np.ma if is_masked(x) else np).concatenate(parts, left[0]) if concatenate else parts
+
+    def aggregated(_block: Any, given: list[Any]) -> Any:
+        return last(
+            joined(given[0].reshape([x.numblocks[axis] for axis in sorted(axes)]).tolist(), sorted(axes))
+        )
+
+    letters: list[Any] = list(range(x.ndim))
+    ones = [(1,) * count for count in x.numblocks]
+    boxes = blocks.call_blocks(
+        boxed, name, [(one, letters) for one in arrays], letters, ones, np.dtype(object)
+    )
+    # A letter that the boxes lack makes each call get all of them along this axis.
+    kept = [
+        ("new", axis) if axis in axes else axis for axis in letters if axis not in axes or length is not None
+    ]
+    chunks = [(length,) if isinstance(one, tuple) else x.chunks[one] for one in kept]
+    return blocks.call_blocks(aggregated, name, [(boxes, letters)], kept, chunks, blocks.promised(dtype, [x]))

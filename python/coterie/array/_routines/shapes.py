@@ -1,0 +1,898 @@
+"""Changing the shape of arrays, and joining, splitting and extending arrays."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Sequence
+from itertools import pairwise
+from numbers import Integral
+from typing import Any
+
+import numpy as np
+
+from coterie._coterie import ArrayNode
+from coterie.array._core import calls, chunking
+from coterie.array._core.base import Array, from_node
+from coterie.array._core.deferred import defer, is_deferred, like, node
+from coterie.array._routines import elementwise
+from coterie.array._routines.elementwise import asarray, astype
+
+__all__ = [
+    "append", "atleast_1d", "atleast_2d", "atleast_3d", "block", "broadcast_arrays", "broadcast_to",
+    "coarsen", "concatenate", "delete", "diag", "diagonal", "dstack", "expand_dims", "flip", "fliplr", "flipud",
+    "hstack", "insert", "moveaxis", "ndim", "pad", "ravel", "rechunk", "repeat", "reshape",
+    "reshape_blockwise", "roll", "rollaxis", "rot90", "shape", "split", "squeeze", "stack", "swapaxes", "tile", "trace", "transpose", "tril", "triu",
+    "vstack",
+]  # fmt: skip
+
+
+def _axis(axis: int, ndim: int) -> int:
+    if not -ndim <= axis < ndim:
+        raise np.exceptions.AxisError(axis, ndim)
+    return int(axis) % ndim
+
+
+def with_axis(a: Any, axis: int | None) -> tuple[Array, int]:
+    """Return an array and one of its axes, counted from 0. None stands for the only axis of the flattened array."""
+    a = asarray(a)
+    return (ravel(a), 0) if axis is None else (a, _axis(axis, a.ndim))
+
+
+def shape(array: Any) -> tuple[Any, ...]:
+    """Return the length along each axis, as :func:`numpy.shape` does.
+
+    >>> da.shape(da.ones((2, 3)))
+    (2, 3)
+    """
+    return asarray(array).shape
+
+
+def ndim(array: Any) -> int:
+    """Return the number of axes, as :func:`numpy.ndim` does.
+
+    >>> da.ndim(da.ones((2, 3)))
+    2
+    """
+    return asarray(array).ndim
+
+
+@like(np.transpose)
+def transpose(a: Any, axes: Any = None) -> Array:
+    """Permute the axes, as :func:`numpy.transpose` does.
+
+    >>> da.transpose(da.ones((2, 3))).shape
+    (3, 2)
+    """
+    a = asarray(a)
+    order = list(range(a.ndim))[::-1] if axes is None else [_axis(axis, a.ndim) for axis in axes]
+    if sorted(order) != list(range(a.ndim)):
+        raise ValueError("axes don't match array")
+    # A view says for each axis of its input which axis of the result it becomes, with a start and a step.
+    places: list[Any] = [(order.index(axis), 0, 1) for axis in range(a.ndim)]
+    shape = [a.shape[axis] for axis in order]
+    return from_node(node(a).view(shape, places), [a.chunks[axis] for axis in order], a.dtype)
+
+
+@like(np.swapaxes)
+def swapaxes(a: Any, axis1: int, axis2: int) -> Array:
+    """Exchange two axes, as :func:`numpy.swapaxes` does.
+
+    >>> da.swapaxes(da.ones((2, 3, 4)), 0, 2).shape
+    (4, 3, 2)
+    """
+    a = asarray(a)
+    order = list(range(a.ndim))
+    one, other = _axis(axis1, a.ndim), _axis(axis2, a.ndim)
+    order[one], order[other] = other, one
+    return transpose(a, order)
+
+
+@like(np.moveaxis)
+def moveaxis(a: Any, source: Any, destination: Any) -> Array:
+    """Move axes to other positions, as :func:`numpy.moveaxis` does.
+
+    >>> da.moveaxis(da.ones((2, 3, 4)), 0, -1).shape
+    (3, 4, 2)
+    """
+    a = asarray(a)
+    sources = [_axis(axis, a.ndim) for axis in np.atleast_1d(source)]
+    targets = [_axis(axis, a.ndim) for axis in np.atleast_1d(destination)]
+    if len(sources) != len(targets) or len(set(sources)) < len(sources) or len(set(targets)) < len(targets):
+        raise ValueError(
+            "`source` and `destination` arguments must have the same number of different elements"
+        )
+    order = [axis for axis in range(a.ndim) if axis not in sources]
+    # In ascending order, no insertion moves an axis that is in its place already.
+    for target, one in sorted(zip(targets, sources, strict=True)):
+        order.insert(target, one)
+    return transpose(a, order)
+
+
+@like(np.rollaxis)
+def rollaxis(a: Any, axis: int, start: int = 0) -> Array:
+    """Move an axis before the axis `start`, as :func:`numpy.rollaxis` does.
+
+    >>> da.rollaxis(da.ones((2, 3, 4)), 2).shape
+    (4, 2, 3)
+    """
+    a = asarray(a)
+    axis = _axis(axis, a.ndim)
+    start += a.ndim if start < 0 else 0
+    if not 0 <= start <= a.ndim:
+        raise np.exceptions.AxisError(start, a.ndim + 1)
+    # `start` counts the axes before this one is taken out.
+    return moveaxis(a, axis, start - (axis < start))
+
+
+def reshape(
+    x: Any,
+    shape: Any,
+    merge_chunks: bool = True,
+    limit: Any = None,  # noqa: ARG001 - dask's own
+    *,
+    order: str = "C",
+    copy: bool | None = None,
+) -> Array:
+    """Return the same elements in another shape, as :func:`numpy.reshape` does.
+
+    With ``merge_chunks=False``, merging the first axes does not join chunks: each line keeps its own.
+
+    >>> da.reshape(da.arange(6), (2, -1)).compute()
+    array([[0, 1, 2],
+           [3, 4, 5]])
+    """
+    if copy is False:
+        raise ValueError("copy=False is not possible: lazy arrays share no memory")
+    x = asarray(x)
+    lengths = [int(length) for length in ((shape,) if isinstance(shape, Integral) else shape)]
+    if order == "F":
+        # Fortran order is C order with the axes reversed.
+        return transpose(reshape(transpose(x), lengths[::-1]))
+    if order not in ("C", "A", "K"):
+        raise ValueError(f"order must be one of 'C', 'F', 'A' and 'K', not {order!r}")
+    if is_deferred(x):
+        # A flat selection by a mask stays a selection, so a reduction of it still needs no copy.
+        return x.copy() if lengths == [-1] and x.ndim == 1 else defer(np.reshape, x, tuple(lengths))
+    if lengths.count(-1) > 1:
+        raise ValueError("can only specify one unknown dimension")
+    size = x.size
+    if -1 in lengths:
+        known = math.prod(length for length in lengths if length != -1)
+        if known == 0 or size % known:
+            raise ValueError(f"cannot reshape array of size {size} into shape {tuple(lengths)}")
+        lengths[lengths.index(-1)] = size // known
+    if math.prod(lengths) != size or any(length < 0 for length in lengths):
+        raise ValueError(f"cannot reshape array of size {size} into shape {tuple(lengths)}")
+    if tuple(lengths) == x.shape:
+        return x.copy()
+    return from_node(node(x).reshape(lengths), chunking.reshaped(x.chunks, lengths, merge_chunks), x.dtype)
+
+
+def reshape_blockwise(x: Any, shape: Any, chunks: Any = None) -> Array:
+    """Reshape each chunk, which is quicker than :func:`reshape` but orders the elements by chunks.
+
+    Neighbouring axes are merged. With `chunks`, they are divided again: each chunk then gets the elements of one chunk.
+
+    >>> x = da.arange(8).reshape(2, 4).rechunk((2, 2))
+    >>> y = da.reshape_blockwise(x, 8)
+    >>> y.compute()
+    array([0, 1, 4, 5, 2, 3, 6, 7])
+    >>> da.reshape_blockwise(y, (2, 4), x.chunks).compute()
+    array([[0, 1, 2, 3],
+           [4, 5, 6, 7]])
+    """
+    x = asarray(x)
+    lengths = [int(length) for length in ((shape,) if isinstance(shape, Integral) else shape)]
+    # The product has the factor -1, so its negative is that of the known lengths.
+    lengths = [x.size // -math.prod(lengths) if length == -1 else length for length in lengths]
+    if math.prod(x._known()) != math.prod(lengths):
+        raise ValueError(f"cannot reshape array of size {x.size} into shape {tuple(lengths)}")
+    if tuple(lengths) == x.shape:
+        return x.copy()
+    if len(lengths) <= x.ndim:
+        if chunks is not None:
+            raise ValueError("Setting chunks is not allowed when reducing the number of dimensions.")
+        chunks = _merged(x, lengths)
+    elif chunks is None:
+        raise TypeError("Need to specify chunks if expanding dimensions.")
+    boxes = list(itertools.product(*chunks))
+    parts = list(itertools.product(*x.chunks))
+    if [math.prod(one) for one in parts] != [math.prod(one) for one in boxes]:
+        raise ValueError(
+            f"Chunk sizes do not match: the chunks of {x.chunks} have other sizes than those of {chunks}"
+        )
+    found = np.empty(tuple(map(len, chunks)), object)
+    for place, one, box in zip(np.ndindex(found.shape), x.blocks.ravel(), boxes, strict=True):
+        found[place] = reshape(one, box)
+    return block(found.tolist()).rechunk(tuple(map(tuple, chunks)))
+
+
+def _merged(x: Array, lengths: Sequence[int]) -> chunking.Chunks:
+    """Return the chunks for neighbouring axes that are merged to the given lengths."""
+    axes = list(x.chunks)
+    found: list[tuple[int, ...]] = []
+    for length in lengths:
+        parts = [axes.pop(0)] if axes and (length != 1 or sum(axes[0]) == 1) else []
+        while axes and math.prod(map(sum, parts)) < length:
+            parts.append(axes.pop(0))
+        if math.prod(map(sum, parts)) != length:
+            raise NotImplementedError(
+                f"reshape_blockwise not implemented for expanding dimensions: {x.shape} to {tuple(lengths)} does not "
+                "only merge neighbouring axes"
+            )
+        found.append(tuple(map(math.prod, itertools.product(*parts))))
+    if any(sum(parts) != 1 for parts in axes):
+        raise NotImplementedError("reshape_blockwise merges neighbouring axes only")
+    return tuple(found)
+
+
+def ravel(a: Any, order: str = "C") -> Array:
+    """Flatten an array to one axis, as :func:`numpy.ravel` does.
+
+    >>> da.ravel(da.ones((2, 3))).shape
+    (6,)
+    """
+    return reshape(a, -1, order=order)
+
+
+def squeeze(a: Any, axis: Any = None) -> Array:
+    """Remove axes of length one, as :func:`numpy.squeeze` does. Axes of unknown length stay, as in dask.
+
+    >>> da.squeeze(da.ones((1, 3, 1))).shape
+    (3,)
+    """
+    a = asarray(a)
+    short = [place for place, length in enumerate(a.shape) if length == 1]
+    axes = short if axis is None else [_axis(one, a.ndim) for one in np.atleast_1d(axis)]
+    if is_deferred(a):
+        # The axes are fixed now: an unknown length that turns out to be 1 must not change the number of axes.
+        return defer(np.squeeze, a, axis=tuple(axes))
+    if not set(axes) <= set(short):
+        raise ValueError("cannot select an axis to squeeze out which has size not equal to one")
+    return a[tuple(0 if place in axes else slice(None) for place in range(a.ndim))]
+
+
+@like(np.expand_dims)
+def expand_dims(a: Any, axis: Any) -> Array:
+    """Add axes of length one, as :func:`numpy.expand_dims` does.
+
+    >>> da.expand_dims(da.ones(3), 0).shape
+    (1, 3)
+    """
+    a = asarray(a)
+    axes = np.atleast_1d(axis)
+    new = {_axis(int(one), a.ndim + len(axes)) for one in axes}
+    if len(new) < len(axes):
+        raise ValueError("repeated axis")
+    return a[tuple(None if place in new else slice(None) for place in range(a.ndim + len(new)))]
+
+
+def rechunk(x: Any, chunks: Any = "auto", **settings: Any) -> Array:
+    """Divide an array into other chunks, as the method :meth:`Array.rechunk` does.
+
+    >>> da.rechunk(da.ones(4), 2).chunks
+    ((2, 2),)
+    """
+    return asarray(x).rechunk(chunks, **settings)
+
+
+def coarsen(reduction: Any, x: Any, axes: dict[int, int], trim_excess: bool = False, **kwargs: Any) -> Array:
+    """Reduce neighbouring elements: `axes` says how many along each axis.
+
+    With `trim_excess`, those that are left over at the end are dropped; otherwise that is an error.
+
+    >>> da.coarsen(da.sum, da.arange(6), {0: 3}).compute()
+    array([ 3, 12])
+    """
+    x = asarray(x)
+    given = {_axis(axis, x.ndim): factor for axis, factor in axes.items()}
+    factors = [given.get(axis, 1) for axis in range(x.ndim)]
+    counts = [length // factor for length, factor in zip(x._known(), factors, strict=True)]
+    if not trim_excess and any(
+        count * factor != length for count, factor, length in zip(counts, factors, x.shape, strict=True)
+    ):
+        raise ValueError(f"Coarsening factors {axes} do not align with array shape {x.shape}.")
+    whole = x[tuple(slice(count * factor) for count, factor in zip(counts, factors, strict=True))]
+    # Each axis is split in two, and the second of each pair runs over the neighbours that are reduced.
+    groups = reshape(whole, [length for pair in zip(counts, factors, strict=True) for length in pair])
+    found = asarray(reduction(groups, axis=tuple(range(1, 2 * x.ndim, 2)), **kwargs))
+    chunks = []
+    for parts, factor, count in zip(x.chunks, factors, counts, strict=True):
+        # The result keeps the bounds of the chunks, scaled down. Bounds that fall together become one.
+        cuts = sorted({min(cut // factor, count) for cut in chunking.cuts(parts)} | {0, count})
+        chunks.append(tuple(end - start for start, end in pairwise(cuts)) or (0,))
+    return found.rechunk(tuple(chunks))
+
+
+def _at_least(arrays: Sequence[Any], ndim: int, place: Any) -> Any:
+    found = [array if array.ndim >= ndim else array[place[array.ndim]] for array in map(asarray, arrays)]
+    return found[0] if len(found) == 1 else tuple(found)
+
+
+def atleast_1d(*arys: Any) -> Any:
+    """Return arrays with at least one axis, as :func:`numpy.atleast_1d` does.
+
+    >>> da.atleast_1d(5).shape
+    (1,)
+    """
+    return _at_least(arys, 1, [(None,)])
+
+
+def atleast_2d(*arys: Any) -> Any:
+    """Return arrays with at least two axes, as :func:`numpy.atleast_2d` does.
+
+    >>> da.atleast_2d(da.ones(3)).shape
+    (1, 3)
+    """
+    return _at_least(arys, 2, [(None, None), (None, slice(None))])
+
+
+def atleast_3d(*arys: Any) -> Any:
+    """Return arrays with at least three axes, as :func:`numpy.atleast_3d` does.
+
+    >>> da.atleast_3d(da.ones(3)).shape
+    (1, 3, 1)
+    """
+    whole = slice(None)
+    return _at_least(arys, 3, [(None, None, None), (None, whole, None), (whole, whole, None)])
+
+
+@like(np.flip)
+def flip(m: Any, axis: Any = None) -> Array:
+    """Reverse the order along axes, as :func:`numpy.flip` does.
+
+    >>> da.flip(da.arange(3)).compute()
+    array([2, 1, 0])
+    """
+    m = asarray(m)
+    axes = range(m.ndim) if axis is None else [_axis(int(one), m.ndim) for one in np.atleast_1d(axis)]
+    return m[tuple(slice(None, None, -1) if place in axes else slice(None) for place in range(m.ndim))]
+
+
+def flipud(m: Any) -> Array:
+    """Reverse the rows, as :func:`numpy.flipud` does.
+
+    >>> da.flipud(da.arange(3)).compute()
+    array([2, 1, 0])
+    """
+    return flip(m, 0)
+
+
+def fliplr(m: Any) -> Array:
+    """Reverse the columns, as :func:`numpy.fliplr` does.
+
+    >>> da.fliplr(da.asarray([[1, 2]])).compute()
+    array([[2, 1]])
+    """
+    return flip(m, 1)
+
+
+@like(np.rot90)
+def rot90(m: Any, k: int = 1, axes: Sequence[int] = (0, 1)) -> Array:
+    """Rotate an array by `k` right angles, as :func:`numpy.rot90` does.
+
+    >>> da.rot90(da.asarray([[1, 2], [3, 4]])).compute()
+    array([[2, 4],
+           [1, 3]])
+    """
+    m = asarray(m)
+    first, second = (_axis(axis, m.ndim) for axis in axes)
+    if first == second:
+        raise ValueError("Axes must be different.")
+    if k % 4 == 0:
+        return m.copy()
+    if k % 4 == 2:
+        return flip(m, (first, second))
+    return flip(swapaxes(m, first, second), first) if k % 4 == 1 else swapaxes(flip(m, first), first, second)
+
+
+@like(np.broadcast_to)
+def broadcast_to(x: Any, shape: Any, chunks: Any = None, meta: Any = None) -> Array:  # noqa: ARG001 - dask's own
+    """Broadcast an array to a shape, as :func:`numpy.broadcast_to` does.
+
+    >>> da.broadcast_to(da.arange(2), (2, 2)).compute()
+    array([[0, 1],
+           [0, 1]])
+    """
+    x = asarray(x)
+    wanted = (shape,) if isinstance(shape, Integral) else tuple(shape)
+    if any(math.isnan(length) for length in wanted):
+        raise ValueError(f"the shape {wanted} is not known yet; call compute_chunk_sizes() first")
+    lengths = tuple(map(int, wanted))
+    new = len(lengths) - x.ndim
+    if new < 0 or any(old not in (1, length) for old, length in zip(x.shape, lengths[new:], strict=True)):
+        raise ValueError(f"cannot broadcast shape {x.shape} to shape {lengths}")
+    kept = [
+        parts if old != 1 else (length,)
+        for parts, old, length in zip(x.chunks, x.shape, lengths[new:], strict=True)
+    ]
+    added = [(length,) for length in lengths[:new]]
+    found = added + kept if chunks is None else chunking.normalize(chunks, lengths, x.dtype)
+    return from_node(node(x).broadcast(list(lengths)), found, x.dtype)
+
+
+@like(np.broadcast_arrays)
+def broadcast_arrays(*args: Any, subok: bool = False) -> tuple[Array, ...]:  # noqa: ARG001 - NumPy's own
+    """Broadcast arrays to their common shape, as :func:`numpy.broadcast_arrays` does.
+
+    >>> [x.shape for x in da.broadcast_arrays([1, 2], [[1], [2], [3]])]
+    [(3, 2), (3, 2)]
+    """
+    arrays = [asarray(one) for one in args]
+    shape = elementwise.shape_of(arrays) if arrays else ()
+    return tuple(broadcast_to(array, shape) for array in arrays)
+
+
+# ── Joining, splitting and repeating ─────────────────────────────────────────────────────────────────────────────────
+
+
+def concatenate(
+    seq: Sequence[Any],
+    axis: int | None = 0,
+    allow_unknown_chunksizes: bool = False,  # noqa: ARG001 - dask's own
+    *,
+    dtype: Any = None,
+    casting: Any = "same_kind",
+) -> Array:
+    """Join arrays along an axis, as :func:`numpy.concatenate` does.
+
+    >>> da.concatenate([da.arange(2), da.arange(3)]).compute()
+    array([0, 1, 0, 1, 2])
+    """
+    arrays = [asarray(one) for one in seq]
+    if not arrays:
+        raise ValueError("need at least one array to concatenate")
+    if dtype is not None:
+        arrays = [astype(array, dtype, casting) for array in arrays]
+    if axis is None:
+        arrays, axis = [ravel(array) for array in arrays], 0
+    if is_deferred(arrays):
+        return defer(np.concatenate, arrays, axis=axis)
+    first = arrays[0]
+    if first.ndim == 0:
+        raise ValueError("zero-dimensional arrays cannot be concatenated")
+    axis = _axis(axis, first.ndim)
+    for array in arrays:
+        fits = array.ndim == first.ndim and all(
+            place == axis or length == first.shape[place] for place, length in enumerate(array.shape)
+        )
+        if not fits:
+            raise ValueError(
+                f"arrays can have different lengths only along axis {axis}, but these differ elsewhere: {[one.shape for one in arrays]}"
+            )
+    dtype = np.result_type(*(array.dtype for array in arrays))
+    if dtype.hasobject:
+        return defer(np.concatenate, arrays, axis=axis)
+    # Empty arrays have had their say in the dtype, but would only add empty chunks.
+    kept = [array for array in arrays if array.shape[axis]] or arrays[:1]
+    shape = list(first.shape)
+    parts, at = [], 0
+    for array in kept:
+        origin = [0] * first.ndim
+        origin[axis] = at
+        parts.append((origin, node(astype(array, dtype))))
+        at += array.shape[axis]
+    shape[axis] = at
+    chunks = [
+        chunking.common([array.chunks[place] for array in kept])
+        for place in range(first.ndim)
+        if place != axis
+    ]
+    chunks.insert(axis, tuple(length for array in kept for length in array.chunks[axis]))
+    return from_node(ArrayNode.assemble(parts, shape), chunks, dtype)
+
+
+def stack(
+    seq: Sequence[Any],
+    axis: int = 0,
+    allow_unknown_chunksizes: bool = False,
+    *,
+    dtype: Any = None,
+    casting: Any = "same_kind",
+) -> Array:
+    """Join arrays along a new axis, as :func:`numpy.stack` does.
+
+    >>> da.stack([da.arange(2), da.arange(2)]).shape
+    (2, 2)
+    """
+    arrays = [asarray(one) for one in seq]
+    if not arrays:
+        raise ValueError("need at least one array to stack")
+    # Unknown lengths are compared later, by concatenate().
+    if len({array.shape for array in arrays}) > 1 and not is_deferred(arrays):
+        raise ValueError(
+            f"all input arrays must have the same shape, and not {[array.shape for array in arrays]}"
+        )
+    axis = _axis(axis, arrays[0].ndim + 1)
+    arrays = [expand_dims(array, axis) for array in arrays]
+    return concatenate(arrays, axis, allow_unknown_chunksizes, dtype=dtype, casting=casting)
+
+
+def vstack(
+    tup: Sequence[Any],
+    allow_unknown_chunksizes: bool = False,
+    *,
+    dtype: Any = None,
+    casting: Any = "same_kind",
+) -> Array:
+    """Stack arrays vertically, as :func:`numpy.vstack` does.
+
+    >>> da.vstack([da.arange(2), da.arange(2)]).shape
+    (2, 2)
+    """
+    arrays = [atleast_2d(one) for one in tup]
+    return concatenate(arrays, 0, allow_unknown_chunksizes, dtype=dtype, casting=casting)
+
+
+def hstack(
+    tup: Sequence[Any],
+    allow_unknown_chunksizes: bool = False,
+    *,
+    dtype: Any = None,
+    casting: Any = "same_kind",
+) -> Array:
+    """Stack arrays horizontally, as :func:`numpy.hstack` does.
+
+    >>> da.hstack([da.arange(2), da.arange(2)]).shape
+    (4,)
+    """
+    arrays = [atleast_1d(one) for one in tup]
+    axis = 0 if arrays and arrays[0].ndim == 1 else 1
+    return concatenate(arrays, axis, allow_unknown_chunksizes, dtype=dtype, casting=casting)
+
+
+def dstack(tup: Sequence[Any], allow_unknown_chunksizes: bool = False) -> Array:  # noqa: ARG001 - dask's own
+    """Stack arrays along the third axis, as :func:`numpy.dstack` does.
+
+    >>> da.dstack([da.arange(2), da.arange(2)]).shape
+    (1, 2, 2)
+    """
+    return concatenate([atleast_3d(one) for one in tup], 2)
+
+
+def block(arrays: Any, allow_unknown_chunksizes: bool = False) -> Array:  # noqa: ARG001 - dask's own
+    """Join the arrays in nested lists, as :func:`numpy.block` does.
+
+    >>> da.block([[da.ones((1, 2)), da.zeros((1, 1))], [da.zeros((1, 3))]]).compute()
+    array([[1., 1., 0.],
+           [0., 0., 0.]])
+    """
+
+    def depth(thing: Any) -> int:
+        if isinstance(thing, tuple):
+            raise TypeError("block() takes nested lists; a tuple would be ambiguous")
+        if not isinstance(thing, list):
+            return 0
+        depths = set(map(depth, thing))
+        if len(depths) > 1:
+            raise ValueError("List depths are mismatched: each array must be in equally many lists")
+        return 1 + max(depths, default=0)
+
+    def ndim(thing: Any) -> int:
+        return max(map(ndim, thing)) if isinstance(thing, list) else asarray(thing).ndim
+
+    def joined(thing: Any, level: int) -> Array:
+        if not isinstance(thing, list):
+            array = asarray(thing)
+            return array[(None,) * (axes - array.ndim)]
+        if not thing:
+            raise ValueError("block() does not accept empty lists")
+        return concatenate([joined(one, level - 1) for one in thing], axes - level)
+
+    levels = depth(arrays)
+    axes = max(ndim(arrays), levels)
+    return joined(arrays, levels)
+
+
+def split(ary: Any, indices_or_sections: Any, axis: int = 0) -> list[Array]:
+    """Split an array along an axis, as :func:`numpy.split` does.
+
+    >>> [x.shape for x in da.split(da.arange(6), 3)]
+    [(2,), (2,), (2,)]
+    """
+    ary = asarray(ary)
+    axis = _axis(axis, ary.ndim)
+    length = ary._known()[axis]
+    if isinstance(indices_or_sections, Integral):
+        parts = int(indices_or_sections)
+        if parts < 1 or length % parts:
+            raise ValueError("array split does not result in an equal division")
+        cuts = list(range(0, length + 1, length // parts)) if length else [0] * (parts + 1)
+    else:
+        cuts = [0, *indices_or_sections, length]
+    ahead = (slice(None),) * axis
+    return [ary[(*ahead, slice(start, end))] for start, end in pairwise(cuts)]
+
+
+@like(np.append)
+def append(arr: Any, values: Any, axis: int | None = None) -> Array:
+    """Append values to an array, as :func:`numpy.append` does.
+
+    >>> da.append(da.arange(2), [5]).compute()
+    array([0, 1, 5])
+    """
+    return concatenate([arr, values], axis)
+
+
+@like(np.insert)
+def insert(arr: Any, obj: Any, values: Any, axis: int | None = None) -> Array:
+    """Insert values before the given indices, as :func:`numpy.insert` does.
+
+    >>> da.insert(da.arange(3), 1, 9).compute()
+    array([0, 9, 1, 2])
+    """
+    arr, axis = with_axis(arr, axis)
+    length = arr.shape[axis]
+    places = np.atleast_1d(np.arange(length)[obj] if isinstance(obj, slice) else np.asarray(obj))
+    if places.size and (places.min() < -length or places.max() > length):
+        raise IndexError(f"index {places} is out of bounds for axis {axis} with size {length}")
+    places = np.where(places < 0, places + np.int64(length), places)
+    values = asarray(values, arr.dtype)  # which refuses integers that the type lacks
+    values = values[(None,) * (arr.ndim - values.ndim)]
+    # As in NumPy, a scalar index takes the values along their first axis, and a single index takes all of them.
+    if np.ndim(obj) == 0 and not isinstance(obj, slice):
+        values = moveaxis(values, 0, axis)
+    each = values.shape[axis] if len(places) == 1 else 1
+    new = broadcast_to(values, (*arr.shape[:axis], len(places) * each, *arr.shape[axis + 1 :]))
+    ahead = (slice(None),) * axis
+    parts, at = [], 0
+    for number in np.argsort(places, kind="stable").tolist():
+        place = int(places[number])
+        parts += [arr[(*ahead, slice(at, place))], new[(*ahead, slice(number, number + each))]]
+        at = place
+    return concatenate([*parts, arr[(*ahead, slice(at, None))]], axis)
+
+
+@like(np.delete)
+def delete(arr: Any, obj: Any, axis: int | None = None) -> Array:
+    """Remove the elements at the given indices, as :func:`numpy.delete` does.
+
+    >>> da.delete(da.arange(4), [1, 2]).compute()
+    array([0, 3])
+    """
+    arr, axis = with_axis(arr, axis)
+    left = np.delete(np.arange(arr.shape[axis]), np.asarray(obj) if isinstance(obj, Array) else obj)
+    runs = np.split(left, np.flatnonzero(np.diff(left) != 1) + 1) if left.size else []
+    ahead = (slice(None),) * axis
+    # A few runs are joined as slices, which need no index for each element. Many become one index array.
+    if len(runs) > 64:
+        return arr[(*ahead, left)]
+    parts = [arr[(*ahead, slice(int(run[0]), int(run[-1]) + 1))] for run in runs]
+    return concatenate(parts or [arr[(*ahead, slice(0, 0))]], axis)
+
+
+@like(np.repeat)
+def repeat(a: Any, repeats: Any, axis: int | None = None) -> Array:
+    """Repeat each element, as :func:`numpy.repeat` does.
+
+    >>> da.repeat(da.arange(2), 2).compute()
+    array([0, 0, 1, 1])
+    """
+    a, axis = with_axis(a, axis)
+    if np.ndim(repeats):
+        return a[(slice(None),) * axis + (np.repeat(np.arange(a.shape[axis]), np.asarray(repeats)),)]
+    if repeats < 0:
+        raise ValueError("repeats may not contain negative values.")
+    # The repetitions are a broadcast axis that is merged with its neighbour, so no index array is needed.
+    wide = broadcast_to(expand_dims(a, axis + 1), (*a.shape[: axis + 1], repeats, *a.shape[axis + 1 :]))
+    chunks = list(a.chunks)
+    chunks[axis] = tuple(length * repeats for length in chunks[axis]) if repeats else (0,)
+    return from_node(node(wide).reshape(list(map(sum, chunks))), chunks, a.dtype)
+
+
+@like(np.tile)
+def tile(A: Any, reps: Any) -> Array:  # noqa: N803 - NumPy's own name
+    """Repeat a whole array along its axes, as :func:`numpy.tile` does.
+
+    >>> da.tile(da.arange(2), 2).compute()
+    array([0, 1, 0, 1])
+    """
+    found = asarray(A)
+    times = [int(one) for one in np.atleast_1d(reps)]
+    if any(one < 0 for one in times):
+        raise ValueError("negative dimensions are not allowed")
+    found = found[(None,) * (len(times) - found.ndim)]
+    times = [1] * (found.ndim - len(times)) + times
+    for axis, one in enumerate(times):
+        found = concatenate([found] * one, axis) if one else found[(slice(None),) * axis + (slice(0, 0),)]
+    return found
+
+
+@like(np.roll)
+def roll(array: Any, shift: Any, axis: Any = None) -> Array:
+    """Shift elements along axes, from the end back to the beginning, as :func:`numpy.roll` does.
+
+    >>> da.roll(da.arange(5), 2).compute()
+    array([3, 4, 0, 1, 2])
+    """
+    array = asarray(array)
+    if axis is None:
+        return reshape(roll(ravel(array), int(np.sum(shift)), 0), array.shape) if array.ndim else array.copy()
+    found, shape = node(array), list(array.shape)
+    for one, along in np.broadcast(shift, axis):
+        place = _axis(int(along), array.ndim)
+        length = shape[place]
+        # The element at `cut` comes to the front, and those before it go to the end.
+        cut = -int(one) % length if length else 0
+        if cut:
+            parts = []
+            for at, start, end in ((0, cut, length), (length - cut, 0, cut)):
+                origin, size = [0] * len(shape), shape.copy()
+                axes = [(one, 0, 1) for one in range(len(shape))]
+                origin[place], size[place], axes[place] = at, end - start, (place, start, 1)
+                parts.append((origin, found.view(size, axes)))
+            found = ArrayNode.assemble(parts, shape)
+    # The chunks stay as they are. If they were cut where elements moved, a loop of shifts would end with chunks of
+    # one element.
+    return from_node(found, array.chunks, array.dtype)
+
+
+# The modes of `pad` that fill a border with one number for each line, and the methods that compute it.
+_SUMMARIES = {"mean": "mean", "maximum": "max", "minimum": "min"}
+
+
+@like(np.pad)
+def pad(array: Any, pad_width: Any, mode: Any = "constant", **kwargs: Any) -> Array:
+    """Extend an array by a border, as :func:`numpy.pad` does.
+
+    >>> da.pad(da.arange(3), 1, "edge").compute()
+    array([0, 0, 1, 2, 2])
+    """
+    from coterie.array._routines.creation import full  # noqa: PLC0415 - which needs this module
+
+    array = asarray(array)
+    if isinstance(pad_width, dict):
+        given = {_axis(axis, array.ndim): width for axis, width in pad_width.items()}
+        pad_width = [given.get(axis, 0) for axis in range(array.ndim)]
+        pad_width = [(one, one) if np.ndim(one) == 0 else one for one in pad_width]
+    widths = np.broadcast_to(pad_width, (array.ndim, 2)).astype(int).tolist()
+    if any(width < 0 for pair in widths for width in pair):
+        raise ValueError("index can't contain negative values")
+    if not callable(mode):
+        # This raises NumPy's error for an argument that the mode does not have.
+        np.pad(np.ones((1,) * array.ndim, array.dtype), 0, mode, **kwargs)
+    constants = (
+        np.broadcast_to(kwargs.get("constant_values", 0), (array.ndim, 2)) if mode == "constant" else None
+    )
+    if (
+        callable(mode)
+        or mode not in ("constant", "edge", "reflect", "symmetric", "wrap", "empty", *_SUMMARIES)
+        or kwargs.keys() - {"constant_values", "stat_length"}
+    ):
+        shape = [length + sum(pair) for length, pair in zip(array.shape, widths, strict=True)]
+        whole = tuple((length,) for length in shape)
+        return calls.whole(
+            lambda block: np.pad(block, widths, mode, **kwargs), "pad", [array], whole, array.dtype
+        )
+    found = array.copy()
+    # Each axis pads what the earlier ones have made, which fills the corners as NumPy does.
+    for axis, (before, after) in enumerate(widths):
+        parts = [found]
+        for side, width in enumerate((before, after)):
+            if not width:
+                continue
+            if mode in ("constant", "empty"):
+                value = 0 if constants is None else constants[axis][side]
+                chunks = [*found.chunks[:axis], (width,), *found.chunks[axis + 1 :]]
+                border = astype(full(list(map(sum, chunks)), value, chunks=chunks), array.dtype)
+            elif mode in _SUMMARIES:
+                length = np.broadcast_to(np.asarray(kwargs.get("stat_length")), (array.ndim, 2))[axis][side]
+                border = _summary(found, axis, width, mode, length, side)
+            else:
+                # Let NumPy pad the indices: they show which elements the border repeats.
+                places = np.pad(np.arange(found.shape[axis]), (before, after), mode)
+                places = places[:width] if side == 0 else places[-width:]
+                border = found[(slice(None),) * axis + (places,)]
+            parts.insert(side * len(parts), border)
+        found = concatenate(parts, axis) if len(parts) > 1 else found
+    return found
+
+
+def _summary(array: Array, axis: int, width: int, mode: str, length: int | None, side: int) -> Array:
+    """Return a border that has the mean or extreme of `length` elements at one end of each line."""
+    whole = array.shape[axis]
+    length = min(length or whole, whole)
+    edge = array[(slice(None),) * axis + (slice(length) if side == 0 else slice(whole - length, None),)]
+    value = getattr(edge, _SUMMARIES[mode])(axis, keepdims=True)
+    # NumPy rounds the mean for integers, whereas the conversion would cut it off.
+    value = value.round() if array.dtype.kind in "iu" else value
+    shape = [width if place == axis else one for place, one in enumerate(array.shape)]
+    return broadcast_to(astype(value, array.dtype), shape)
+
+
+# ── Diagonals ────────────────────────────────────────────────────────────────────────────────────────────────────────
+
+
+@like(np.diagonal)
+def diagonal(a: Any, offset: int = 0, axis1: int = 0, axis2: int = 1) -> Array:
+    """Return a diagonal, as :func:`numpy.diagonal` does.
+
+    >>> da.diagonal(da.asarray([[1, 2], [3, 4]])).compute()
+    array([1, 4])
+    """
+    a = asarray(a)
+    if a.ndim < 2:
+        raise ValueError("diag requires an array of at least two dimensions")
+    row, column = _axis(axis1, a.ndim), _axis(axis2, a.ndim)
+    if row == column:
+        raise ValueError("axis1 and axis2 cannot be the same")
+    first = (max(-offset, 0), max(offset, 0))
+    length = max(min(a.shape[row] - first[0], a.shape[column] - first[1]), 0)
+    others = [axis for axis in range(a.ndim) if axis not in (row, column)]
+    axes: list[Any] = [None] * a.ndim
+    for place, axis in enumerate(others):
+        axes[axis] = (place, 0, 1)
+    # Both axes of the input follow the same axis of the result, which walks along the diagonal.
+    for axis, start in zip((row, column), first, strict=True):
+        axes[axis] = (len(others), start if length else 0, 1)
+    shape = [*(a.shape[axis] for axis in others), length]
+    return from_node(node(a).view(shape, axes), [*(a.chunks[axis] for axis in others), (length,)], a.dtype)
+
+
+@like(np.diag)
+def diag(v: Any, k: int = 0) -> Array:
+    """Return the diagonal of a matrix, or a matrix with the given diagonal, as :func:`numpy.diag` does.
+
+    >>> da.diag(da.asarray([1, 2])).compute()
+    array([[1, 0],
+           [0, 2]])
+    """
+    v = asarray(v)
+    if v.ndim == 2:
+        return diagonal(v, k)
+    if v.ndim != 1:
+        raise ValueError("Input must be 1- or 2-d.")
+    from coterie.array._routines.creation import arange  # noqa: PLC0415 - which needs this module
+
+    places = arange(len(v), chunks=(v.chunks[0],))
+    zero = np.zeros((), v.dtype)
+    # Multiplying by an identity matrix would spread nan and infinities, and fail for text.
+    found = elementwise.where(places[:, None] == places, v[:, None], zero)
+    widths = ((max(-k, 0), max(k, 0)), (max(k, 0), max(-k, 0)))
+    return pad(found, widths, constant_values=zero) if k else found
+
+
+@like(np.trace)
+def trace(a: Any, offset: int = 0, axis1: int = 0, axis2: int = 1, dtype: Any = None) -> Array:
+    """Return the sum of a diagonal, as :func:`numpy.trace` does.
+
+    >>> da.trace(da.eye(3)).compute()
+    np.float64(3.0)
+    """
+    return diagonal(a, offset, axis1, axis2).sum(axis=-1, dtype=dtype)
+
+
+def _triangle(m: Any, k: int, lower: bool) -> Array:
+    from coterie.array._routines.creation import tri  # noqa: PLC0415 - which needs this module
+
+    m = asarray(m)
+    if m.ndim == 0:
+        raise ValueError("a triangle needs an array of at least one dimension")
+    if m.ndim == 1:
+        m = broadcast_to(m, (len(m), len(m)))
+    # The upper triangle from diagonal k on is what the lower one up to k - 1 leaves.
+    mask = tri(m.shape[-2], m.shape[-1], k if lower else k - 1, bool, m.chunks[-2:])
+    return elementwise.where(mask if lower else ~mask, m, np.zeros((), m.dtype))
+
+
+@like(np.tril)
+def tril(m: Any, k: int = 0) -> Array:
+    """Return the lower triangle of an array, with zeros above a diagonal, as :func:`numpy.tril` does.
+
+    >>> da.tril(da.ones((2, 2))).compute()
+    array([[1., 0.],
+           [1., 1.]])
+    """
+    return _triangle(m, k, lower=True)
+
+
+@like(np.triu)
+def triu(m: Any, k: int = 0) -> Array:
+    """Return the upper triangle of an array, with zeros below a diagonal, as :func:`numpy.triu` does.
+
+    >>> da.triu(da.ones((2, 2))).compute()
+    array([[1., 1.],
+           [0., 1.]])
+    """
+    return _triangle(m, k, lower=False)
