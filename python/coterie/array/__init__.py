@@ -1,4 +1,4 @@
-"""Chunked arrays with the names of dask.array: lazy expressions, computed tile by tile on all processors.
+"""Chunked arrays with the names of dask.array: lazy expressions, computed tile by tile on all CPUs.
 
 Building an expression costs nothing; :func:`compute` does the work. The engine passes over memory as few
 times as it can: it fuses consecutive operations, and the reduction that follows them, into one pass. Chunks
@@ -18,9 +18,6 @@ np.float64(2000000.0)
 """
 
 # ruff: noqa: F403 - each module says in its `__all__` what is public
-
-import importlib as _importlib
-from typing import TYPE_CHECKING
 
 try:
     import numpy as _  # noqa: F401, ICN001 - the first import, so that its absence is explained
@@ -66,10 +63,12 @@ from coterie.array import (
     overlap as overlap,
     random as random,
     reductions as reductions,
+    standard as standard,
     utils as utils,
 )
 from coterie.array._array import *
 from coterie.array._core import running as _running
+from coterie.array._core.dispatch import register_by_name as _register_by_name
 from coterie.array._core.running import *
 from coterie.array._interop import dask as _dask
 from coterie.array._interop.dask import *
@@ -79,30 +78,40 @@ from coterie.array._io.storing import *
 from coterie.array._routines import (
     array_api as _array_api,
     blocks as _blocks,
+    correlation as _correlation,
     creation as _creation,
+    differences as _differences,
     elementwise as _elementwise,
     groups as _groups,
     gufuncs as _gufuncs,
+    histograms as _histograms,
     indexing as _indexing,
+    order_statistics as _order_statistics,
     overlap as _overlap,
+    padding as _padding,
     products as _products,
     reductions as _reductions,
+    sets as _sets,
     shapes as _shapes,
-    statistics as _statistics,
     ufuncs as _ufuncs,
 )
 from coterie.array._routines.array_api import *
 from coterie.array._routines.blocks import *
+from coterie.array._routines.correlation import *
 from coterie.array._routines.creation import *
+from coterie.array._routines.differences import *
 from coterie.array._routines.elementwise import *
 from coterie.array._routines.groups import *
 from coterie.array._routines.gufuncs import *
+from coterie.array._routines.histograms import *
 from coterie.array._routines.indexing import *
+from coterie.array._routines.order_statistics import *
 from coterie.array._routines.overlap import *
+from coterie.array._routines.padding import *
 from coterie.array._routines.products import *
 from coterie.array._routines.reductions import *
+from coterie.array._routines.sets import *
 from coterie.array._routines.shapes import *
-from coterie.array._routines.statistics import *
 from coterie.array._routines.ufuncs import *
 from coterie.array.core import unify_chunks
 from coterie.array.utils import assert_eq
@@ -146,22 +155,20 @@ __all__ += _reductions.__all__
 __all__ += _running.__all__
 __all__ += _shapes.__all__
 __all__ += _array_api.__all__
-__all__ += _statistics.__all__
+__all__ += _correlation.__all__
+__all__ += _differences.__all__
+__all__ += _histograms.__all__
+__all__ += _order_statistics.__all__
+__all__ += _padding.__all__
+__all__ += _sets.__all__
 __all__ += _storing.__all__
 __all__ += _ufuncs.__all__
 
 __array_api_version__ = "2024.12"
 
-if TYPE_CHECKING:
-    from coterie.array import standard as standard
-else:
-
-    def __getattr__(name: str) -> object:
-        if name == "standard":  # it is built on this module, so it is imported at its first use
-            return _importlib.import_module(f"{__name__}.standard")
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-
-
-del TYPE_CHECKING  # so that completion does not offer it
-
+# Released versions compute np.sort(x) and others of the array API standard at once, as dask does: programs rely on it.
+_register_by_name({name: globals()[name] for name in __all__ if name not in _array_api.__all__})
+standard._inherited.update(
+    {name: globals()[name] for name in (*__all__, "fft", "__array_api_version__", "__array_namespace_info__")}
+)
 _publish_classes(__name__)

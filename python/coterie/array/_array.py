@@ -1,22 +1,20 @@
-"""The class of chunked arrays."""
+"""The class of chunked arrays. It calls functions of all four directories, and none of them imports it."""
 
 from __future__ import annotations
 
 import math
 import operator
-import sys
 from collections.abc import Callable, Iterator
 from types import ModuleType
 from typing import Any, ClassVar, SupportsIndex
 
 import numpy as np
 
-from coterie._coterie import ArrayNode
+from coterie.array import standard
 from coterie.array._core import base, chunking, earlier, running
-from coterie.array._core.chunking import Chunks
-from coterie.array._core.deferred import Later, is_masked
 from coterie.array._core.earlier import also_accepts
-from coterie.array._interop import dask, picture, protocols
+from coterie.array._core.masks import has_mask, is_masked
+from coterie.array._interop import dask, picture, protocols, xarray_callers
 from coterie.array._interop.dask import from_graph as _from_graph
 from coterie.array._io import files, storing
 from coterie.array._routines import (
@@ -24,12 +22,13 @@ from coterie.array._routines import (
     creation,
     elementwise,
     indexing,
-    masked,
+    mask_rules,
+    masking,
+    order_statistics,
     overlap,
     products,
     reductions,
     shapes,
-    statistics,
 )
 
 __all__ = ["Array"]
@@ -56,12 +55,11 @@ def _operators(name: str, ufunc: np.ufunc) -> tuple[_Operator, _Operator]:
     return _operator(f"__{name}__", ufunc), _operator(f"__r{name}__", ufunc, is_reflected=True)
 
 
-@base.with_methods
-class Array:
+class Array(base.BaseArray):
     """A lazy array, divided into chunks.
 
     Operations return a new array at once and compute nothing. :meth:`compute` evaluates the whole expression
-    on all processors, and keeps intermediate results out of memory where it can. The functions of
+    on all CPUs, and keeps intermediate results out of memory where it can. The functions of
     :mod:`coterie.array`, and many of NumPy's, return lazy arrays, too. Calling the class is only for graphs of tasks
     that were written for ``dask.array.Array``; Dask runs these.
 
@@ -81,20 +79,10 @@ class Array:
     np.float64(83333333333.25)
     """
 
-    # This is dask's value. is_operand() leaves an operation to a class with a higher one.
-    __array_priority__ = 11
+    __slots__ = ()
     # As with NumPy's arrays, == compares element by element, so no hash could agree with it.
     __hash__ = None  # type: ignore[assignment]
     _baseclass = np.ndarray  # what numpy.ma finds under a mask
-
-    chunks: Chunks
-    dtype: np.dtype[Any]
-
-    _node: ArrayNode | None
-    _deferred: Later | None
-    _token: str | None  # the name that Dask's functions know it by
-    # If these are the windows of another array: that, and for each window its axis and length.
-    _windows: tuple[Array, list[tuple[int, int]]] | None
 
     @also_accepts(earlier.constructor)
     def __init__(
@@ -254,7 +242,7 @@ class Array:
         # With an AttributeError, hasattr() tells masked arrays from others, as it does for NumPy's.
         if not is_masked(self):
             raise AttributeError("this array has no mask")
-        return masked.mask_of(self)
+        return masking.mask_of(self)
 
     @property
     def _mask(self) -> Any:
@@ -302,8 +290,7 @@ class Array:
 
     @property
     def __array_namespace__(self) -> Callable[..., ModuleType]:
-        # With it, xarray would refuse to select points; it uses NumPy's functions instead.
-        if dask.is_xarray(sys._getframe(1)):
+        if xarray_callers.hides_namespace():
             raise AttributeError("__array_namespace__")
         return _namespace
 
@@ -343,17 +330,17 @@ class Array:
     # ── Elements ─────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def __getitem__(self, key: Any) -> Array:
-        key = masked.plain(key)
-        return masked.get(self, key) if is_masked(self) else indexing.get(self, key)
+        key = mask_rules.plain(key)
+        return mask_rules.get(self, key) if is_masked(self) else indexing.get(self, key)
 
     def __setitem__(self, key: Any, value: Any) -> None:
-        has_mask = is_masked(self) or is_masked(value) or isinstance(value, np.ma.MaskedArray)
-        self._change((masked if has_mask else indexing).put(self, masked.plain(key), value))
+        put = mask_rules.put if is_masked(self) or has_mask(value) else indexing.put
+        self._change(put(self, mask_rules.plain(key), value))
 
     def _change(self, other: Array) -> None:
         """Take over the elements of an array of the same shape and dtype: all changes in place end here."""
         running.refuse_in_trace()
-        self._node, self._deferred = other._node, other._deferred
+        self._node, self._unresolved = other._node, other._unresolved
         if self.dtype.kind in "SUMm":  # the width of text, or the unit of times, may be known only now
             self.dtype = other.dtype
         # Both describe the old elements: Dask would take this array for the old one, and a reduction would
@@ -456,16 +443,14 @@ class Array:
 
     def copy(self) -> Array:
         """Return a copy: assignments to one of the two arrays do not change the other."""
-        # Expressions never change: an assignment gives an array a new one. So a copy can share the
-        # expression.
-        return base.new_array(self._node, self.chunks, self.dtype, self._deferred)
+        return base.with_chunks(self, self.chunks)
 
     def __deepcopy__(self, _: Any) -> Array:
         return self.copy()
 
     def __reduce__(self) -> Any:
         # Pickle the elements and not the expression, which may refer to a file or a function of this process.
-        return _rebuilt, (self.compute(), self.chunks if self._deferred is None else -1)
+        return _rebuilt, (self.compute(), self.chunks if self._node is not None else -1)
 
     def view(self, dtype: Any = None, order: str = "C") -> Array:
         """Reinterpret the bytes of the elements as another type.
@@ -514,8 +499,8 @@ class Array:
     argmax = reductions.argmax
     cumsum = reductions.cumsum
     cumprod = reductions.cumprod
-    topk = statistics.topk
-    argtopk = statistics.argtopk
+    topk = order_statistics.topk
+    argtopk = order_statistics.argtopk
     squeeze = shapes.squeeze
     swapaxes = shapes.swapaxes
     repeat = shapes.repeat
@@ -588,7 +573,7 @@ class Array:
             Whether to make the chunks along each axis about equally long.
         """
         if block_size_limit is not None:
-            chunks = _limited(chunks, block_size_limit)
+            chunks = chunking.limited(chunks, block_size_limit)
         if isinstance(chunks, dict):
             given = {reductions.axes_of(axis, self.ndim)[0]: wish for axis, wish in chunks.items()}
             chunks = tuple(map(given.get, range(self.ndim)))
@@ -600,7 +585,7 @@ class Array:
         found = chunking.normalize(chunks, self.shape, self.dtype, self.chunks)
         if balance:
             found = tuple(map(chunking.balanced, found))
-        return base.new_array(self._node, found, self.dtype, self._deferred)
+        return base.with_chunks(self, found)
 
     @also_accepts(earlier.map_blocks)
     def map_blocks(self, func: Callable[..., Any], *args: Any, **settings: Any) -> Array:
@@ -641,22 +626,15 @@ class Array:
     dask = property(dask.tasks)  # the last line that needs the module
 
 
-def _namespace(api_version: str | None = None) -> ModuleType:
-    from coterie.array import standard  # noqa: PLC0415 - which imports this module
+base.register_array_class(Array)
 
+
+def _namespace(api_version: str | None = None) -> ModuleType:
     if api_version not in (None, "2021.12", "2022.12", "2023.12", standard.__array_api_version__):
         raise ValueError(f"version {api_version!r} of the array API standard is not supported")
     return standard
 
 
-def _limited(chunks: Any, size: int) -> Any:
-    """Replace "auto" by a number of bytes."""
-    if isinstance(chunks, dict):
-        return {axis: _limited(wish, size) for axis, wish in chunks.items()}
-    if isinstance(chunks, (list, tuple)):
-        return tuple(_limited(wish, size) for wish in chunks)
-    return f"{size} B" if isinstance(chunks, str) and chunks == "auto" else chunks
-
-
 def _rebuilt(found: Any, chunks: Any) -> Array:
+    """Unpickle an array. Pickles of all releases name this function and this module, so neither may move."""
     return creation.from_array(np.asanyarray(found), chunks)

@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 
 from coterie._base.sizes import parse_bytes
-from coterie.array._array import Array, _limited  # noqa: F401 - `Array` is here as in dask, too
+from coterie.array._array import Array  # noqa: F401 - `Array` is here as in dask, too
 from coterie.array._core import chunking
 from coterie.array._interop.dask import PerformanceWarning, from_delayed
 from coterie.array._io.storing import store
@@ -67,7 +67,7 @@ def normalize_chunks(
         sizes = [one[0] if np.shape(one) == (1,) else one for one in previous_chunks]
         previous = chunking.normalize(tuple(sizes), shape)
     if limit is not None:
-        chunks = _limited(chunks, parse_bytes(limit))
+        chunks = chunking.limited(chunks, parse_bytes(limit))
     return chunking.normalize(chunks, shape, None if dtype is None else np.dtype(dtype), previous)
 
 

@@ -20,7 +20,7 @@ import numpy as np
 
 from coterie.array._core import calls
 from coterie.array._core.base import Array
-from coterie.array._core.deferred import like
+from coterie.array._core.dispatch import like
 from coterie.array._routines import creation, elementwise, reductions
 from coterie.array._routines.shapes import roll
 
@@ -150,7 +150,7 @@ def fft_wrap(
 
     found = line if one == kind else box
     found.__name__ = found.__qualname__ = kind
-    found.__doc__ = f"Do what :func:`numpy.fft.{kind}` does, later.\n\n>>> found = da.fft.{kind}(da.ones((4, 4), chunks=2))"
+    found.__doc__ = f"Do what :func:`numpy.fft.{kind}` does, later.\n\n>>> lazy = da.fft.{kind}(da.ones((4, 4), chunks=2))"
     # Only NumPy's own functions are registered, so that a user's wrapper changes nothing for other code.
     return like(fft_func)(found) if home is np.fft else found
 

@@ -43,10 +43,10 @@ def imread(
     Examples
     --------
     >>> import numpy as np, tempfile
-    >>> with tempfile.TemporaryDirectory() as folder:
+    >>> with tempfile.TemporaryDirectory() as directory:
     ...     for number in range(3):
-    ...         np.save(f"{folder}/{number}.npy", np.full((2, 2), number))
-    ...     da.image.imread(f"{folder}/*.npy", imread=np.load).sum(axis=(1, 2)).compute()
+    ...         np.save(f"{directory}/{number}.npy", np.full((2, 2), number))
+    ...     da.image.imread(f"{directory}/*.npy", imread=np.load).sum(axis=(1, 2)).compute()
     array([0, 4, 8])
     """
     names = sorted(glob.glob(filename))  # noqa: PTH207 - patterns of dask's programs may be absolute

@@ -26,14 +26,15 @@ import numpy as np
 
 from coterie.array import random
 from coterie.array._core import calls, chunking
-from coterie.array._core.base import Array
-from coterie.array._core.deferred import defer, is_deferred
-from coterie.array._routines import elementwise, reductions
+from coterie.array._core.base import Array, is_unresolved
+from coterie.array._core.dispatch import dispatch
+from coterie.array._routines import elementwise, ranking, reductions
 from coterie.array._routines.array_api import matrix_transpose, vecdot
 from coterie.array._routines.blocks import map_blocks
 from coterie.array._routines.creation import arange, eye, zeros
+from coterie.array._routines.padding import tril, triu
 from coterie.array._routines.products import dot, matmul, one_thread, outer, tensordot
-from coterie.array._routines.shapes import concatenate, diagonal as _diagonal, moveaxis, stack, tril, triu
+from coterie.array._routines.shapes import concatenate, diagonal as _diagonal, moveaxis, stack
 
 __all__ = [
     "cholesky", "cross", "det", "diagonal", "eigh", "eigvalsh", "inv", "lstsq", "lu", "matmul", "matrix_norm",
@@ -116,7 +117,7 @@ def _result(
     return _results(lambda *blocks: [function(*blocks)], name, arrays, [shape])[0]
 
 
-def _is_large(a: Array) -> bool:
+def is_large(a: Array) -> bool:
     """Whether to factorize a matrix in place: NumPy's functions would need several copies of it in memory."""
     return a.ndim == 2 and a.size > calls.PIECE and importlib.util.find_spec("scipy") is not None
 
@@ -168,8 +169,8 @@ def qr(a: Any, *, mode: str = "reduced") -> _QRResult:
     """
     if mode not in ("reduced", "complete"):
         raise ValueError(f"mode must be 'reduced' or 'complete', not {mode!r}; for R alone, use qr(a).R")
-    if is_deferred(elementwise.asarray(a)):
-        return _QRResult(*defer(qr, a, mode=mode))
+    if is_unresolved(elementwise.asarray(a)):
+        return _QRResult(*dispatch(qr, a, mode=mode))
     a = _matrix(a, several=True)
     if mode == "complete":
         shapes = [(a.shape[-2],) * 2, a.shape[-2:]]
@@ -257,8 +258,8 @@ def svd(a: Any, coerce_signs: bool = True, full_matrices: bool = False) -> _SVDR
     >>> s.compute()
     array([4., 3.])
     """
-    if is_deferred(elementwise.asarray(a)):
-        return _SVDResult(*defer(svd, a, coerce_signs, full_matrices))
+    if is_unresolved(elementwise.asarray(a)):
+        return _SVDResult(*dispatch(svd, a, coerce_signs, full_matrices))
     a = _matrix(a, several=True)
     rows, columns = a._known()[-2:]
     least = min(rows, columns)
@@ -384,7 +385,7 @@ def cholesky(a: Any, lower: bool = False) -> Array:
            [0., 3.]])
     """
     a = _matrix(a, is_square=True, several=True)
-    if _is_large(a):
+    if ranking.is_large(a):
         found = _in_place(lambda a: _lapack("potrf", a, lower=True, overwrite_a=True)[0], "cholesky", a)
     else:
         found = _result(np.linalg.cholesky, "cholesky", [a], a.shape[-2:])
@@ -399,7 +400,7 @@ def solve(a: Any, b: Any, sym_pos: Any = None, assume_a: str = "gen") -> Array:
     """
     assume_a = "pos" if sym_pos else assume_a
     a, b = _system(a, b)
-    if _is_large(a) and b.ndim < 3 and b.size and assume_a in ("gen", "pos"):
+    if ranking.is_large(a) and b.ndim < 3 and b.size and assume_a in ("gen", "pos"):
         return _solved("gesv" if assume_a == "gen" else "posv", a, b, overwrite_a=True)
     if assume_a == "gen":
         return _each_system(np.linalg.solve, "solve", a, b)
@@ -435,7 +436,7 @@ def solve_triangular(a: Any, b: Any, lower: bool = False) -> Array:
     import scipy.linalg  # noqa: PLC0415 - only some functions need SciPy
 
     a, b = _system(a, b)
-    if _is_large(a) and b.ndim < 3 and b.size:
+    if ranking.is_large(a) and b.ndim < 3 and b.size:
         return _solved("trtrs", a, b, lower=lower)
     return _each_system(
         functools.partial(scipy.linalg.solve_triangular, lower=lower), "solve_triangular", a, b
@@ -450,7 +451,7 @@ def inv(a: Any) -> Array:
            [0. , 0.5]])
     """
     a = _matrix(a, is_square=True, several=True)
-    if _is_large(a):
+    if ranking.is_large(a):
         return solve(a, eye(len(a), a.chunks, dtype=a.dtype))
     return _result(np.linalg.inv, "inv", [a], a.shape[-2:])
 
@@ -529,7 +530,7 @@ def lstsq(a: Any, b: Any) -> tuple[Array, Array, Array, Array]:
     """
     a, b = _matrix(a), elementwise.asarray(b)
     if math.isnan(a.size * b.size):
-        return defer(lstsq, a, b)
+        return dispatch(lstsq, a, b)
     rows, columns = a._known()
     if b.ndim not in (1, 2) or b._known()[0] != rows:
         raise ValueError(f"a right-hand side of shape {b.shape} does not fit a matrix of shape {a.shape}")

@@ -21,8 +21,8 @@ from typing import Any
 import numpy as np
 
 from coterie.array._core.base import Array
-from coterie.array._core.deferred import is_masked
-from coterie.array._routines import creation, elementwise, indexing, masked, reductions, shapes
+from coterie.array._core.masks import is_masked
+from coterie.array._routines import creation, elementwise, indexing, mask_rules, masking, reductions, shapes
 from coterie.array._routines.reductions import average
 
 __all__ = [
@@ -85,16 +85,16 @@ def masked_array(
             f"Mask and data not compatible: the data have the shape {data.shape}, and the mask {mask.shape}"
         )
     if not keep_mask:
-        plain = masked.data_of(data)
-        data = masked.make(plain, creation.zeros_like(plain, bool), masked.fill_of(data, data.dtype))
+        plain = masking.data_of(data)
+        data = masking.make(plain, creation.zeros_like(plain, bool), masking.fill_of(data, data.dtype))
     return _with_mask(mask, data, fill_value)
 
 
 def _with_mask(condition: Any, x: Array, fill_value: Any = None) -> Array:
     """Mask elements where a condition is true, or masked itself, besides those that are masked already."""
-    mask = masked.mask_of(x) | masked.filled(elementwise.asarray(condition), True)
+    mask = masking.mask_of(x) | masking.filled(elementwise.asarray(condition), True)
     value = _fill_value(fill_value, x.dtype)
-    return masked.make(masked.data_of(x), mask, masked.fill_of(x, x.dtype) if value is None else value)
+    return masking.make(masking.data_of(x), mask, masking.fill_of(x, x.dtype) if value is None else value)
 
 
 def masked_where(condition: Any, a: Any) -> Array:
@@ -124,7 +124,7 @@ def _comparing(ufunc: np.ufunc) -> Any:
     name = f"masked_{ufunc.__name__}"
     mask.__name__ = mask.__qualname__ = name
     mask.__doc__ = (
-        f"Mask elements as :func:`numpy.ma.{name}` does.\n\n>>> found = da.ma.{name}(da.arange(3), 1)"
+        f"Mask elements as :func:`numpy.ma.{name}` does.\n\n>>> lazy = da.ma.{name}(da.arange(3), 1)"
     )
     return mask
 
@@ -202,15 +202,15 @@ def fix_invalid(a: Any, fill_value: Any = None) -> Array:
     array([1., 0.])
     """
     a = elementwise.asarray(a)
-    data = masked.data_of(a)
+    data = masking.data_of(a)
     invalid = ~elementwise.apply(np.isfinite, data)
     fixed = elementwise.where(invalid, _value_for(a, fill_value), data)
-    return masked.make(fixed, masked.mask_of(a) | invalid, masked.fill_of(a, a.dtype))
+    return masking.make(fixed, masking.mask_of(a) | invalid, masking.fill_of(a, a.dtype))
 
 
 def _value_for(a: Array, value: Any = None) -> Any:
     """Return what replaces masked elements: the given value, that of the array, or the usual one for its type."""
-    value = masked.fill_of(a, a.dtype) if value is None else value
+    value = masking.fill_of(a, a.dtype) if value is None else value
     if value is None:
         return np.asarray(np.ma.default_fill_value(a.dtype)).astype(a.dtype)  # which short integers cut off
     return np.asarray(value, a.dtype)
@@ -223,7 +223,7 @@ def filled(a: Any, fill_value: Any = None) -> Array:
     array([0, 9, 2])
     """
     a = elementwise.asarray(a)
-    return masked.filled(a, _value_for(a, fill_value)) if a.dtype.kind != "V" else a
+    return masking.filled(a, _value_for(a, fill_value)) if a.dtype.kind != "V" else a
 
 
 def getdata(a: Any) -> Array:
@@ -232,7 +232,7 @@ def getdata(a: Any) -> Array:
     >>> da.ma.getdata(da.ma.masked_equal(da.arange(3), 1)).compute()
     array([0, 1, 2])
     """
-    return masked.data_of(elementwise.asarray(a))
+    return masking.data_of(elementwise.asarray(a))
 
 
 def getmaskarray(a: Any) -> Array:
@@ -241,7 +241,7 @@ def getmaskarray(a: Any) -> Array:
     >>> da.ma.getmaskarray(da.ma.masked_equal(da.arange(3), 1)).compute()
     array([False,  True, False])
     """
-    return masked.mask_of(elementwise.asarray(a))
+    return masking.mask_of(elementwise.asarray(a))
 
 
 def set_fill_value(a: Array, fill_value: Any) -> None:
@@ -254,7 +254,7 @@ def set_fill_value(a: Array, fill_value: Any) -> None:
     """
     value = _fill_value(fill_value, a.dtype)
     if is_masked(a):
-        a._change(masked.make(masked.data_of(a), masked.mask_of(a), value))
+        a._change(masking.make(masking.data_of(a), masking.mask_of(a), value))
 
 
 def count(a: Any, axis: Any = None, keepdims: bool = False, split_every: Any = None) -> Array:
@@ -272,7 +272,7 @@ def nonzero(a: Any) -> tuple[Array, ...]:
     >>> da.ma.nonzero(da.ma.masked_equal(da.arange(4), 1))[0].compute()
     array([2, 3])
     """
-    return indexing.nonzero(masked.filled(elementwise.asarray(a), 0))
+    return indexing.nonzero(masking.filled(elementwise.asarray(a), 0))
 
 
 def where(condition: Any, x: Any = None, y: Any = None) -> Any:
@@ -284,4 +284,4 @@ def where(condition: Any, x: Any = None, y: Any = None) -> Any:
     """
     if (x is None) != (y is None):
         raise ValueError("either both or neither of x and y should be given")
-    return nonzero(condition) if x is None else masked.where(condition, x, y)
+    return nonzero(condition) if x is None else mask_rules.where(condition, x, y)

@@ -219,10 +219,10 @@ class Generator:
         if replace and p is None:
             places = self.integers(0, max(length, 1), size, chunks=chunks)
         else:
-            places = self._places(length, shape, replace, p, shuffle, chunks)
+            places = self._drawn_indices(length, shape, replace, p, shuffle, chunks)
         return places if known is None else known[(slice(None),) * (axis % known.ndim) + (places,)]
 
-    def _places(
+    def _drawn_indices(
         self, length: int, shape: tuple[int, ...], replace: bool, p: Any, shuffle: bool, chunks: Any
     ) -> Array:
         """Draw indices for :meth:`choice` that NumPy has to draw together."""

@@ -20,8 +20,9 @@ import numpy as np
 from scipy import special  # type: ignore[import-untyped]
 
 from coterie.array._core import running
-from coterie.array._core.base import Array
-from coterie.array._core.deferred import defer, is_deferred, is_masked, refuse_mask
+from coterie.array._core.base import Array, is_unresolved
+from coterie.array._core.dispatch import dispatch
+from coterie.array._core.masks import unmasked
 from coterie.array._routines import elementwise, reductions
 from coterie.array._routines.elementwise import asarray, where
 from coterie.array._routines.shapes import broadcast_arrays, stack
@@ -58,9 +59,7 @@ class _Sample:
     def __init__(self, a: Any, axis: Any, nan_policy: str, keepdims: bool) -> None:
         if nan_policy not in ("propagate", "omit", "raise"):
             raise ValueError(f"nan_policy must be 'propagate', 'omit' or 'raise', not {nan_policy!r}")
-        a = asarray(a)
-        if is_masked(a):
-            raise refuse_mask()
+        a = unmasked(asarray(a))
         self.dtype: Any = a.dtype if a.dtype.kind == "f" else np.dtype(float)
         # Axes count from the end, so that they stay the same when a result is broadcast.
         self.axes = tuple(one - a.ndim for one in reductions.axes_of(axis, a.ndim))
@@ -95,7 +94,7 @@ class _Sample:
 
 
 def _checked(x: Array, good: Array, message: str) -> Array:
-    return defer(_checked, x, good, message) if is_deferred(x) else reductions._checked(x, good, message)
+    return dispatch(_checked, x, good, message) if is_unresolved(x) else reductions._checked(x, good, message)
 
 
 def _samples(arrays: Any, axis: Any, nan_policy: str, keepdims: bool) -> list[_Sample]:

@@ -1,7 +1,7 @@
 """Learning on chunked arrays, with scikit-learn's classes: data may be larger than memory, or on a cluster.
 
 Each class is scikit-learn's own, with its parameters, attributes and methods. Only `fit` and what follows from it
-differ: they go through the rows block by block, on all processors, and read each file once a pass. They accept
+differ: they go through the rows block by block, on all CPUs, and read each file once a pass. They accept
 chunked arrays (:mod:`coterie.array`) and everything that scikit-learn accepts.
 
 It needs scikit-learn: ``pip install coterie[ml]``.

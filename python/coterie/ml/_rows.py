@@ -16,8 +16,10 @@ from coterie._base.sizes import parse_bytes
 from coterie._coterie import array_part, array_steps
 from coterie.array import Array, compute, from_array
 from coterie.array._core import calls, chunking
-from coterie.array._core.deferred import Filtered, is_deferred, node
+from coterie.array._core.base import is_unresolved
+from coterie.array._core.calls import node
 from coterie.array._core.remote import _task, _work
+from coterie.array._core.selection import selection_of
 from coterie.array._routines.products import one_thread
 from coterie.exceptions import ConfigError
 
@@ -39,8 +41,8 @@ def known(array: Any) -> Any:
         return array
     if array.dtype.hasobject:
         return np.asarray(array)
-    later = array._deferred  # noqa: SLF001 - so that the rows that a mask selects need not be in memory
-    if isinstance(later, Filtered) and not is_deferred([later.values, later.mask]):
+    later = selection_of(array)  # so that the rows that a mask selects need not be in memory
+    if later is not None and not is_unresolved([later.values, later.mask]):
         places = np.flatnonzero(later.mask.compute())
         counts = np.diff(np.searchsorted(places, chunking.cuts(later.mask.chunks[0])))
         # The rows keep the chunks that they come from, without the empty ones.
@@ -102,7 +104,7 @@ class Rows:
 
             engine = self._engine
             self._pool = engine if isinstance(engine, Pool) else self._open.enter_context(Pool(engine=engine))
-        # Blocks run on all processors, so the products in them need one thread each.
+        # Blocks run on all CPUs, so the products in them need one thread each.
         self._open.enter_context(one_thread)
         return self
 
@@ -202,7 +204,7 @@ class _Joined:
     def __init__(self, merge: _Merge) -> None:
         self._merge = merge
         self._lock = threading.Lock()
-        self._found: dict[tuple[int, int], Any] = {}  # by level in the tree and number in the level
+        self._partial: dict[tuple[int, int], Any] = {}  # by level in the tree and number in the level
 
     def add(self, number: int, value: Any) -> None:
         """Add the result of a block."""
@@ -210,10 +212,10 @@ class _Joined:
         while True:
             with self._lock:
                 # `number ^ 1` is the sibling. Whichever of the two finishes last merges them.
-                if (level, number ^ 1) not in self._found:
-                    self._found[level, number] = value
+                if (level, number ^ 1) not in self._partial:
+                    self._partial[level, number] = value
                     return
-                other = self._found.pop((level, number ^ 1))
+                other = self._partial.pop((level, number ^ 1))
             # This is outside of the lock, so that threads merge in parallel. The earlier rows always come
             # first.
             value = self._merge(other, value) if number & 1 else self._merge(value, other)
@@ -222,5 +224,5 @@ class _Joined:
     def total(self) -> Any:
         """Return the joined results of all blocks."""
         # What is left has no sibling, and is joined in the order of its first block.
-        order = sorted(self._found, key=lambda place: place[1] << place[0])
-        return functools.reduce(self._merge, (self._found[place] for place in order))
+        order = sorted(self._partial, key=lambda place: place[1] << place[0])
+        return functools.reduce(self._merge, (self._partial[place] for place in order))

@@ -171,7 +171,7 @@ def test_numpy_arrays_take_chunked_ones_in_place() -> None:
 
 
 def public() -> Iterator[Any]:
-    mine = ("_array", "products", "reductions", "running", "shapes", "storing", "ufuncs")
+    mine = ("_array", "padding", "products", "reductions", "running", "shapes", "storing", "ufuncs")
     for owner in (da, da.Array):
         for name, one in vars(owner).items():
             if (

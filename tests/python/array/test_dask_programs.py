@@ -126,7 +126,7 @@ def test_what_was_stored_has_the_chunks_of_its_source() -> None:
 
 
 def test_one_processor_sorts_a_large_array(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(running, "_processors", lambda _: 1)
+    monkeypatch.setattr(running, "_cpu_count", lambda _: 1)
     values = np.random.default_rng(0).random(calls.PIECE + 1)
     np.testing.assert_array_equal(da.sort(values), np.sort(values))
 

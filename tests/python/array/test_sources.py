@@ -633,7 +633,7 @@ def test_elements_are_changed_in_place_without_a_copy() -> None:
     a = np.zeros(100)
     x = da.from_array(a, 10)
     for y in (x * 2 + 1, x.map_blocks(np.cumsum), np.i0(x)):
-        assert da.store(y, a, compute=False)._deferred is None
+        assert da.store(y, a, compute=False)._unresolved is None
 
 
 def test_unlimited_dimensions_grow(file: netCDF4.Dataset) -> None:

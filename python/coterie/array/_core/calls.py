@@ -13,7 +13,7 @@ import numpy as np
 from coterie._coterie import ArrayBlock, ArrayNode, array_steps
 from coterie.array._core import chunking
 from coterie.array._core.base import Array, from_node
-from coterie.array._core.deferred import node
+from coterie.array._core.masks import is_masked, refuse_mask
 
 Block = tuple[int, ...]
 Region = tuple[tuple[int, int], ...]
@@ -282,7 +282,7 @@ def along(
     """
     shape = array._known()
     new = [lengths[list(axes).index(axis)] if axis in axes else length for axis, length in enumerate(shape)]
-    # Blocks of about 2¹⁹ elements: a few megabytes, so that there is work for all processors.
+    # Blocks of about 2¹⁹ elements: a few megabytes, so that there is work for all CPUs.
     across = [axis for axis in range(array.ndim) if axis not in axes]
     size = max((1 << 19) // max(math.prod(shape[axis] for axis in axes), 1), 1)
     cuts = [[0, length] for length in new]
@@ -298,3 +298,16 @@ def along(
 
     chunks = [(new[axis],) if axis in axes else parts for axis, parts in enumerate(array.chunks)]
     return on_blocks(apply, name, [(array, spans)], cuts, dtype, chunks)
+
+
+def node(array: Array) -> ArrayNode:
+    """Return the engine's expression for an array; raise an error if there is none."""
+    if array._node is not None:
+        return array._node
+    if is_masked(array):
+        raise refuse_mask()
+    array._known()
+    if array.dtype.hasobject:
+        raise ValueError("this operation does not support arrays of objects; convert them by astype()")
+    # Only the lengths of its inputs are unknown, so it is a computation of its own within this one.
+    return node(whole(array.copy().compute, "compute", [], array.chunks, array.dtype))

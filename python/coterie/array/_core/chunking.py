@@ -250,3 +250,21 @@ def reshaped(chunks: Chunks, shape: Sequence[int], merges: bool = True) -> Chunk
     parts: list[tuple[int, ...]] = [(length,) for length in middle]
     parts[divided] = uniform(middle[divided], max(-(-middle[divided] // blocks), 1))
     return (*ahead, *parts, *behind)
+
+
+def of_source(source: Any, chunks: Any, shape: tuple[int, ...], dtype: np.dtype[Any]) -> Chunks:
+    """Return the lengths of the chunks of an array that is read from memory or from a file."""
+    # Chunks that are "auto" become multiples of those in the file, so that no stored chunk is read twice.
+    previous = getattr(source, "shards", None) or getattr(source, "chunks", None)
+    previous = normalize(previous, shape) if isinstance(previous, tuple) and shape else None
+    # The size of objects is not known, so chunks cannot be chosen by bytes.
+    return normalize(-1 if dtype.hasobject and isinstance(chunks, str) else chunks, shape, dtype, previous)
+
+
+def limited(chunks: Any, size: int) -> Any:
+    """Replace "auto" by a number of bytes."""
+    if isinstance(chunks, dict):
+        return {axis: limited(wish, size) for axis, wish in chunks.items()}
+    if isinstance(chunks, (list, tuple)):
+        return tuple(limited(wish, size) for wish in chunks)
+    return f"{size} B" if isinstance(chunks, str) and chunks == "auto" else chunks

@@ -145,7 +145,7 @@ def _packed(block: Any) -> tuple[_Array, tuple[int, ...]]:
 
 
 def _work(task: Any) -> list[_Array]:
-    """Rebuild expressions and compute them on one thread: the other processors have workers of their own."""
+    """Rebuild expressions and compute them on one thread: the other CPUs have workers of their own."""
     steps, results = task
     nodes: list[ArrayNode] = []
     for name, args in steps:

@@ -17,8 +17,13 @@ from coterie._base.sizes import parse_bytes
 from coterie._coterie import array_compute, array_explain
 from coterie._pool import cpus, progress as bars
 from coterie.array._core import calls
-from coterie.array._core.base import Array
-from coterie.array._core.deferred import Filtered, Masked, Run, _each, is_masked, node, settle
+from coterie.array._core.base import Array, is_unresolved, map_arrays
+from coterie.array._core.calls import node
+from coterie.array._core.masks import Masked, is_masked
+from coterie.array._core.memory import from_numpy
+from coterie.array._core.resolver import Resolver
+from coterie.array._core.selection import Filtered
+from coterie.array._core.unresolved import Unresolved
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
@@ -42,12 +47,12 @@ _OTHERS = ("threads", "threading", "processes", "multiprocessing", "distributed"
 
 
 @functools.cache
-def _processors(_sharers: int) -> int:
-    """Return the number of processors; the system is asked once in each process."""
+def _cpu_count(_sharers: int) -> int:
+    """Return the number of CPUs; the system is asked once in each process."""
     return cpus.available()
 
 
-os.register_at_fork(after_in_child=_processors.cache_clear)
+os.register_at_fork(after_in_child=_cpu_count.cache_clear)
 
 
 # Settings of dask's schedulers that cannot change a result.
@@ -58,9 +63,9 @@ def replaced(change: Callable[[list[Array]], Sequence[Any]], args: tuple[Any, ..
     """Change all arrays in nested lists, tuples and dicts at once."""
     # Arrays cannot be hashed, so they go by id. One that occurs twice is changed once.
     found: dict[int, Array] = {}
-    _each(lambda array: found.setdefault(id(array), array), args)
+    map_arrays(lambda array: found.setdefault(id(array), array), args)
     known = dict(zip(found, change(list(found.values())), strict=True))
-    return _each(lambda array: known[id(array)], args)
+    return map_arrays(lambda array: known[id(array)], args)
 
 
 def _threads(scheduler: Any, threads: int | None, num_workers: int | None) -> int:
@@ -71,7 +76,7 @@ def _threads(scheduler: Any, threads: int | None, num_workers: int | None) -> in
         if count is not None and count < 1:
             raise ValueError(f"{name}= must be at least 1, not {count}")
     alone = scheduler in _ALONE or _inside.deep
-    return 0 if alone else threads or num_workers or _processors(cpus.sharers)
+    return 0 if alone else threads or num_workers or _cpu_count(cpus.sharers)
 
 
 def compute(
@@ -96,7 +101,7 @@ def compute(
         As in dask: ``"synchronous"``, ``"sync"`` and ``"single-threaded"`` compute on the calling thread
         alone. Dask's other schedulers have no effect.
     num_workers, threads : int, optional
-        The number of threads; by default one for each processor that this process may use.
+        The number of threads; by default one for each CPU that this process may use.
     memory_limit : int or str, optional
         How much memory the computation may add to that of the process, results included: ``"2 GiB"``. A result
         that does not fit is refused; what only later steps need then lies in a temporary file.
@@ -136,7 +141,7 @@ def compute(
         raise TypeError(f"compute() got an unexpected keyword argument {min(dask.keys() - _SCHEDULING)!r}")
     refuse_in_trace()
     # The call below passes nothing but arrays, which ends the recursion.
-    if traverse and {*map(type, args)} - {Array}:
+    if traverse and not all(isinstance(one, Array) for one in args):
         settings = {
             "scheduler": scheduler,
             "num_workers": num_workers,
@@ -149,7 +154,7 @@ def compute(
     if engine is not None:
         if memory_limit is not None:
             raise ConfigError("memory_limit applies only to this machine; it cannot be combined with engine=")
-        return _compute_elsewhere(args, engine, progress)
+        return _compute_remotely(args, engine, progress)
     workers = _threads(scheduler, threads, num_workers)
     limit = None if memory_limit is None else parse_bytes(memory_limit)
 
@@ -177,15 +182,17 @@ def _results(
     """Replace the arrays among the arguments by their elements; `run` computes arrays in the engine."""
     if any(map(is_masked, args)):
         # Elements and masks go into the same computation, since masks mostly follow from the elements.
-        parts = [[one._deferred.data, one._deferred.mask] if is_masked(one) else [one] for one in args]
+        parts = [[one._unresolved.data, one._unresolved.mask] if is_masked(one) else [one] for one in args]
         computed = iter(_results(tuple(itertools.chain(*parts)), run, settings))
         return tuple(
-            one._deferred.joined(next(computed), next(computed)) if is_masked(one) else next(computed)
+            one._unresolved.joined(next(computed), next(computed)) if is_masked(one) else next(computed)
             for one in args
         )
     places = [place for place, arg in enumerate(args) if isinstance(arg, Array)]
-    # Deferred arrays come first, since the engine has to know all shapes before it plans the computation.
-    found = settle([args[place] for place in places], settings)
+    # Unresolved arrays come first, since the engine has to know all shapes before it plans the computation.
+    found = [args[place] for place in places]
+    if is_unresolved(found):
+        found = _resolver(settings).resolve_all(found)
     blocks = iter(run([one for one in found if isinstance(one, Array)]))
     results = list(args)
     for place, one in zip(places, found, strict=True):
@@ -195,7 +202,22 @@ def _results(
     return tuple(results)
 
 
-def _compute_elsewhere(
+def _resolver(settings: dict[str, Any]) -> Resolver:
+    """Return a resolver that computes with these settings of `compute`."""
+
+    def compute_inputs(*arrays: Array) -> tuple[Any, ...]:
+        with inside(spills=True):
+            return compute(*arrays, **settings)
+
+    return Resolver(compute_inputs, settings.get("memory_limit"))
+
+
+def resolve(unresolved: Unresolved) -> Any:
+    """Return an unresolved array, or several, with all lengths known. This computes what they depend on."""
+    return _resolver({}).resolve(unresolved)
+
+
+def _compute_remotely(
     args: tuple[Any, ...], engine: str | Pool, progress: bool | Callable[..., Any]
 ) -> tuple[Any, ...]:
     from coterie._pool.pool import Pool  # noqa: PLC0415 - most compute here
@@ -203,7 +225,7 @@ def _compute_elsewhere(
 
     if not isinstance(engine, Pool):
         with Pool(engine=engine, progress=progress) as pool:
-            return _compute_elsewhere(args, pool, progress)
+            return _compute_remotely(args, pool, progress)
 
     def run(arrays: list[Array]) -> list[Any]:
         return remote.compute([node(array) for array in arrays], [array.shape for array in arrays], engine)
@@ -218,11 +240,10 @@ def persist(*args: Any, **settings: Any) -> tuple[Any, ...]:
     >>> x
     coterie.array<shape=(4,), dtype=float64, chunksize=(2,)>
     """
-    from coterie.array._routines.creation import from_array  # noqa: PLC0415 - which needs this module
 
     def kept(arrays: list[Array]) -> list[Array]:
         return [
-            from_array(np.asanyarray(found), -1 if math.isnan(array.size) else array.chunks)
+            from_numpy(np.asanyarray(found), -1 if math.isnan(array.size) else array.chunks)
             for array, found in zip(arrays, compute(*arrays, **settings), strict=True)
         ]
 
@@ -231,7 +252,7 @@ def persist(*args: Any, **settings: Any) -> tuple[Any, ...]:
 
 def explain(array: Array) -> str:
     """Describe how an array would be computed."""
-    later = array._deferred
+    later = array._unresolved
     if later is None:
         return array_explain([node(array)])
     if isinstance(later, Masked):
@@ -245,8 +266,8 @@ def explain(array: Array) -> str:
 
 def count(array: Array) -> None:
     """Determine the lengths of an array that are not known yet, and store them in the array."""
-    if array._deferred is not None:
-        found = Run({}).find(array._deferred)
+    if array._unresolved is not None:
+        found = resolve(array._unresolved)
         array._change(found)
         array.chunks = found.chunks
 

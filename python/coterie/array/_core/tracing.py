@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 
 from coterie._coterie import ArrayBlock, ArrayNode, array_replace, array_steps
-from coterie.array._core import calls as _calls, running
+from coterie.array._core import calls, running
 from coterie.array._core.base import Array, from_node
 
 # What these instructions do depends on nothing but their operands, and changes nothing that others see. The names are
@@ -142,7 +142,7 @@ class Traced:
         return Traced, given
 
     def __call__(self, block: tuple[int, ...], region: Any, blocks: list[ArrayBlock]) -> Any:
-        arrays = [_calls.as_numpy(one, kind) for one, kind in zip(blocks, self._dtypes, strict=True)]
+        arrays = [calls.as_numpy(one, kind) for one, kind in zip(blocks, self._dtypes, strict=True)]
         shape = tuple(end - start for start, end in region)
         found = self.trace(block, shape, [one.shape for one in arrays])
         if found is None:
@@ -197,8 +197,8 @@ class Traced:
         # Without an operation, the result would be the memory of a block. And for what NumPy has to do in any case, the
         # function is better called once.
         names = [name for name, _ in steps]
-        calls = [arguments for name, arguments in steps if name == "call"]
-        if not {"map", "fold"} & {*names} or any(arguments[0] is not _placeholder for arguments in calls):
+        called = [arguments for name, arguments in steps if name == "call"]
+        if not {"map", "fold"} & {*names} or any(arguments[0] is not _placeholder for arguments in called):
             return None
         return found._node, inputs
 

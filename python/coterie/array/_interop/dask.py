@@ -5,11 +5,8 @@ from __future__ import annotations
 import functools
 import math
 import operator
-import sys
-import traceback
 import uuid
 from collections.abc import Callable
-from types import FrameType
 from typing import Any
 
 import numpy as np
@@ -17,10 +14,12 @@ import numpy as np
 from coterie._coterie import array_steps
 from coterie.array._core import chunking, running
 from coterie.array._core.base import Array
-from coterie.array._core.deferred import Deferred, is_masked, promise
-from coterie.array._interop import dask_tasks
+from coterie.array._core.masks import is_masked, parts_of
+from coterie.array._core.unresolved import AwaitsElements, promise
+from coterie.array._interop import dask_tasks, xarray_callers
 from coterie.array._routines import creation, indexing
 from coterie.array._routines.blocks import blockwise, call_blocks, promised
+from coterie.array._routines.masking import make
 
 __all__ = ["PerformanceWarning", "array_expr_enabled", "atop", "from_dask", "from_delayed"]
 
@@ -68,11 +67,9 @@ def from_dask(x: Any) -> Array:
     if isinstance(x._meta, np.ma.MaskedArray):
         from dask.array import ma  # noqa: PLC0415 - it is loaded already
 
-        from coterie.array._routines.masked import make  # noqa: PLC0415 - which needs this module
-
         return make(from_dask(ma.getdata(x)), from_dask(ma.getmaskarray(x)))
     if math.isnan(x.size):
-        return promise(Deferred(functools.partial(_unmasked, x), (), {}), x.chunks, x.dtype)
+        return promise(AwaitsElements(functools.partial(_unmasked, x), (), {}), x.chunks, x.dtype)
     return creation.from_array(x, x.chunks, getitem=read)
 
 
@@ -138,9 +135,9 @@ def _shares_work(x: Array) -> bool:
     """Whether several chunks need one reduction, one cumulative sum, or one call on whole arrays."""
     if math.isnan(x.size):
         return False
-    later: Any = x._deferred
     if x._node is None:
-        return not is_masked(x) or _shares_work(later.data) or _shares_work(later.mask)
+        masked = parts_of(x)
+        return masked is None or _shares_work(masked.data) or _shares_work(masked.mask)
     steps = array_steps([x._node])[0]
     for name, parts in steps:
         # A reduction is shared if it keeps fewer axes than `x` has, because then it is broadcast.
@@ -177,9 +174,7 @@ def to_dask_dataframe(x: Array, columns: Any = None, index: Any = None, meta: An
 
 def graph(x: Array) -> Any:
     """Return the task that computes an array; None if xarray asks, which then would take it for one of Dask's."""
-    # xarray has a chunk manager for Dask's arrays and another one for these, and refuses arrays that both claim.
-    # But it finds out what objects are, before it writes them to a file, only in arrays that it takes for Dask's.
-    if is_xarray(sys._getframe(2)) and not (x.dtype.hasobject and is_within("ensure_dtype_not_object")):
+    if xarray_callers.hides_dask_graph(x.dtype):
         return None
     # The task gets a copy, so that a later assignment to `x` does not change it.
     return {token(x): (x.copy().compute,)}
@@ -190,17 +185,6 @@ def tasks(_: Array) -> Any:
     raise AttributeError(
         "there is no graph of tasks; x.to_dask_array() returns an array of Dask, which has one"
     )
-
-
-def is_xarray(caller: FrameType) -> bool:
-    """Whether a function that asks what an array can do belongs to xarray."""
-    return str(caller.f_globals.get("__name__")).startswith("xarray.")
-
-
-def is_within(function: str) -> bool:
-    """Whether a function of xarray with this name is running on this thread."""
-    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
-    return any(frame.f_code.co_name == function and is_xarray(frame) for frame in frames)
 
 
 def token(x: Array) -> str:
@@ -240,8 +224,8 @@ def _rebuilt(x: Array, key: str, results: Any, rename: Any = None) -> Array:
     if is_task and not rename:  # dask.optimize() cannot improve a single task
         return x.copy()
     if is_task or type(found).__module__.startswith("distributed."):  # or a future
-        later = Delayed(key, results) if is_task else found  # type: ignore[no-untyped-call]
-        whole = from_delayed(later, x.shape, x.dtype, np.ma.empty(0) if is_masked(x) else None)
+        delayed = Delayed(key, results) if is_task else found  # type: ignore[no-untyped-call]
+        whole = from_delayed(delayed, x.shape, x.dtype, np.ma.empty(0) if is_masked(x) else None)
         return whole if math.isnan(x.size) else whole.rechunk(x.chunks)
     return creation.from_array(np.asanyarray(found), -1 if math.isnan(x.size) else x.chunks)
 

@@ -15,7 +15,7 @@ import numpy as np
 from coterie._coterie import ArrayNode
 from coterie.array._core.base import Array, from_node
 
-# Dask's scheduler within one of our blocks: the other processors have blocks of their own.
+# Dask's scheduler within one of our blocks: the other CPUs have blocks of their own.
 ALONE = "synchronous"
 
 

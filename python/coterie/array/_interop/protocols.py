@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 
 from coterie.array._core import calls, running
-from coterie.array._core.base import Array
-from coterie.array._core.deferred import _each, counterpart, defer, is_deferred
-from coterie.array._interop.dask import is_within
+from coterie.array._core.base import Array, is_unresolved, map_arrays
+from coterie.array._core.dispatch import IMPLEMENTATIONS, dispatch
+from coterie.array._interop import xarray_callers
 from coterie.array._interop.signatures import signature
 from coterie.array._routines import creation, elementwise, gufuncs, indexing, products, reductions
 from coterie.array._routines.arguments import write
@@ -114,8 +114,8 @@ def _reduce(ufunc: np.ufunc, method: str, array: Any, *args: Any, out: Any = Non
         # axes.
         return _REDUCTIONS[ufunc.__name__, method](x, *args, out=target, **{"axis": 0, **settings})
     call = getattr(ufunc, method)
-    if is_deferred([x, settings]):
-        found = defer(call, x, *args, **settings)
+    if is_unresolved([x, settings]):
+        found = dispatch(call, x, *args, **settings)
     else:
         found = _reduce_by_numpy(call, x, args, **{"axis": 0, **settings})
     return found if target is None else write(target, found, "unsafe")
@@ -148,11 +148,6 @@ _CHANGING = frozenset({np.fill_diagonal, np.place, np.put, np.put_along_axis, np
 # Functions that depend on dtypes only.
 _ABOUT_TYPES = frozenset({np.can_cast, np.common_type, np.iscomplexobj, np.isrealobj, np.result_type})
 
-# Functions of xarray's that use what one of NumPy's returns as an index, which only for Dask's arrays may be lazy.
-_INDEXING: dict[Any, str] = {
-    np.any: "least_squares",
-    **dict.fromkeys((np.argmax, np.argmin, np.nanargmax, np.nanargmin), "_calc_idxminmax"),
-}
 
 # Arguments that do not change the values of a result.
 _HINTS = frozenset({"order", "overwrite_input", "subok"})
@@ -203,17 +198,17 @@ def function(
         return _change(function, given.args, given.kwargs)
     if function in _ABOUT_TYPES:
         # Empty arrays stand in for the real ones, so nothing is computed.
-        return function(*_each(lambda array: np.empty(0, array.dtype), args), **kwargs)
+        return function(*map_arrays(lambda array: np.empty(0, array.dtype), args), **kwargs)
     # `out` is handled here, so that it works for all functions, also for those that NumPy computes.
     out = given.arguments.pop("out", None)
     # One of our functions has passed a chunked parameter on to NumPy's, with a block. To answer with that function
     # of ours again would never end.
     is_passed_on = calls.this_thread.is_computing and not running._inside.deep
-    ours = None if is_passed_on else _OWN.get(function) or counterpart(function)
+    ours = None if is_passed_on else _OWN.get(function) or IMPLEMENTATIONS.get(function)
     call = None if ours is None else _translated(given, ours)
     found = _computed(function, given.args, given.kwargs) if call is None else call()
     if out is None:
-        return found.compute() if function in _INDEXING and is_within(_INDEXING[function]) else found
+        return found.compute() if xarray_callers.needs_computed_result(function) else found
     # NumPy's reductions convert their result to any type of `out`.
     is_reduction = ours is not None and ours.__module__ == reductions.__name__
     return write(out, elementwise.asarray(found), "unsafe" if is_reduction else "same_kind")

@@ -43,9 +43,9 @@ def from_zarr(
     Examples
     --------
     >>> import tempfile
-    >>> with tempfile.TemporaryDirectory() as folder:
-    ...     da.to_zarr(da.arange(4, chunks=2), folder, component="x")
-    ...     da.from_zarr(folder, component="x").compute()
+    >>> with tempfile.TemporaryDirectory() as directory:
+    ...     da.to_zarr(da.arange(4, chunks=2), directory, component="x")
+    ...     da.from_zarr(directory, component="x").compute()
     array([0, 1, 2, 3])
     """
     import zarr  # noqa: PLC0415 - only these functions need it
@@ -146,9 +146,9 @@ def to_hdf5(filename: Any, *args: Any, chunks: Any = True, **kwargs: Any) -> Non
     Examples
     --------
     >>> import h5py, tempfile
-    >>> with tempfile.TemporaryDirectory() as folder:
-    ...     da.to_hdf5(f"{folder}/a.h5", "/x", da.ones(4, chunks=2))
-    ...     with h5py.File(f"{folder}/a.h5") as file:
+    >>> with tempfile.TemporaryDirectory() as directory:
+    ...     da.to_hdf5(f"{directory}/a.h5", "/x", da.ones(4, chunks=2))
+    ...     with h5py.File(f"{directory}/a.h5") as file:
     ...         file["x"].chunks, file["x"][:]
     ((2,), array([1., 1., 1., 1.]))
     """

@@ -15,8 +15,10 @@ import numpy as np
 from coterie._coterie import array_steps
 from coterie.array._core import chunking, running
 from coterie.array._core.base import Array
-from coterie.array._core.deferred import Deferred, Part, arrays_in, is_masked, node, promise, refuse_mask
+from coterie.array._core.calls import node
+from coterie.array._core.masks import is_masked, refuse_mask
 from coterie.array._core.sources import holding, lock_of
+from coterie.array._core.unresolved import AwaitsElements, Part, promise, resolved_inputs
 from coterie.array._routines import creation, shapes
 from coterie.array._routines.blocks import call_blocks
 
@@ -90,7 +92,7 @@ def store(
     written = writing(sources)
     # Chunks are written in any order, so one could be read after another one has overwritten it.
     if _overwrites_input(sources, targets, places):
-        call = Deferred(in_two_steps, (), {})
+        call = AwaitsElements(in_two_steps, (), {})
         written = tuple(promise(Part(call, at), one.chunks, one.dtype) for at, one in enumerate(written))
     if compute:
         running.compute(*written, **settings)
@@ -107,7 +109,7 @@ def _overwrites_input(sources: list[Array], targets: list[Any], regions: list[An
     """Whether elements of a target may be read after they were written."""
     kinds = {_storage(target) for target in targets}
     for number, source in enumerate(sources):
-        for array in _expressions(source):
+        for array in resolved_inputs(source):
             steps = array_steps([node(array)])[0]
             for place, (name, parts) in enumerate(steps):
                 # An expression reads from memory, or from a source that from_array() has noted on its
@@ -125,19 +127,6 @@ def _overwrites_input(sources: list[Array], targets: list[Any], regions: list[An
                     ):
                         return True
     return False
-
-
-def _expressions(source: Array) -> list[Array]:
-    """Return an array of the engine itself; of a deferred one, those that it is made from."""
-    if source._deferred is None:
-        return [source]
-    found, seen, stack = [], {source._deferred}, [source._deferred]
-    while stack:
-        later = stack.pop()
-        found += [one for one in arrays_in(later.inputs) if one._deferred is None]
-        stack += set(later.needs) - seen
-        seen.update(later.needs)
-    return found
 
 
 def _storage(thing: Any) -> Any:
@@ -212,7 +201,7 @@ def _region(source: Array, target: Any, region: Any) -> list[Any]:
     parts += [slice(None)] * (len(shape) - len(parts))
     if unlimited := _unlimited(target):
         shape = _grown(shape, unlimited, parts, source.shape)
-    found = [_places(one, length) for one, length in zip(parts, shape, strict=True)]
+    found = [_indices(one, length) for one, length in zip(parts, shape, strict=True)]
     written = tuple(len(one) for one in found if not isinstance(one, int))
     if written != source.shape:
         raise ValueError(f"the array has the shape {source.shape}, and its target {written}")
@@ -245,7 +234,7 @@ def _grown(shape: Any, unlimited: list[int], parts: list[Any], written: tuple[in
     return tuple(found)
 
 
-def _places(part: Any, length: int) -> Any:
+def _indices(part: Any, length: int) -> Any:
     if isinstance(part, slice):
         return range(*part.indices(length))
     return range(length)[part] if isinstance(part, Integral) else np.arange(length)[part]
@@ -322,24 +311,24 @@ def _slice(places: Any) -> Any:
 
 
 def to_npy_stack(dirname: Any, x: Array, axis: int = 0) -> None:
-    """Write an array as a folder of ``.npy`` files, one for each chunk along an axis. Dask can read it, too.
+    """Write an array as a directory of ``.npy`` files, one for each chunk along an axis. Dask can read it, too.
 
     >>> import tempfile
-    >>> with tempfile.TemporaryDirectory() as folder:
-    ...     da.to_npy_stack(folder, da.arange(4, chunks=2))
-    ...     da.from_npy_stack(folder).compute()
+    >>> with tempfile.TemporaryDirectory() as directory:
+    ...     da.to_npy_stack(directory, da.arange(4, chunks=2))
+    ...     da.from_npy_stack(directory).compute()
     array([0, 1, 2, 3])
     """
-    folder = Path(dirname)
-    folder.mkdir(parents=True, exist_ok=True)
+    directory = Path(dirname)
+    directory.mkdir(parents=True, exist_ok=True)
     x = x.rechunk(tuple(parts if place == axis else -1 for place, parts in enumerate(x.chunks)))
     # The name and the content of this file are dask's.
-    with (folder / "info").open("wb") as file:
+    with (directory / "info").open("wb") as file:
         pickle.dump({"chunks": x.chunks, "dtype": x.dtype, "axis": axis}, file)
     letters = tuple(range(x.ndim))
 
     def write(block: tuple[int, ...], blocks: list[Any]) -> Any:
-        np.save(folder / f"{block[axis]}.npy", blocks[0])
+        np.save(directory / f"{block[axis]}.npy", blocks[0])
         return np.zeros((1,) * len(block), bool)
 
     ones = [(1,) * len(parts) for parts in x.chunks]
@@ -347,19 +336,19 @@ def to_npy_stack(dirname: Any, x: Array, axis: int = 0) -> None:
 
 
 def from_npy_stack(dirname: Any, mmap_mode: Any = "r") -> Array:
-    """Read a folder that :func:`to_npy_stack` or dask has written. Files are mapped into memory.
+    """Read a directory that :func:`to_npy_stack` or dask has written. Files are mapped into memory.
 
     >>> da.from_npy_stack("there-is-none")
     Traceback (most recent call last):
     FileNotFoundError: [Errno 2] No such file or directory: 'there-is-none/info'
     """
-    folder = Path(dirname)
-    with (folder / "info").open("rb") as file:
+    directory = Path(dirname)
+    with (directory / "info").open("rb") as file:
         info = _Facts(file).load()
     chunks, axis, dtype = info["chunks"], info["axis"], info["dtype"]
     parts = [
         creation.from_array(
-            np.load(folder / f"{place}.npy", mmap_mode=mmap_mode),
+            np.load(directory / f"{place}.npy", mmap_mode=mmap_mode),
             tuple((length,) if one == axis else lengths for one, lengths in enumerate(chunks)),
         )
         for place, length in enumerate(chunks[axis])

@@ -12,17 +12,8 @@ from numpy import can_cast, finfo, iinfo, isdtype
 
 from coterie.array._core import calls
 from coterie.array._core.base import Array
-from coterie.array._core.deferred import defer, like
-from coterie.array._routines import (
-    creation,
-    elementwise,
-    products,
-    ranking,
-    reductions,
-    shapes,
-    statistics,
-    ufuncs,
-)
+from coterie.array._core.dispatch import dispatch, like
+from coterie.array._routines import creation, elementwise, products, ranking, reductions, sets, shapes, ufuncs
 
 __all__ = [
     "acos", "acosh", "argsort", "asin", "asinh", "astype", "atan", "atan2", "atanh", "bitwise_invert",
@@ -103,7 +94,7 @@ def _ordered(
     x = elementwise.asarray(x)
     x, axis = (x.ravel(), 0) if axis is None else (x, axis)
     if math.isnan(x.size):
-        return defer(_ordered, function, x, axis, descending, stable, dtype)
+        return dispatch(_ordered, function, x, axis, descending, stable, dtype)
     (one,) = reductions.axes_of(axis, x.ndim)
     # The order of equal numbers shows only in their indices.
     is_quick = dtype is None and ranking.sorts(x.dtype)
@@ -133,7 +124,7 @@ def _ordered(
         return ordered if dtype is None else block.shape[one] - 1 - ordered
 
     if x.dtype.hasobject:
-        return defer(order, x)
+        return dispatch(order, x)
     return calls.along(order, function.__name__, x, [one], [x._known()[one]], dtype or x.dtype)
 
 
@@ -176,7 +167,7 @@ def take_along_axis(x: Any, indices: Any, /, axis: int | None = -1) -> Array:
     x, indices = elementwise.asarray(x), elementwise.asarray(indices)
     x, axis = (x.ravel(), 0) if axis is None else (x, axis)
     if math.isnan(x.size * indices.size):
-        return defer(take_along_axis, x, indices, axis)
+        return dispatch(take_along_axis, x, indices, axis)
     (one,) = reductions.axes_of(axis, x.ndim)
     if indices.ndim != x.ndim:
         raise ValueError("`indices` and `arr` must have the same number of dimensions")
@@ -229,7 +220,7 @@ def unique_all(x: Any, /) -> UniqueAll:
     array([1, 2])
     """
     # The standard counts each nan as a distinct element.
-    return UniqueAll(*statistics.unique(x, True, True, True, equal_nan=False))
+    return UniqueAll(*sets.unique(x, True, True, True, equal_nan=False))
 
 
 def unique_counts(x: Any, /) -> UniqueCounts:
@@ -238,7 +229,7 @@ def unique_counts(x: Any, /) -> UniqueCounts:
     >>> da.unique_counts(da.asarray([3, 1, 3])).values.compute()
     array([1, 3])
     """
-    return UniqueCounts(*statistics.unique(x, return_counts=True, equal_nan=False))
+    return UniqueCounts(*sets.unique(x, return_counts=True, equal_nan=False))
 
 
 def unique_inverse(x: Any, /) -> UniqueInverse:
@@ -247,7 +238,7 @@ def unique_inverse(x: Any, /) -> UniqueInverse:
     >>> da.unique_inverse(da.asarray([3, 1, 3])).inverse_indices.compute()
     array([1, 0, 1])
     """
-    return UniqueInverse(*statistics.unique(x, return_inverse=True, equal_nan=False))
+    return UniqueInverse(*sets.unique(x, return_inverse=True, equal_nan=False))
 
 
 def unique_values(x: Any, /) -> Array:
@@ -256,7 +247,7 @@ def unique_values(x: Any, /) -> Array:
     >>> da.unique_values(da.asarray([3, 1, 3])).compute()
     array([1, 3])
     """
-    return statistics.unique(x, equal_nan=False)
+    return sets.unique(x, equal_nan=False)
 
 
 # ── Scans ────────────────────────────────────────────────────────────────────────────────────────────────────────────

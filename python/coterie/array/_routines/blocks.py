@@ -13,19 +13,14 @@ import numpy as np
 
 from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking, running, tracing
-from coterie.array._core.base import Array, from_node, new_array
-from coterie.array._core.deferred import (
-    MASKED,
-    Deferred,
-    Filtered,
-    _each as each_array,
-    is_deferred,
-    is_masked,
-    node,
-    with_mask,
-)
+from coterie.array._core.base import Array, from_node, is_unresolved, map_arrays
+from coterie.array._core.calls import node
+from coterie.array._core.masks import MASKED, has_mask, is_masked, with_mask
+from coterie.array._core.selection import selection_of
 from coterie.array._core.sources import takes
+from coterie.array._core.unresolved import AwaitsElements, promise
 from coterie.array._routines import elementwise, shapes
+from coterie.array._routines.masking import data_of, make, mask_of
 
 __all__ = ["apply_along_axis", "apply_over_axes", "blockwise", "map_blocks"]
 
@@ -74,15 +69,15 @@ def infer(
 
 def promised(dtype: Any, things: Sequence[Any]) -> np.dtype[Any]:
     """Return the dtype of a function's blocks: if one of `things` is masked, these are records with a mask."""
-    if not _has_mask(things):
+    if not _any_has_mask(things):
         return np.dtype(dtype)
     calls.check_width(np.dtype(dtype), "a function on masked arrays")
     return with_mask(dtype)
 
 
-def _has_mask(things: Sequence[Any]) -> bool:
+def _any_has_mask(things: Sequence[Any]) -> bool:
     held = [one.array if isinstance(one, Blocks) else one for one in things]
-    return any(is_masked(one) or isinstance(one, np.ma.MaskedArray) for one in held)
+    return any(map(has_mask, held))
 
 
 def trial(function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
@@ -91,10 +86,10 @@ def trial(function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, A
     def small(array: Any) -> np.ndarray[Any, Any]:
         found = np.zeros((1,) * array.ndim, array.dtype)
         # Only with masked arguments does the trial show whether the function returns masks.
-        return np.ma.MaskedArray(found, False) if _has_mask([array]) else found
+        return np.ma.MaskedArray(found, False) if _any_has_mask([array]) else found
 
     plain = [small(arg) if isinstance(arg, Blocks) else arg for arg in args]
-    plain, named = each_array(small, [plain, kwargs])
+    plain, named = map_arrays(small, [plain, kwargs])
     # The elements are zeros, so a division or a logarithm would warn of data that the user never had.
     with np.errstate(all="ignore"):
         return function(*plain, **named)
@@ -237,20 +232,20 @@ def call_blocks(
     """
     # The engine knows no masks. They travel as arrays of their own on the way in, and as a field of records
     # on the way out, so that the function still runs only once for each block.
-    if dtype.names == MASKED or _has_mask([arg for arg, letters in pairs if letters is not None]):
-        from coterie.array._routines import masked  # noqa: PLC0415 - which needs this module
-
-        on_parts, parts, record = masked.on_blocks(function, pairs, dtype)
+    if dtype.names == MASKED or _any_has_mask([arg for arg, letters in pairs if letters is not None]):
+        on_parts, parts, record = _without_masks(function, pairs, dtype)
         result = call_blocks(on_parts, name, parts, out_ind, chunks, record, as_lists, kwargs)
-        return masked.make(result["data"], result["mask"]) if dtype.names == MASKED else result
-    if any(letters is not None and is_deferred(array) for array, letters in pairs):
+        return make(result["data"], result["mask"]) if dtype.names == MASKED else result
+    if any(letters is not None and is_unresolved(array) for array, letters in pairs):
         # Copies, as assignments to the caller's arrays must not change the result.
-        held, settings = each_array(Array.copy, [[_copied(array) for array, _ in pairs], kwargs])
+        held, settings = map_arrays(
+            lambda array: array.copy(), [[_copied(array) for array, _ in pairs], kwargs]
+        )
         pairs = [(array, letters) for array, (_, letters) in zip(held, pairs, strict=True)]
         compute = functools.partial(
             _after_inputs, function, name, pairs, out_ind, chunks, dtype, as_lists, settings
         )
-        return new_array(None, tuple(chunks), dtype, Deferred(compute, (), {}))
+        return promise(AwaitsElements(compute, (), {}), chunks, dtype)
     inputs: list[tuple[ArrayNode, list[Any]]] = []
     dtypes = [array.dtype for array, letters in pairs if letters is not None]
     for array, letters in pairs:
@@ -262,19 +257,19 @@ def call_blocks(
     # and not again for each block. They follow those with letters, which `call` relies on.
     whole: list[Array] = []
     plain = [None if letters is not None else arg for arg, letters in pairs]
-    each_array(whole.append, [plain, kwargs or {}])
+    map_arrays(whole.append, [plain, kwargs or {}])
     inputs += [(node(array), [None] * array.ndim) for array in whole]
     dtypes += [array.dtype for array in whole]
 
     def call(block: tuple[int, ...], blocks: list[np.ndarray[Any, Any]]) -> Any:
         found = iter(blocks[: len(blocks) - len(whole)])
         known = dict(zip(map(id, whole), blocks[len(blocks) - len(whole) :], strict=True))
-        others, named = each_array(lambda array: known[id(array)], [plain, kwargs or {}])
+        others, named = map_arrays(lambda array: known[id(array)], [plain, kwargs or {}])
         given = []
         for (arg, letters), other in zip(pairs, others, strict=True):
             one: Any = other if letters is None else next(found)
             given.append(_listed(one, arg, letters, out_ind) if as_lists and letters is not None else one)
-        # The other processors have blocks of their own, so what the function computes itself gets no threads.
+        # The other CPUs have blocks of their own, so what the function computes itself gets no threads.
         with running.inside(deep=True):
             return function(block, given, **named)
 
@@ -314,15 +309,15 @@ def _after_inputs(
     known = list(pairs)
     objects: dict[int, np.ndarray[Any, Any]] = {}
     for place, (array, letters) in enumerate(pairs):
-        if letters is None or not is_deferred(array):
+        if letters is None or not is_unresolved(array):
             continue
         # count() stores what it finds in the array, and a later computation has to count again.
         counted = array.copy()
-        if isinstance(array._deferred, Filtered):
+        if selection_of(array):
             running.count(counted)
         # If counting does not give an array of the engine with the promised number of blocks, NumPy computes
         # the whole array, which is then divided.
-        if is_deferred(counted) or counted.numblocks != array.numblocks:
+        if is_unresolved(counted) or counted.numblocks != array.numblocks:
             whole = np.asarray(counted, object if array.dtype == object else None, order="C")
             parts = tuple(map(_completed, array.chunks, whole.shape))
             if array.dtype.hasobject:
@@ -429,7 +424,7 @@ def _collected(
             return joined.astype(dtype, copy=False)
         return calls.exact(joined, dtype, name)
 
-    return new_array(None, tuple(chunks), dtype, Deferred(compute, (), {}))
+    return promise(AwaitsElements(compute, (), {}), chunks, dtype)
 
 
 def map_blocks(
@@ -647,9 +642,9 @@ def apply_along_axis(
     chunks = [*arr.chunks[:axis], *new, *arr.chunks[axis + 1 :]]
 
     def call(_block: Any, blocks: list[Any], /, **named: Any) -> Any:
-        return (np.ma if has_mask else np).apply_along_axis(func1d, axis, *blocks, **named)
+        return library.apply_along_axis(func1d, axis, *blocks, **named)
 
-    has_mask = is_masked(arr)
+    library = np.ma if is_masked(arr) else np
     pairs += [(arg, None) for arg in args]
     return call_blocks(call, name_of(func1d), pairs, letters, chunks, promised(dtype, [arr]), kwargs=kwargs)
 
@@ -670,3 +665,41 @@ def apply_over_axes(func: Callable[..., Any], a: Any, axes: Any) -> Array:
             raise ValueError("function is not returning an array of the correct shape")
         found = result
     return found
+
+
+def _without_masks(
+    function: Callable[..., Any], pairs: Sequence[tuple[Any, Any]], dtype: np.dtype[Any]
+) -> tuple[Callable[..., Any], list[tuple[Any, Any]], np.dtype[Any]]:
+    """Return the function, the inputs and the dtype without masks that stand for a call on chunks with masks.
+
+    Chunks of the elements and of the mask are joined for the function, and its results are records of both.
+    """
+    returns_mask = dtype.names == MASKED
+    record = np.dtype([("data", dtype[0]), ("mask", bool)]) if returns_mask else dtype
+    inputs: list[tuple[Any, Any]] = []
+    joint: list[bool] = []
+    for one, letters in pairs:
+        held = one.array if isinstance(one, Blocks) else one
+        joint.append(letters is not None and is_masked(held))
+        parts = [data_of(held), mask_of(held)] if joint[-1] else [held]
+        inputs += [(replace(one, array=part) if isinstance(one, Blocks) else part, letters) for part in parts]
+
+    def call(block: tuple[int, ...], blocks: list[Any], /, **named: Any) -> Any:
+        given = iter(blocks)
+        found = function(
+            block, [_joined(next(given), next(given)) if both else next(given) for both in joint], **named
+        )
+        if not returns_mask:
+            return found
+        records = np.empty(np.shape(found), record)
+        records["data"], records["mask"] = np.ma.getdata(found), np.ma.getmaskarray(found)
+        return records
+
+    return call, inputs, record
+
+
+def _joined(data: Any, mask: Any) -> Any:
+    if isinstance(data, list):
+        return list(map(_joined, data, mask))
+    # The function may change the mask, and NumPy would not copy it.
+    return np.ma.MaskedArray(data, mask.copy())

@@ -12,9 +12,11 @@ import numpy as np
 
 from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking, earlier, running
-from coterie.array._core.base import Array, from_node, new_array
-from coterie.array._core.deferred import Deferred, from_objects, like
+from coterie.array._core.base import Array, from_node
+from coterie.array._core.dispatch import like
+from coterie.array._core.memory import from_numpy, from_objects
 from coterie.array._core.sources import Reader, dtype_of
+from coterie.array._core.unresolved import AwaitsElements, promise
 from coterie.array._routines import elementwise, shapes
 
 __all__ = [
@@ -466,11 +468,7 @@ def from_array(
     if isinstance(x, Array):
         raise ValueError("x is already a chunked array; use x.rechunk() to change its chunks")  # noqa: TRY004 - as dask has it
     if isinstance(x, np.ma.MaskedArray):
-        from coterie.array._routines import masked  # noqa: PLC0415 - which needs this module
-
-        data = from_array(x.data, chunks, copy=copy)
-        mask = from_array(np.ma.getmaskarray(x), data.chunks, copy=copy)
-        return masked.make(data, mask, x.fill_value)
+        return from_numpy(x, chunks, copy)
     if not (meta is None or isinstance(meta, (np.ndarray, np.generic))):
         raise TypeError(
             f"meta= must be a NumPy array, not {type(meta).__name__}: chunks can only be NumPy arrays"
@@ -479,28 +477,17 @@ def from_array(
         # An object of xarray that holds a chunked array.
         return x.data if isinstance(chunks, str) and chunks == "auto" else x.data.rechunk(chunks)
     x = _with_elements(x)
-    shape = tuple(map(int, x.shape))
     # With a lock or a function for reading, even a NumPy array has to be read like a file.
-    memory = isinstance(x, np.ndarray) and not lock and getitem is None
+    if isinstance(x, np.ndarray) and not lock and getitem is None:
+        return from_numpy(x, chunks, copy)
+    shape = tuple(map(int, x.shape))
     dtype = x.dtype if isinstance(x, np.ndarray) else dtype_of(x) if meta is None else np.dtype(meta.dtype)
-    # Chunks that are "auto" become multiples of those in the file, so that no stored chunk is read twice.
-    previous = getattr(x, "shards", None) or getattr(x, "chunks", None)
-    previous = chunking.normalize(previous, shape) if isinstance(previous, tuple) and shape else None
-    # The size of objects is not known, so chunks cannot be chosen by bytes.
-    if dtype.hasobject and isinstance(chunks, str):
-        chunks = -1
-    found = chunking.normalize(chunks, shape, dtype, previous)
-    if memory:
-        if dtype.hasobject:
-            return from_objects(x.copy() if copy else x, found)
-        # The engine's loops need aligned elements.
-        held = np.array(x) if copy or not x.flags.aligned else np.asarray(x)
-        return from_node(ArrayNode.memory(held), found, dtype)
+    chunks = chunking.of_source(x, chunks, shape, dtype)
     read = Reader(x, dtype, lock, getitem, asarray)
     if dtype.hasobject:
         everything = tuple((0, length) for length in shape)
-        return new_array(None, found, dtype, Deferred(lambda: read(everything), (), {}))
-    return from_node(_reading(read, shape, found), found, dtype)
+        return promise(AwaitsElements(lambda: read(everything), (), {}), chunks, dtype)
+    return from_node(_reading(read, shape, chunks), chunks, dtype)
 
 
 def _with_elements(x: Any) -> Any:

@@ -14,21 +14,12 @@ import numpy as np
 
 from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking
-from coterie.array._core.base import Array, from_node, new_array
-from coterie.array._core.deferred import (
-    LIKE,
-    Deferred,
-    Filtered,
-    Later,
-    Part,
-    before_mask,
-    defer,
-    is_deferred,
-    is_masked,
-    like,
-    node,
-    promise,
-)
+from coterie.array._core.base import Array, from_node, is_unresolved
+from coterie.array._core.calls import node
+from coterie.array._core.dispatch import IMPLEMENTATIONS, MASK_RULES, dispatch, like, push_down
+from coterie.array._core.masks import has_mask, is_masked
+from coterie.array._core.memory import from_numpy
+from coterie.array._core.unresolved import AwaitsElements, Part, Unresolved, promise
 
 __all__ = [
     "angle", "around", "choose", "clip", "conj", "fix", "i0", "imag", "isclose", "iscomplex", "isneginf",
@@ -59,11 +50,11 @@ def asarray(thing: Any, dtype: Any = None) -> Array:
     """Convert any object that NumPy accepts to a chunked array."""
     if isinstance(thing, Array):
         return thing if dtype is None else astype(thing, dtype)
-    from coterie.array._routines import creation  # noqa: PLC0415 - which casts, and so needs this module
-
-    if dtype is not None or isinstance(thing, (list, tuple)):  # there may be lazy arrays in it
-        return creation.asarray(thing, dtype)
-    return creation.from_array(thing if isinstance(thing, np.ndarray) else np.asarray(thing))
+    if dtype is not None or isinstance(
+        thing, (list, tuple)
+    ):  # da.asarray() also stacks lazy arrays in a list
+        return IMPLEMENTATIONS[np.asarray](thing, dtype)
+    return from_numpy(thing if isinstance(thing, np.ndarray) else np.asarray(thing))
 
 
 def shape_of(arrays: Sequence[Array]) -> tuple[int, ...]:
@@ -102,9 +93,9 @@ def apply(ufunc: np.ufunc, *operands: Any) -> Any:
     operands = tuple(
         one if isinstance(one, Array) or type(one) in _WEAK else asarray(one) for one in operands
     )
-    if is_deferred(operands):
-        found = before_mask(functools.partial(apply, ufunc), operands, {})
-        return defer(ufunc, *operands) if found is None else found
+    if is_unresolved(operands):
+        found = push_down(functools.partial(apply, ufunc), operands, {})
+        return dispatch(ufunc, *operands) if found is None else found
     # NumPy itself chooses the loop, so the dtypes and the errors are its own, without an element being
     # computed.
     kinds: tuple[Any, ...] = tuple(one.dtype if isinstance(one, Array) else type(one) for one in operands)
@@ -129,7 +120,7 @@ def apply(ufunc: np.ufunc, *operands: Any) -> Any:
     shape = shape_of(arrays)
     chunks = chunks_of(arrays, shape)
     if any(kind.hasobject for kind in resolved[ufunc.nin :]):  # what np.frompyfunc() returns gives objects
-        later: Later = Deferred(ufunc, operands, {})
+        later: Unresolved = AwaitsElements(ufunc, operands, {})
         each = [Part(later, place) for place in range(ufunc.nout)] if ufunc.nout > 1 else [later]
         objects = tuple(promise(one, chunks, object) for one in each)
         return objects if ufunc.nout > 1 else objects[0]
@@ -183,11 +174,6 @@ def _scalar(value: Any, dtype: np.dtype[Any]) -> Array:
     return from_node(ArrayNode.memory(np.asarray(value, dtype)), (), dtype)
 
 
-def apply_mask(values: Array, mask: Array, chunks: chunking.Chunks) -> Array:
-    """Return the elements that a mask selects along the first axis."""
-    return new_array(None, chunks, values.dtype, Filtered(values, mask))
-
-
 def cast(array: Array, dtype: np.dtype[Any]) -> ArrayNode | None:
     """Convert an array to another type in the engine; return None if the engine lacks one of the types."""
     if array.dtype == dtype:
@@ -200,8 +186,8 @@ def cast(array: Array, dtype: np.dtype[Any]) -> ArrayNode | None:
 
 def broadcast(array: Array, shape: Sequence[int]) -> Array:
     """Broadcast an array to a shape, with a single chunk."""
-    if array._deferred is not None:
-        return typing.cast("Array", defer(np.broadcast_to, array, shape))
+    if is_unresolved(array):
+        return typing.cast("Array", dispatch(np.broadcast_to, array, shape))
     if array.ndim > len(shape):
         raise ValueError(f"cannot broadcast shape {array.shape} to shape {tuple(shape)}")
     return from_node(node(array).broadcast(list(shape)), [(length,) for length in shape], array.dtype)
@@ -218,11 +204,11 @@ def astype(array: Array, dtype: Any, casting: Any = "unsafe") -> Array:
         )
     if dtype.kind in "mM" and np.datetime_data(dtype)[0] == "generic" and not is_masked(array):
         dtype = _with_unit(array, dtype)
-    if array._deferred is not None:
-        found = None if dtype.hasobject else before_mask(astype, [array, dtype], {})
-        return defer(_method("astype"), array, dtype) if found is None else found
+    if is_unresolved(array):
+        found = None if dtype.hasobject else push_down(astype, [array, dtype], {})
+        return dispatch(_method("astype"), array, dtype) if found is None else found
     if dtype.hasobject:
-        return promise(Deferred(_method("astype"), [array, dtype], {}), array.chunks, dtype)
+        return promise(AwaitsElements(_method("astype"), [array, dtype], {}), array.chunks, dtype)
     if not dtype.itemsize:  # such as str: NumPy chooses the length
         dtype = np.zeros(1, array.dtype).astype(dtype).dtype
     converted = cast(array, dtype)
@@ -238,7 +224,7 @@ def _with_unit(array: Array, dtype: np.dtype[Any]) -> np.dtype[Any]:
     """Return the type that NumPy chooses for times without a unit. Texts and objects are read for it at once."""
     if array.dtype.kind not in "OSU":
         return np.empty(0, array.dtype).astype(dtype).dtype
-    if array._deferred is not None:
+    if is_unresolved(array):
         return np.asarray(array).astype(dtype).dtype
 
     def unit(block: Any) -> int:
@@ -262,8 +248,8 @@ def _method(name: str) -> Any:
 def view(array: Array, dtype: Any) -> Array:
     """Reinterpret the bytes of the elements as another type; if its size differs, the last axis changes."""
     dtype = np.dtype(dtype)
-    if array._deferred is not None:
-        return defer(_method("view"), array, dtype)
+    if is_unresolved(array):
+        return dispatch(_method("view"), array, dtype)
     if dtype.itemsize == array.itemsize:
         return mapped(lambda block: block.view(dtype), "view", [array], dtype)
     length, rest = divmod(array.shape[-1] * array.itemsize, dtype.itemsize) if array.ndim else (0, 1)
@@ -337,13 +323,9 @@ def where(condition: Any, x: Any = None, y: Any = None) -> Any:
     if (x is None) != (y is None):
         raise ValueError("either both or neither of x and y should be given")
     if x is None:
-        from coterie.array._routines.indexing import nonzero  # noqa: PLC0415 - which needs this module
-
-        return nonzero(asarray(condition))
-    if any(is_masked(one) or isinstance(one, np.ma.MaskedArray) for one in (condition, x, y)):
-        from coterie.array._routines import masked  # noqa: PLC0415 - which needs this module
-
-        return masked.where(condition, x, y)
+        return asarray(condition).nonzero()
+    if any(map(has_mask, (condition, x, y))):
+        return MASK_RULES[np.where](np.where, where, condition, x, y)
     # Only if both are alike does the one that is not chosen have no effect on the shape and the dtype.
     is_alike = isinstance(x, Array) and isinstance(y, Array) and (x.shape, x.dtype) == (y.shape, y.dtype)
     if is_alike and np.isscalar(condition):
@@ -365,7 +347,7 @@ def _either(condition: Any, x: Any, y: Any) -> Any:
 
 
 # This replaces the entry of `_either`: np.where() may also be called with a condition alone, or with masks.
-LIKE[np.where] = where
+IMPLEMENTATIONS[np.where] = where
 
 
 def _of_one_type(things: Sequence[Any]) -> tuple[list[Array], np.dtype[Any]]:
@@ -445,7 +427,7 @@ def _lazily(function: Any) -> Any:
         return mapped(function, function.__name__, [x], function(np.ones(1, x.dtype)).dtype)
 
     name = call.__name__ = call.__qualname__ = function.__name__
-    call.__doc__ = f"Do what :func:`numpy.{name}` does, later.\n\n>>> found = da.{name}(da.ones(3))"
+    call.__doc__ = f"Do what :func:`numpy.{name}` does, later.\n\n>>> lazy = da.{name}(da.ones(3))"
     return like(function, elementwise=True)(call)
 
 
@@ -478,7 +460,7 @@ def isnull(values: Any) -> Array:
         return apply(np.not_equal, x, x)  # only nan and NaT differ from themselves
     from pandas import isnull as find  # type: ignore[import-untyped]  # noqa: PLC0415 - only objects need it
 
-    return promise(Deferred(find, [x], {}), x.chunks, bool)
+    return promise(AwaitsElements(find, [x], {}), x.chunks, bool)
 
 
 def notnull(values: Any) -> Array:

@@ -9,7 +9,7 @@ import numpy as np
 
 from coterie.array._core import calls
 from coterie.array._core.base import Array
-from coterie.array._core.deferred import is_masked, refuse_mask
+from coterie.array._core.masks import unmasked
 from coterie.array._routines import creation, elementwise, indexing, reductions, shapes
 
 __all__ = ["groupby_reduce"]
@@ -73,9 +73,7 @@ def groupby_reduce(
     """
     if func not in _NAMES:
         raise ValueError(f"func={func!r} is not one of {', '.join(_NAMES)}")
-    x, labels = elementwise.asarray(array), np.asanyarray(by)
-    if is_masked(x):
-        raise refuse_mask(groupby_reduce)
+    x, labels = unmasked(elementwise.asarray(array), groupby_reduce), np.asanyarray(by)
     kind = x.dtype.kind
     if kind not in "biuf" and func.removeprefix("nan") not in ("count", *_POSSIBLE.get(kind, ())):
         raise TypeError(f"func={func!r} is not possible for elements of {x.dtype}; convert them by astype()")

@@ -82,7 +82,7 @@ def _vectorized(func: Callable[..., Any], signature: str, dtypes: list[np.dtype[
     return call
 
 
-def _places(
+def _core_axes(
     axes: Any, axis: int | None, keepdims: bool, inner: list[tuple[str, ...]], outer: list[tuple[str, ...]]
 ) -> tuple[list[tuple[int, ...]], list[tuple[int, ...]]]:
     """Return where each input has the axes that the function needs whole, and each output those that it returns."""
@@ -160,7 +160,7 @@ def apply_gufunc(
         raise ValueError(f"{signature!r} is for {len(inner)} arrays, but {len(args)} were given")
     if meta is not None and output_dtypes is not None:
         raise ValueError("only one of meta= and output_dtypes= can be given")
-    ahead, behind = _places(axes, axis, keepdims, inner, outputs)
+    ahead, behind = _core_axes(axes, axis, keepdims, inner, outputs)
     arrays = [
         elementwise.asarray(arg)
         if place == tuple(range(-len(place), 0))

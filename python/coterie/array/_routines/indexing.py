@@ -13,23 +13,13 @@ import numpy as np
 
 from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking
-from coterie.array._core.base import Array, from_node, new_array
-from coterie.array._core.deferred import (
-    Deferred,
-    Filtered,
-    Later,
-    Part,
-    Postponed,
-    Run,
-    before_mask,
-    defer,
-    describe,
-    is_deferred,
-    is_same,
-    like,
-    node,
-    promise,
-)
+from coterie.array._core.base import Array, from_node, is_same, is_unresolved, with_chunks
+from coterie.array._core.calls import node
+from coterie.array._core.dispatch import dispatch, like, push_down
+from coterie.array._core.inference import describe
+from coterie.array._core.resolver import Resolver
+from coterie.array._core.selection import apply_mask, selection_of
+from coterie.array._core.unresolved import AwaitsElements, AwaitsLengths, Part, Unresolved, promise
 from coterie.array._routines import creation, elementwise, reductions
 from coterie.array._routines.shapes import moveaxis, stack
 
@@ -86,7 +76,7 @@ def _is_field(key: Any) -> bool:
     return bool(names) and all(isinstance(name, str) for name in names)
 
 
-def _place(part: Any, axis: int, length: int) -> int:
+def _checked_index(part: Any, axis: int, length: int) -> int:
     try:
         place = operator.index(part)
     except TypeError:
@@ -99,7 +89,7 @@ def _place(part: Any, axis: int, length: int) -> int:
     return place % length
 
 
-def _places(part: np.ndarray[Any, Any], axis: int, length: int) -> np.ndarray[Any, Any]:
+def _checked_indices(part: np.ndarray[Any, Any], axis: int, length: int) -> np.ndarray[Any, Any]:
     if part.dtype.kind not in "iu" and part.size:
         raise IndexError(f"arrays used as indices must be of integer (or boolean) type, and not {part.dtype}")
     if not part.size:
@@ -145,9 +135,9 @@ def _get_parts(x: Array, parts: list[Any]) -> Array:
         return x  # as in dask; NumPy returns a view
     if x.dtype.hasobject:
         # NumPy selects the objects. The shape follows from the same index on an array of integers.
-        later = Deferred(_elements, [x, parts], {})
+        later = AwaitsElements(_elements, [x, parts], {})
         return cast("Array", describe(later, _alike, [x, *_unknown(parts)], {}, np.empty(0, x.dtype)))
-    if x._deferred is not None or any(isinstance(part, Array) for part in parts):
+    if is_unresolved(x) or any(isinstance(part, Array) for part in parts):
         return _get_lazy(x, parts)
     return _pick(x, parts, ahead=False)
 
@@ -157,11 +147,11 @@ def _field(x: Array, key: Any) -> Array:
     one = np.zeros(1, x.dtype)[key]  # raises NumPy's error if there is no such field
     inner = [(length,) for length in one.shape[1:]]
     if x.dtype.hasobject:
-        later = Deferred(operator.getitem, [x, key], {})
+        later = AwaitsElements(operator.getitem, [x, key], {})
         return promise(later, (*x.chunks, *inner), one.dtype)
-    if x._deferred is not None:
-        found = before_mask(_field, [x], {"key": key})
-        return cast("Array", defer(operator.getitem, x, key) if found is None else found)
+    if is_unresolved(x):
+        found = push_down(_field, [x], {"key": key})
+        return cast("Array", dispatch(operator.getitem, x, key) if found is None else found)
     read = operator.itemgetter(key)
     if inner:
         # A field that is an array itself adds axes, so this is no elementwise function.
@@ -188,20 +178,20 @@ def _elements(x: np.ndarray[Any, Any], parts: list[Any]) -> np.ndarray[Any, Any]
 
 def _get_lazy(x: Array, parts: list[Any]) -> Array:
     """Return the elements that an index selects if the array or the index is not known yet."""
-    later = x._deferred
+    later = selection_of(x)
     pointers = [place for place, part in enumerate(parts) if isinstance(part, Array)]
     has_mask = any(_is_mask(parts[place]) for place in pointers)
     if pointers == [0] and has_mask and all(map(_is_whole, parts[1:])):
         found = _get_masked(x, parts[0])
         if found is not None:
             return found
-    elif isinstance(later, Filtered) and not pointers and parts and _is_whole(parts[0]):
+    elif later is not None and not pointers and parts and _is_whole(parts[0]):
         # Two index arrays, or one and a number, could move the masked axis.
         if sum(map(_is_pointer, parts)) < 2:
             # The index leaves the masked axis alone, so it can be applied before the mask, which stays lazy.
             values = get(later.values, tuple(parts))
-            return elementwise.apply_mask(values, later.mask, (x.chunks[0], *values.chunks[1:]))
-    elif not has_mask and not is_deferred([x, parts]):
+            return apply_mask(values, later.mask, (x.chunks[0], *values.chunks[1:]))
+    elif not has_mask and not is_unresolved([x, parts]):
 
         def pick(block: np.ndarray[Any, Any], *places: np.ndarray[Any, Any]) -> Any:
             known = list(parts)
@@ -218,25 +208,24 @@ def _get_lazy(x: Array, parts: list[Any]) -> Array:
         # Lazy indices may point anywhere, so NumPy gets the whole array.
         return calls.whole(pick, "x[places]", arrays, tuple(chunks), x.dtype)
     # The arrays of the index are computed first, and then only the elements that they select.
-    selected = Postponed(lambda x, parts: get(x, tuple(parts)), [x], {}, values=parts)
+    selected = AwaitsLengths(lambda x, parts: get(x, tuple(parts)), [x], {}, values=parts)
     return cast("Array", describe(selected, _alike, [x, *_unknown(parts)], {}))
 
 
 def _get_masked(x: Array, mask: Array) -> Array | None:
-    """Return the elements that a lazy mask of the first axes selects; None if either of them is deferred."""
-    if isinstance(x._deferred, Filtered) and isinstance(mask._deferred, Filtered):
-        inner, outer = mask._deferred, x._deferred
-        if inner.values.ndim == 1 and is_same(inner.mask, outer.mask):
-            # One mask after the other is a single mask.
-            return elementwise.apply_mask(outer.values, outer.mask & inner.values, x.chunks)
-    if is_deferred([x, mask]):
+    """Return the elements that a lazy mask of the first axes selects; None if either of them is unresolved."""
+    inner, outer = selection_of(mask), selection_of(x)
+    if inner and outer and inner.values.ndim == 1 and is_same(inner.mask, outer.mask):
+        # One mask after the other is a single mask.
+        return apply_mask(outer.values, outer.mask & inner.values, x.chunks)
+    if is_unresolved([x, mask]):
         return None
     _check_mask(x, mask)
     blocks = math.prod(x.numblocks[: mask.ndim])
     if mask.ndim > 1:
         # `Filtered` selects along the first axis only, so the masked axes are merged into one.
         x, mask = x.reshape(-1, *x.shape[mask.ndim :]), mask.reshape(-1)
-    return elementwise.apply_mask(x, mask, ((np.nan,) * blocks, *x.chunks[1:]))
+    return apply_mask(x, mask, ((np.nan,) * blocks, *x.chunks[1:]))
 
 
 def _check_mask(x: Array, mask: Array) -> None:
@@ -252,7 +241,7 @@ def _unknown(parts: list[Any]) -> list[Any]:
     for part in parts:
         if _is_mask(part):
             counted = np.nan if isinstance(part, Array) else int(np.count_nonzero(part))
-            found += [promise(Later(), [(counted,)], int)] * part.ndim
+            found += [promise(Unresolved(), [(counted,)], int)] * part.ndim
         else:
             found.append(0 if isinstance(part, Integral) else part)
     return found
@@ -296,12 +285,12 @@ def _pick(x: Array, parts: list[Any], ahead: bool) -> Array:
                 x.chunks[axis] if part == slice(None) else chunking.selected(x.chunks[axis], chosen)
             )
         elif has_table:
-            tables[axis] = _places(np.asarray(part), axis, length)
+            tables[axis] = _checked_indices(np.asarray(part), axis, length)
             runs.append(place)
             axes.append(None)
             at = len(shape) if at is None else at
         else:
-            axes.append(_place(part, axis, length))
+            axes.append(_checked_index(part, axis, length))
         axis += 1
     if not tables:
         return from_node(node(x).view(shape, axes), chunks, x.dtype)
@@ -353,8 +342,8 @@ class Points:
         parts = _each_axis(key, self._array.ndim)
         if any(part is None for part in parts):
             raise IndexError("vindex does not support new axes (None)")
-        if is_deferred(self._array) or any(isinstance(part, Array) for part in parts):
-            later = Postponed(lambda x, parts: Points(x)[tuple(parts)], [self._array], {}, values=parts)
+        if is_unresolved(self._array) or any(isinstance(part, Array) for part in parts):
+            later = AwaitsLengths(lambda x, parts: Points(x)[tuple(parts)], [self._array], {}, values=parts)
             return cast("Array", describe(later, _alike, [self._array, *_unknown(parts)], {"ahead": True}))
         parts = [np.asarray(part) if isinstance(part, (list, Integral)) else part for part in parts]
         if not any(isinstance(part, np.ndarray) for part in parts):
@@ -389,7 +378,7 @@ class Blocks:
         chosen = [
             list(range(len(lengths))[part])
             if isinstance(part, slice)
-            else [_place(one, axis, len(lengths)) for one in np.atleast_1d(part)]
+            else [_checked_index(one, axis, len(lengths)) for one in np.atleast_1d(part)]
             for axis, (part, lengths) in enumerate(zip(_each_axis(key, x.ndim), x.chunks, strict=True))
         ]
         chunks = [
@@ -398,7 +387,7 @@ class Blocks:
         ]
         if math.isnan(x.size):
             # Where the chunks begin is known only when the array is counted.
-            return promise(Postponed(lambda x: Blocks(x)[key], [x], {}), chunks, x.dtype)
+            return promise(AwaitsLengths(lambda x: Blocks(x)[key], [x], {}), chunks, x.dtype)
         keys: list[Any] = []
         for numbers, lengths in zip(chosen, x.chunks, strict=True):
             cuts = chunking.cuts(lengths)
@@ -412,13 +401,13 @@ class Blocks:
         # One axis at a time, because several index arrays in one key would be combined point by point.
         for axis, one in enumerate(keys):
             found = found[(slice(None),) * axis + (one,)]
-        return new_array(found._node, tuple(chunks), x.dtype, found._deferred)
+        return with_chunks(found, tuple(chunks))
 
 
 def put(x: Array, key: Any, value: Any) -> Array:
     """Return the array with the selected elements replaced by `value`."""
     if x.dtype.hasobject:  # then a list may be an element
-        return promise(Deferred(_assigned, [x, key, value], {}), x.chunks, x.dtype)
+        return promise(AwaitsElements(_assigned, [x, key, value], {}), x.chunks, x.dtype)
     if _is_field(key):
         return _put_field(x, key, value)
     # Python's numbers are converted to the dtype directly, so that NumPy refuses those that do not fit.
@@ -429,8 +418,8 @@ def put(x: Array, key: Any, value: Any) -> Array:
         found = _put_masked(x, elementwise.asarray(parts[0]), value)
         if found is not None:
             return found
-    if is_deferred([x, parts, value]):
-        return promise(Postponed(_assigned, [x, tuple(parts), value], {}), x.chunks, x.dtype)
+    if is_unresolved([x, parts, value]):
+        return promise(AwaitsLengths(_assigned, [x, tuple(parts), value], {}), x.chunks, x.dtype)
     arrays = [part for part in parts if isinstance(part, Array)]
     dots = _separator(key, parts)
     if dots is not None:
@@ -454,8 +443,8 @@ def put(x: Array, key: Any, value: Any) -> Array:
 
 def _put_field(x: Array, key: Any, value: Any) -> Array:
     value = elementwise.asarray(value)
-    if is_deferred([x, value]):
-        return promise(Postponed(_assigned, [x, key, value], {}), x.chunks, x.dtype)
+    if is_unresolved([x, value]):
+        return promise(AwaitsLengths(_assigned, [x, key, value], {}), x.chunks, x.dtype)
 
     def assign(block: Any, value: Any) -> Any:
         return _assigned(block, key, value)
@@ -471,17 +460,17 @@ def _put_masked(x: Array, mask: Array, value: Array) -> Array | None:
 
     That is possible for a single value, and for values that the same mask has selected, as in ``x[m] *= 2``.
     """
-    if is_deferred([x, mask]):
+    if is_unresolved([x, mask]):
         if value.ndim or x.ndim != mask.ndim:
             return None
-        return cast("Array | None", before_mask(elementwise.where, [mask, value, x], {}))
+        return cast("Array | None", push_down(elementwise.where, [mask, value, x], {}))
     _check_mask(x, mask)
-    if isinstance(value._deferred, Filtered):
-        chosen, inner = value._deferred, x.shape[mask.ndim :]
+    if chosen := selection_of(value):
+        inner = x.shape[mask.ndim :]
         if chosen.values.shape != (mask.size, *inner) or not is_same(chosen.mask, mask.reshape(-1)):
             return None
         value = chosen.values.reshape(x.shape)
-    elif value.ndim or value._deferred is not None:
+    elif value.ndim or is_unresolved(value):
         return None
     mask = mask[(..., *(None,) * (x.ndim - mask.ndim))]
     return _replaced(mask, value, x)
@@ -508,9 +497,9 @@ def _overlaid(x: Array, parts: Sequence[Any], value: Array) -> Array:
         if isinstance(part, slice):
             chosen.append(range(*part.indices(length)))
         elif isinstance(part, np.ndarray) and part.ndim:
-            chosen.append(_places(part, axis, length))
+            chosen.append(_checked_indices(part, axis, length))
         else:
-            place = _place(part, axis, length)
+            place = _checked_index(part, axis, length)
             chosen.append(range(place, place + 1))
     wanted = _alike(x, *parts).shape
     # NumPy accepts a value with additional leading axes of length one.
@@ -638,16 +627,16 @@ def extract(condition: Any, arr: Any) -> Array:
     return compress(elementwise.astype(elementwise.asarray(condition), bool).ravel(), arr)
 
 
-class _Places(Deferred):
+class _NonzeroIndices(AwaitsElements):
     """A call of `nonzero` or `argwhere`. If the places may not fit the memory limit, the engine finds them."""
 
-    def step(self, run: Run) -> Any:
-        ((a,), _) = run.known(self.inputs)
-        if a.size <= calls.PIECE or 32 * a.size * a.ndim <= run.limit or a.dtype.kind not in "biufc":
-            return super().step(run)
+    def step(self, resolver: Resolver) -> Any:
+        ((a,), _) = resolver.known(self.inputs)
+        if a.size <= calls.PIECE or 32 * a.size * a.ndim <= resolver.limit or a.dtype.kind not in "biufc":
+            return super().step(resolver)
         # One flat index is stored for each element, in a file if need be, and those along the axes follow
         # from it.
-        flat = elementwise.asarray(run.compute(creation.arange(a.size)[(a != 0).ravel()]))
+        flat = elementwise.asarray(resolver.compute(creation.arange(a.size)[(a != 0).ravel()]))
         found = [flat // math.prod(a.shape[axis + 1 :]) % length for axis, length in enumerate(a.shape)]
         return found if self._function is np.nonzero else stack(found, 1)
 
@@ -662,7 +651,7 @@ def nonzero(a: Any) -> tuple[Array, ...]:
     a = elementwise.asarray(a)
     if not a.ndim:
         raise ValueError("nonzero() needs an array with at least one axis; use atleast_1d() first")
-    found = _Places(np.nonzero, [a], {})
+    found = _NonzeroIndices(np.nonzero, [a], {})
     return tuple(promise(Part(found, axis), [(np.nan,)], np.int64) for axis in range(a.ndim))
 
 
@@ -685,7 +674,7 @@ def argwhere(a: Any) -> Array:
            [1, 1]])
     """
     a = elementwise.asarray(a)
-    return promise(_Places(np.argwhere, [a], {}), [(np.nan,), (a.ndim,)], np.int64)
+    return promise(_NonzeroIndices(np.argwhere, [a], {}), [(np.nan,), (a.ndim,)], np.int64)
 
 
 @like(np.tril_indices)

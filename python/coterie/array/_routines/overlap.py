@@ -11,7 +11,7 @@ import numpy as np
 
 from coterie.array._core import chunking
 from coterie.array._core.base import Array
-from coterie.array._routines import elementwise, shapes
+from coterie.array._routines import elementwise, padding
 from coterie.array._routines.blocks import REMEDY, Blocks, Plan, aligned, fitting, lengths_of
 
 __all__ = ["map_overlap"]
@@ -253,5 +253,5 @@ def _padded(array: Array, axis: int, before: int, after: int, edge: Any) -> Arra
             raise ValueError(
                 f"boundary is {edge!r}; it must be 'reflect', 'periodic', 'nearest', 'none' or a value"
             )
-        return shapes.pad(array, widths, _MODES[edge])
-    return shapes.pad(array, widths, constant_values=edge)
+        return padding.pad(array, widths, _MODES[edge])
+    return padding.pad(array, widths, constant_values=edge)

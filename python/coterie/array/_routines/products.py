@@ -15,7 +15,8 @@ import numpy as np
 from coterie._pool import limits
 from coterie.array._core import calls
 from coterie.array._core.base import Array
-from coterie.array._core.deferred import like, node
+from coterie.array._core.calls import node
+from coterie.array._core.dispatch import like
 from coterie.array._routines.arguments import check_split
 from coterie.array._routines.blocks import lengths_of
 from coterie.array._routines.elementwise import apply, asarray
@@ -93,7 +94,7 @@ def _product(
     function: Any, name: str, arrays: list[Array], letters: Any, output: Any, chunks: Any, dtype: Any = None
 ) -> Array:
     kind = np.dtype(dtype) if dtype is not None else np.result_type(*(array.dtype for array in arrays))
-    # NumPy's products of whole arrays use all processors. What is not in memory need not come there as a whole.
+    # NumPy's products of whole arrays use all CPUs. What is not in memory need not come there as a whole.
     if all(node(array).is_memory for array in arrays) or kind.kind == "b":
         return calls.whole(function, name, arrays, tuple(chunks), kind)
     return calls.in_pieces(

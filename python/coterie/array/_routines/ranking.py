@@ -1,7 +1,7 @@
 """Quantiles, order and distinct elements of large arrays, found piece by piece.
 
 NumPy's functions need two to four copies of the whole array. The functions here need little more than a piece for each
-thread, so the array may lie in a file, and all processors work.
+thread, so the array may lie in a file, and all CPUs work.
 """
 
 from __future__ import annotations
@@ -16,10 +16,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from coterie.array._core import calls
-from coterie.array._core.base import Array
+from coterie.array._core.base import Array, is_unresolved
+from coterie.array._core.calls import node
 from coterie.array._core.running import _threads
 
-__all__ = ["TooManyError", "distinct", "find", "first_places", "is_for", "sort", "sorts"]
+__all__ = ["TooManyError", "distinct", "find", "first_indices", "is_for", "sort", "sorts"]
 
 _Elements = np.ndarray[Any, Any]
 # For methods that look at the neighbours of a place in the sorted array, the one that they choose; None stands for both.
@@ -84,7 +85,7 @@ class _Span(NamedTuple):
 
 
 def sorts(dtype: np.dtype[Any]) -> bool:
-    """Whether NumPy's quick, unstable sort serves for a type. On some processors it misplaces half precision."""
+    """Whether NumPy's quick, unstable sort serves for a type. On some CPUs it misplaces half precision."""
     return dtype.kind in "iuf" and dtype != np.float16
 
 
@@ -250,7 +251,7 @@ def _look(array: _Elements, spans: Sequence[tuple[Any, Any]], shares: Sequence[f
 
 
 def sort(array: _Elements) -> _Elements:
-    """Sort all elements in place, with all processors."""
+    """Sort all elements in place, with all CPUs."""
     count = max(_threads(None, None, None), 1)
     cuts = [len(array) * part // count for part in range(count + 1)]
     if count > 1:
@@ -269,7 +270,7 @@ class TooManyError(Exception):
     """There are more distinct elements than memory has room for."""
 
 
-def first_places(array: _Elements, values: _Elements, places: _Elements) -> _Elements:
+def first_indices(array: _Elements, values: _Elements, places: _Elements) -> _Elements:
     """Lower the place of each distinct value to that of its first element in an array."""
     for start, piece in _pieces(array):
         found, first = np.unique(piece, return_index=True)
@@ -308,3 +309,8 @@ def distinct(
         return merged
 
     return _fold(find, merge, array)
+
+
+def is_large(a: Array) -> bool:
+    """Whether an array is not in memory, and should not come there as a whole."""
+    return not is_unresolved(a) and a.size > calls.PIECE and not node(a).is_memory

@@ -15,20 +15,14 @@ from typing import Any, Unpack
 import numpy as np
 
 from coterie.array._core import calls, chunking
-from coterie.array._core.base import Array, from_node
-from coterie.array._core.deferred import (
-    Deferred,
-    Filtered,
-    defer,
-    is_deferred,
-    is_masked,
-    is_same,
-    node,
-    promise,
-    refuse_mask,
-)
+from coterie.array._core.base import Array, from_node, is_same, is_unresolved
+from coterie.array._core.calls import node
+from coterie.array._core.dispatch import dispatch
+from coterie.array._core.masks import is_masked, unmasked
+from coterie.array._core.selection import apply_mask, selection_of
 from coterie.array._core.sources import takes
-from coterie.array._routines import blocks, creation, elementwise, shapes
+from coterie.array._core.unresolved import AwaitsElements, promise
+from coterie.array._routines import blocks, creation, elementwise, masking, shapes
 from coterie.array._routines.arguments import Options, check_split, write
 from coterie.array._routines.elementwise import asarray, astype
 
@@ -106,10 +100,10 @@ def _reduce(
     if x.dtype.hasobject:
         chunks = _kept(x, axes, keepdims)
         found = _by_numpy(numpy_function, x, chunks, axis=axis, keepdims=keepdims, **own, **given)
-    elif x._deferred is not None or (given and is_deferred(given)):
-        found = _before_mask(core, x, axes, keepdims, {**own, **given})
+    elif is_unresolved(x) or (given and is_unresolved(given)):
+        found = _before_selection(core, x, axes, keepdims, {**own, **given})
         if found is None:
-            found = defer(numpy_function, x, axis=axis, keepdims=keepdims, **own, **given)
+            found = dispatch(numpy_function, x, axis=axis, keepdims=keepdims, **own, **given)
     else:
         if "where" in given:
             mask = astype(asarray(given["where"]), bool)
@@ -187,27 +181,27 @@ def _joined(ufunc: np.ufunc, axis: int, length: int, block: Any) -> Any:
     return found
 
 
-def _before_mask(
+def _before_selection(
     core: Callable[..., Array], x: Array, axes: tuple[int, ...], keepdims: bool, settings: dict[str, Any]
 ) -> Any:
     """Reduce the array from which a mask selects `x`, so that the selected elements need no copy.
 
     Return None if there is no such array.
     """
-    later = x._deferred
-    if not isinstance(later, Filtered) or is_deferred([later.values, later.mask]):
+    later = selection_of(x)
+    if later is None or is_unresolved([later.values, later.mask]):
         return None
     chosen = settings.get("where")
     if chosen is not None:
         # The elements to reduce can be chosen before the mask, too, if it has selected them from as many.
-        inner = asarray(chosen)._deferred
-        if not isinstance(inner, Filtered) or not is_same(inner.mask, later.mask) or chosen.ndim != x.ndim:
+        inner = selection_of(asarray(chosen))
+        if inner is None or not is_same(inner.mask, later.mask) or chosen.ndim != x.ndim:
             return None
         chosen = settings["where"] = elementwise.broadcast(inner.values, later.values.shape)
     # The masked axis is kept, so all rows can be reduced first, and the mask selects among the results.
     if 0 not in axes:
         found = core(later.values, axes, keepdims, **settings)
-        return elementwise.apply_mask(found, later.mask, _kept(x, axes, keepdims))
+        return apply_mask(found, later.mask, _kept(x, axes, keepdims))
     if "where" not in _options_of(core):
         return None
     mask = elementwise.broadcast(later.mask[(slice(None), *(None,) * (x.ndim - 1))], later.values.shape)
@@ -224,7 +218,7 @@ def _by_numpy(function: Callable[..., Any], x: Array, chunks: chunking.Chunks, *
     with np.errstate(all="ignore"), warnings.catch_warnings():
         warnings.simplefilter("ignore")
         dtype = np.asarray(function(probe, **{**shown, **kept})).dtype
-    return promise(Deferred(function, (x,), settings), chunks, dtype)
+    return promise(AwaitsElements(function, (x,), settings), chunks, dtype)
 
 
 def _fold(
@@ -457,9 +451,7 @@ def moment(
     check_split(split_every)
     if not isinstance(order, int) or order < 0:
         raise ValueError(f"order must be an integer of at least 0, not {order!r}")
-    x = asarray(a)
-    if is_masked(x):
-        raise refuse_mask(moment)
+    x = unmasked(asarray(a), moment)
     off = x - mean(x, axis, dtype, keepdims=True)
     found = sum(off**order, axis, dtype, keepdims=keepdims) / (_count(x, axis) - ddof)
     return found if out is None else write(out, found, "unsafe")
@@ -609,7 +601,7 @@ def all(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[Opti
     return _reduce(np.all, _all, a, axis, keepdims, options)
 
 
-def _place(function: Callable[..., Any], x: Array, axis: Any, keepdims: bool = False) -> Array:
+def _index_of_extreme(function: Callable[..., Any], x: Array, axis: Any, keepdims: bool = False) -> Array:
     axes = axes_of(axis, x.ndim)
     if len(axes) not in (1, x.ndim):
         raise TypeError(
@@ -626,8 +618,8 @@ def _place(function: Callable[..., Any], x: Array, axis: Any, keepdims: bool = F
     return calls.whole(find, name, [x], _kept(x, axes, keepdims), np.int64)
 
 
-_least = functools.partial(_place, np.argmin)
-_greatest = functools.partial(_place, np.argmax)
+_least = functools.partial(_index_of_extreme, np.argmin)
+_greatest = functools.partial(_index_of_extreme, np.argmax)
 
 
 def argmin(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
@@ -673,8 +665,8 @@ def average(
         )
     weights = asarray(weights)
     has_mask = is_masked(x) or is_masked(weights)
-    if is_deferred([x, weights]) and not has_mask:
-        return defer(np.average, x, axis, weights, returned, keepdims=keepdims)
+    if is_unresolved([x, weights]) and not has_mask:
+        return dispatch(np.average, x, axis, weights, returned, keepdims=keepdims)
     kind = np.result_type(x.dtype, weights.dtype, *([float] if x.dtype.kind in "biu" else []))
     if weights.shape != x.shape:
         if axis is None:
@@ -687,10 +679,8 @@ def average(
         weights = weights[tuple(slice(None) if one in axes else None for one in range(x.ndim))]
         weights = elementwise.broadcast(weights, x.shape)
     if has_mask:
-        from coterie.array._routines import masked  # noqa: PLC0415 - which needs this module
-
         # The weights of masked elements must not count in the divisor either.
-        weights = masked.make(masked.data_of(weights), masked.mask_of(weights) | masked.mask_of(x))
+        weights = masking.make(masking.data_of(weights), masking.mask_of(weights) | masking.mask_of(x))
     scale = sum(weights, axis, kind, keepdims)
     if scale.size and not _count(x, axis):
         raise ZeroDivisionError("Weights sum to zero, can't be normalized")
@@ -814,19 +804,21 @@ def nanmax(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[O
     return _reduce(np.nanmax, _skip_maximum, a, axis, keepdims, options)
 
 
-def _place_of_number(function: Callable[..., Any], x: Array, axis: Any, keepdims: bool = False) -> Array:
+def _index_of_extreme_number(
+    function: Callable[..., Any], x: Array, axis: Any, keepdims: bool = False
+) -> Array:
     if x.dtype.kind not in "fc":
-        return _place(function, x, axis, keepdims)
+        return _index_of_extreme(function, x, axis, keepdims)
     numbers = ~elementwise.apply(np.isnan, x)
     # An infinity takes the place of each nan, so that it loses against all finite numbers.
-    found = _place(
+    found = _index_of_extreme(
         function, _filled(x, numbers, math.inf if function is np.argmin else -math.inf), axis, keepdims
     )
     return _checked(found, _any(numbers, axis, keepdims), "All-NaN slice encountered")
 
 
-_least_number = functools.partial(_place_of_number, np.argmin)
-_greatest_number = functools.partial(_place_of_number, np.argmax)
+_least_number = functools.partial(_index_of_extreme_number, np.argmin)
+_greatest_number = functools.partial(_index_of_extreme_number, np.argmax)
 
 
 def nanargmin(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
@@ -863,8 +855,8 @@ def _scanned(x: Array, axis: int | None, dtype: Any, function: Any) -> Array:
     if x.dtype.hasobject:
         chunks = x.chunks if axis is not None or x.ndim == 1 else ((x.size,),)
         return _by_numpy(function, x, chunks, axis=axis, dtype=dtype)
-    if x._deferred is not None:
-        return defer(function, x, axis=axis, dtype=dtype)
+    if is_unresolved(x):
+        return dispatch(function, x, axis=axis, dtype=dtype)
     if axis is None or (x.ndim == 0 and axis in (0, -1)):
         x, axis = x.ravel(), 0
     (axis,) = axes_of(axis, x.ndim)
@@ -1009,7 +1001,7 @@ def reduction(
     arrays = [x] if weights is None else [x, shapes.broadcast_to(weights, x.shape, x.chunks)]
     # If each chunk gives one element of an array, the engine holds these results. Any others are kept as
     # objects.
-    if concatenate and output_size == 1 and not is_deferred(arrays):
+    if concatenate and output_size == 1 and not is_unresolved(arrays):
         found = calls.whole(
             last, label, [_each_reduced(first, label, arrays, axes)], _kept(x, axes, keepdims), dtype
         )

@@ -12,18 +12,19 @@ from typing import Any
 import numpy as np
 
 from coterie._coterie import ArrayNode
-from coterie.array._core import calls, chunking
-from coterie.array._core.base import Array, from_node
-from coterie.array._core.deferred import defer, is_deferred, like, node
+from coterie.array._core import chunking
+from coterie.array._core.base import Array, from_node, is_unresolved
+from coterie.array._core.calls import node
+from coterie.array._core.dispatch import dispatch, like
 from coterie.array._routines import elementwise
 from coterie.array._routines.elementwise import asarray, astype
 
 __all__ = [
     "append", "atleast_1d", "atleast_2d", "atleast_3d", "block", "broadcast_arrays", "broadcast_to",
-    "coarsen", "concatenate", "delete", "diag", "diagonal", "dstack", "expand_dims", "flip", "fliplr", "flipud",
-    "hstack", "insert", "moveaxis", "ndim", "pad", "ravel", "rechunk", "repeat", "reshape",
-    "reshape_blockwise", "roll", "rollaxis", "rot90", "shape", "split", "squeeze", "stack", "swapaxes", "tile", "trace", "transpose", "tril", "triu",
-    "vstack",
+    "coarsen", "concatenate", "delete", "diagonal", "dstack", "expand_dims", "flip", "fliplr", "flipud",
+    "hstack", "insert", "moveaxis", "ndim", "ravel", "rechunk", "repeat", "reshape", "reshape_blockwise",
+    "roll", "rollaxis", "rot90", "shape", "split", "squeeze", "stack", "swapaxes", "tile", "trace",
+    "transpose", "vstack",
 ]  # fmt: skip
 
 
@@ -151,9 +152,9 @@ def reshape(
         return transpose(reshape(transpose(x), lengths[::-1]))
     if order not in ("C", "A", "K"):
         raise ValueError(f"order must be one of 'C', 'F', 'A' and 'K', not {order!r}")
-    if is_deferred(x):
+    if is_unresolved(x):
         # A flat selection by a mask stays a selection, so a reduction of it still needs no copy.
-        return x.copy() if lengths == [-1] and x.ndim == 1 else defer(np.reshape, x, tuple(lengths))
+        return x.copy() if lengths == [-1] and x.ndim == 1 else dispatch(np.reshape, x, tuple(lengths))
     if lengths.count(-1) > 1:
         raise ValueError("can only specify one unknown dimension")
     size = x.size
@@ -245,9 +246,9 @@ def squeeze(a: Any, axis: Any = None) -> Array:
     a = asarray(a)
     short = [place for place, length in enumerate(a.shape) if length == 1]
     axes = short if axis is None else [_axis(one, a.ndim) for one in np.atleast_1d(axis)]
-    if is_deferred(a):
+    if is_unresolved(a):
         # The axes are fixed now: an unknown length that turns out to be 1 must not change the number of axes.
-        return defer(np.squeeze, a, axis=tuple(axes))
+        return dispatch(np.squeeze, a, axis=tuple(axes))
     if not set(axes) <= set(short):
         raise ValueError("cannot select an axis to squeeze out which has size not equal to one")
     return a[tuple(0 if place in axes else slice(None) for place in range(a.ndim))]
@@ -447,8 +448,8 @@ def concatenate(
         arrays = [astype(array, dtype, casting) for array in arrays]
     if axis is None:
         arrays, axis = [ravel(array) for array in arrays], 0
-    if is_deferred(arrays):
-        return defer(np.concatenate, arrays, axis=axis)
+    if is_unresolved(arrays):
+        return dispatch(np.concatenate, arrays, axis=axis)
     first = arrays[0]
     if first.ndim == 0:
         raise ValueError("zero-dimensional arrays cannot be concatenated")
@@ -463,7 +464,7 @@ def concatenate(
             )
     dtype = np.result_type(*(array.dtype for array in arrays))
     if dtype.hasobject:
-        return defer(np.concatenate, arrays, axis=axis)
+        return dispatch(np.concatenate, arrays, axis=axis)
     # Empty arrays have had their say in the dtype, but would only add empty chunks.
     kept = [array for array in arrays if array.shape[axis]] or arrays[:1]
     shape = list(first.shape)
@@ -500,7 +501,7 @@ def stack(
     if not arrays:
         raise ValueError("need at least one array to stack")
     # Unknown lengths are compared later, by concatenate().
-    if len({array.shape for array in arrays}) > 1 and not is_deferred(arrays):
+    if len({array.shape for array in arrays}) > 1 and not is_unresolved(arrays):
         raise ValueError(
             f"all input arrays must have the same shape, and not {[array.shape for array in arrays]}"
         )
@@ -728,79 +729,6 @@ def roll(array: Any, shift: Any, axis: Any = None) -> Array:
     return from_node(found, array.chunks, array.dtype)
 
 
-# The modes of `pad` that fill a border with one number for each line, and the methods that compute it.
-_SUMMARIES = {"mean": "mean", "maximum": "max", "minimum": "min"}
-
-
-@like(np.pad)
-def pad(array: Any, pad_width: Any, mode: Any = "constant", **kwargs: Any) -> Array:
-    """Extend an array by a border, as :func:`numpy.pad` does.
-
-    >>> da.pad(da.arange(3), 1, "edge").compute()
-    array([0, 0, 1, 2, 2])
-    """
-    from coterie.array._routines.creation import full  # noqa: PLC0415 - which needs this module
-
-    array = asarray(array)
-    if isinstance(pad_width, dict):
-        given = {_axis(axis, array.ndim): width for axis, width in pad_width.items()}
-        pad_width = [given.get(axis, 0) for axis in range(array.ndim)]
-        pad_width = [(one, one) if np.ndim(one) == 0 else one for one in pad_width]
-    widths = np.broadcast_to(pad_width, (array.ndim, 2)).astype(int).tolist()
-    if any(width < 0 for pair in widths for width in pair):
-        raise ValueError("index can't contain negative values")
-    if not callable(mode):
-        # This raises NumPy's error for an argument that the mode does not have.
-        np.pad(np.ones((1,) * array.ndim, array.dtype), 0, mode, **kwargs)
-    constants = (
-        np.broadcast_to(kwargs.get("constant_values", 0), (array.ndim, 2)) if mode == "constant" else None
-    )
-    if (
-        callable(mode)
-        or mode not in ("constant", "edge", "reflect", "symmetric", "wrap", "empty", *_SUMMARIES)
-        or kwargs.keys() - {"constant_values", "stat_length"}
-    ):
-        shape = [length + sum(pair) for length, pair in zip(array.shape, widths, strict=True)]
-        whole = tuple((length,) for length in shape)
-        return calls.whole(
-            lambda block: np.pad(block, widths, mode, **kwargs), "pad", [array], whole, array.dtype
-        )
-    found = array.copy()
-    # Each axis pads what the earlier ones have made, which fills the corners as NumPy does.
-    for axis, (before, after) in enumerate(widths):
-        parts = [found]
-        for side, width in enumerate((before, after)):
-            if not width:
-                continue
-            if mode in ("constant", "empty"):
-                value = 0 if constants is None else constants[axis][side]
-                chunks = [*found.chunks[:axis], (width,), *found.chunks[axis + 1 :]]
-                border = astype(full(list(map(sum, chunks)), value, chunks=chunks), array.dtype)
-            elif mode in _SUMMARIES:
-                length = np.broadcast_to(np.asarray(kwargs.get("stat_length")), (array.ndim, 2))[axis][side]
-                border = _summary(found, axis, width, mode, length, side)
-            else:
-                # Let NumPy pad the indices: they show which elements the border repeats.
-                places = np.pad(np.arange(found.shape[axis]), (before, after), mode)
-                places = places[:width] if side == 0 else places[-width:]
-                border = found[(slice(None),) * axis + (places,)]
-            parts.insert(side * len(parts), border)
-        found = concatenate(parts, axis) if len(parts) > 1 else found
-    return found
-
-
-def _summary(array: Array, axis: int, width: int, mode: str, length: int | None, side: int) -> Array:
-    """Return a border that has the mean or extreme of `length` elements at one end of each line."""
-    whole = array.shape[axis]
-    length = min(length or whole, whole)
-    edge = array[(slice(None),) * axis + (slice(length) if side == 0 else slice(whole - length, None),)]
-    value = getattr(edge, _SUMMARIES[mode])(axis, keepdims=True)
-    # NumPy rounds the mean for integers, whereas the conversion would cut it off.
-    value = value.round() if array.dtype.kind in "iu" else value
-    shape = [width if place == axis else one for place, one in enumerate(array.shape)]
-    return broadcast_to(astype(value, array.dtype), shape)
-
-
 # ── Diagonals ────────────────────────────────────────────────────────────────────────────────────────────────────────
 
 
@@ -830,29 +758,6 @@ def diagonal(a: Any, offset: int = 0, axis1: int = 0, axis2: int = 1) -> Array:
     return from_node(node(a).view(shape, axes), [*(a.chunks[axis] for axis in others), (length,)], a.dtype)
 
 
-@like(np.diag)
-def diag(v: Any, k: int = 0) -> Array:
-    """Return the diagonal of a matrix, or a matrix with the given diagonal, as :func:`numpy.diag` does.
-
-    >>> da.diag(da.asarray([1, 2])).compute()
-    array([[1, 0],
-           [0, 2]])
-    """
-    v = asarray(v)
-    if v.ndim == 2:
-        return diagonal(v, k)
-    if v.ndim != 1:
-        raise ValueError("Input must be 1- or 2-d.")
-    from coterie.array._routines.creation import arange  # noqa: PLC0415 - which needs this module
-
-    places = arange(len(v), chunks=(v.chunks[0],))
-    zero = np.zeros((), v.dtype)
-    # Multiplying by an identity matrix would spread nan and infinities, and fail for text.
-    found = elementwise.where(places[:, None] == places, v[:, None], zero)
-    widths = ((max(-k, 0), max(k, 0)), (max(k, 0), max(-k, 0)))
-    return pad(found, widths, constant_values=zero) if k else found
-
-
 @like(np.trace)
 def trace(a: Any, offset: int = 0, axis1: int = 0, axis2: int = 1, dtype: Any = None) -> Array:
     """Return the sum of a diagonal, as :func:`numpy.trace` does.
@@ -861,38 +766,3 @@ def trace(a: Any, offset: int = 0, axis1: int = 0, axis2: int = 1, dtype: Any = 
     np.float64(3.0)
     """
     return diagonal(a, offset, axis1, axis2).sum(axis=-1, dtype=dtype)
-
-
-def _triangle(m: Any, k: int, lower: bool) -> Array:
-    from coterie.array._routines.creation import tri  # noqa: PLC0415 - which needs this module
-
-    m = asarray(m)
-    if m.ndim == 0:
-        raise ValueError("a triangle needs an array of at least one dimension")
-    if m.ndim == 1:
-        m = broadcast_to(m, (len(m), len(m)))
-    # The upper triangle from diagonal k on is what the lower one up to k - 1 leaves.
-    mask = tri(m.shape[-2], m.shape[-1], k if lower else k - 1, bool, m.chunks[-2:])
-    return elementwise.where(mask if lower else ~mask, m, np.zeros((), m.dtype))
-
-
-@like(np.tril)
-def tril(m: Any, k: int = 0) -> Array:
-    """Return the lower triangle of an array, with zeros above a diagonal, as :func:`numpy.tril` does.
-
-    >>> da.tril(da.ones((2, 2))).compute()
-    array([[1., 0.],
-           [1., 1.]])
-    """
-    return _triangle(m, k, lower=True)
-
-
-@like(np.triu)
-def triu(m: Any, k: int = 0) -> Array:
-    """Return the upper triangle of an array, with zeros below a diagonal, as :func:`numpy.triu` does.
-
-    >>> da.triu(da.ones((2, 2))).compute()
-    array([[1., 1.],
-           [0., 1.]])
-    """
-    return _triangle(m, k, lower=False)

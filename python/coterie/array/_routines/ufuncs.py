@@ -40,7 +40,7 @@ class Ufunc:
         self.__name__ = self.__qualname__ = ufunc.__name__
         ones = ", ".join(["da.ones(3, dtype=int)"] * ufunc.nin)
         self.__doc__ = (
-            f"Do what :data:`numpy.{ufunc.__name__}` does, later.\n\n>>> found = da.{ufunc.__name__}({ones})"
+            f"Do what :data:`numpy.{ufunc.__name__}` does, later.\n\n>>> lazy = da.{ufunc.__name__}({ones})"
         )
 
     def __call__(self, *args: Any, **settings: Any) -> Any:

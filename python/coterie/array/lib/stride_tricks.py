@@ -18,7 +18,8 @@ import numpy as np
 from coterie._coterie import ArrayNode
 from coterie.array._core import chunking
 from coterie.array._core.base import Array, from_node
-from coterie.array._core.deferred import like, node
+from coterie.array._core.calls import node
+from coterie.array._core.dispatch import like
 from coterie.array._routines import creation, reductions
 from coterie.array._routines.elementwise import asarray
 

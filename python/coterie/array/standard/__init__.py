@@ -18,9 +18,15 @@ from typing import Any
 
 import numpy as np
 
-import coterie.array as _package
 from coterie.array._core.base import Array as _Array
-from coterie.array._routines import array_api as _array_api
+from coterie.array._core.running import persist as _persist
+from coterie.array._routines import (
+    array_api as _array_api,
+    creation as _creation,
+    elementwise as _elementwise,
+    indexing as _indexing,
+    shapes as _shapes,
+)
 from coterie.array.standard import linalg as linalg
 
 __all__ = [
@@ -36,10 +42,13 @@ __all__ = [
     "unique_values",
 ]
 
+# The names of `coterie.array`, which passes them in: it imports this module, for `Array.__array_namespace__`.
+_inherited: dict[str, Any] = {}
+
 
 def __getattr__(name: str) -> Any:
-    if name in (*_package.__all__, "fft", "__array_api_version__", "__array_namespace_info__"):
-        return getattr(_package, name)
+    if name in _inherited:
+        return _inherited[name]
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
@@ -55,7 +64,7 @@ def eye(
     >>> da.standard.eye(2, 3).shape
     (2, 3)
     """
-    return _package.eye(n_rows, M=n_cols, k=k, dtype=float if dtype is None else dtype, device=device)
+    return _creation.eye(n_rows, M=n_cols, k=k, dtype=float if dtype is None else dtype, device=device)
 
 
 def clip(x: Any, /, min: Any = None, max: Any = None) -> _Array:  # noqa: A002 - the standard's names
@@ -64,8 +73,8 @@ def clip(x: Any, /, min: Any = None, max: Any = None) -> _Array:  # noqa: A002 -
     >>> da.standard.clip(da.arange(4, dtype="f4"), max=da.asarray(2.0)).compute()
     array([0., 1., 2., 2.], dtype=float32)
     """
-    x = _package.asarray(x)
-    return _package.clip(x, min, max).astype(x.dtype, casting="same_kind")
+    x = _creation.asarray(x)
+    return _elementwise.clip(x, min, max).astype(x.dtype, casting="same_kind")
 
 
 def meshgrid(*arrays: Any, indexing: str = "xy") -> list[_Array]:
@@ -73,7 +82,7 @@ def meshgrid(*arrays: Any, indexing: str = "xy") -> list[_Array]:
 
     >>> rows, columns = da.standard.meshgrid(da.arange(2), da.arange(3), indexing="ij")
     """
-    return list(_package.meshgrid(*arrays, indexing=indexing))
+    return list(_creation.meshgrid(*arrays, indexing=indexing))
 
 
 def broadcast_arrays(*arrays: Any) -> list[_Array]:
@@ -82,7 +91,7 @@ def broadcast_arrays(*arrays: Any) -> list[_Array]:
     >>> da.standard.broadcast_arrays(da.ones(1), da.ones(3))[0].shape
     (3,)
     """
-    return list(_package.broadcast_arrays(*arrays))
+    return list(_shapes.broadcast_arrays(*arrays))
 
 
 def finfo(type: Any, /) -> Any:  # noqa: A002 - the standard's name
@@ -102,7 +111,7 @@ def nonzero(x: Any, /) -> tuple[_Array, ...]:
     >>> da.standard.nonzero(da.arange(3))[0].shape
     (2,)
     """
-    return _package.persist(*_package.nonzero(x))
+    return _persist(*_indexing.nonzero(x))
 
 
 def unique_all(x: Any, /) -> _array_api.UniqueAll:
@@ -111,7 +120,7 @@ def unique_all(x: Any, /) -> _array_api.UniqueAll:
     >>> da.standard.unique_all(da.ones(3)).counts.shape
     (1,)
     """
-    return _package.persist(_array_api.unique_all(x))[0]
+    return _persist(_array_api.unique_all(x))[0]
 
 
 def unique_counts(x: Any, /) -> _array_api.UniqueCounts:
@@ -120,7 +129,7 @@ def unique_counts(x: Any, /) -> _array_api.UniqueCounts:
     >>> da.standard.unique_counts(da.ones(3)).counts.shape
     (1,)
     """
-    return _package.persist(_array_api.unique_counts(x))[0]
+    return _persist(_array_api.unique_counts(x))[0]
 
 
 def unique_inverse(x: Any, /) -> _array_api.UniqueInverse:
@@ -129,7 +138,7 @@ def unique_inverse(x: Any, /) -> _array_api.UniqueInverse:
     >>> da.standard.unique_inverse(da.ones(3)).values.shape
     (1,)
     """
-    return _package.persist(_array_api.unique_inverse(x))[0]
+    return _persist(_array_api.unique_inverse(x))[0]
 
 
 def unique_values(x: Any, /) -> _Array:

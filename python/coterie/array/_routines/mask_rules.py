@@ -10,59 +10,15 @@ import functools
 import math
 import operator
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from typing import Any
 
 import numpy as np
 
-from coterie.array._core.base import Array, new_array
-from coterie.array._core.deferred import (
-    MASKED,
-    Masked,
-    _each,
-    arrays_in,
-    counterpart,
-    is_masked,
-    refuse_mask,
-)
+from coterie.array._core.base import Array, arrays_in, map_arrays
+from coterie.array._core.dispatch import MASK_RULES
+from coterie.array._core.masks import is_masked, refuse_mask
 from coterie.array._routines import creation, elementwise, indexing, reductions
-from coterie.array._routines.blocks import Blocks
-
-
-def make(data: Array, mask: Array, fill_value: Any = None) -> Array:
-    """Return a masked array; `fill_value` is one for its dtype, or None."""
-    if mask.shape != data.shape and not math.isnan(data.size):
-        mask = elementwise.broadcast(mask, data.shape)
-    return new_array(None, data.chunks, data.dtype, Masked(data, mask, fill_value))
-
-
-def data_of(x: Array) -> Array:
-    """Return the elements, also those under the mask."""
-    held = x._deferred.data if isinstance(x._deferred, Masked) else x
-    # The chunks are those of `x`: rechunk() changes them without touching the arrays inside.
-    return new_array(held._node, x.chunks, x.dtype, held._deferred)
-
-
-def mask_of(x: Array) -> Array:
-    """Return whether each element is masked."""
-    if not isinstance(x._deferred, Masked):
-        return creation.zeros_like(x, bool)
-    held = x._deferred.mask
-    return new_array(held._node, x.chunks, held.dtype, held._deferred)
-
-
-def fill_of(x: Array, dtype: np.dtype[Any]) -> Any:
-    """Return the value of an array that replaces masked elements in one of type `dtype`, or None for the usual one."""
-    # The fill value of numbers means nothing for the result of a comparison.
-    return x._deferred.fill_value if isinstance(x._deferred, Masked) and dtype.kind != "b" else None
-
-
-def filled(x: Array, value: Any) -> Array:
-    """Replace masked elements by a value."""
-    if not is_masked(x):
-        return x
-    return elementwise.where(mask_of(x), np.asarray(value).astype(x.dtype), data_of(x))
-
+from coterie.array._routines.masking import data_of, fill_of, filled, make, mask_of
 
 # ── Elementwise functions ────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -70,10 +26,10 @@ def filled(x: Array, value: Any) -> Array:
 _FINITE = frozenset({np.power, np.float_power, np.reciprocal})
 
 
-def apply(function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+def _elementwise(function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
     """Apply an elementwise function: a result is masked if an operand is, or if the function is undefined there."""
     arrays = arrays_in([args, kwargs])
-    given, named = _each(data_of, [list(args), kwargs])
+    given, named = map_arrays(data_of, [list(args), kwargs])
     # Masked elements are computed, too. That is harmless, as the engine neither warns nor raises for
     # undefined results.
     found = function(*given, **named)
@@ -103,7 +59,7 @@ def where(condition: Any, x: Any, y: Any) -> Array:
         for one in (x, y)
     )
     # The constant `masked` takes the dtype of the other operand, as False does.
-    values = [False if one is np.ma.masked else one for one in _each(data_of, [x, y])]
+    values = [False if one is np.ma.masked else one for one in map_arrays(data_of, [x, y])]
     masks = [mask_of(one) if isinstance(one, Array) else one is np.ma.masked for one in (x, y)]
     chosen = data_of(condition)
     found = elementwise.where(chosen, *values)
@@ -113,20 +69,12 @@ def where(condition: Any, x: Any, y: Any) -> Array:
 # ── Other functions ──────────────────────────────────────────────────────────────────────────────────────────────────
 
 
-def call(function: Callable[..., Any], args: Any, kwargs: dict[str, Any]) -> Any:
-    """Call the version for masked arrays of a function of NumPy's; refuse functions without a rule."""
-    own = counterpart(function)
-    if function not in _RULES or own is None:
-        raise refuse_mask(function)
-    return _RULES[function](function, own, *args, **kwargs)
-
-
 def _moved(function: Any, own: Any, *args: Any, **kwargs: Any) -> Array:
     """Move the elements, and those of the mask in the same way."""
-    found = own(*_each(data_of, args), **kwargs)
+    found = own(*map_arrays(data_of, args), **kwargs)
     kept = next(filter(is_masked, arrays_in(args)))
     is_joint = function is np.concatenate  # other arrays without a mask say where elements go
-    masks = _each(lambda one: mask_of(one) if is_joint or is_masked(one) else one, args)
+    masks = map_arrays(lambda one: mask_of(one) if is_joint or is_masked(one) else one, args)
     return make(found, own(*masks, **kwargs), fill_of(kept, found.dtype))
 
 
@@ -214,8 +162,10 @@ _FUNCTIONS: dict[Callable[..., Any], tuple[Any, ...]] = {
         np.nansum, np.nanvar, np.prod, np.std, np.sum, np.var,
     ),
     _range: (np.ptp,),
+    lambda _, __, *args: where(*args): (np.where,),
+    _elementwise: (np.ufunc,),
 }  # fmt: skip
-_RULES = {function: rule for rule, functions in _FUNCTIONS.items() for function in functions}
+MASK_RULES.update({function: rule for rule, functions in _FUNCTIONS.items() for function in functions})
 
 
 # ── Indexing ─────────────────────────────────────────────────────────────────────────────────────────────────────────
@@ -242,44 +192,3 @@ def put(x: Array, key: Any, value: Any) -> Array:
     value = elementwise.asarray(value)
     flags = mask_of(value) if is_masked(value) else False
     return make(indexing.put(data, key, data_of(value)), indexing.put(mask, key, flags), fill_of(x, x.dtype))
-
-
-# ── Functions on chunks ──────────────────────────────────────────────────────────────────────────────────────────────
-
-
-def on_blocks(
-    function: Callable[..., Any], pairs: Sequence[tuple[Any, Any]], dtype: np.dtype[Any]
-) -> tuple[Callable[..., Any], list[tuple[Any, Any]], np.dtype[Any]]:
-    """Return the function, the inputs and the dtype without masks that stand for a call on chunks with masks.
-
-    Chunks of the elements and of the mask are joined for the function, and its results are records of both.
-    """
-    has_mask = dtype.names == MASKED
-    record = np.dtype([("data", dtype[0]), ("mask", bool)]) if has_mask else dtype
-    inputs: list[tuple[Any, Any]] = []
-    joint: list[bool] = []
-    for one, letters in pairs:
-        held = one.array if isinstance(one, Blocks) else one
-        joint.append(letters is not None and is_masked(held))
-        parts = [data_of(held), mask_of(held)] if joint[-1] else [held]
-        inputs += [(replace(one, array=part) if isinstance(one, Blocks) else part, letters) for part in parts]
-
-    def call(block: tuple[int, ...], blocks: list[Any], /, **named: Any) -> Any:
-        given = iter(blocks)
-        found = function(
-            block, [_joined(next(given), next(given)) if both else next(given) for both in joint], **named
-        )
-        if not has_mask:
-            return found
-        records = np.empty(np.shape(found), record)
-        records["data"], records["mask"] = np.ma.getdata(found), np.ma.getmaskarray(found)
-        return records
-
-    return call, inputs, record
-
-
-def _joined(data: Any, mask: Any) -> Any:
-    if isinstance(data, list):
-        return list(map(_joined, data, mask))
-    # The function may change the mask, and NumPy would not copy it.
-    return np.ma.MaskedArray(data, mask.copy())

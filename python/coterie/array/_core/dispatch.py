@@ -1,0 +1,78 @@
+"""The one point that decides what a function does with arrays that the engine cannot represent.
+
+Routines are written for ordinary arrays, and pass any other on to `dispatch`, most of them by `@like`:
+
+    an argument has a mask     the function's rule in `MASK_RULES` takes it apart; without a rule, it is refused
+    the elements are objects   NumPy's function is called on whole arrays (`AwaitsElements`)
+    a length is unknown        the routine is called again when the lengths are known (`AwaitsLengths`)
+
+Elementwise functions try `push_down` first. The routines above this module fill its two tables when they are imported.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar, cast
+
+import numpy as np
+
+from coterie.array._core.base import arrays_in, is_unresolved
+from coterie.array._core.inference import call_on_ones, describe
+from coterie.array._core.masks import is_masked, refuse_mask
+from coterie.array._core.selection import before_selection
+from coterie.array._core.unresolved import AwaitsElements, AwaitsLengths
+
+_F = TypeVar("_F", bound=Callable[..., Any])
+
+# For each function of NumPy's, the one of this package that implements it.
+IMPLEMENTATIONS: dict[Any, Callable[..., Any]] = {}
+# For each function of NumPy's that supports masks: ``rule(function, implementation, *args, **kwargs)``. The rule of all
+# elementwise functions has the key `np.ufunc`, and the arguments of `push_down`.
+MASK_RULES: dict[Any, Callable[..., Any]] = {}
+
+
+def like(numpy_function: Any, elementwise: bool = False) -> Callable[[_F], _F]:
+    """Register a function as the implementation of one of NumPy's, and let it see only ordinary arrays."""
+
+    def decorate(function: _F) -> _F:
+        @functools.wraps(function)
+        def either(*args: Any, **kwargs: Any) -> Any:
+            if not is_unresolved((args, kwargs)):
+                return function(*args, **kwargs)
+            result = push_down(either, args, kwargs) if elementwise else None
+            return dispatch(numpy_function, *args, **kwargs) if result is None else result
+
+        IMPLEMENTATIONS[numpy_function] = either
+        return cast("_F", either)
+
+    return decorate
+
+
+def register_by_name(functions: dict[str, Any]) -> None:
+    """Register functions as the implementations of those of the same name in `numpy` itself, except for ufuncs."""
+    for name, own in functions.items():
+        function = vars(np).get(name)
+        if getattr(function, "__name__", None) == name and not isinstance(function, np.ufunc):
+            IMPLEMENTATIONS.setdefault(function, own)
+
+
+def dispatch(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Return what a function, usually one of NumPy's, returns for arrays of which some are unresolved."""
+    arrays, own = arrays_in([args, kwargs]), IMPLEMENTATIONS.get(function, function)
+    if any(map(is_masked, arrays)):
+        if function not in MASK_RULES:
+            raise refuse_mask(function)
+        return MASK_RULES[function](function, own, *args, **kwargs)
+    objects = [array.dtype for array in arrays if array.dtype.hasobject]
+    if not objects:
+        return describe(AwaitsLengths(own, args, kwargs), own, args, kwargs)
+    typed = call_on_ones(function, args, kwargs, objects[0])
+    return describe(AwaitsElements(function, args, kwargs), own, args, kwargs, typed)
+
+
+def push_down(function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+    """Apply an elementwise function to the arrays inside masked arrays or selections; return None if it cannot be."""
+    if any(map(is_masked, arrays_in([args, kwargs]))):
+        return MASK_RULES[np.ufunc](function, args, kwargs)
+    return before_selection(function, args, kwargs)

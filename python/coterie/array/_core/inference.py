@@ -1,0 +1,103 @@
+"""The dtype and the known lengths of an unresolved call's result.
+
+They follow from making the call with examples. These are lazy, too, so nothing is computed or allocated.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+from coterie._coterie import ArrayNode
+from coterie.array._core import running
+from coterie.array._core.base import Array, arrays_in, from_node, map_arrays
+from coterie.array._core.unresolved import Part, Unresolved, promise
+
+# Lengths that stand for an unknown one. With 0, x[:10] shows that its length depends on that of x, and with 1,
+# x[-9:9] does; functions that need elements accept the long ones; and an array of length 1 can be combined with one
+# of any length.
+_LENGTHS = (5040, 0, 1, 2520)
+
+
+def describe(
+    later: Unresolved, function: Callable[..., Any], args: Any, kwargs: dict[str, Any], typed: Any = None
+) -> Any:
+    """Return an unresolved array, or several, with the dtype and the known lengths of what a function returns.
+
+    The function is called with examples of its arguments. If NumPy has to compute, `typed` has the dtypes, and
+    the examples are arrays of integers.
+    """
+    arrays = arrays_in([args, kwargs])
+    # An unknown length may have to match a known one of another argument, so these are tried last.
+    others = {length for array in arrays for length in array.shape if not math.isnan(length)}
+    examples: list[Any] = []
+    for length in (*_LENGTHS, *sorted(others)):
+        change = functools.partial(_example, length=length, is_object=typed is not None)
+        given, named = map_arrays(change, [args, kwargs])
+        try:
+            examples.append(function(*given, **named))
+        # An AxisError is a ValueError and an IndexError, too, but no other length would fix it.
+        except np.exceptions.AxisError:
+            raise
+        except (ValueError, IndexError, ZeroDivisionError):
+            continue
+        if len(examples) == 3:
+            return _promised(examples, later, typed)
+    # Whether the call is possible depends on the very lengths, so they are needed now.
+    return _promised(examples, later, typed) if examples else running.resolve(later)
+
+
+def _example(array: Array, length: int, is_object: bool) -> Array:
+    """Return a lazy array like another one, with `length` elements along axes of unknown length."""
+    if array._unresolved is None and not is_object:
+        return array
+    # The engine cannot hold objects. Integers give the same shapes, and `typed` has the dtypes.
+    dtype = np.dtype(int) if is_object and array.dtype.kind not in "biuf" else array.dtype
+    # The number of chunks stays, as that of the result follows from it.
+    chunks = [
+        (length, *(0,) * (len(parts) - 1)) if math.isnan(sum(parts)) else parts for parts in array.chunks
+    ]
+    element = ArrayNode.memory(np.zeros((), dtype))
+    return from_node(element.broadcast([sum(parts) for parts in chunks]), chunks, dtype)
+
+
+def call_on_ones(function: Callable[..., Any], args: Any, kwargs: Any, dtype: np.dtype[Any]) -> Any:
+    """Return what a function returns for small arrays of ones, to find its dtype if there are objects."""
+    args, kwargs = map_arrays(lambda array: np.ones((3,) * array.ndim, array.dtype), [args, kwargs])
+    try:
+        with np.errstate(all="ignore"):
+            return function(*args, **kwargs)
+    except Exception:  # noqa: BLE001 - objects may raise anything when they meet the number 1
+        return np.empty(0, dtype)
+
+
+def _promised(examples: list[Any], later: Unresolved, typed: Any) -> Any:
+    """Return an unresolved array, or several, with everything that the examples have in common."""
+    first = examples[0]
+    if isinstance(first, (tuple, list)):
+        several = isinstance(typed, (tuple, list))
+        return (list if isinstance(first, list) else tuple)(
+            _promised(
+                [one[place] for one in examples], Part(later, place), typed[place] if several else typed
+            )
+            for place in range(len(first))
+        )
+    if first is None:
+        return None
+    # Some functions return fewer axes for short arrays.
+    alike = [one for one in examples if np.ndim(one) == np.ndim(first)]
+    # A length counts as known only if at least two examples have succeeded, and all agree on it.
+    divided = [one.chunks if isinstance(one, Array) else [(n,) for n in np.shape(one)] for one in alike]
+    chunks = [
+        parts
+        if divided[1:] and all(sum(parts) == sum(one[axis]) for one in divided[1:])
+        else (np.nan,) * min(len(one[axis]) for one in divided)
+        for axis, parts in enumerate(divided[0])
+    ]
+    # What NumPy returns for objects may be an object of any class.
+    dtype = first.dtype if typed is None else getattr(typed, "dtype", np.dtype(object))
+    return promise(later, chunks, dtype)

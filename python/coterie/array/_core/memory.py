@@ -1,0 +1,47 @@
+"""Arrays whose elements are in memory: NumPy's arrays, also those of Python objects."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from coterie._coterie import ArrayNode
+from coterie.array._core import chunking
+from coterie.array._core.base import Array, from_node, new_array
+from coterie.array._core.masks import Masked
+from coterie.array._core.unresolved import Unresolved, promise
+
+if TYPE_CHECKING:
+    from coterie.array._core.resolver import Resolver
+
+
+class Objects(Unresolved):
+    """Python objects in memory, with which only NumPy can compute."""
+
+    def __init__(self, elements: np.ndarray[Any, Any], chunks: chunking.Chunks) -> None:
+        super().__init__()
+        self._elements, self._chunks = elements, chunks
+
+    def step(self, resolver: Resolver) -> Array:
+        # A copy, as results belong to the caller.
+        return resolver.keep(new_array(None, self._chunks, self._elements.dtype, self), self._elements.copy())
+
+
+def from_objects(array: np.ndarray[Any, Any], chunks: chunking.Chunks) -> Array:
+    """Create a chunked array of objects, which only NumPy can compute with."""
+    return promise(Objects(array, chunks), chunks, array.dtype)
+
+
+def from_numpy(x: np.ndarray[Any, Any], chunks: Any = "auto", copy: bool = False) -> Array:
+    """Create an array that borrows the memory of a NumPy array, or has a copy of it."""
+    if isinstance(x, np.ma.MaskedArray):
+        data = from_numpy(x.data, chunks, copy)
+        mask = from_numpy(np.ma.getmaskarray(x), data.chunks, copy)
+        return promise(Masked(data, mask, x.fill_value), data.chunks, data.dtype)
+    chunks = chunking.of_source(x, chunks, x.shape, x.dtype)
+    if x.dtype.hasobject:
+        return from_objects(x.copy() if copy else x, chunks)
+    # The engine's loops need aligned elements.
+    held = np.array(x) if copy or not x.flags.aligned else np.asarray(x)
+    return from_node(ArrayNode.memory(held), chunks, x.dtype)

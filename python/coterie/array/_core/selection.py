@@ -1,0 +1,98 @@
+"""Selections by a lazy mask, `x[mask]`, whose length is unknown. Many operations can run before the selection."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from coterie._coterie import ArrayNode
+from coterie.array._core import chunking
+from coterie.array._core.base import Array, from_node, new_array
+
+if TYPE_CHECKING:
+    from coterie.array._core.resolver import Resolver
+from coterie.array._core import calls
+from coterie.array._core.base import arrays_in, is_same, is_unresolved, map_arrays
+from coterie.array._core.calls import node
+from coterie.array._core.unresolved import Unresolved, promise
+
+
+class Filtered(Unresolved):
+    """The elements that a mask selects along the first axis of an array; the engine knows both."""
+
+    def __init__(self, values: Array, mask: Array) -> None:
+        super().__init__(values, mask)
+        self.values, self.mask = self.inputs
+
+    def step(self, resolver: Resolver) -> Array:
+        values, mask = resolver.known(self.inputs)
+        # The mask comes first, so that only the selected elements are computed.
+        flags = resolver.compute(mask)
+        # A chunk is as long as the number of elements that the mask selects from it.
+        cuts = itertools.pairwise(chunking.cuts(mask.chunks[0]))
+        counts = tuple(int(np.count_nonzero(flags[start:end])) for start, end in cuts)
+        # The indices of many elements would take much memory.
+        is_many = sum(counts) > calls.PIECE and values.size and values._unresolved is None
+        found = _selected(values, flags) if is_many else values[np.flatnonzero(flags)]
+        return resolver.keep_result(resolver.compute(found), (counts, *values.chunks[1:]))
+
+
+def _selected(values: Array, flags: np.ndarray[Any, Any]) -> Array:
+    """Return the rows of an array whose flags are set, which are picked piece by piece."""
+    rows = max(calls.PIECE * len(values) // values.size, 1)
+    # Pieces from which nothing is selected are never computed.
+    pieces = [(a, b) for a, b in itertools.pairwise(node(values).cuts(0, rows)) if flags[a:b].any()]
+    cuts = [chunking.cuts(tuple(int(np.count_nonzero(flags[a:b])) for a, b in pieces))]
+    cuts += [[0, length] for length in values.shape[1:]]
+    mask = from_node(ArrayNode.memory(flags), [flags.shape], flags.dtype)
+    inputs = [(array, [(0, pieces), *[None] * (array.ndim - 1)]) for array in (values, mask)]
+    return calls.on_blocks(
+        lambda _block, _region, both: both[0][both[1]], "x[mask]", inputs, cuts, values.dtype
+    )
+
+
+def before_selection(function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+    """Apply an elementwise function before the mask that all of its arrays have; return None if they differ.
+
+    So a reduction of the result needs no copy of the selected elements.
+    """
+    arrays = arrays_in([args, kwargs])
+    # A NumPy array or a list has elements for the selected positions, and would not fit the array before the
+    # mask.
+    filtered = [array._unresolved for array in arrays if isinstance(array._unresolved, Filtered)]
+    if not filtered or any(isinstance(one, (np.ndarray, list, tuple)) for one in args):
+        return None
+    mask, ndim = filtered[0].mask, filtered[0].values.ndim
+    for array in arrays:
+        if isinstance(array._unresolved, Filtered):
+            if array.ndim != ndim or not is_same(array._unresolved.mask, mask):
+                return None
+        elif array._unresolved is not None or array.ndim >= ndim:
+            return None  # it may have elements of its own along the masked axis
+    args, kwargs = map_arrays(
+        lambda one: one._unresolved.values if isinstance(one._unresolved, Filtered) else one,
+        [list(args), kwargs],
+    )
+    found = function(*args, **kwargs)
+    if is_unresolved(found):
+        return None
+    return _filtered(found, mask, next(array for array in arrays if array.ndim == ndim).chunks[0])
+
+
+def _filtered(values: Any, mask: Array, lengths: tuple[Any, ...]) -> Any:
+    if isinstance(values, tuple):
+        return tuple(_filtered(one, mask, lengths) for one in values)
+    return promise(Filtered(values, mask), (lengths, *values.chunks[1:]), values.dtype)
+
+
+def apply_mask(values: Array, mask: Array, chunks: chunking.Chunks) -> Array:
+    """Return the elements that a mask selects along the first axis."""
+    return new_array(None, chunks, values.dtype, Filtered(values, mask))
+
+
+def selection_of(x: Array) -> Filtered | None:
+    """Return the array and the mask that `x` is selected from and by, if it is a selection."""
+    return x._unresolved if isinstance(x._unresolved, Filtered) else None

@@ -1,0 +1,91 @@
+"""Covariance and correlation."""
+
+from __future__ import annotations
+
+import builtins
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from coterie.array._core import calls
+from coterie.array._core.base import Array
+from coterie.array._core.dispatch import like
+from coterie.array._routines import ranking
+from coterie.array._routines.elementwise import apply, asarray, astype
+from coterie.array._routines.shapes import concatenate, diagonal
+
+__all__ = ["corrcoef", "cov"]
+
+
+def _related(
+    function: Any, m: Any, y: Any, rowvar: bool, weights: Sequence[Any], dtype: Any, **settings: Any
+) -> Array:
+    """Return the matrix that a NumPy function finds for all pairs of rows."""
+    arrays = [asarray(one) for one in (m, y) if one is not None]
+    if any(one.ndim > 2 for one in arrays):
+        raise ValueError(f"{function.__name__}() needs arrays of at most two dimensions")
+    if settings.get("ddof") not in (None, int(settings.get("ddof") or 0)):
+        raise ValueError("ddof must be integer")
+    rows = [one[None] if one.ndim < 2 else one if rowvar else one.T for one in arrays]
+    count = sum(one.shape[0] for one in rows)
+    kind = np.result_type(*(one.dtype for one in arrays), float) if dtype is None else np.dtype(dtype)
+    names = [name for name, one in zip(("fweights", "aweights"), weights, strict=False) if one is not None]
+    inputs = [*rows, *(asarray(one) for one in weights if one is not None)]
+    for name, one in zip(names, inputs[len(rows) :], strict=True):
+        if one.shape != rows[0].shape[1:]:
+            raise RuntimeError(
+                f"{name} needs a weight for each of {rows[0].shape[1]} observations, not {one.shape}"
+            )
+    # NumPy's function would need all observations in memory. Means and products work piece by piece.
+    if not names and any(map(ranking.is_large, rows)):
+        x = astype(concatenate(rows), kind)
+        x = x - x.mean(axis=1, keepdims=True)
+        ddof = settings.get("ddof")
+        free = x.shape[1] - ((0 if settings.get("bias") else 1) if ddof is None else ddof)
+        found = x @ x.conj().T / builtins.max(free, 0)
+        if function is np.corrcoef:
+            spread = apply(np.sqrt, diagonal(found).real)
+            found = found / spread[:, None] / spread
+            # Rounding may take a coefficient just beyond 1, and NumPy clips it, too.
+            found = found if kind.kind == "c" else found.clip(-1, 1)
+        return found if count > 1 else found[0, 0]
+
+    def relate(*blocks: Any) -> Any:
+        weighted = dict(zip(names, blocks[len(rows) :], strict=True))
+        return function(*blocks[: len(rows)], dtype=dtype, **settings, **weighted)
+
+    chunks = () if count == 1 else ((count,), (count,))
+    return calls.whole(relate, function.__name__, inputs, chunks, kind)
+
+
+@like(np.cov)
+def cov(
+    m: Any,
+    y: Any = None,
+    rowvar: bool = True,
+    bias: bool = False,
+    ddof: int | None = None,
+    fweights: Any = None,
+    aweights: Any = None,
+    *,
+    dtype: Any = None,
+) -> Array:
+    """Return the covariance matrix of the rows, as :func:`numpy.cov` does.
+
+    >>> da.cov(da.asarray([[1.0, 2.0], [3.0, 5.0]])).compute()
+    array([[0.5, 1. ],
+           [1. , 2. ]])
+    """
+    return _related(np.cov, m, y, rowvar, [fweights, aweights], dtype, bias=bias, ddof=ddof)
+
+
+@like(np.corrcoef)
+def corrcoef(x: Any, y: Any = None, rowvar: bool = True, *, dtype: Any = None) -> Array:
+    """Return the correlation coefficients of the rows, as :func:`numpy.corrcoef` does.
+
+    >>> da.corrcoef(da.asarray([[1.0, 2.0], [3.0, 1.0]])).compute().round(6)
+    array([[ 1., -1.],
+           [-1.,  1.]])
+    """
+    return _related(np.corrcoef, x, y, rowvar, [], dtype)

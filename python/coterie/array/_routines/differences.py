@@ -1,0 +1,105 @@
+"""Differences between neighbouring elements, and between arrays."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from coterie.array._core import calls
+from coterie.array._core.base import Array
+from coterie.array._core.dispatch import like
+from coterie.array._routines import reductions
+from coterie.array._routines.elementwise import asarray, astype, isclose
+from coterie.array._routines.shapes import broadcast_to, concatenate
+
+__all__ = ["allclose", "diff", "ediff1d", "gradient"]
+
+
+@like(np.diff)
+def diff(a: Any, n: int = 1, axis: int = -1, prepend: Any = None, append: Any = None) -> Array:
+    """Return the differences of neighbouring elements along an axis, as :func:`numpy.diff` does.
+
+    >>> da.diff(da.asarray([1, 4, 9])).compute()
+    array([3, 5])
+    """
+    a = asarray(a)
+    if n < 0:
+        raise ValueError(f"order must be non-negative but got {n}")
+    if a.ndim == 0:
+        raise ValueError("diff requires input that is at least one dimensional")
+    if n == 0:
+        return a
+    (one,) = reductions.axes_of(axis, a.ndim)
+    thin = [1 if place == one else size for place, size in enumerate(a.shape)]
+    parts = [asarray(part) for part in (prepend, a, append) if part is not None]
+    parts = [part if part.ndim else broadcast_to(part, thin) for part in parts]
+    a = concatenate(parts, one) if len(parts) > 1 else a
+    ahead = (slice(None),) * one
+    for _ in range(n):
+        later, earlier = a[(*ahead, slice(1, None))], a[(*ahead, slice(None, -1))]
+        # Booleans cannot be subtracted; NumPy compares them, too.
+        a = later != earlier if a.dtype == bool else later - earlier
+    return a
+
+
+@like(np.ediff1d)
+def ediff1d(ary: Any, to_end: Any = None, to_begin: Any = None) -> Array:
+    """Return the differences of neighbouring elements of the flattened array, as :func:`numpy.ediff1d` does.
+
+    >>> da.ediff1d(da.asarray([1, 4, 9]), to_begin=0).compute()
+    array([0, 3, 5])
+    """
+    ary = asarray(ary).ravel()
+    parts = [ary[1:] - ary[:-1]]
+    for name, end in (("to_end", to_end), ("to_begin", to_begin)):
+        if end is None:
+            continue
+        end = asarray(end).ravel()  # noqa: PLW2901 - the same thing
+        if not np.can_cast(end.dtype, ary.dtype, "same_kind"):
+            raise TypeError(
+                f"dtype of `{name}` must be compatible with input `ary` under the `same_kind` rule"
+            )
+        parts.insert(len(parts) if name == "to_end" else 0, astype(end, ary.dtype))
+    return concatenate(parts) if len(parts) > 1 else parts[0]
+
+
+@like(np.gradient)
+def gradient(f: Any, *varargs: Any, axis: Any = None, edge_order: int = 1) -> Any:
+    """Return the gradient along axes, as :func:`numpy.gradient` does.
+
+    >>> da.gradient(da.asarray([1.0, 4.0, 9.0])).compute()
+    array([3., 4., 5.])
+    """
+    f = asarray(f)
+    dtype = np.gradient(np.zeros(2, f.dtype)).dtype
+    axes = reductions.axes_of(axis, f.ndim)
+    spacing = list(varargs) * len(axes) if len(varargs) == 1 else list(varargs) or [1.0] * len(axes)
+    if len(spacing) != len(axes):
+        raise TypeError("invalid number of arguments")
+    found = []
+    # Chunked coordinates are computed here: NumPy would pass the call of each block back to this function.
+    for one, step in zip(
+        axes, [np.asarray(each) if isinstance(each, Array) else each for each in spacing], strict=True
+    ):
+        # Defaults bind the values of this round: the function is called long after the loop has ended.
+        def slope(block: Any, one: int = one, step: Any = step) -> Any:
+            order: Any = edge_order
+            return np.gradient(block, step, axis=one, edge_order=order)
+
+        if f.shape[one] < edge_order + 1:
+            raise ValueError(
+                "Shape of array too small to calculate a numerical gradient, "
+                "at least (edge_order + 1) elements are required."
+            )
+        found.append(calls.along(slope, "gradient", f, [one], [f.shape[one]], dtype))
+    return found[0] if len(found) == 1 else found
+
+
+def allclose(a: Any, b: Any, rtol: float = 1e-5, atol: float = 1e-8, equal_nan: bool = False) -> Array:
+    """Test whether two arrays are nearly equal, as :func:`numpy.allclose` does.
+
+    >>> da.allclose(da.ones(2), 1.0).compute()
+    np.True_
+    """
+    return isclose(a, b, rtol, atol, equal_nan).all()

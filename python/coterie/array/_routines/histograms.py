@@ -1,0 +1,260 @@
+"""Histograms and counts of integers, which are added up piece by piece."""
+
+from __future__ import annotations
+
+import builtins
+import functools
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from coterie._coterie import array_bins
+from coterie.array._core import calls
+from coterie.array._core.base import Array, arrays_in, is_unresolved
+from coterie.array._core.dispatch import like
+from coterie.array._core.running import compute, replaced
+from coterie.array._core.unresolved import AwaitsElements, AwaitsLengths, Part, Unresolved, promise
+from coterie.array._routines import ranking
+from coterie.array._routines.arguments import check_split
+from coterie.array._routines.elementwise import asarray, astype
+
+__all__ = ["bincount", "histogram", "histogram2d", "histogramdd"]
+
+
+@like(np.bincount)
+def bincount(x: Any, weights: Any = None, minlength: int = 0, split_every: Any = None) -> Array:
+    """Count the occurrences of each integer, as :func:`numpy.bincount` does.
+
+    With `minlength`, that is taken to be the length of the result. If there are greater elements, the result is
+    longer, as in NumPy, but further operations on it are refused. Without `minlength`, the length is not known
+    until the result is computed.
+
+    >>> da.bincount(da.asarray([0, 1, 1]), minlength=3).compute()
+    array([1, 2, 0])
+    """
+    check_split(split_every)
+    x = asarray(x)
+    weights = None if weights is None else asarray(weights)
+    one = np.zeros((1,) * x.ndim, x.dtype)
+    # On one element, to get the dtype and NumPy's errors.
+    found = np.bincount(
+        one, None if weights is None else np.zeros((1,) * weights.ndim, weights.dtype), minlength
+    )
+    if weights is not None and weights.shape != x.shape:
+        raise ValueError(f"weights has the shape {weights.shape}, but x has {x.shape}")
+    later: Unresolved = AwaitsElements(np.bincount, [x, weights, minlength], {})
+    if ranking.is_large(x):
+        # The counts of pieces can be added only if all have the same length, so a first pass finds the
+        # greatest element.
+        def count(x: Array, weights: Array | None, greatest: Any) -> Array:
+            size = max(minlength, int(greatest) + 1)
+            arrays = [x] if weights is None else [x, weights]
+            return _summed(functools.partial(_counts, size), "bincount", arrays, (size,), found.dtype)
+
+        later = AwaitsLengths(count, [x, weights], {}, x.max())
+    return promise(later, [(minlength or np.nan,)], found.dtype)
+
+
+def _counts(size: int, x: Any, weights: Any = None) -> Any:
+    return np.bincount(x, weights, size)
+
+
+def histogram(
+    a: Any,
+    bins: Any = 10,
+    range: Any = None,  # noqa: A002 - NumPy's own name
+    normed: Any = False,
+    weights: Any = None,
+    density: bool = False,
+) -> tuple[Array, Any]:
+    """Count the elements in each bin, as :func:`numpy.histogram` does.
+
+    Without `range`, the limits are computed immediately. If `bins` or `range` are lazy, the edges are, too.
+
+    >>> counts, edges = da.histogram(da.arange(10), bins=2, range=(0, 10))
+    >>> counts.compute(), edges
+    (array([5, 5]), array([ 0.,  5., 10.]))
+    """
+    if normed:
+        raise ValueError(
+            "the argument normed= is deprecated in dask and does not exist in NumPy; use density="
+        )
+    if range is not None and _shape(range) != (2,):
+        raise ValueError(f"range must have two items, the least and the greatest value, not {range!r}")
+    a = asarray(a)
+    weights = None if weights is None else asarray(weights)
+    if is_unresolved([a, weights]) or not a.ndim:  # otherwise the shape stays, as changing it may need a copy
+        a, weights = a.ravel(), None if weights is None else weights.ravel()
+    a = astype(a, np.uint8) if a.dtype == bool else a  # as NumPy does, with a warning
+    if arrays_in([bins, range]):
+        return _histogram_between(a, bins, range, weights, density)
+    if weights is not None and weights.shape != a.shape and not is_unresolved([a, weights]):
+        raise ValueError("weights should have the same shape as a.")
+    # All pieces are counted between the same edges, so that their counts can be added.
+    a, edges, limits = _edges(a, bins, range, weights)
+    size = len(edges) - 1
+
+    # Where NumPy computes with doubles, the engine finds the same counts in a fraction of the time.
+    is_native = np.ndim(bins) == 0 and (a.dtype == float or (a.dtype.kind in "iu" and a.dtype.itemsize < 8))
+
+    def counted(block: Any, weights: Any = None) -> Any:
+        if is_native and weights is None:
+            # The compiled function needs contiguous, aligned doubles.
+            return np.frombuffer(array_bins(np.require(block, float, ["C", "A"]).ravel(), edges), np.int64)
+        if np.ndim(bins):
+            return np.histogram(block, edges, weights=weights)[0]
+        # NumPy finds bins faster if it spaces the edges itself, and so knows that they are even.
+        return np.histogram(block, size, limits, weights=weights)[0]
+
+    kind = np.dtype(np.int64) if weights is None else weights.dtype
+    found = _summed(counted, "histogram", [a] if weights is None else [a, weights], (size,), kind)
+    if density:
+        found = found / np.diff(edges).astype(float) / found.sum()
+    return found, edges
+
+
+def _shape(thing: Any) -> tuple[Any, ...]:
+    """Return the shape of an array, or the length of a sequence, whose items may be lazy."""
+    return (len(thing),) if isinstance(thing, (list, tuple)) else np.shape(thing)
+
+
+def _edges(a: Array, bins: Any, limits: Any, weights: Any) -> tuple[Array, Any, Any]:
+    """Return the array, which may have to be computed, the edges of the bins, and their range."""
+    if isinstance(bins, str):
+        # A rule such as "auto" finds the number of bins from all elements.
+        edges = np.histogram_bin_edges(a.compute(), bins, limits, weights)
+        return a, edges, (edges[0], edges[-1])
+    if np.ndim(bins) == 0 and limits is None:
+        a = _countable(a)
+        (limits,) = _limits([a])
+    # With the limits known, NumPy needs only the dtype to give the same edges as for the whole array.
+    return a, np.histogram_bin_edges(np.empty(0, a.dtype), bins, limits), limits
+
+
+def _histogram_between(
+    a: Array, bins: Any, limits: Any, weights: Array | None, density: bool
+) -> tuple[Array, Array]:
+    """Return a lazy histogram with lazy edges."""
+
+    def count(a: Any, weights: Any, values: Any) -> Any:
+        bins, limits = values
+        return histogram(a, bins, limits, weights=weights, density=density)
+
+    found = AwaitsLengths(count, [a, weights], {}, values=[bins, limits])
+    shape = _shape(bins)
+    if len(shape) > 1:
+        raise ValueError("`bins` must be 1d, when an array")
+    size: Any = shape[0] - 1 if shape else np.nan if isinstance(bins, Array) else bins
+    kind = np.dtype(np.int64) if weights is None else weights.dtype
+    counts = promise(Part(found, 0), [(size,)], float if density else kind)
+    if shape:
+        return counts, asarray(bins)
+    edge = np.result_type(a.dtype, *(one.dtype for one in arrays_in(limits)))
+    return counts, promise(Part(found, 1), [(size + 1,)], edge if edge.kind == "f" else float)
+
+
+def _countable(a: Array) -> Array:
+    """Return an array of known length, computed if necessary."""
+    return asarray(a.compute()) if math.isnan(a.size) else a
+
+
+def _limits(arrays: Sequence[Array]) -> list[Any]:
+    """Compute the least and the greatest element of each array, in one pass over all."""
+    if any(array.size == 0 for array in arrays):
+        # This is NumPy's range for no elements.
+        return [(0, 1)] * len(arrays)
+    found = compute(*(array.min() for array in arrays), *(array.max() for array in arrays))
+    return list(zip(found[: len(arrays)], found[len(arrays) :], strict=True))
+
+
+def _summed(
+    function: Any, name: str, arrays: Sequence[Array], shape: tuple[int, ...], dtype: np.dtype[Any]
+) -> Array:
+    """Return the sum of a function's results for pieces of arrays, which are cut along their first axis."""
+    if is_unresolved(arrays):
+        later: Unresolved = AwaitsLengths(
+            lambda *known: _summed(function, name, known, shape, dtype), arrays, {}
+        )
+        if any(array.dtype.hasobject for array in arrays):
+            later = AwaitsElements(function, arrays, {})
+        return promise(later, [(length,) for length in shape], dtype)
+    length = arrays[0].shape[0]
+    if any(array.shape[0] != length for array in arrays):
+        raise ValueError(f"{name}: the arrays have different lengths: {[array.shape[0] for array in arrays]}")
+    letters = [["row", *(None,) * (one.ndim - 1)] for one in arrays]
+    chunks = tuple((size,) for size in shape)
+    return calls.in_pieces(function, name, arrays, letters, [], chunks, dtype)
+
+
+def histogram2d(
+    x: Any,
+    y: Any,
+    bins: Any = 10,
+    range: Any = None,  # noqa: A002 - NumPy's own name
+    normed: Any = None,
+    weights: Any = None,
+    density: Any = None,
+) -> tuple[Array, Any, Any]:
+    """Count points of a plane in rectangular bins, as :func:`numpy.histogram2d` does.
+
+    >>> da.histogram2d([0, 1], [0, 1], bins=2, range=((0, 1), (0, 1)))[0].compute()
+    array([[1., 0.],
+           [0., 1.]])
+    """
+    # One sequence of edges, unless it has two entries, is for both axes.
+    if np.ndim(bins) if isinstance(bins, (np.ndarray, Array)) else isinstance(bins, (list, tuple)):
+        bins = bins if len(bins) in (1, 2) else [bins, bins]
+    counts, (first, second) = histogramdd((x, y), bins, range, normed, weights, density)
+    return counts, first, second
+
+
+def histogramdd(
+    sample: Any,
+    bins: Any = 10,
+    range: Any = None,  # noqa: A002 - NumPy's own name
+    normed: Any = None,
+    weights: Any = None,
+    density: Any = None,
+) -> tuple[Array, Any]:
+    """Count points in multidimensional bins, as :func:`numpy.histogramdd` does.
+
+    `sample` has a row for each point, or it is a sequence of arrays with a coordinate each. Without `range`, the
+    limits are computed immediately.
+
+    >>> da.histogramdd(([0, 1], [0, 1]), bins=(2, 1), range=((0, 1), (0, 1)))[0].compute()
+    array([[1.],
+           [1.]])
+    """
+    if normed and density is not None:
+        raise TypeError("normed= is an old name of density=; give only one of them")
+    density = normed if density is None else density
+    is_listed = isinstance(sample, (list, tuple))
+    arrays = [asarray(one).ravel() for one in sample] if is_listed else [asarray(sample)]
+    if not is_listed and arrays[0].ndim > 2:
+        raise ValueError("Single array input to histogramdd should be columnar: a row for each point")
+    if not is_listed and arrays[0].ndim < 2:
+        arrays = [arrays[0].reshape(-1, 1)]
+    count = len(arrays) if is_listed else arrays[0].shape[1]
+    bins, range = replaced(lambda lazy: compute(*lazy), (bins, range))  # they may be lazy
+    each_bins: Any = [bins] * count if np.isscalar(bins) else list(bins)
+    corners = np.zeros((1, count), np.result_type(*(one.dtype for one in arrays)))
+    if range is None and not all(map(np.ndim, each_bins)):
+        arrays = [_countable(one) for one in arrays]
+        found = _limits(arrays if is_listed else [arrays[0][:, column] for column in builtins.range(count)])
+        corners = np.array(found).T if arrays[0].size else corners[:0]
+    # NumPy finds the edges from the two outermost points.
+    edges = np.histogramdd(corners, each_bins, range)[1]
+    inputs = arrays if weights is None else [*arrays, asarray(weights).ravel()]
+
+    def counted(*blocks: Any) -> Any:
+        points = blocks[:count] if is_listed else blocks[0]
+        return np.histogramdd(points, edges, weights=None if weights is None else blocks[-1])[0]
+
+    shape = tuple(len(one) - 1 for one in edges)
+    counts = _summed(counted, "histogramdd", inputs, shape, np.dtype(float))
+    if density:
+        volume: Any = functools.reduce(np.multiply.outer, [np.diff(one) for one in edges])
+        counts = counts / volume / counts.sum()
+    return counts, edges

@@ -1,0 +1,45 @@
+"""Putting masked arrays together, and taking them apart."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import numpy as np
+
+from coterie.array._core.base import Array, new_array, with_chunks
+from coterie.array._core.masks import Masked, is_masked, parts_of
+from coterie.array._routines import creation, elementwise
+
+
+def make(data: Array, mask: Array, fill_value: Any = None) -> Array:
+    """Return a masked array; `fill_value` is one for its dtype, or None."""
+    if mask.shape != data.shape and not math.isnan(data.size):
+        mask = elementwise.broadcast(mask, data.shape)
+    return new_array(None, data.chunks, data.dtype, Masked(data, mask, fill_value))
+
+
+def data_of(x: Array) -> Array:
+    """Return the elements, also those under the mask."""
+    parts = parts_of(x)
+    # The chunks are those of `x`: rechunk() changes them without touching the arrays inside.
+    return with_chunks(x if parts is None else parts.data, x.chunks)
+
+
+def mask_of(x: Array) -> Array:
+    """Return whether each element is masked."""
+    parts = parts_of(x)
+    return creation.zeros_like(x, bool) if parts is None else with_chunks(parts.mask, x.chunks)
+
+
+def fill_of(x: Array, dtype: np.dtype[Any]) -> Any:
+    """Return the value of an array that replaces masked elements in one of type `dtype`, or None for the usual one."""
+    # The fill value of numbers means nothing for the result of a comparison.
+    return parts.fill_value if (parts := parts_of(x)) and dtype.kind != "b" else None
+
+
+def filled(x: Array, value: Any) -> Array:
+    """Replace masked elements by a value."""
+    if not is_masked(x):
+        return x
+    return elementwise.where(mask_of(x), np.asarray(value).astype(x.dtype), data_of(x))

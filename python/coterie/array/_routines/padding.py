@@ -1,0 +1,142 @@
+"""Surrounding elements by others: borders, diagonal matrices and triangles."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from coterie.array._core import calls
+from coterie.array._core.base import Array
+from coterie.array._core.dispatch import like
+from coterie.array._routines import elementwise
+from coterie.array._routines.creation import arange, full, tri
+from coterie.array._routines.elementwise import asarray, astype
+from coterie.array._routines.shapes import _axis, broadcast_to, concatenate, diagonal
+
+__all__ = ["diag", "pad", "tril", "triu"]
+
+
+# The modes of `pad` that fill a border with one number for each line, and the methods that compute it.
+_SUMMARIES = {"mean": "mean", "maximum": "max", "minimum": "min"}
+
+
+@like(np.pad)
+def pad(array: Any, pad_width: Any, mode: Any = "constant", **kwargs: Any) -> Array:
+    """Extend an array by a border, as :func:`numpy.pad` does.
+
+    >>> da.pad(da.arange(3), 1, "edge").compute()
+    array([0, 0, 1, 2, 2])
+    """
+    array = asarray(array)
+    if isinstance(pad_width, dict):
+        given = {_axis(axis, array.ndim): width for axis, width in pad_width.items()}
+        pad_width = [given.get(axis, 0) for axis in range(array.ndim)]
+        pad_width = [(one, one) if np.ndim(one) == 0 else one for one in pad_width]
+    widths = np.broadcast_to(pad_width, (array.ndim, 2)).astype(int).tolist()
+    if any(width < 0 for pair in widths for width in pair):
+        raise ValueError("index can't contain negative values")
+    if not callable(mode):
+        # This raises NumPy's error for an argument that the mode does not have.
+        np.pad(np.ones((1,) * array.ndim, array.dtype), 0, mode, **kwargs)
+    constants = (
+        np.broadcast_to(kwargs.get("constant_values", 0), (array.ndim, 2)) if mode == "constant" else None
+    )
+    if (
+        callable(mode)
+        or mode not in ("constant", "edge", "reflect", "symmetric", "wrap", "empty", *_SUMMARIES)
+        or kwargs.keys() - {"constant_values", "stat_length"}
+    ):
+        shape = [length + sum(pair) for length, pair in zip(array.shape, widths, strict=True)]
+        whole = tuple((length,) for length in shape)
+        return calls.whole(
+            lambda block: np.pad(block, widths, mode, **kwargs), "pad", [array], whole, array.dtype
+        )
+    found = array.copy()
+    # Each axis pads what the earlier ones have made, which fills the corners as NumPy does.
+    for axis, (before, after) in enumerate(widths):
+        parts = [found]
+        for side, width in enumerate((before, after)):
+            if not width:
+                continue
+            if mode in ("constant", "empty"):
+                value = 0 if constants is None else constants[axis][side]
+                chunks = [*found.chunks[:axis], (width,), *found.chunks[axis + 1 :]]
+                border = astype(full(list(map(sum, chunks)), value, chunks=chunks), array.dtype)
+            elif mode in _SUMMARIES:
+                length = np.broadcast_to(np.asarray(kwargs.get("stat_length")), (array.ndim, 2))[axis][side]
+                border = _summary(found, axis, width, mode, length, side)
+            else:
+                # Let NumPy pad the indices: they show which elements the border repeats.
+                places = np.pad(np.arange(found.shape[axis]), (before, after), mode)
+                places = places[:width] if side == 0 else places[-width:]
+                border = found[(slice(None),) * axis + (places,)]
+            parts.insert(side * len(parts), border)
+        found = concatenate(parts, axis) if len(parts) > 1 else found
+    return found
+
+
+def _summary(array: Array, axis: int, width: int, mode: str, length: int | None, side: int) -> Array:
+    """Return a border that has the mean or extreme of `length` elements at one end of each line."""
+    whole = array.shape[axis]
+    length = min(length or whole, whole)
+    edge = array[(slice(None),) * axis + (slice(length) if side == 0 else slice(whole - length, None),)]
+    value = getattr(edge, _SUMMARIES[mode])(axis, keepdims=True)
+    # NumPy rounds the mean for integers, whereas the conversion would cut it off.
+    value = value.round() if array.dtype.kind in "iu" else value
+    shape = [width if place == axis else one for place, one in enumerate(array.shape)]
+    return broadcast_to(astype(value, array.dtype), shape)
+
+
+@like(np.diag)
+def diag(v: Any, k: int = 0) -> Array:
+    """Return the diagonal of a matrix, or a matrix with the given diagonal, as :func:`numpy.diag` does.
+
+    >>> da.diag(da.asarray([1, 2])).compute()
+    array([[1, 0],
+           [0, 2]])
+    """
+    v = asarray(v)
+    if v.ndim == 2:
+        return diagonal(v, k)
+    if v.ndim != 1:
+        raise ValueError("Input must be 1- or 2-d.")
+    places = arange(len(v), chunks=(v.chunks[0],))
+    zero = np.zeros((), v.dtype)
+    # Multiplying by an identity matrix would spread nan and infinities, and fail for text.
+    found = elementwise.where(places[:, None] == places, v[:, None], zero)
+    widths = ((max(-k, 0), max(k, 0)), (max(k, 0), max(-k, 0)))
+    return pad(found, widths, constant_values=zero) if k else found
+
+
+def _triangle(m: Any, k: int, lower: bool) -> Array:
+    m = asarray(m)
+    if m.ndim == 0:
+        raise ValueError("a triangle needs an array of at least one dimension")
+    if m.ndim == 1:
+        m = broadcast_to(m, (len(m), len(m)))
+    # The upper triangle from diagonal k on is what the lower one up to k - 1 leaves.
+    mask = tri(m.shape[-2], m.shape[-1], k if lower else k - 1, bool, m.chunks[-2:])
+    return elementwise.where(mask if lower else ~mask, m, np.zeros((), m.dtype))
+
+
+@like(np.tril)
+def tril(m: Any, k: int = 0) -> Array:
+    """Return the lower triangle of an array, with zeros above a diagonal, as :func:`numpy.tril` does.
+
+    >>> da.tril(da.ones((2, 2))).compute()
+    array([[1., 0.],
+           [1., 1.]])
+    """
+    return _triangle(m, k, lower=True)
+
+
+@like(np.triu)
+def triu(m: Any, k: int = 0) -> Array:
+    """Return the upper triangle of an array, with zeros below a diagonal, as :func:`numpy.triu` does.
+
+    >>> da.triu(da.ones((2, 2))).compute()
+    array([[1., 1.],
+           [0., 1.]])
+    """
+    return _triangle(m, k, lower=False)

@@ -1,0 +1,205 @@
+"""Distinct elements, and searching for elements."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import math
+from typing import Any, cast
+
+import numpy as np
+
+from coterie.array._core import calls
+from coterie.array._core.base import Array
+from coterie.array._core.dispatch import like
+from coterie.array._core.resolver import Resolver
+from coterie.array._core.unresolved import AwaitsElements, Part, Unresolved, promise
+from coterie.array._routines import creation, ranking, reductions
+from coterie.array._routines.differences import diff
+from coterie.array._routines.elementwise import apply, asarray, mapped
+from coterie.array._routines.shapes import concatenate
+
+__all__ = ["digitize", "isin", "searchsorted", "union1d", "unique"]
+
+
+@like(np.unique)
+def unique(
+    ar: Any,
+    return_index: bool = False,
+    return_inverse: bool = False,
+    return_counts: bool = False,
+    axis: int | None = None,
+    *,
+    equal_nan: bool = True,
+) -> Any:
+    """Return the sorted distinct elements, as :func:`numpy.unique` does.
+
+    The length of the result is not known until it is computed.
+
+    >>> da.unique(da.asarray([3, 1, 3])).compute()
+    array([1, 3])
+    """
+    ar = asarray(ar)
+    place = None if axis is None else reductions.axes_of(axis, ar.ndim)[0]
+    wanted = {"return_index": return_index, "return_inverse": return_inverse, "return_counts": return_counts}
+    # Pieces are merged by np.unique() and by sorting, and both make one element of all nan.
+    is_plain = ar.dtype.kind in "biu" or (ar.dtype.kind == "f" and equal_nan)
+    if place is None and ar.size > calls.PIECE and is_plain:
+        return _distinct(ar, **wanted)
+    if ranking.is_large(ar) and place is None and equal_nan and not any(wanted.values()):
+        ar = _distinct_of_pieces(ar)
+    call = AwaitsElements(np.unique, [ar], {**wanted, "axis": place, "equal_nan": equal_nan})
+    unknown = (np.nan,)
+    chunks = [unknown if one == place else (length,) for one, length in enumerate(ar.shape)]
+    chunks = [unknown] if place is None else chunks
+    if not any(wanted.values()):
+        return promise(call, chunks, ar.dtype)
+    # Only the inverse has a known length; NumPy's versions differ in its number of axes.
+    ndim = np.unique(np.zeros((1,) * ar.ndim), return_inverse=True, axis=place)[1].ndim
+    shape = (ar.shape[place],) if place is not None else ar.shape if ndim == ar.ndim else (ar.size,)
+    inverse = [(length,) for length in shape]
+    others = [inverse if name == "return_inverse" else [unknown] for name in wanted if wanted[name]]
+    return (
+        promise(Part(call, 0), chunks, ar.dtype),
+        *(promise(Part(call, number), one, np.int64) for number, one in enumerate(others, 1)),
+    )
+
+
+def _distinct_of_pieces(ar: Array, most: float = math.inf) -> Array:
+    """Return the distinct elements of each piece, so that only they come together, and not more than `most`."""
+    counts: list[int] = []
+
+    def find(piece: Any) -> Any:
+        found = np.unique(piece)
+        counts.append(len(found))
+        if sum(counts) > most:
+            raise ranking.TooManyError
+        return found
+
+    flat = ar.ravel().rechunk(calls.PIECE)
+    return flat.map_blocks(find, dtype=ar.dtype, chunks=((np.nan,) * flat.npartitions,))
+
+
+class _Distinct(Unresolved):
+    """The distinct elements of a large array of numbers, and perhaps their first places and their counts."""
+
+    def __init__(self, ar: Array, return_index: bool, return_counts: bool) -> None:
+        super().__init__(ar)
+        self._index, self._counts = return_index, return_counts
+
+    def step(self, resolver: Resolver) -> list[Any]:
+        (ar,) = self.inputs
+        # Joining them takes several arrays of eight bytes for each. The types that are not sorted have few values.
+        most = resolver.limit / 128 if ranking.sorts(ar.dtype) else math.inf
+        try:
+            if ranking.is_large(ar) and not (self._index or self._counts):
+                return [np.unique(_distinct_of_pieces(ar, most).compute())]
+            return ranking.distinct(resolver.compute(ar), self._index, self._counts, most)
+        except ranking.TooManyError:
+            pass
+        # This is outside of the `except` block, whose traceback would keep the pieces found so far in memory.
+        return self._by_sorting(resolver, ar.ravel())
+
+    def _by_sorting(self, resolver: Resolver, flat: Array) -> list[Any]:
+        """Find them with arrays of the engine alone, which may lie in files."""
+        ordered = asarray(
+            resolver.compute(
+                calls.whole(ranking.sort, "sort", [flat], flat.chunks, flat.dtype, overwrites=True)
+            )
+        )
+        before = ordered[:-1]
+        # nan sorts last and differs from itself, so only the first one may begin a run.
+        is_first = concatenate([asarray([True]), (ordered[1:] != before) & ~apply(np.isnan, before)])
+        values = asarray(resolver.compute(ordered[is_first]))
+        found = [values]
+        if self._index:
+            # Each place starts beyond the end, and is lowered to the first occurrence.
+            places = creation.full(values.shape, flat.size, np.int64)
+            arrays = [flat, values, places]
+            found.append(
+                calls.whole(ranking.first_indices, "unique", arrays, places.chunks, np.int64, overwrites=True)
+            )
+        if self._counts:
+            # A value's count is the distance from the start of its run to that of the next one.
+            found.append(diff(creation.arange(flat.size)[is_first], append=flat.size))
+        return found
+
+
+def _distinct(ar: Array, return_index: bool, return_inverse: bool, return_counts: bool) -> Any:
+    """Return the distinct elements of a large array of numbers, within the memory limit."""
+    call = _Distinct(ar, return_index, return_counts)
+    places = itertools.count()
+    values = promise(Part(call, next(places)), [(np.nan,)], ar.dtype)
+    if not (return_index or return_inverse or return_counts):
+        return values
+    found = [values]
+    if return_index:
+        found.append(promise(Part(call, next(places)), [(np.nan,)], np.int64))
+    if return_inverse:
+        # The inverse is as large as the array, so it is not stored, but looked up piece by piece.
+        found.append(searchsorted(values, ar))
+    if return_counts:
+        found.append(promise(Part(call, next(places)), [(np.nan,)], np.int64))
+    return tuple(found)
+
+
+@like(np.union1d)
+def union1d(ar1: Any, ar2: Any) -> Array:
+    """Return the sorted distinct elements of two arrays, as :func:`numpy.union1d` does.
+
+    >>> da.union1d([1, 2], [2, 3]).compute()
+    array([1, 2, 3])
+    """
+    return cast("Array", unique(concatenate([asarray(ar1).ravel(), asarray(ar2).ravel()])))
+
+
+@like(np.isin)
+def isin(
+    element: Any, test_elements: Any, assume_unique: bool = False, invert: bool = False, *, kind: Any = None
+) -> Array:
+    """Test for each element whether it is in another array, as :func:`numpy.isin` does.
+
+    >>> da.isin(da.arange(4), [1, 3]).compute()
+    array([False,  True, False,  True])
+    """
+    element = asarray(element)
+    find = functools.partial(np.isin, assume_unique=assume_unique, invert=invert, kind=kind)
+    tests = asarray(test_elements)
+    letters = [range(element.ndim), [None] * tests.ndim]
+    return calls.in_pieces(find, "isin", [element, tests], letters, range(element.ndim), element.chunks, bool)
+
+
+@like(np.searchsorted)
+def searchsorted(a: Any, v: Any, side: Any = "left", sorter: Any = None) -> Array:
+    """Return the indices at which values belong in a sorted array, as :func:`numpy.searchsorted` does.
+
+    >>> da.searchsorted(da.arange(5), [2, 9]).compute()
+    array([2, 5])
+    """
+    a, v = asarray(a), asarray(v)
+    # This raises NumPy's errors for `side` and for the number of axes.
+    np.searchsorted(np.zeros((1,) * a.ndim), 0, side)
+    arrays = [a, v] if sorter is None else [a, v, asarray(sorter)]
+
+    def search(a: Any, v: Any, sorter: Any = None) -> Any:
+        return np.searchsorted(a, v, side, sorter)
+
+    letters = [[None], range(v.ndim), [None]][: len(arrays)]
+    return calls.in_pieces(search, "searchsorted", arrays, letters, range(v.ndim), v.chunks, np.int64)
+
+
+@like(np.digitize)
+def digitize(a: Any, bins: Any, right: bool = False) -> Array:
+    """Return the number of the bin into which each element falls, as :func:`numpy.digitize` does.
+
+    >>> da.digitize(da.asarray([0.5, 2.5]), [0, 1, 2]).compute()
+    array([1, 3])
+    """
+    a = asarray(a)
+    if isinstance(bins, Array):
+        find = functools.partial(np.digitize, right=right)
+        letters = [range(a.ndim), [None]]
+        return calls.in_pieces(find, "digitize", [a, bins], letters, range(a.ndim), a.chunks, np.int64)
+    edges = np.array(bins)
+    np.digitize(np.zeros(1, a.dtype), edges, right)  # raises NumPy's errors for edges that are not sorted
+    return mapped(lambda block: np.digitize(block, edges, right), "digitize", [a], np.int64)
