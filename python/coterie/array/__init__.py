@@ -117,50 +117,31 @@ from coterie.array.core import unify_chunks
 from coterie.array.utils import assert_eq
 
 __all__ = [
-    "assert_eq",
-    "bool",
-    "complex64",
-    "complex128",
-    "e",
-    "euler_gamma",
-    "float32",
-    "float64",
-    "inf",
-    "int8",
-    "int16",
-    "int32",
-    "int64",
-    "nan",
-    "newaxis",
-    "pi",
-    "result_type",
-    "uint8",
-    "uint16",
-    "uint32",
-    "uint64",
+    "assert_eq", "bool", "complex64", "complex128", "e", "euler_gamma", "float32", "float64", "inf", "int8",
+    "int16", "int32", "int64", "nan", "newaxis", "pi", "result_type", "uint8", "uint16", "uint32", "uint64",
     "unify_chunks",
 ]  # fmt: skip
 __all__ += _array.__all__
+__all__ += _array_api.__all__
 __all__ += _blocks.__all__
+__all__ += _correlation.__all__
 __all__ += _creation.__all__
 __all__ += _dask.__all__
+__all__ += _differences.__all__
 __all__ += _elementwise.__all__
 __all__ += _files.__all__
 __all__ += _groups.__all__
 __all__ += _gufuncs.__all__
+__all__ += _histograms.__all__
 __all__ += _indexing.__all__
+__all__ += _order_statistics.__all__
 __all__ += _overlap.__all__
+__all__ += _padding.__all__
 __all__ += _products.__all__
 __all__ += _reductions.__all__
 __all__ += _running.__all__
-__all__ += _shapes.__all__
-__all__ += _array_api.__all__
-__all__ += _correlation.__all__
-__all__ += _differences.__all__
-__all__ += _histograms.__all__
-__all__ += _order_statistics.__all__
-__all__ += _padding.__all__
 __all__ += _sets.__all__
+__all__ += _shapes.__all__
 __all__ += _storing.__all__
 __all__ += _ufuncs.__all__
 

@@ -229,12 +229,13 @@ class Array(base.BaseArray):
             raise ValueError(
                 "copy=False is not possible: an array that is not computed yet has no memory to share"
             )
-        found = self.compute()
-        if self.dtype == object and not self.ndim and isinstance(found, (str, bytes)):
-            element, found = found, np.empty((), object)  # else its width would pass for that of a dtype
-            found[()] = element
-        found = np.asanyarray(found)
-        return found if dtype is None else found.astype(dtype, copy=False)
+        elements = self.compute()
+        if self.dtype == object and not self.ndim and isinstance(elements, (str, bytes)):
+            # Otherwise its width would pass for that of a dtype.
+            element, elements = elements, np.empty((), object)
+            elements[()] = element
+        elements = np.asanyarray(elements)
+        return elements if dtype is None else elements.astype(dtype, copy=False)
 
     @property
     def mask(self) -> Array:
@@ -262,9 +263,9 @@ class Array(base.BaseArray):
             raise TypeError(
                 f"only an array of one element can be converted to a number; this one has the shape {self.shape}"
             )
-        found = self.compute()
+        value = self.compute()
         # np.asarray() would turn the constant `masked` into an ordinary number.
-        return convert(found if found is np.ma.masked else np.asarray(found).item())
+        return convert(value if value is np.ma.masked else np.asarray(value).item())
 
     def __bool__(self) -> bool:
         if self._known() and math.prod(self.shape) != 1:
@@ -348,8 +349,8 @@ class Array(base.BaseArray):
         self._token = self._windows = None
 
     def __iter__(self) -> Iterator[Array]:
-        for place in range(len(self)):
-            yield self[place]
+        for index in range(len(self)):
+            yield self[index]
 
     @property
     def vindex(self) -> Any:
@@ -393,7 +394,7 @@ class Array(base.BaseArray):
         return other // self, other % self
 
     def __pow__(self, other: Any) -> Any:
-        # A general power takes some twenty times as long as a product. NumPy, too, replaces -1, 0.5, 1 and 2.
+        # A general power takes about twenty times as long as a product. NumPy, too, replaces -1, 0.5, 1 and 2.
         if type(other) in (int, float) and self.dtype.kind in "biufc":
             is_float = self.dtype.kind in "fc"
             if other == -1 and is_float:
@@ -438,8 +439,8 @@ class Array(base.BaseArray):
         copy: bool = True,
     ) -> Array:
         """Convert the elements to another type."""
-        found = elementwise.astype(self, dtype, casting)
-        return found.copy() if copy and found is self else found
+        converted = elementwise.astype(self, dtype, casting)
+        return converted.copy() if copy and converted is self else converted
 
     def copy(self) -> Array:
         """Return a copy: assignments to one of the two arrays do not change the other."""
@@ -582,10 +583,10 @@ class Array(base.BaseArray):
             chunks = tuple(
                 parts if wish is None else wish for wish, parts in zip(chunks, self.chunks, strict=True)
             )
-        found = chunking.normalize(chunks, self.shape, self.dtype, self.chunks)
+        new_chunks = chunking.normalize(chunks, self.shape, self.dtype, self.chunks)
         if balance:
-            found = tuple(map(chunking.balanced, found))
-        return base.with_chunks(self, found)
+            new_chunks = tuple(map(chunking.balanced, new_chunks))
+        return base.with_chunks(self, new_chunks)
 
     @also_accepts(earlier.map_blocks)
     def map_blocks(self, func: Callable[..., Any], *args: Any, **settings: Any) -> Array:
@@ -635,6 +636,6 @@ def _namespace(api_version: str | None = None) -> ModuleType:
     return standard
 
 
-def _rebuilt(found: Any, chunks: Any) -> Array:
+def _rebuilt(elements: Any, chunks: Any) -> Array:
     """Unpickle an array. Pickles of all releases name this function and this module, so neither may move."""
-    return creation.from_array(np.asanyarray(found), chunks)
+    return creation.from_array(np.asanyarray(elements), chunks)

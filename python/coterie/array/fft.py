@@ -125,34 +125,34 @@ def fft_wrap(
 
     def line(a: Any, n: int | None = None, axis: int = -1, norm: Any = None) -> Array:
         a = elementwise.asarray(a)
-        (place,) = reductions.axes_of(-1 if axis is None else axis, a.ndim)
-        return _lines(fft_func, one, a, n, place, norm, dtype)
+        (along,) = reductions.axes_of(-1 if axis is None else axis, a.ndim)
+        return _lines(fft_func, one, a, n, along, norm, dtype)
 
     def box(a: Any, s: Sequence[int] | None = None, axes: Any = None, norm: Any = None) -> Array:
         a = elementwise.asarray(a)
         if axes is None:
             axes = range(-(2 if kind.endswith("2") else a.ndim if s is None else len(s)), 0)
-        places = reductions.axes_of(tuple(axes), a.ndim)
-        lengths: Sequence[int | None] = [None] * len(places) if s is None else s
-        if len(lengths) != len(places):
+        all_axes = reductions.axes_of(tuple(axes), a.ndim)
+        lengths: Sequence[int | None] = [None] * len(all_axes) if s is None else s
+        if len(lengths) != len(all_axes):
             raise ValueError("Shape and axes have different lengths.")
-        if not places:
+        if not all_axes:
             return a.copy()
-        lengths = [a._known()[place] if n == -1 else n for n, place in zip(lengths, places, strict=True)]
+        lengths = [a._known()[along] if n == -1 else n for n, along in zip(lengths, all_axes, strict=True)]
         if home is not np.fft:  # it may have no functions for single axes
-            return _boxes(fft_func, one, a, lengths, places, norm, dtype)
+            return _boxes(fft_func, one, a, lengths, all_axes, norm, dtype)
         # As in NumPy, a real transform is along the last axis: the first step, or the last one on the way back.
-        kinds = [one.replace("rfft", "fft")] * (len(places) - 1) + [one]
-        steps = list(zip(kinds, places, lengths, strict=True))
-        for name, place, length in steps if one == "irfft" else reversed(steps):
-            a = _lines(getattr(home, name), name, a, length, place, norm, dtype)
+        kinds = [one.replace("rfft", "fft")] * (len(all_axes) - 1) + [one]
+        steps = list(zip(kinds, all_axes, lengths, strict=True))
+        for name, along, length in steps if one == "irfft" else reversed(steps):
+            a = _lines(getattr(home, name), name, a, length, along, norm, dtype)
         return a
 
-    found = line if one == kind else box
-    found.__name__ = found.__qualname__ = kind
-    found.__doc__ = f"Do what :func:`numpy.fft.{kind}` does, later.\n\n>>> lazy = da.fft.{kind}(da.ones((4, 4), chunks=2))"
+    transform = line if one == kind else box
+    transform.__name__ = transform.__qualname__ = kind
+    transform.__doc__ = f"Do what :func:`numpy.fft.{kind}` does, later.\n\n>>> lazy = da.fft.{kind}(da.ones((4, 4), chunks=2))"
     # Only NumPy's own functions are registered, so that a user's wrapper changes nothing for other code.
-    return like(fft_func)(found) if home is np.fft else found
+    return like(fft_func)(transform) if home is np.fft else transform
 
 
 fft = fft_wrap(np.fft.fft)
@@ -179,9 +179,9 @@ def fftfreq(
     >>> da.fft.fftfreq(4).compute()
     array([ 0.  ,  0.25, -0.5 , -0.25])
     """
-    places = creation.arange(int(n), chunks=chunks, device=device)
-    found = elementwise.where(places < (n + 1) // 2, places, places - n) * (1 / (n * d))
-    return elementwise.astype(found, dtype or float)
+    indices = creation.arange(int(n), chunks=chunks, device=device)
+    frequencies = elementwise.where(indices < (n + 1) // 2, indices, indices - n) * (1 / (n * d))
+    return elementwise.astype(frequencies, dtype or float)
 
 
 def rfftfreq(
@@ -192,15 +192,15 @@ def rfftfreq(
     >>> da.fft.rfftfreq(4).compute()
     array([0.  , 0.25, 0.5 ])
     """
-    found = creation.arange(n // 2 + 1, chunks=chunks, device=device) * (1 / (n * d))
-    return elementwise.astype(found, dtype or float)
+    frequencies = creation.arange(n // 2 + 1, chunks=chunks, device=device) * (1 / (n * d))
+    return elementwise.astype(frequencies, dtype or float)
 
 
 def _shifted(x: Any, axes: Any, sign: int) -> Array:
     x = elementwise.asarray(x)
-    places = reductions.axes_of(axes, x.ndim)
+    shifted_axes = reductions.axes_of(axes, x.ndim)
     # For an odd length, the shift back is not the same as a second shift forward.
-    return roll(x, [sign * (x._known()[one] // 2) for one in places], places)
+    return roll(x, [sign * (x._known()[one] // 2) for one in shifted_axes], shifted_axes)
 
 
 @like(np.fft.fftshift)

@@ -55,8 +55,8 @@ def imread(
     read = import_module("skimage.io").imread if imread is None else imread  # the default needs scikit-image
 
     def image(name: str) -> Any:
-        found = np.asarray(read(name))
-        return found if preprocess is None else np.asarray(preprocess(found))
+        pixels = np.asarray(read(name))
+        return pixels if preprocess is None else np.asarray(preprocess(pixels))
 
     def call(block: tuple[int, ...], _blocks: Any, /) -> Any:
         return image(names[block[0]])[None]

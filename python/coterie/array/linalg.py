@@ -126,12 +126,12 @@ def _lapack(name: str, *matrices: Any, **settings: Any) -> list[Any]:
     """Call a routine of LAPACK's that overwrites matrices, and return its results."""
     import scipy.linalg  # type: ignore[import-untyped]  # noqa: PLC0415 - only some functions need SciPy
 
-    *found, problem = scipy.linalg.get_lapack_funcs(name, matrices)(*matrices, **settings)
+    *outputs, problem = scipy.linalg.get_lapack_funcs(name, matrices)(*matrices, **settings)
     if problem and name != "getrf":  # a singular matrix has these factors, too
         raise np.linalg.LinAlgError(
             "Matrix is not positive definite" if name[:2] == "po" else "Singular matrix"
         )
-    return found
+    return outputs
 
 
 def _in_place(function: Callable[..., Any], name: str, *matrices: Array) -> Array:
@@ -214,8 +214,8 @@ def _factors(a: Array) -> tuple[Callable[[Array | None], Array], Array]:
         # The small factors are multiplied first, which saves a pass over the tall one.
         inner = inner_times(right).rechunk((heights, -1))
         chunks = pieces.chunks[0], inner.shape[1:]
-        found = map_blocks(product, pieces, inner, dtype=a.dtype, chunks=chunks)
-        return found.rechunk(a.chunks if right is None else (a.chunks[0], -1))
+        result = map_blocks(product, pieces, inner, dtype=a.dtype, chunks=chunks)
+        return result.rechunk(a.chunks if right is None else (a.chunks[0], -1))
 
     return times, r
 
@@ -371,8 +371,8 @@ def lu(a: Any) -> tuple[Array, Array, Array]:
         return block
 
     # Both triangles take the place of the matrix, and the order of their rows that of a further column.
-    found = _in_place(factorize, "lu", concatenate([a, zeros((size, 1), a.dtype)], 1)) if size else a
-    both, order = found[:, :size].rechunk(a.chunks), found[:, size:].real.T.reshape(size)
+    packed = _in_place(factorize, "lu", concatenate([a, zeros((size, 1), a.dtype)], 1)) if size else a
+    both, order = packed[:, :size].rechunk(a.chunks), packed[:, size:].real.T.reshape(size)
     p = (arange(size)[:, None] == order).astype(order.dtype).rechunk(a.chunks)
     return p, tril(both, -1) + eye(size, a.chunks, dtype=both.dtype), triu(both)
 
@@ -386,10 +386,10 @@ def cholesky(a: Any, lower: bool = False) -> Array:
     """
     a = _matrix(a, is_square=True, several=True)
     if ranking.is_large(a):
-        found = _in_place(lambda a: _lapack("potrf", a, lower=True, overwrite_a=True)[0], "cholesky", a)
+        factor = _in_place(lambda a: _lapack("potrf", a, lower=True, overwrite_a=True)[0], "cholesky", a)
     else:
-        found = _result(np.linalg.cholesky, "cholesky", [a], a.shape[-2:])
-    return found if lower else matrix_transpose(found).conj()
+        factor = _result(np.linalg.cholesky, "cholesky", [a], a.shape[-2:])
+    return factor if lower else matrix_transpose(factor).conj()
 
 
 def solve(a: Any, b: Any, sym_pos: Any = None, assume_a: str = "gen") -> Array:
@@ -576,14 +576,14 @@ def norm(x: Any, ord: Any = None, axis: Any = None, keepdims: bool = False) -> A
     if ord in (1, -1, math.inf, -math.inf):
         first, second = axes if abs(ord) == 1 else axes[::-1]
         sums = reductions.sum(abs(x), first, keepdims=True)
-        found = sums.max(second, True, initial=0) if ord > 0 else sums.min(second, True)
-        return found if keepdims else found.squeeze(axes)
+        norms = sums.max(second, True, initial=0) if ord > 0 else sums.min(second, True)
+        return norms if keepdims else norms.squeeze(axes)
     if ord not in (2, -2, "nuc"):
         raise ValueError("Invalid norm order for matrices.")
     # Singular values come in descending order, so the norms 2 and -2 are the first and the last one.
     values = svdvals(moveaxis(x, axes, (-2, -1)))
-    found = values.sum(axis=-1) if ord == "nuc" else values[..., 0 if ord == 2 else -1]
-    return found[tuple(None if one in axes else slice(None) for one in range(x.ndim))] if keepdims else found
+    norms = values.sum(axis=-1) if ord == "nuc" else values[..., 0 if ord == 2 else -1]
+    return norms[tuple(None if one in axes else slice(None) for one in range(x.ndim))] if keepdims else norms
 
 
 # ── Names of the array API standard ──────────────────────────────────────────────────────────────────────────────────
@@ -647,14 +647,14 @@ def matrix_power(x: Any, n: int, /) -> Array:
     _matrix(x, is_square=True, several=True)
     factor = inv(x) if n < 0 else x
     # Repeated squaring. The last square is never used, but costs nothing, as it is never computed.
-    found = None
+    power = None
     for digit in reversed(f"{abs(n):b}"):
         if digit == "1":
-            found = factor if found is None else matmul(found, factor)
+            power = factor if power is None else matmul(power, factor)
         factor = matmul(factor, factor)
-    if found is None:
-        found = elementwise.broadcast(eye(x.shape[-1], dtype=x.dtype), x.shape)
-    return found.copy()
+    if power is None:
+        power = elementwise.broadcast(eye(x.shape[-1], dtype=x.dtype), x.shape)
+    return power.copy()
 
 
 def cross(x1: Any, x2: Any, /, *, axis: int = -1) -> Array:
@@ -692,5 +692,5 @@ def vector_norm(x: Any, /, *, axis: Any = None, keepdims: bool = False, ord: Any
     others = [one for one in range(x.ndim) if one not in axes]
     flat = x.transpose([*others, *axes])
     flat = flat.reshape([*flat.shape[: len(others)], math.prod(flat.shape[len(others) :])])
-    found = norm(flat, ord, -1)
-    return found.reshape([1 if one in axes else n for one, n in enumerate(x.shape)]) if keepdims else found
+    norms = norm(flat, ord, -1)
+    return norms.reshape([1 if one in axes else n for one, n in enumerate(x.shape)]) if keepdims else norms

@@ -46,9 +46,9 @@ def _fill_value(value: Any, dtype: np.dtype[Any]) -> Any:
     if np.ndim(value):
         raise ValueError("fill_value must be a single value, not an array")
     # NumPy's setter converts the value, and raises its own errors.
-    found = np.ma.MaskedArray(np.empty(0, dtype))
-    found.fill_value = value.compute() if isinstance(value, Array) else value
-    return found.fill_value
+    probe = np.ma.MaskedArray(np.empty(0, dtype))
+    probe.fill_value = value.compute() if isinstance(value, Array) else value
+    return probe.fill_value
 
 
 def _is_alike(one: Array, other: Array) -> bool:
@@ -117,9 +117,9 @@ def _comparing(ufunc: np.ufunc) -> Any:
 
     def mask(x: Any, value: Any) -> Array:
         x = elementwise.asarray(x)
-        found = elementwise.apply(ufunc, x, value)
-        x = x if _is_alike(x, found) else shapes.broadcast_arrays(x, found)[0]
-        return _with_mask(found, x)
+        condition = elementwise.apply(ufunc, x, value)
+        x = x if _is_alike(x, condition) else shapes.broadcast_arrays(x, condition)[0]
+        return _with_mask(condition, x)
 
     name = f"masked_{ufunc.__name__}"
     mask.__name__ = mask.__qualname__ = name
@@ -161,8 +161,8 @@ def masked_values(x: Any, value: Any, rtol: float = 1e-5, atol: float = 1e-8, sh
     x = elementwise.asarray(x)
     # As in NumPy, integers are compared exactly, whatever the tolerances are.
     is_exact = x.dtype.kind not in "fc"
-    found = x == _single(value) if is_exact else elementwise.isclose(x, _single(value), rtol, atol)
-    return _with_mask(found, x, value)
+    condition = x == _single(value) if is_exact else elementwise.isclose(x, _single(value), rtol, atol)
+    return _with_mask(condition, x, value)
 
 
 def masked_inside(x: Any, v1: Any, v2: Any) -> Array:

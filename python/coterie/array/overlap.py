@@ -50,17 +50,17 @@ def trim_internal(x: Any, axes: Any, boundary: Any = None) -> Array:
     >>> da.overlap.trim_internal(x, {0: 1}, "none").compute()
     array([0, 1, 2, 3])
     """
-    found = elementwise.asarray(x)
-    for axis, border in enumerate(_borders(axes, boundary, found.ndim)):
-        parts = found.chunks[axis]
-        ends = [_removed(border, place, len(parts)) for place in range(len(parts))]
+    trimmed = elementwise.asarray(x)
+    for axis, border in enumerate(_borders(axes, boundary, trimmed.ndim)):
+        parts = trimmed.chunks[axis]
+        ends = [_removed(border, index, len(parts)) for index in range(len(parts))]
         kept = [
             np.arange(start + before, end - after)
             for (start, end), (before, after) in zip(pairwise(chunking.cuts(parts)), ends, strict=True)
         ]
         if any(map(any, ends)):
-            found = take(found, np.concatenate(kept), axis).rechunk({axis: tuple(map(len, kept))})
-    return found
+            trimmed = take(trimmed, np.concatenate(kept), axis).rechunk({axis: tuple(map(len, kept))})
+    return trimmed
 
 
 def trim_overlap(x: Any, depth: Any, boundary: Any = None) -> Array:

@@ -217,10 +217,10 @@ class Generator:
         if length <= 0 < min(shape, default=1):
             raise ValueError("a must be a positive integer unless no samples are taken")
         if replace and p is None:
-            places = self.integers(0, max(length, 1), size, chunks=chunks)
+            indices = self.integers(0, max(length, 1), size, chunks=chunks)
         else:
-            places = self._drawn_indices(length, shape, replace, p, shuffle, chunks)
-        return places if known is None else known[(slice(None),) * (axis % known.ndim) + (places,)]
+            indices = self._drawn_indices(length, shape, replace, p, shuffle, chunks)
+        return indices if known is None else known[(slice(None),) * (axis % known.ndim) + (indices,)]
 
     def _drawn_indices(
         self, length: int, shape: tuple[int, ...], replace: bool, p: Any, shuffle: bool, chunks: Any
@@ -237,11 +237,11 @@ class Generator:
             self._numpy((), draw).choice(length, 0, replace=replace, p=p)  # which checks them
 
         def pick(weights: Any = None) -> Any:
-            found = self._numpy((), draw).choice(length, count, replace=replace, p=weights, shuffle=shuffle)
-            return found.reshape(shape)
+            indices = self._numpy((), draw).choice(length, count, replace=replace, p=weights, shuffle=shuffle)
+            return indices.reshape(shape)
 
-        found = chunking.normalize(chunks, shape, np.dtype(np.int64))
-        return calls.whole(pick, "choice", weights, found, np.int64)
+        normalized = chunking.normalize(chunks, shape, np.dtype(np.int64))
+        return calls.whole(pick, "choice", weights, normalized, np.int64)
 
     def permutation(self, x: Any, axis: int = 0) -> Array:
         """Return the elements of `x`, or of ``range(x)``, in random order along an axis."""
@@ -283,8 +283,8 @@ class Generator:
 
         def fill(block: tuple[int, ...], region: calls.Region, blocks: list[Any]) -> Any:
             lengths = [end - start for start, end in region[: len(shape)]]
-            found = iter(blocks)
-            given = [next(found) if isinstance(one, Array) else one for one in parameters]
+            remaining = iter(blocks)
+            given = [next(remaining) if isinstance(one, Array) else one for one in parameters]
             return getattr(self._numpy(block, draw), name)(*given, size=lengths, **more)
 
         cuts += [[0, length] for length in inner]

@@ -57,5 +57,5 @@ def cumreduction(
     settings = {"axis": one, "dtype": dtype} if is_typed and dtype is not None else {"axis": one}
     if dtype is None:
         dtype = func(np.ones((1,) * x.ndim, x.dtype), **settings).dtype
-    found = calls.along(lambda block: func(block, **settings), "scan", x, [one], [x._known()[one]], dtype)
-    return found.rechunk(x.chunks) if out is None else write(out, found, "unsafe")
+    result = calls.along(lambda block: func(block, **settings), "scan", x, [one], [x._known()[one]], dtype)
+    return result.rechunk(x.chunks) if out is None else write(out, result, "unsafe")

@@ -54,7 +54,7 @@ class TestResult(NamedTuple):
 
 
 class _Sample:
-    """The observations along an axis. What is found of them keeps that axis, and has double precision."""
+    """The observations along an axis. Their statistics keep that axis, and have double precision."""
 
     def __init__(self, a: Any, axis: Any, nan_policy: str, keepdims: bool) -> None:
         if nan_policy not in ("propagate", "omit", "raise"):
@@ -84,10 +84,10 @@ class _Sample:
         is_constant = spread <= (np.finfo(self.dtype).eps * self.mean) ** 2
         return where(is_constant, np.nan, self.moment(order) / spread ** (order / 2))
 
-    def result(self, found: Any, *others: _Sample) -> Array:
-        """Give what was found the dtype and the axes that the caller expects."""
-        found = found.astype(np.result_type(self.dtype, *(one.dtype for one in others)))
-        return found if self._keepdims else found.squeeze(self.axes)
+    def result(self, statistic: Any, *others: _Sample) -> Array:
+        """Give a statistic the dtype and the axes that the caller expects."""
+        statistic = statistic.astype(np.result_type(self.dtype, *(one.dtype for one in others)))
+        return statistic if self._keepdims else statistic.squeeze(self.axes)
 
     def test(self, statistic: Any, pvalue: Any, *others: _Sample) -> TestResult:
         return TestResult(self.result(statistic, *others), self.result(pvalue, *others))
@@ -140,11 +140,11 @@ def moment(
         raise ValueError(f"order must be an integer or a list of integers, not {orders}")
     sample = _Sample(a, axis, nan_policy, keepdims)
     # The first central moment is zero by definition, without rounding errors.
-    found = [
+    moments = [
         sample.result(sample.mean * 0 if one == 1 and center is None else sample.moment(int(one), center))
         for one in orders.flat
     ]
-    return stack(found) if orders.ndim else found[0]
+    return stack(moments) if orders.ndim else moments[0]
 
 
 def skew(
@@ -156,8 +156,8 @@ def skew(
     np.float64(0.0)
     """
     sample = _Sample(a, axis, nan_policy, keepdims)
-    found, n = sample.standardized(3), sample.count
-    return sample.result(found if bias else where(n > 2, found * (n * (n - 1)) ** 0.5 / (n - 2), found))
+    biased, n = sample.standardized(3), sample.count
+    return sample.result(biased if bias else where(n > 2, biased * (n * (n - 1)) ** 0.5 / (n - 2), biased))
 
 
 def kurtosis(

@@ -42,7 +42,7 @@ def assert_eq(
     Traceback (most recent call last):
     AssertionError: the dtypes differ: int64 and float64
     """
-    found = []
+    results = []
     for one in (a, b):
         computed = np.asanyarray(one.compute(scheduler=scheduler) if hasattr(one, "compute") else one)
         if check_meta and isinstance(one, Array):
@@ -55,8 +55,8 @@ def assert_eq(
                 raise AssertionError(
                     f"{one!r} turned out to have {computed.dtype} and the shape {computed.shape}"
                 )
-        found.append(computed)
-    first, second = found
+        results.append(computed)
+    first, second = results
     if check_dtype and first.dtype != second.dtype:
         raise AssertionError(f"the dtypes differ: {first.dtype} and {second.dtype}")
     if (check_shape and first.shape != second.shape) or (check_ndim and first.ndim != second.ndim):

@@ -63,11 +63,11 @@ class KMeans(
         # A row's number depends on its position alone, so the sample is the same for any chunks and engine.
         chance = random.default_rng(check_random_state(self.random_state).randint(1 << 31)).random(len(X))
         with self._rows(X, sample_weight, chance) as rows:
-            sample, found = rows.total(_sample, share, merge=_joined_samples)
+            sample, moments = rows.total(_sample, share, merge=_joined_samples)
             super().fit(sample[0], None, *sample[1:])
             # Otherwise the sample was all rows, and scikit-learn's result is final.
             if share < 1:
-                self._improve(rows, *found)
+                self._improve(rows, *moments)
         self.labels_ = self.predict(X)
         return self
 
@@ -102,12 +102,12 @@ class KMeans(
             if not np.all(np.isfinite(sums)):
                 self._check_finite(rows, "X", "sample_weight")
             # np.where() computes both sides, so the divisor must not be 0 even for an empty cluster.
-            found = np.where(weights[:, None] > 0, sums / np.maximum(weights, 1e-300)[:, None], centers)
-            moved = ((found - centers) ** 2).sum()
+            new_centers = np.where(weights[:, None] > 0, sums / np.maximum(weights, 1e-300)[:, None], centers)
+            moved = ((new_centers - centers) ** 2).sum()
             if not weights.all():
                 # As in scikit-learn, a cluster without rows begins anew at the farthest row.
-                found[weights.argmin()] = rows.total(_distance, middle, centers, merge=_farther)[1][1]
-            centers = found
+                new_centers[weights.argmin()] = rows.total(_distance, middle, centers, merge=_farther)[1][1]
+            centers = new_centers
             if weights.all() and moved <= least:
                 break
         # The centres have moved since the last pass, so their inertia takes one more.
@@ -162,4 +162,4 @@ def _distance(x: Any, weight: Any, _chance: Any, middle: Any, centers: Any) -> t
 
 
 def _farther(one: tuple[Any, Any], other: tuple[Any, Any]) -> tuple[Any, Any]:
-    return one[0] + other[0], max(one[1], other[1], key=lambda found: found[0])
+    return one[0] + other[0], max(one[1], other[1], key=lambda candidate: candidate[0])

@@ -65,9 +65,9 @@ class OnChunks:
         # Clones share a pool, which cannot be copied.
         plain = copy.copy(self)
         plain.engine = None
-        found = BaseEstimator.__sklearn_clone__(plain)
-        found.engine = self.engine
-        return found
+        cloned = BaseEstimator.__sklearn_clone__(plain)
+        cloned.engine = self.engine
+        return cloned
 
     def _has_settings(self) -> bool:
         """Whether arguments are set that scikit-learn does not have."""
@@ -113,8 +113,8 @@ class OnChunks:
         """
         self._validate_params()  # type: ignore[attr-defined]
         if not any(isinstance(array, Array) for array in (X, y, sample_weight)):
-            found = validate_data(self, X, y, reset=reset, dtype=[np.float64, np.float32], **settings)
-            X, y = found if isinstance(found, tuple) else (found, None)
+            validated = validate_data(self, X, y, reset=reset, dtype=[np.float64, np.float32], **settings)
+            X, y = validated if isinstance(validated, tuple) else (validated, None)
             weight = None if sample_weight is None else _check_sample_weight(sample_weight, X, dtype=X.dtype)
             return X, y, weight
         X, y, sample_weight = (known(one if one is None else asarray(one)) for one in (X, y, sample_weight))

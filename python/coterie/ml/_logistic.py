@@ -186,7 +186,7 @@ class LogisticRegression(
             {"max_trust_radius": np.inf} if is_newton else {"maxls": 50, "ftol": 64 * np.finfo(float).eps}
         )
         self.loss_curve_ = []
-        found = optimize.minimize(
+        solution = optimize.minimize(
             lambda free: evaluate(free)[:2],
             coef[is_free],
             method="trust-exact" if is_newton else "L-BFGS-B",
@@ -195,16 +195,16 @@ class LogisticRegression(
             options={"gtol": self.tol, "maxiter": self.max_iter, **options},
             callback=lambda intermediate_result: self.loss_curve_.append(float(intermediate_result.fun)),
         )
-        self.n_iter_ = np.array([found.nit], np.int32)
+        self.n_iter_ = np.array([solution.nit], np.int32)
         # The status 2 of Newton's method says that floats have no better coefficients.
-        if found.status != 0 and not (is_newton and found.status == 2):
+        if solution.status != 0 and not (is_newton and solution.status == 2):
             warnings.warn(
-                f"{self.solver_} failed to converge after {found.nit} iteration(s): {found.message}\n"
+                f"{self.solver_} failed to converge after {solution.nit} iteration(s): {solution.message}\n"
                 f"Increase max_iter={self.max_iter}, or scale the data with StandardScaler",
                 ConvergenceWarning,
                 stacklevel=4,
             )
-        coef[is_free] = found.x
+        coef[is_free] = solution.x
         # Adding the same row to all classes changes no probability; the smallest coefficients are the ones without it.
         return coef if outputs == 1 else coef - coef.mean(axis=0)
 
@@ -282,19 +282,19 @@ def _loss(
         loss = losses.sum(dtype=float) if weight is None else weight @ losses
     if weight is not None:
         apart = apart * weight[:, None]
-    found = float(loss), np.column_stack([apart.T @ x, apart.sum(axis=0)]).astype(float)
-    return (*found, _hessian(x, shares, weight)) if is_newton else found
+    loss_and_gradient = float(loss), np.column_stack([apart.T @ x, apart.sum(axis=0)]).astype(float)
+    return (*loss_and_gradient, _hessian(x, shares, weight)) if is_newton else loss_and_gradient
 
 
 def _hessian(x: Any, shares: Any, weight: Any) -> np.ndarray[Any, Any]:
     outputs, width = shares.shape[1], x.shape[1] + 1
     with_ones = np.column_stack([x, np.ones(len(x), x.dtype)])
-    found = np.empty((outputs, width, outputs, width))
+    hessian = np.empty((outputs, width, outputs, width))
     for one in range(outputs):
         # The Hessian is symmetric, so only the blocks of one triangle are computed.
         for other in range(one + 1):
             curved = shares[:, one] * ((one == other) - shares[:, other])
             curved = curved if weight is None else curved * weight
-            found[one, :, other] = with_ones.T @ (with_ones * curved[:, None])
-            found[other, :, one] = found[one, :, other].T
-    return found.reshape(outputs * width, -1)
+            hessian[one, :, other] = with_ones.T @ (with_ones * curved[:, None])
+            hessian[other, :, one] = hessian[one, :, other].T
+    return hessian.reshape(outputs * width, -1)

@@ -34,15 +34,15 @@ def spread(x: Any, weight: Any) -> tuple[Any, Any, Any]:
         total, sums = total - weight @ is_missing, weight @ x
     mean = sums / np.maximum(total, np.finfo(float).tiny)
     squares = weight @ np.square(x)
-    found = squares - sums * mean
+    deviations = squares - sums * mean
     # The difference cancels if a column varies little around a large mean. Only then are the deviations
     # computed themselves.
-    if not np.all(found >= _LEAST_SHARE * squares):
+    if not np.all(deviations >= _LEAST_SHARE * squares):
         apart = x - mean
         if is_missing is not None:
             apart[is_missing] = 0
-        found = weight @ np.square(apart, out=apart)
-    return total, mean, found
+        deviations = weight @ np.square(apart, out=apart)
+    return total, mean, deviations
 
 
 def joined(one: Any, other: Any) -> Any:
@@ -67,8 +67,8 @@ def _products(x: Any, y: Any, weight: Any) -> tuple[Any, ...]:
     """Return the weight of a block, and for the samples and the targets their sums, and their products with samples."""
     root, rows, *targets = _rooted(x, y, weight)
     # The products come first: they load the rows into the cache.
-    found = [(rows.T @ held, root @ held) for held in (rows, *targets)]
-    return float(root @ root), *((sums, products) for products, sums in found)
+    pairs = [(rows.T @ held, root @ held) for held in (rows, *targets)]
+    return float(root @ root), *((sums, products) for products, sums in pairs)
 
 
 def _factor(x: Any, y: Any, weight: Any, mean: Any) -> Any:
@@ -90,8 +90,8 @@ def triangle(rows: Rows, width: int, is_centred: bool = True) -> tuple[float, _M
 
     `rows` has the samples, the targets or None, and the weights or None.
     """
-    total, *found = rows.total(_products, least=4 * width)
-    sums, products = (np.hstack(parts) for parts in zip(*found, strict=True))
+    total, *pairs = rows.total(_products, least=4 * width)
+    sums, products = (np.hstack(parts) for parts in zip(*pairs, strict=True))
     mean = sums / total if is_centred else np.zeros_like(sums)
     raw = np.diag(products).copy()
     with np.errstate(invalid="ignore"):

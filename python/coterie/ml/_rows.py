@@ -41,12 +41,12 @@ def known(array: Any) -> Any:
         return array
     if array.dtype.hasobject:
         return np.asarray(array)
-    later = selection_of(array)  # so that the rows that a mask selects need not be in memory
-    if later is not None and not is_unresolved([later.values, later.mask]):
-        places = np.flatnonzero(later.mask.compute())
-        counts = np.diff(np.searchsorted(places, chunking.cuts(later.mask.chunks[0])))
+    selection = selection_of(array)  # so that the rows that a mask selects need not be in memory
+    if selection is not None and not is_unresolved([selection.values, selection.mask]):
+        indices = np.flatnonzero(selection.mask.compute())
+        counts = np.diff(np.searchsorted(indices, chunking.cuts(selection.mask.chunks[0])))
         # The rows keep the chunks that they come from, without the empty ones.
-        return later.values[places].rechunk({0: tuple(counts[counts > 0].tolist()) or (0,)})
+        return selection.values[indices].rechunk({0: tuple(counts[counts > 0].tolist()) or (0,)})
     return array.copy().compute_chunk_sizes() if math.isnan(array.size) else array
 
 
@@ -127,15 +127,15 @@ class Rows:
         """
         step = max(_IN_CACHE // self._bytes, least, 1)
         call = functools.partial(_in_steps, function, merge, state, self._is_given, step)
-        found = _Joined(merge)
+        joined = _Joined(merge)
         if self._pool is not None:
             for number, one in enumerate(self._pool.imap(functools.partial(_on_worker, call), self._tasks())):
-                found.add(number, one)
+                joined.add(number, one)
         elif self._held is not None:
-            found.add(0, call(self._held))
+            joined.add(0, call(self._held))
         else:
-            self._here(call, found)
-        return found.total()
+            self._here(call, joined)
+        return joined.total()
 
     def _tasks(self) -> Iterator[Any]:
         for part in self._ranges:
@@ -144,9 +144,9 @@ class Rows:
                 [array_part(node(array), box) for array, box in zip(self._arrays, boxes, strict=True)]
             )
 
-    def _here(self, call: Callable[[list[Any]], Any], found: _Joined) -> None:
-        def block(place: tuple[int, ...], _region: Any, blocks: list[np.ndarray[Any, Any]]) -> Any:
-            found.add(place[0], call(blocks))
+    def _here(self, call: Callable[[list[Any]], Any], joined: _Joined) -> None:
+        def block(index: tuple[int, ...], _region: Any, blocks: list[np.ndarray[Any, Any]]) -> Any:
+            joined.add(index[0], call(blocks))
             # The engine only reads the blocks and runs the calls on its threads. It gets a dummy element for
             # each.
             return np.zeros(1, bool)
@@ -224,5 +224,5 @@ class _Joined:
     def total(self) -> Any:
         """Return the joined results of all blocks."""
         # What is left has no sibling, and is joined in the order of its first block.
-        order = sorted(self._partial, key=lambda place: place[1] << place[0])
-        return functools.reduce(self._merge, (self._partial[place] for place in order))
+        order = sorted(self._partial, key=lambda key: key[1] << key[0])
+        return functools.reduce(self._merge, (self._partial[key] for key in order))

@@ -51,18 +51,18 @@ class StandardScaler(OnChunks, preprocessing.StandardScaler):  # type: ignore[mi
             X, None, sample_weight, reset=is_first, ensure_all_finite="allow-nan"
         )
         with self._rows(X, sample_weight) as rows:
-            found = rows.total(spread, merge=joined)
+            moments = rows.total(spread, merge=joined)
             # spread() leaves out nan, so squares that are not finite point to an infinite element.
-            if np.isinf(found[2]).any() or np.isnan(found[2]).any():
+            if np.isinf(moments[2]).any() or np.isnan(moments[2]).any():
                 self._check_finite(rows, "X", "sample_weight", allow_nan=True)
         if not is_first:
-            seen = np.broadcast_to(self.n_samples_seen_, found[0].shape)
+            seen = np.broadcast_to(self.n_samples_seen_, moments[0].shape)
             if self.with_mean or self.with_std:
                 before = self.mean_, (np.zeros_like(self.mean_) if self.var_ is None else self.var_ * seen)
-                found = joined((seen, *before), found)
+                moments = joined((seen, *before), moments)
             else:
-                found = seen + found[0], *found[1:]
-        count, mean, squares = found
+                moments = seen + moments[0], *moments[1:]
+        count, mean, squares = moments
         is_whole = np.all(count == np.floor(count)) and sample_weight is None
         seen = count.astype(np.int64) if is_whole else count
         # As in scikit-learn, this is one number unless missing elements make the columns differ.

@@ -60,14 +60,14 @@ def train_test_split(
         raise ValueError(f"Found input variables with inconsistent numbers of samples: {sorted(lengths)}")
     # scikit-learn splits the numbers of the rows, so the same seed chooses the same rows as for data in
     # memory.
-    places = [np.sort(part) for part in model_selection.train_test_split(np.arange(*lengths), **settings)]
-    return [part for array in held for part in (_taken(array, places[0]), _taken(array, places[1]))]
+    indices = [np.sort(part) for part in model_selection.train_test_split(np.arange(*lengths), **settings)]
+    return [part for array in held for part in (_taken(array, indices[0]), _taken(array, indices[1]))]
 
 
-def _taken(array: Any, places: np.ndarray[Any, Any]) -> Any:
+def _taken(array: Any, indices: np.ndarray[Any, Any]) -> Any:
     if isinstance(array, Array):
-        return array[places]
-    return array.iloc[places] if hasattr(array, "iloc") else np.asarray(array)[places]
+        return array[indices]
+    return array.iloc[indices] if hasattr(array, "iloc") else np.asarray(array)[indices]
 
 
 def accuracy_score(y_true: Any, y_pred: Any, *, normalize: bool = True, sample_weight: Any = None) -> float:

@@ -103,9 +103,9 @@ OPERATIONS = {
         {x} - {x}.{reduction}(axis={axis}, keepdims=True)
         m.{summing}({x}, axis={axes}, dtype={type})
         m.{spread}({x}, axis={axes}, ddof=1)
-        m.{place}({x}, axis={axis}, keepdims={flag})
+        m.{arg_extreme}({x}, axis={axis}, keepdims={flag})
         {x}.{extreme}(axis={axis})
-        m.{place}({x})
+        m.{arg_extreme}({x})
         m.{nanreduction}({x}, axis={axes}, keepdims={flag})
         m.ptp({x}, axis={axes})
         m.count_nonzero({x}, axis={axes})
@@ -137,7 +137,7 @@ OPERATIONS = {
         {x}[{index}]
         {x}[{index}]
         {x}[{index}]
-        {x}[{places}]
+        {x}[{indices}]
         {x}[{mask}]
         {x}[{rows}]
         {x}[{int}]
@@ -146,7 +146,7 @@ OPERATIONS = {
         {x}.vindex[{list}]  # {x}[{list}]
         {x}.blocks[0]  # {x}[:{x}.chunks[0][0]]
         {x}.partitions[-1:]  # {x}[-{x}.chunks[0][-1]:]
-        m.take({x}, {places}, axis=0)
+        m.take({x}, {indices}, axis=0)
         m.compress({rows}, {x}, axis=0)
         m.extract({mask}, {x})
         m.nonzero({x})[0]
@@ -167,7 +167,7 @@ OPERATIONS = {
         {new} = {x}.copy(); {new}[{index}] = {x}[{index}] * 2
         {new} = {x}.copy(); {new}[{mask}] = {number}
         {new} = {x}.copy(); {new}[{mask}] += {x}[{mask}]
-        {new} = {x}.copy(); {new}[{places}] = {like}
+        {new} = {x}.copy(); {new}[{indices}] = {like}
         {new} = {x}.copy(); {new}[{int}] = {x}[{int2}]
         {new} = {x}.copy(); {new}[1:] = {x}[:-1]
         {new} = {x}.copy(); before = {new} * 2; {new}[0] = {number}; {new} = {new} + before
@@ -306,7 +306,7 @@ WORDS = {
     "reduction": "sum sum mean mean max min any all prod std var",
     "summing": "sum prod mean",
     "spread": "std var nanstd nanvar",
-    "place": "argmin argmax nanargmin nanargmax",
+    "arg_extreme": "argmin argmax nanargmin nanargmax",
     "extreme": "argmin argmax",
     "nanreduction": "nansum nanprod nanmean nanmin nanmax nanstd nanvar",
     "middle": "median nanmedian",

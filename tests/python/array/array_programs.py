@@ -45,8 +45,8 @@ class Step(NamedTuple):
     @property
     def operands(self) -> list[str]:
         """The variables that the lines use, the first one first."""
-        found = re.findall(r"\bv\d+\b", f"{self.ours} {self.numpys}")
-        return [name for name in dict.fromkeys(found) if name != self.target]
+        names = re.findall(r"\bv\d+\b", f"{self.ours} {self.numpys}")
+        return [name for name in dict.fromkeys(names) if name != self.target]
 
     def line(self, letter: str) -> str:
         """Write the line for Coterie (x) or NumPy (a)."""
@@ -79,7 +79,7 @@ class Draw:
         return Step(self._new, ours, re.sub(r"\bm\.", "np.", numpys), entry)
 
     def _filled(self, text: str) -> str:
-        return re.sub(r"\{(\w+)\}", lambda found: self._word(found[1]), text)
+        return re.sub(r"\{(\w+)\}", lambda match: self._word(match[1]), text)
 
     def _word(self, name: str) -> str:
         if name not in self._drawn:
@@ -117,10 +117,10 @@ class Draw:
         return self._fitting(lambda value: value.size <= 60)
 
     def _fitting(self, fits: Callable[[_Array], bool]) -> str:
-        found = self._any(fits)
-        if found is None:
+        candidate = self._any(fits)
+        if candidate is None:
             raise LeftOutError("no array fits")
-        return found
+        return candidate
 
     def other(self) -> str:
         return self._numpys(self.x())
@@ -140,20 +140,22 @@ class Draw:
         return self._word("number") if self._rng.random() < 0.3 else self._numpys(self._any(fits) or "2")
 
     def mask(self) -> str:
-        found = self._any(lambda value: value.dtype == bool and value.shape == self._x.shape)
-        return found if found and self._rng.random() < 0.7 else f"({self.same()} > {self._word('int')})"
+        candidate = self._any(lambda value: value.dtype == bool and value.shape == self._x.shape)
+        return (
+            candidate if candidate and self._rng.random() < 0.7 else f"({self.same()} > {self._word('int')})"
+        )
 
     def rows(self) -> str:
         length = self._x.shape[0] if self._x.ndim else 1
-        found = self._any(lambda value: value.dtype == bool and value.shape == (length,))
-        return found or f"np.arange({length}) % {self._word('count')} == 0"
+        candidate = self._any(lambda value: value.dtype == bool and value.shape == (length,))
+        return candidate or f"np.arange({length}) % {self._word('count')} == 0"
 
-    def places(self) -> str:
+    def indices(self) -> str:
         length = self._x.shape[0] if self._x.ndim else 0
-        found = self._any(
+        candidate = self._any(
             lambda value: value.dtype.kind in "iu" and value.ndim == 1 and bool((abs(value) < length).all())
         )
-        return self._numpys(found) if found and self._rng.random() < 0.5 else self.list()
+        return self._numpys(candidate) if candidate and self._rng.random() < 0.5 else self.list()
 
     # Arguments
 
@@ -205,11 +207,11 @@ class Draw:
 
     def shape(self) -> tuple[int, ...]:
         """Draw another shape for the same elements."""
-        size, found = self._x.size, []
+        size, factors = self._x.size, []
         while size > 1 and self._rng.random() < 0.7:
-            found.append(self._rng.choice([one for one in range(1, min(size, 100) + 1) if size % one == 0]))
-            size //= found[-1]
-        return (*found, self._rng.choice([size, -1]))
+            factors.append(self._rng.choice([one for one in range(1, min(size, 100) + 1) if size % one == 0]))
+            size //= factors[-1]
+        return (*factors, self._rng.choice([size, -1]))
 
     def length(self) -> int:
         return self._rng.choice([1, 2, 3, 5, 8, 13, 40])
@@ -256,12 +258,12 @@ class Draw:
         """Draw chunks in one of dask's notations."""
         if self._rng.random() < 0.2:
             return self._rng.choice([-1, "'auto'", 2, 3])
-        found: list[Any] = []
+        chunks: list[Any] = []
         for length in self._x.shape:
             size = self._rng.randint(max(length // 8, 1), max(length, 1))
             cut = self._rng.randint(0, length)
-            found.append(self._rng.choice([size, size, (cut, length - cut) if 0 < cut < length else -1]))
-        return tuple(found)
+            chunks.append(self._rng.choice([size, size, (cut, length - cut) if 0 < cut < length else -1]))
+        return tuple(chunks)
 
 
 # ── Running programs ─────────────────────────────────────────────────────────────────────────────────────────────────
@@ -293,12 +295,12 @@ MAX_ELEMENTS = 200_000
 MAX_CHUNKS = 200
 
 
-def _may_be(found: tuple[float, ...], wanted: tuple[int, ...]) -> bool:
+def _may_be(actual: tuple[float, ...], wanted: tuple[int, ...]) -> bool:
     """Whether a shape with unknown lengths can be that of NumPy's result."""
-    if len(found) > len(wanted) and any(map(math.isnan, found)):
+    if len(actual) > len(wanted) and any(map(math.isnan, actual)):
         raise LeftOutError("squeeze() keeps axes of unknown length, as in dask")
-    return len(found) == len(wanted) and all(
-        length == want or math.isnan(length) for length, want in zip(found, wanted, strict=True)
+    return len(actual) == len(wanted) and all(
+        length == want or math.isnan(length) for length, want in zip(actual, wanted, strict=True)
     )
 
 
@@ -332,15 +334,15 @@ class Program:
             ) from error
         if refused:
             raise MismatchError(f"no error, where NumPy raises {refused!r}", steps, x)
-        found, wanted = self._names[x], self._names[step.target.replace("v", "a")]
-        if isinstance(found, (np.ndarray, np.generic)) or getattr(found, "npartitions", 0) > MAX_CHUNKS:
+        actual, wanted = self._names[x], self._names[step.target.replace("v", "a")]
+        if isinstance(actual, (np.ndarray, np.generic)) or getattr(actual, "npartitions", 0) > MAX_CHUNKS:
             raise LeftOutError("NumPy has computed it, or functions would be called too often")
-        if not isinstance(found, da.Array):
-            raise MismatchError(f"a {type(found).__name__} instead of an array", steps, x)
-        if not _may_be(found.shape, wanted.shape):
-            raise MismatchError(f"the shape {found.shape} instead of {wanted.shape}", steps, x)
-        if found.dtype.newbyteorder("=") != wanted.dtype.newbyteorder("="):
-            raise MismatchError(f"the dtype {found.dtype} instead of {wanted.dtype}", steps, x)
+        if not isinstance(actual, da.Array):
+            raise MismatchError(f"a {type(actual).__name__} instead of an array", steps, x)
+        if not _may_be(actual.shape, wanted.shape):
+            raise MismatchError(f"the shape {actual.shape} instead of {wanted.shape}", steps, x)
+        if actual.dtype.newbyteorder("=") != wanted.dtype.newbyteorder("="):
+            raise MismatchError(f"the dtype {actual.dtype} instead of {wanted.dtype}", steps, x)
         self.steps, self.values[step.target] = steps, wanted
 
     def _run_numpys(self, step: Step) -> tuple[Step, Exception | None]:
@@ -389,8 +391,8 @@ class Program:
             self._compare(f"{x}.compute({way})", name, value)
         together = f"da.compute({', '.join(arrays)})"
         self._names["together"] = self._computed(together)
-        for place, (name, value) in enumerate(wanted.items()):
-            self._compare(f"{together}[{place}]", name, value, f"together[{place}]")
+        for index, (name, value) in enumerate(wanted.items()):
+            self._compare(f"{together}[{index}]", name, value, f"together[{index}]")
 
     def _computed(self, text: str, shown: str = "") -> Any:
         try:
@@ -400,12 +402,12 @@ class Program:
         return self._names["computed"]
 
     def _compare(self, shown: str, name: str, wanted: _Array, text: str = "") -> None:
-        found = np.asarray(self._computed(text or shown, shown))
-        if not same(found, wanted) and not self._is_rounding(name, found):
+        actual = np.asarray(self._computed(text or shown, shown))
+        if not same(actual, wanted) and not self._is_rounding(name, actual):
             a = name.replace("v", "a")
-            raise MismatchError(describe(found, wanted), self.steps, f"{shown}, 'instead of', {a}")
+            raise MismatchError(describe(actual, wanted), self.steps, f"{shown}, 'instead of', {a}")
 
-    def _is_rounding(self, name: str, found: _Array) -> bool:
+    def _is_rounding(self, name: str, actual: _Array) -> bool:
         """Whether errors of rounding in NumPy's steps explain a difference."""
         rng, wanted = np.random.default_rng(0), self.values[name]
         spread = np.zeros(wanted.shape)
@@ -425,7 +427,7 @@ class Program:
             if other.shape != wanted.shape:
                 return True
             spread = np.maximum(spread, distance(other, wanted))
-            if same(found, wanted, spread):
+            if same(actual, wanted, spread):
                 return True
         return False
 
@@ -455,25 +457,25 @@ def distance(one: _Array, other: _Array) -> _Array:
         return np.where(equal, 0, np.nan_to_num(abs(one - other), nan=np.inf))
 
 
-def same(found: _Array, wanted: _Array, spread: Any = 0) -> bool:
+def same(actual: _Array, wanted: _Array, spread: Any = 0) -> bool:
     """Whether an array is NumPy's, up to several times the error of rounding, which is `spread` at least."""
-    if found.shape != wanted.shape or found.dtype.newbyteorder("=") != wanted.dtype.newbyteorder("="):
+    if actual.shape != wanted.shape or actual.dtype.newbyteorder("=") != wanted.dtype.newbyteorder("="):
         return False
     with np.errstate(all="ignore"):
         exact = wanted.dtype.kind not in "fc"
         eps = 0 if exact else np.nan_to_num(abs(wanted), posinf=0) * np.finfo(wanted.dtype).eps
-        return bool((distance(found, wanted) <= 16 * (eps + np.asarray(spread))).all())
+        return bool((distance(actual, wanted) <= 16 * (eps + np.asarray(spread))).all())
 
 
-def describe(found: _Array, wanted: _Array) -> str:
+def describe(actual: _Array, wanted: _Array) -> str:
     """Say how two arrays differ, by the element that differs most."""
-    if found.shape != wanted.shape:
-        return f"the shape {found.shape} instead of {wanted.shape}"
-    if found.dtype != wanted.dtype:
-        return f"the dtype {found.dtype} instead of {wanted.dtype}"
-    off = distance(found, wanted)
-    place = tuple(map(int, np.unravel_index(off.argmax(), off.shape)))
-    return f"{found[place]} instead of {wanted[place]} at {place}"
+    if actual.shape != wanted.shape:
+        return f"the shape {actual.shape} instead of {wanted.shape}"
+    if actual.dtype != wanted.dtype:
+        return f"the dtype {actual.dtype} instead of {wanted.dtype}"
+    off = distance(actual, wanted)
+    index = tuple(map(int, np.unravel_index(off.argmax(), off.shape)))
+    return f"{actual[index]} instead of {wanted[index]} at {index}"
 
 
 # ── Searching ────────────────────────────────────────────────────────────────────────────────────────────────────────
@@ -617,21 +619,21 @@ def replay(steps: Sequence[Step], way: str) -> MismatchError | None:
 def shrink(fault: MismatchError, way: str, judge: Judge) -> MismatchError:
     """Leave out steps as long as the program fails."""
     for steps in _shorter(fault.steps):
-        found = judge(steps, way)
-        if found and found.kind == fault.kind:
-            return shrink(found, way, judge)
+        mismatch = judge(steps, way)
+        if mismatch and mismatch.kind == fault.kind:
+            return shrink(mismatch, way, judge)
     return fault
 
 
 def _shorter(steps: Sequence[Step]) -> Iterator[list[Step]]:
     """Yield programs without one step: without those that need it, or with one of its operands instead."""
-    for place in reversed(range(len(steps))):
-        target, before, after = steps[place].target, list(steps[:place]), steps[place + 1 :]
+    for index in reversed(range(len(steps))):
+        target, before, after = steps[index].target, list(steps[:index]), steps[index + 1 :]
         gone = {target}
         for step in after:
             gone |= {step.target} if gone & set(step.operands) else set()
         yield before + [step for step in after if step.target not in gone]
-        for operand in steps[place].operands:
+        for operand in steps[index].operands:
             swap = functools.partial(re.sub, rf"\b[vxa]{target[1:]}\b", operand)
             yield before + [step._replace(ours=swap(step.ours), numpys=swap(step.numpys)) for step in after]
 

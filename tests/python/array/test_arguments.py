@@ -64,15 +64,15 @@ def names(xp: Any) -> dict[str, Any]:
     return {**known, **{name: da.from_array(array.copy(), chunks=(4, 3)) for name, array in arrays.items()}}
 
 
-def same(found: Any, wanted: Any) -> None:
-    found, wanted = np.asarray(found), np.asarray(wanted)
-    assert (found.shape, found.dtype) == (wanted.shape, wanted.dtype)
+def same(actual: Any, wanted: Any) -> None:
+    actual, wanted = np.asarray(actual), np.asarray(wanted)
+    assert (actual.shape, actual.dtype) == (wanted.shape, wanted.dtype)
     if wanted.dtype.kind in "fc":
         np.testing.assert_allclose(
-            found, wanted, rtol=1e-4 if wanted.dtype.itemsize == 4 else 1e-9, atol=1e-6
+            actual, wanted, rtol=1e-4 if wanted.dtype.itemsize == 4 else 1e-9, atol=1e-6
         )
     else:
-        np.testing.assert_array_equal(found, wanted)
+        np.testing.assert_array_equal(actual, wanted)
 
 
 @pytest.fixture(autouse=True)
@@ -84,14 +84,14 @@ def numpy_does_not_warn() -> Iterator[None]:
 
 @pytest.mark.parametrize("row", ROWS)
 def test_arguments_mean_what_they_mean_in_numpy(row: str) -> None:
-    found = eval(row, names(da))
-    if isinstance(found, da.Array):
-        computed = np.asarray(found.compute())
-        assert found.ndim == computed.ndim
-        assert found.dtype in (computed.dtype, object)
-        for promised, length in zip(found.shape, computed.shape, strict=True):
+    actual = eval(row, names(da))
+    if isinstance(actual, da.Array):
+        computed = np.asarray(actual.compute())
+        assert actual.ndim == computed.ndim
+        assert actual.dtype in (computed.dtype, object)
+        for promised, length in zip(actual.shape, computed.shape, strict=True):
             assert math.isnan(promised) or promised == length
-    same(found, eval(row, names(np)))
+    same(actual, eval(row, names(np)))
 
 
 # Statements that change `y`, which starts as a copy of `a` or, in the second table, of `b`.
@@ -107,21 +107,21 @@ np.maximum.accumulate(a, out=y) ; np.copyto(dst=y, src=b) ; np.sort(a, 0).shape
 @pytest.mark.parametrize("row", [row.strip() for row in re.split(r"[;\n]", WRITTEN) if row.strip()])
 @pytest.mark.parametrize("kind", ["f8", "i8"])
 def test_numpys_functions_write_what_they_write_into_arrays_or_refuse(row: str, kind: str) -> None:
-    wanted, found = names(np), names(da)
+    wanted, actual = names(np), names(da)
     start = wanted["a"].astype(kind)
-    wanted["y"], found["y"] = start.copy(), da.from_array(start.copy(), chunks=(4, 3))
-    before = found["y"] + 0
+    wanted["y"], actual["y"] = start.copy(), da.from_array(start.copy(), chunks=(4, 3))
+    before = actual["y"] + 0
     refused = None
     try:
         exec(row, wanted)
     except (TypeError, ValueError) as error:
         refused = type(error)
     if refused is None:
-        exec(row, found)
+        exec(row, actual)
     else:
         with pytest.raises((TypeError, ValueError)):
-            exec(row, found)
-    same(found["y"], wanted["y"])
+            exec(row, actual)
+    same(actual["y"], wanted["y"])
     same(before, start)
 
 
@@ -277,11 +277,11 @@ def test_a_numpy_function_never_changes_a_computed_copy() -> None:
 
 def test_arrays_in_lists_tuples_and_dicts_are_computed() -> None:
     x, y = da.arange(3), da.ones(2)
-    (found, other) = da.compute([x, {"a": y, "b": (x.sum(), "text")}], 5)
+    (actual, other) = da.compute([x, {"a": y, "b": (x.sum(), "text")}], 5)
     assert other == 5
-    assert found[0].tolist() == [0, 1, 2]
-    assert found[1]["a"].tolist() == [1, 1]
-    assert found[1]["b"] == (3, "text")
+    assert actual[0].tolist() == [0, 1, 2]
+    assert actual[1]["a"].tolist() == [1, 1]
+    assert actual[1]["b"] == (3, "text")
     (kept,) = da.persist({"a": x + 1})
     assert isinstance(kept["a"], da.Array)
     assert kept["a"].compute().tolist() == [1, 2, 3]
@@ -375,8 +375,8 @@ def test_each_side_of_a_border_has_its_own_value() -> None:
         {"constant_values": ((1, 2), (3, 4))},
         {"mode": "linear_ramp", "end_values": ((1, 2), (3, 4))},
     ):
-        found = da.pad(da.from_array(a, chunks=2), 1, **settings)
-        np.testing.assert_array_equal(found.compute(), np.pad(a, 1, **settings))
+        actual = da.pad(da.from_array(a, chunks=2), 1, **settings)
+        np.testing.assert_array_equal(actual.compute(), np.pad(a, 1, **settings))
 
 
 def test_chunks_for_an_axis_that_does_not_exist_are_refused() -> None:
@@ -405,9 +405,9 @@ def test_messages_about_blocks_name_arguments_that_the_function_has() -> None:
 def test_windows_and_quantiles_may_have_no_elements() -> None:
     windows = np.lib.stride_tricks.sliding_window_view
     for shape, axis in [(0, 0), ((2, 0), None), ((0, 0), (1, 1))]:
-        found, wanted = (windows(one, shape, axis) for one in (da.asarray(A), A))
-        da.assert_eq(found, wanted)
-        da.assert_eq(found.sum(axis=-1), wanted.sum(axis=-1))
+        actual, wanted = (windows(one, shape, axis) for one in (da.asarray(A), A))
+        da.assert_eq(actual, wanted)
+        da.assert_eq(actual.sum(axis=-1), wanted.sum(axis=-1))
     with pytest.raises(TypeError, match="integer"):
         da.lib.stride_tricks.sliding_window_view(da.arange(5), 2.5)
     for function in (da.quantile, da.nanquantile, da.nanpercentile):
@@ -427,9 +427,9 @@ def test_windows_and_quantiles_may_have_no_elements() -> None:
     ],
 )
 def test_dates_without_a_unit_get_the_one_that_numpy_finds(dates: Any) -> None:
-    found, wanted = da.from_array(dates, 1).astype("M8"), dates.astype("M8")
-    assert found.dtype == wanted.dtype
-    np.testing.assert_array_equal(found.compute(), wanted, strict=True)
+    actual, wanted = da.from_array(dates, 1).astype("M8"), dates.astype("M8")
+    assert actual.dtype == wanted.dtype
+    np.testing.assert_array_equal(actual.compute(), wanted, strict=True)
 
 
 def test_the_kind_of_sorting_the_triangle_and_the_old_mask_can_be_chosen() -> None:

@@ -51,19 +51,19 @@ def both(array: Any, chunks: Any) -> tuple[Any, da.Array]:
 
 
 def test_functions_on_blocks_are_told_what_dask_tells_them() -> None:
-    told: dict[Any, Any] = {dask: {}, da: {}}
+    reported: dict[Any, Any] = {dask: {}, da: {}}
     a, b = np.arange(30.0).reshape(5, 6), np.arange(6.0)
     for xp in (dask, da):
 
         def keep(x: Any, y: Any, block_id: Any = None, block_info: Any = None, xp: Any = xp) -> Any:
             if isinstance(block_id, tuple):
-                told[xp][block_id] = block_info
+                reported[xp][block_id] = block_info
             return x + y
 
         x, y = xp.from_array(a, chunks=(2, 3)), xp.from_array(b, chunks=3)
         result = xp.map_blocks(keep, x, y, dtype=float).compute()
         np.testing.assert_array_equal(result, a + b)
-    assert told[da] == told[dask]
+    assert reported[da] == reported[dask]
 
 
 def test_functions_may_change_the_shape_of_blocks() -> None:
@@ -223,11 +223,11 @@ def test_random_numbers_depend_on_the_seed_and_the_place() -> None:
 
 def test_every_run_gives_the_same_bits() -> None:
     x = da.random.default_rng(0).random((1000, 999), chunks=100)
-    found = {
+    results = {
         (x.sum() + x.std() + x.cumsum(axis=0)[-1].sum()).compute(threads=threads).tobytes()
         for threads in (1, 2, 5)
     }
-    assert len(found) == 1
+    assert len(results) == 1
 
 
 def test_assignment_is_numpys() -> None:
@@ -310,8 +310,8 @@ def test_what_the_engine_does_not_know_is_done_by_numpy() -> None:
 def test_results_are_the_callers_own() -> None:
     a = np.arange(5.0)
     x = da.from_array(a)
-    found = x.compute()
-    found[:] = 9
+    actual = x.compute()
+    actual[:] = 9
     assert a.tolist() == [0, 1, 2, 3, 4]
     a[0] = 7
     assert x[0].compute() == 7
@@ -329,7 +329,7 @@ def test_a_limit_of_memory_is_kept() -> None:
 import resource, numpy as np, coterie.array as da
 x = da.random.default_rng(0).random((12_000, 12_000), chunks=1000)
 before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-found = da.compute(((x - x.mean(axis=0)) / x.std(axis=0)).max(), (x + x.T).sum(), memory_limit="50 MiB")
+results = da.compute(((x - x.mean(axis=0)) / x.std(axis=0)).max(), (x + x.T).sum(), memory_limit="50 MiB")
 blocks = x.rechunk((12_000, 100)).map_blocks(np.sort, axis=0, dtype=float).sum().compute(memory_limit="50 MiB")
 print((resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) >> 10)
 """
@@ -342,8 +342,8 @@ print((resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) >> 10)
 def test_the_borders_of_an_overlap_need_no_copy_of_the_array() -> None:
     x = da.ones((3000, 3000), chunks=500)
     for boundary in ("reflect", "nearest", "periodic", 0):
-        found = x.map_overlap(lambda block: block, depth=2, boundary=boundary, dtype=float).sum()
-        assert found.compute(memory_limit="32 MiB") == 9_000_000, boundary
+        actual = x.map_overlap(lambda block: block, depth=2, boundary=boundary, dtype=float).sum()
+        assert actual.compute(memory_limit="32 MiB") == 9_000_000, boundary
 
 
 class _Numbers:
@@ -374,8 +374,8 @@ def test_new_shapes_and_running_sums_of_large_sources_need_little_memory(name: s
     np.testing.assert_array_equal(function(x).compute(memory_limit="32 MiB"), function(whole))
     if name in ("long rows", "short rows", "running sums", "running sums along rows"):
         # The others need some blocks of the function twice, so its results have to be kept.
-        found = function(x.map_blocks(np.abs)).compute(memory_limit="32 MiB")
-        np.testing.assert_array_equal(found, function(np.abs(whole)))
+        actual = function(x.map_blocks(np.abs)).compute(memory_limit="32 MiB")
+        np.testing.assert_array_equal(actual, function(np.abs(whole)))
 
 
 def test_ctrl_c_ends_a_computation() -> None:
@@ -458,11 +458,11 @@ def test_it_can_be_copied_and_sent_to_other_processes() -> None:
 
 
 def test_progress_is_told() -> None:
-    told: list[Any] = []
+    reported: list[Any] = []
     da.random.default_rng(0).normal(size=(4000, 4000), chunks=1000).sum().compute(
-        progress=lambda *done: told.append(done)
+        progress=lambda *done: reported.append(done)
     )
-    assert told[-1] == (100, 100)
+    assert reported[-1] == (100, 100)
 
 
 @pytest.mark.parametrize("kind", ["u1", "i1", "u8", "i8"])
@@ -489,8 +489,8 @@ def test_values_on_the_edges_of_bins_are_counted_as_numpy_does(seed: int) -> Non
     )
     for given in (values, (10 * values[:-1]).astype(np.int16), values.astype(np.float32)):
         wanted = np.histogram(given, bins, (low, low + width))[0]
-        found = da.histogram(da.from_array(given, chunks=100), bins, (low, low + width))[0]
-        assert found.compute().tolist() == wanted.tolist()
+        actual = da.histogram(da.from_array(given, chunks=100), bins, (low, low + width))[0]
+        assert actual.compute().tolist() == wanted.tolist()
 
 
 @pytest.mark.parametrize("reduction", ["sum", "max", "argmax", "any"])
@@ -500,7 +500,7 @@ def test_reductions_of_transposed_arrays_are_those_of_numpy(reduction: str) -> N
     for order in itertools.permutations(range(3)):
         for axis in range(3):
             turned = a.transpose(order)
-            found = getattr(da.from_array(turned, chunks=7), reduction)(axis=axis).compute()
+            actual = getattr(da.from_array(turned, chunks=7), reduction)(axis=axis).compute()
             np.testing.assert_allclose(
-                found, getattr(turned, reduction)(axis=axis), err_msg=f"{order}, {axis}"
+                actual, getattr(turned, reduction)(axis=axis), err_msg=f"{order}, {axis}"
             )

@@ -44,11 +44,11 @@ FUNCTIONS = {
 @pytest.mark.parametrize("call", CHUNKS.replace("\n", " ; ").split(" ; "))
 @pytest.mark.filterwarnings("ignore")
 def test_elements_and_chunks_are_those_of_dask(call: str) -> None:
-    found, wanted = (
+    actual, wanted = (
         eval(call, {"xp": xp, "np": np, "x": xp.from_array(A, (4, 3)), **FUNCTIONS}) for xp in (da, theirs)
     )
-    assert found.chunks == wanted.chunks
-    da.assert_eq(found, wanted.compute())
+    assert actual.chunks == wanted.chunks
+    da.assert_eq(actual, wanted.compute())
 
 
 @pytest.mark.parametrize(
@@ -65,8 +65,8 @@ def test_elements_and_chunks_are_those_of_dask(call: str) -> None:
 )
 def test_masks_and_unknown_lengths_give_what_numpy_gives(call: str) -> None:
     masked = np.ma.masked_greater(abs(A), 1)
-    found = eval(call, {"xp": da, "np": np, "x": da.from_array(A, 4), "m": da.from_array(masked, 4)})
-    da.assert_eq(found, eval(call, {"xp": np, "np": np, "x": A, "m": masked}))
+    actual = eval(call, {"xp": da, "np": np, "x": da.from_array(A, 4), "m": da.from_array(masked, 4)})
+    da.assert_eq(actual, eval(call, {"xp": np, "np": np, "x": A, "m": masked}))
 
 
 def test_the_options_of_pictures_of_tasks_are_accepted() -> None:
@@ -76,8 +76,8 @@ def test_the_options_of_pictures_of_tasks_are_accepted() -> None:
 @pytest.mark.filterwarnings("ignore")
 def test_balanced_chunks_are_those_of_dask() -> None:
     for length, size in itertools.product([1, 13, 100, 210, 991], [1, 4, 12, 70, 100, 495]):
-        found, wanted = (xp.ones(length).rechunk(size, balance=True).chunks for xp in (da, theirs))
-        assert found == wanted, (length, size)
+        actual, wanted = (xp.ones(length).rechunk(size, balance=True).chunks for xp in (da, theirs))
+        assert actual == wanted, (length, size)
 
 
 @pytest.mark.parametrize(
@@ -170,10 +170,10 @@ def test_the_sine_of_zero_has_its_sign() -> None:
 @pytest.mark.parametrize("dtype", ["?", "i1", "f2", "f4", "f8"])
 def test_the_mean_of_windows_is_that_of_numpy(dtype: str) -> None:
     values = (A * 30).astype(dtype)
-    found, wanted = (
+    actual, wanted = (
         np.lib.stride_tricks.sliding_window_view(x, (2, 3)) for x in (da.asarray(values), values)
     )
-    da.assert_eq(found.mean(axis=(-2, -1)), wanted.mean(axis=(-2, -1)), atol=1e-2 if dtype == "f2" else 1e-5)
+    da.assert_eq(actual.mean(axis=(-2, -1)), wanted.mean(axis=(-2, -1)), atol=1e-2 if dtype == "f2" else 1e-5)
 
 
 @pytest.mark.requires(package="h5py")

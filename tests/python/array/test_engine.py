@@ -24,9 +24,9 @@ class File:
         self.read: list[int] = []
 
     def __getitem__(self, part: Any) -> Any:
-        found = self.values[part]
-        self.read.append(found.size)
-        return found
+        block = self.values[part]
+        self.read.append(block.size)
+        return block
 
 
 VALUES = np.random.default_rng(0).standard_normal((6, 200))
@@ -69,9 +69,9 @@ CHAINS: dict[str, Callable[[Any, Any], Any]] = {
 @pytest.mark.parametrize("source", SOURCES)
 @pytest.mark.parametrize("chain", CHAINS)
 def test_operations_in_a_row_give_numpys_numbers(source: str, chain: str) -> None:
-    found = CHAINS[chain](da, SOURCES[source]())
+    actual = CHAINS[chain](da, SOURCES[source]())
     wanted = CHAINS[chain](np, VALUES)
-    np.testing.assert_allclose(found.compute(threads=3), wanted, rtol=1e-9)
+    np.testing.assert_allclose(actual.compute(threads=3), wanted, rtol=1e-9)
 
 
 JOINS: dict[str, Callable[[Any, Any], Any]] = {
@@ -96,7 +96,7 @@ def covered(x: Any) -> Any:
 def test_joined_arrays_give_numpys_numbers(join: str) -> None:
     # They are large enough to be divided where their parts meet.
     a = np.random.default_rng(2).normal(size=(260, 400))
-    found, wanted = JOINS[join](da, da.from_array(a, 100)), JOINS[join](np, a)
+    actual, wanted = JOINS[join](da, da.from_array(a, 100)), JOINS[join](np, a)
     for read in (
         lambda x: x,
         lambda x: x.T * 2,
@@ -107,7 +107,7 @@ def test_joined_arrays_give_numpys_numbers(join: str) -> None:
         lambda x: (x - x.mean(axis=0)).std(),
         lambda x: x[1:-1, 1:-1] - x[:-2, 1:-1] * x[2:, 2:],
     ):
-        np.testing.assert_allclose(read(found).compute(threads=2), read(wanted), rtol=1e-9, atol=1e-9)
+        np.testing.assert_allclose(read(actual).compute(threads=2), read(wanted), rtol=1e-9, atol=1e-9)
 
 
 def roll(m: Any, x: Any, _k: int) -> Any:
@@ -137,10 +137,10 @@ def centre(_m: Any, x: Any, _k: int) -> Any:
 def test_a_hundred_steps_in_a_row_are_computed(step: Callable[[Any, Any, int], Any]) -> None:
     # If each step computed the one before it twice, this would never end.
     values = np.random.default_rng(0).random((20, 30)) + (0.1j if step is julia else 0)
-    found, wanted = da.from_array(values.copy(), chunks=7), values.copy()
+    actual, wanted = da.from_array(values.copy(), chunks=7), values.copy()
     for k in range(100):
-        found, wanted = step(da, found, k), step(np, wanted, k)
-    np.testing.assert_allclose(found.compute(), wanted, rtol=1e-9)
+        actual, wanted = step(da, actual, k), step(np, wanted, k)
+    np.testing.assert_allclose(actual.compute(), wanted, rtol=1e-9)
 
 
 def test_a_function_is_called_once_for_each_block_however_often_its_result_is_used() -> None:
@@ -169,11 +169,11 @@ def test_a_function_is_called_once_for_each_block_however_often_its_result_is_us
 def test_a_file_is_read_only_where_elements_are_needed(pick: Callable[[Any], Any], most: int) -> None:
     values = np.arange(4_000_000, dtype="u4").reshape(2000, 2000)
     file = File(values)
-    found = pick(da.from_array(file, chunks=500))
+    actual = pick(da.from_array(file, chunks=500))
     wanted = pick(da.from_array(values))
-    np.testing.assert_array_equal(found.compute(), wanted.compute())
+    np.testing.assert_array_equal(actual.compute(), wanted.compute())
     assert max(file.read) <= most
-    assert sum(file.read) <= found.size * most
+    assert sum(file.read) <= actual.size * most
 
 
 @pytest.mark.parametrize("whole", [False, True], ids=["on blocks", "on the whole array"])
@@ -258,8 +258,8 @@ def test_the_sine_and_the_cosine_of_a_column_are_broadcast_along_long_rows() -> 
         return np.sin(angles) * rows + np.cos(angles)
 
     angles, rows = np.arange(3.0)[:, None], np.ones((3, 2000))
-    found = rotated(da.from_array(angles), da.from_array(rows))
-    np.testing.assert_allclose(found.compute(), rotated(angles, rows))
+    actual = rotated(da.from_array(angles), da.from_array(rows))
+    np.testing.assert_allclose(actual.compute(), rotated(angles, rows))
 
 
 @pytest.mark.parametrize("length", [1025, 1026, 1027])
@@ -289,8 +289,8 @@ def test_elements_of_two_sizes_at_the_same_addresses_are_not_confused() -> None:
         return doubled[:-1] + doubled[1:] + narrow[::2][:-1]
 
     values = np.random.default_rng(0).random(2000)
-    found = combined(da.from_array(values), da.from_array(values.view(np.int32)))
-    np.testing.assert_array_equal(found.compute(), combined(values, values.view(np.int32)))
+    actual = combined(da.from_array(values), da.from_array(values.view(np.int32)))
+    np.testing.assert_array_equal(actual.compute(), combined(values, values.view(np.int32)))
 
 
 FORKING = """
@@ -332,15 +332,15 @@ def test_a_forked_child_ends_without_waiting_for_the_functions_of_its_parent() -
 
 @pytest.mark.parametrize("dtype", ["u1", "i1", "u8"])
 def test_insert_takes_an_index_whose_type_cannot_hold_the_length(dtype: str) -> None:
-    found = da.insert(da.arange(300), np.array([5], dtype), 7).compute()
-    np.testing.assert_array_equal(found, np.insert(np.arange(300), 5, 7))
+    actual = da.insert(da.arange(300), np.array([5], dtype), 7).compute()
+    np.testing.assert_array_equal(actual, np.insert(np.arange(300), 5, 7))
 
 
 @pytest.mark.parametrize("chunks", [-1, 100])
 @pytest.mark.parametrize(("dtype", "element"), [("f2", 1), ("c8", 0.1 + 0.1j)])
 def test_sums_of_narrow_types_are_rounded_once(dtype: str, element: complex, chunks: int) -> None:
     a = np.full((6, 5000), element, dtype)
-    found = da.from_array(a, chunks).T.sum(axis=0).compute()
+    actual = da.from_array(a, chunks).T.sum(axis=0).compute()
     np.testing.assert_array_equal(
-        found, a.sum(axis=1, dtype=np.result_type(a, "f8")).astype(dtype), strict=True
+        actual, a.sum(axis=1, dtype=np.result_type(a, "f8")).astype(dtype), strict=True
     )

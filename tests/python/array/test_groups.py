@@ -29,16 +29,16 @@ def test_each_group_is_reduced_as_numpy_does(monkeypatch: pytest.MonkeyPatch, pi
     known: dict[str, Any] = {name: getattr(np, name) for name in functions.split()}
     known["count"] = lambda part, axis: np.sum(~np.isnan(part), axis)
     for name, function in known.items():
-        found, groups = da.groupby_reduce(da.from_array(elements, chunks=9), LABELS, name)
+        actual, groups = da.groupby_reduce(da.from_array(elements, chunks=9), LABELS, name)
         assert groups.tolist() == list(range(7))
         wanted = np.stack([function(elements[:, one == LABELS], axis=-1) for one in range(7)], -1)
-        assert (found.shape, found.dtype) == (wanted.shape, wanted.dtype), name
-        np.testing.assert_allclose(found.compute(), wanted, rtol=1e-5 if kind == "f4" else 1e-9, atol=1e-9)
+        assert (actual.shape, actual.dtype) == (wanted.shape, wanted.dtype), name
+        np.testing.assert_allclose(actual.compute(), wanted, rtol=1e-5 if kind == "f4" else 1e-9, atol=1e-9)
 
 
 def test_expected_groups_may_be_empty_and_labels_may_have_several_axes() -> None:
-    found, groups = da.groupby_reduce([4, 5, 6], ["b", "a", "b"], "max", expected_groups=["b", "c"])
-    np.testing.assert_array_equal(found.compute(), [6, np.nan])
+    actual, groups = da.groupby_reduce([4, 5, 6], ["b", "a", "b"], "max", expected_groups=["b", "c"])
+    np.testing.assert_array_equal(actual.compute(), [6, np.nan])
     assert groups.tolist() == ["b", "c"]
     months = np.arange(20).reshape(4, 5) % 3
     x = da.arange(40).reshape(2, 4, 5)
@@ -51,8 +51,8 @@ def test_arrays_larger_than_the_memory_limit_are_grouped_in_pieces(monkeypatch: 
     monkeypatch.setattr(calls, "PIECE", 1 << 19)  # other tests use tiny pieces, even for small arrays
     x = da.random.default_rng(0).random((4, 2_000_000), chunks=(4, 100_000))  # 64 MB
     days = np.arange(2_000_000) % 365
-    found, _ = da.groupby_reduce(x, days, "max")
-    assert found.compute(memory_limit="30 MB").shape == (4, 365)
+    actual, _ = da.groupby_reduce(x, days, "max")
+    assert actual.compute(memory_limit="30 MB").shape == (4, 365)
 
 
 @pytest.mark.parametrize(
@@ -67,8 +67,8 @@ def test_arrays_larger_than_the_memory_limit_are_grouped_in_pieces(monkeypatch: 
     ],
 )
 def test_elements_whose_label_is_missing_are_left_out(by: Any) -> None:
-    found, groups = da.groupby_reduce([1, 2, 4], by, "sum")
-    assert found.compute().tolist() == [5]
+    actual, groups = da.groupby_reduce([1, 2, 4], by, "sum")
+    assert actual.compute().tolist() == [5]
     assert da.groupby_reduce([1, 2, 4], by, "sum", expected_groups=groups)[0].compute().tolist() == [5]
 
 
@@ -87,8 +87,8 @@ def test_dates_and_durations_are_reduced(kind: str) -> None:
     if kind[0] == "m":
         wanted |= {"sum": [2 * first + 4, none, 0], "nansum": [2 * first + 4, 7, 0]}
     for name, numbers in wanted.items():
-        found = da.groupby_reduce(x, [0, 0, 1, 1], name, expected_groups=[0, 1, 2])[0].compute()
-        assert (found.dtype, found.view(np.int64).tolist()) == (x.dtype, numbers), name
+        actual = da.groupby_reduce(x, [0, 0, 1, 1], name, expected_groups=[0, 1, 2])[0].compute()
+        assert (actual.dtype, actual.view(np.int64).tolist()) == (x.dtype, numbers), name
     assert da.groupby_reduce(x, [0, 0, 1, 1], "count")[0].compute().tolist() == [2, 1]
 
 

@@ -53,16 +53,16 @@ ELSEWHERE = """
 
 @pytest.mark.timeout(0 if PROGRAMS else 900)  # each program has a limit of its own
 def test_random_programs_give_what_numpy_gives() -> None:
-    found = []
+    mismatches = []
 
     def report(fault: Any) -> None:
-        found.append(fault)
+        mismatches.append(fault)
         sys.stdout.write(f"\n{fault}")
 
     # A long search begins elsewhere each time.
     first, count = (int(time.time()) * 1000, PROGRAMS) if PROGRAMS else (0, 2000)
     uses = array_programs.search(first, count, report)
-    assert not found, f"{len(found)} of {count} programs differ from NumPy; the output has them"
+    assert not mismatches, f"{len(mismatches)} of {count} programs differ from NumPy; the output has them"
     tables = [array_operations.SOURCES, *array_operations.OPERATIONS.values()]
     entries = {entry.strip() for table in tables for entry in table.strip().splitlines()}
     assert entries == set(uses), "NumPy always refuses these entries of the tables"

@@ -21,10 +21,10 @@ SYMMETRIC = MANY + MANY.swapaxes(-1, -2)
 @pytest.mark.parametrize("name", ["inv", "pinv", "det", "slogdet", "qr", "eigh", "cholesky", "svdvals"])
 def test_functions_take_many_matrices_at_once_as_numpy_does(name: str) -> None:
     settings: dict[str, Any] = {"lower": True} if name == "cholesky" else {}
-    found = getattr(da.linalg, name)(da.from_array(SYMMETRIC, (1, 2, 4, 3)), **settings)
+    actual = getattr(da.linalg, name)(da.from_array(SYMMETRIC, (1, 2, 4, 3)), **settings)
     known = getattr(np.linalg, name)(SYMMETRIC)
     for mine, other in zip(
-        *((one if isinstance(one, tuple) else (one,)) for one in (found, known)), strict=True
+        *((one if isinstance(one, tuple) else (one,)) for one in (actual, known)), strict=True
     ):
         assert mine.shape == other.shape
         np.testing.assert_allclose(mine, other, atol=1e-12)
@@ -60,8 +60,8 @@ def test_a_matrix_of_the_rows_that_a_mask_selects_is_factorized(count: int) -> N
     .split(" ; "),
 )
 def test_arguments_for_many_matrices_mean_what_they_mean_in_numpy(call: str) -> None:
-    found = eval(f"da.linalg.{call}", {"da": da, "np": np, "a": da.from_array(MANY, 2)})
-    da.assert_eq(found, eval(f"np.linalg.{call}", {"np": np, "a": MANY}))
+    actual = eval(f"da.linalg.{call}", {"da": da, "np": np, "a": da.from_array(MANY, 2)})
+    da.assert_eq(actual, eval(f"np.linalg.{call}", {"np": np, "a": MANY}))
 
 
 @pytest.mark.parametrize("shape", [(5, 3), (3, 5)])
@@ -81,7 +81,7 @@ def test_large_matrices_are_factorized_in_a_copy(dtype: str, monkeypatch: pytest
     x, y = da.from_array(a, 3), da.from_array(positive, 3)
     p, lower, upper = da.linalg.lu(x)
     factor = da.linalg.cholesky(y, lower=True)
-    for found, wanted in [
+    for actual, wanted in [
         (p @ da.tril(lower) @ da.triu(upper), a),
         (factor @ factor.conj().T, positive),
         (x @ da.linalg.inv(x), np.eye(7)),
@@ -90,7 +90,7 @@ def test_large_matrices_are_factorized_in_a_copy(dtype: str, monkeypatch: pytest
         (da.triu(y) @ da.linalg.solve_triangular(y, x), a),
         (da.tril(y) @ da.linalg.solve_triangular(y, x[0], lower=True), a[0]),
     ]:
-        np.testing.assert_allclose(found, wanted, atol=1e-2 if dtype == "f4" else 1e-9)
+        np.testing.assert_allclose(actual, wanted, atol=1e-2 if dtype == "f4" else 1e-9)
     np.testing.assert_array_equal((a, positive), given)
     for function in (da.linalg.inv, da.linalg.cholesky):
         with pytest.raises(np.linalg.LinAlgError):
@@ -100,8 +100,8 @@ def test_large_matrices_are_factorized_in_a_copy(dtype: str, monkeypatch: pytest
 def test_a_long_wide_matrix_is_factorized_piece_by_piece(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(calls, "PIECE", 10)
     a = RANDOM.normal(size=(3, 40))
-    for found, wanted in zip(da.linalg.qr(a), np.linalg.qr(a), strict=True):
-        da.assert_eq(found, wanted)
+    for actual, wanted in zip(da.linalg.qr(a), np.linalg.qr(a), strict=True):
+        da.assert_eq(actual, wanted)
 
 
 def test_the_stack_of_a_thread_suffices_for_the_parallel_routines_of_openblas() -> None:

@@ -50,17 +50,17 @@ def arrays(is_ours: bool) -> dict[str, Any]:
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("row", [one.strip() for one in SAME.replace("\n", ";").split(";") if one.strip()])
 def test_it_is_what_numpy_gives(row: str) -> None:
-    wanted, found = (eval(row, arrays(is_ours)) for is_ours in (False, True))
-    found = found.compute() if isinstance(found, da.Array) else found
-    same(found, wanted)
+    wanted, actual = (eval(row, arrays(is_ours)) for is_ours in (False, True))
+    actual = actual.compute() if isinstance(actual, da.Array) else actual
+    same(actual, wanted)
 
 
-def same(found: Any, wanted: Any) -> None:
-    assert (found is np.ma.masked) == (wanted is np.ma.masked)
-    assert isinstance(found, np.ma.MaskedArray) == isinstance(wanted, np.ma.MaskedArray)
-    assert np.asarray(found).dtype == np.asarray(wanted).dtype
-    np.testing.assert_array_equal(np.ma.getmaskarray(found), np.ma.getmaskarray(wanted))
-    np.testing.assert_allclose(np.ma.filled(found, 0), np.ma.filled(wanted, 0), atol=1e-12)
+def same(actual: Any, wanted: Any) -> None:
+    assert (actual is np.ma.masked) == (wanted is np.ma.masked)
+    assert isinstance(actual, np.ma.MaskedArray) == isinstance(wanted, np.ma.MaskedArray)
+    assert np.asarray(actual).dtype == np.asarray(wanted).dtype
+    np.testing.assert_array_equal(np.ma.getmaskarray(actual), np.ma.getmaskarray(wanted))
+    np.testing.assert_allclose(np.ma.filled(actual, 0), np.ma.filled(wanted, 0), atol=1e-12)
 
 
 def test_elements_are_masked_and_unmasked_by_assignments() -> None:
@@ -128,7 +128,7 @@ def test_masks_are_kept_with_the_elements_and_computed_with_them() -> None:
 )
 def test_arrays_of_unknown_length_are_masked(call: str) -> None:
     x = da.from_array(A, 4)
-    found = eval(call.strip(), {"np": np, "ma": da.ma, "x": x[x > 0]})
+    actual = eval(call.strip(), {"np": np, "ma": da.ma, "x": x[x > 0]})
     wanted = eval(call.strip(), {"np": np, "ma": np.ma, "x": A[A > 0]})
-    assert found.compute().tolist() == wanted.tolist()
-    assert da.ma.count(found).compute() == wanted.count()
+    assert actual.compute().tolist() == wanted.tolist()
+    assert da.ma.count(actual).compute() == wanted.count()

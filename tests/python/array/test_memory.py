@@ -105,9 +105,9 @@ def test_a_result_that_does_not_fit_is_refused_and_an_intermediate_one_lies_in_a
 
 def test_a_selection_that_does_not_fit_is_refused() -> None:
     x = da.arange(1_000_000)
-    for found in (x[x > 5], da.unique(x)):
+    for actual in (x[x > 5], da.unique(x)):
         with pytest.raises(MemoryError, match="memory limit"):
-            found.compute(memory_limit="1 MiB")
+            actual.compute(memory_limit="1 MiB")
 
 
 def test_many_selected_or_distinct_elements_are_those_that_numpy_finds(
@@ -120,6 +120,6 @@ def test_many_selected_or_distinct_elements_are_those_that_numpy_finds(
     np.testing.assert_array_equal(x[x[:, 0] > 9].compute(), a[a[:, 0] > 9])
     np.testing.assert_array_equal(da.unique(x).compute(memory_limit="100 kB"), np.unique(a))
     np.testing.assert_array_equal(da.argwhere(x > 9).compute(memory_limit="100 kB"), np.argwhere(a > 9))
-    found = da.compute(*da.unique(x, True, True, True), memory_limit="100 kB")
-    for one, wanted in zip(found, np.unique(a, True, True, True), strict=True):
+    actual = da.compute(*da.unique(x, True, True, True), memory_limit="100 kB")
+    for one, wanted in zip(actual, np.unique(a, True, True, True), strict=True):
         np.testing.assert_array_equal(one, wanted, strict=True)

@@ -45,11 +45,11 @@ def test_it_is_what_numpy_gives(row: str) -> None:
     arrays = {"a": A, "s": S, "v": V, "c": C}
     wanted = eval(f"np.{row}", {"np": np, "A": A, **arrays})
     ours = {name: da.from_array(one, chunks=4) for name, one in arrays.items()}
-    found = eval(f"da.{row}", {"da": da, "np": np, "A": A, **ours})
-    assert isinstance(found, da.Array)
-    assert found.shape == np.shape(wanted) or np.isnan(found.size)
-    assert found.dtype == wanted.dtype
-    np.testing.assert_allclose(found.compute(), wanted, rtol=1e-4 if "f4" in row else 1e-9, atol=1e-9)
+    actual = eval(f"da.{row}", {"da": da, "np": np, "A": A, **ours})
+    assert isinstance(actual, da.Array)
+    assert actual.shape == np.shape(wanted) or np.isnan(actual.size)
+    assert actual.dtype == wanted.dtype
+    np.testing.assert_allclose(actual.compute(), wanted, rtol=1e-4 if "f4" in row else 1e-9, atol=1e-9)
 
 
 def test_transforms_of_other_libraries_can_be_wrapped() -> None:
@@ -84,8 +84,8 @@ def test_square_factorizations_and_least_squares_agree_with_scipy() -> None:
     p, lower, upper = da.compute(*da.linalg.lu(s))
     np.testing.assert_allclose(p @ lower @ upper, S)
     np.testing.assert_allclose(da.linalg.cholesky(s).compute(), np.linalg.cholesky(S).T)
-    found = da.linalg.solve_triangular(da.linalg.cholesky(s, lower=True), V[:9], lower=True)
-    np.testing.assert_allclose((da.linalg.cholesky(s, lower=True) @ found).compute(), V[:9])
+    actual = da.linalg.solve_triangular(da.linalg.cholesky(s, lower=True), V[:9], lower=True)
+    np.testing.assert_allclose((da.linalg.cholesky(s, lower=True) @ actual).compute(), V[:9])
     for matrix in (a, a * [1, 0, 1, 1, 1, 1, 1, 1, 1]):  # also without full rank
         wanted = np.linalg.lstsq(matrix.compute(), b.compute(), rcond=None)
         x, squares, rank, values = da.compute(*da.linalg.lstsq(matrix, b))
@@ -120,13 +120,13 @@ def test_statistics_are_those_of_scipy(call: str) -> None:
         arrays = {name: one / abs(one).sum(axis=0) for name, one in arrays.items()}
     wanted = eval(f"stats.{call}", {"stats": scipy.stats, **arrays})
     lazy = {name: da.from_array(one, chunks=5) for name, one in arrays.items()}
-    found = eval(f"stats.{call}", {"stats": stats, **lazy})
-    found = found.compute()
-    if isinstance(found, tuple):
-        np.testing.assert_allclose(found.pvalue, wanted.pvalue)
-        found, wanted = found.statistic, wanted.statistic
-    assert np.shape(found) == np.shape(wanted)
-    np.testing.assert_allclose(found, wanted)
+    actual = eval(f"stats.{call}", {"stats": stats, **lazy})
+    actual = actual.compute()
+    if isinstance(actual, tuple):
+        np.testing.assert_allclose(actual.pvalue, wanted.pvalue)
+        actual, wanted = actual.statistic, wanted.statistic
+    assert np.shape(actual) == np.shape(wanted)
+    np.testing.assert_allclose(actual, wanted)
 
 
 def test_statistics_refuse_nan_if_asked_to() -> None:
@@ -235,8 +235,10 @@ def test_arrays_and_delayed_objects_of_dask_can_be_exchanged() -> None:
 def test_coarsen_push_and_rechunk_do_what_they_do_in_dask() -> None:
     x, theirs = da.from_array(A, chunks=4), dask.array.from_array(A, chunks=4)
     for axes, trim in [({0: 3}, False), ({0: 2, 1: 3}, False), ({0: 5, 1: 4}, True)]:
-        found = da.coarsen(np.mean, x, axes, trim)
-        np.testing.assert_allclose(found.compute(), dask.array.coarsen(np.mean, theirs, axes, trim).compute())
+        actual = da.coarsen(np.mean, x, axes, trim)
+        np.testing.assert_allclose(
+            actual.compute(), dask.array.coarsen(np.mean, theirs, axes, trim).compute()
+        )
     with pytest.raises(ValueError, match="align"):
         da.coarsen(np.mean, x, {0: 5})
     gaps = np.array([np.nan, 1, np.nan, np.nan, np.nan, 5, np.nan])
@@ -273,20 +275,20 @@ def test_the_array_api_standard_finds_its_namespace() -> None:
 
 def test_functions_that_released_versions_compute_at_once_still_do() -> None:
     x = da.asarray([3.0, 1.0, 2.0])
-    for found in (np.sort(x), np.argsort(x), np.take_along_axis(x, np.array([0]), 0)):
-        assert type(found) is np.ndarray
-    for found in (*np.linalg.svd(da.eye(2)), *np.linalg.qr(da.eye(2))):
-        assert type(found) is np.ndarray
+    for actual in (np.sort(x), np.argsort(x), np.take_along_axis(x, np.array([0]), 0)):
+        assert type(actual) is np.ndarray
+    for actual in (*np.linalg.svd(da.eye(2)), *np.linalg.qr(da.eye(2))):
+        assert type(actual) is np.ndarray
 
 
 def test_chunks_are_reshaped_one_by_one() -> None:
     x = da.from_array(np.arange(54).reshape(6, 3, 3), chunks=(3, 2, (2, 1)))
     theirs = dask.array.from_array(np.arange(54).reshape(6, 3, 3), chunks=(3, 2, (2, 1)))
     for shape in [(18, 3), (6, 9), (54,)]:
-        found, wanted = da.reshape_blockwise(x, shape), dask.array.reshape_blockwise(theirs, shape)
-        assert found.chunks == wanted.chunks
-        np.testing.assert_array_equal(found.compute(), wanted.compute())
-        back = da.reshape_blockwise(found, x.shape, x.chunks)
+        actual, wanted = da.reshape_blockwise(x, shape), dask.array.reshape_blockwise(theirs, shape)
+        assert actual.chunks == wanted.chunks
+        np.testing.assert_array_equal(actual.compute(), wanted.compute())
+        back = da.reshape_blockwise(actual, x.shape, x.chunks)
         np.testing.assert_array_equal(back.compute(), x.compute())
     with pytest.raises(TypeError, match="specify chunks"):
         da.reshape_blockwise(x, (2, 3, 3, 3))
@@ -324,17 +326,17 @@ def test_programs_that_know_dasks_insides_get_an_answer() -> None:
 def test_many_power_iterations_keep_all_singular_values() -> None:
     z = np.random.default_rng(0).normal(size=(60, 12)) * np.arange(1, 13.0) + np.arange(60)[:, None]
     z = (z - z.mean(0)) / z.std(0)
-    found = da.linalg.svd_compressed(da.from_array(z, chunks=(20, 12)), 3, n_power_iter=20, seed=0)[1]
-    np.testing.assert_allclose(found.compute(), np.linalg.svd(z, compute_uv=False)[:3])
+    actual = da.linalg.svd_compressed(da.from_array(z, chunks=(20, 12)), 3, n_power_iter=20, seed=0)[1]
+    np.testing.assert_allclose(actual.compute(), np.linalg.svd(z, compute_uv=False)[:3])
 
 
 def test_map_overlap_takes_the_array_first_as_old_programs_do() -> None:
     x = da.arange(10, chunks=5)
-    for found in (
+    for actual in (
         da.map_overlap(x, lambda block: block + 1, depth=1, boundary="periodic"),
         da.map_overlap(x, lambda block: block + 1, 1, "periodic"),
     ):
-        assert found.compute().tolist() == list(range(1, 11))
+        assert actual.compute().tolist() == list(range(1, 11))
 
 
 def test_a_gradient_takes_chunked_coordinates() -> None:

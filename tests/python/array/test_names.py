@@ -105,22 +105,22 @@ def test_it_is_what_numpy_gives(row: str) -> None:
     with warnings.catch_warnings(), np.errstate(all="ignore"):
         warnings.simplefilter("ignore")
         wanted = np.asarray(eval(row, arrays(np)))
-        found = eval(row, arrays(da))
-    if isinstance(found, da.Array):
-        assert found.ndim == wanted.ndim, found
+        actual = eval(row, arrays(da))
+    if isinstance(actual, da.Array):
+        assert actual.ndim == wanted.ndim, actual
         assert all(
-            np.isnan(here) or here == there for here, there in zip(found.shape, wanted.shape, strict=True)
+            np.isnan(here) or here == there for here, there in zip(actual.shape, wanted.shape, strict=True)
         )
-        assert found.dtype == wanted.dtype
-        found = found.compute()
-    assert np.shape(found) == wanted.shape
-    assert np.asarray(found).dtype == wanted.dtype
+        assert actual.dtype == wanted.dtype
+        actual = actual.compute()
+    assert np.shape(actual) == wanted.shape
+    assert np.asarray(actual).dtype == wanted.dtype
     if wanted.dtype.kind in "fc":
         close = {"f2": 1e-2, "f4": 1e-4}.get(wanted.dtype.str[1:], 1e-9)
         close = close if not re.search("f2|f4", row) else max(close, 1e-4)
-        np.testing.assert_allclose(found, wanted, rtol=close, atol=close)
+        np.testing.assert_allclose(actual, wanted, rtol=close, atol=close)
     else:
-        np.testing.assert_array_equal(found, wanted)
+        np.testing.assert_array_equal(actual, wanted)
 
 
 @pytest.mark.parametrize(

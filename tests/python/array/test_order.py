@@ -51,8 +51,8 @@ def test_quantiles_of_large_arrays_have_the_bits_of_numpy(name: str) -> None:
 @pytest.mark.parametrize("name", ARRAYS)
 def test_distinct_elements_of_large_arrays_are_those_of_numpy(name: str) -> None:
     array = ARRAYS[name]
-    found = da.unique(da.from_array(array, 1000), True, True, True)
-    for mine, known in zip(found, np.unique(array, True, True, True), strict=True):
+    actual = da.unique(da.from_array(array, 1000), True, True, True)
+    for mine, known in zip(actual, np.unique(array, True, True, True), strict=True):
         np.testing.assert_array_equal(mine, known, strict=True)
 
 

@@ -92,7 +92,7 @@ def test_operations_after_a_mask_give_what_numpy_gives(seed: int) -> None:
     b = rng.integers(-3, 3, 12).astype(float)
     x, y = da.from_array(a, chunks=5), da.from_array(b, chunks=4)
     limit = rng.integers(-4, 3)
-    wanted, found = (a[a > limit], x[x > limit]) if seed % 2 else (a[a.sum(-1) > 0], x[x.sum(-1) > 0])
+    wanted, actual = (a[a > limit], x[x > limit]) if seed % 2 else (a[a.sum(-1) > 0], x[x.sum(-1) > 0])
     done = []
     for drawn in rng.choice(list(STEPS), 5):
         name = drawn if np.ndim(wanted) else "arithmetic"
@@ -100,16 +100,17 @@ def test_operations_after_a_mask_give_what_numpy_gives(seed: int) -> None:
         wanted = outcome(lambda name=name, wanted=wanted: STEPS[name](np, wanted, b))
         if isinstance(wanted, Exception):
             assert isinstance(
-                outcome(lambda name=name, found=found: STEPS[name](da, found, y).compute()), Exception
+                outcome(lambda name=name, actual=actual: STEPS[name](da, actual, y).compute()), Exception
             )
             return
         wanted = np.asarray(wanted)  # NumPy's scalars follow rules of their own
-        found = STEPS[name](da, found, y)
-        result = np.asarray(found.compute())
+        actual = STEPS[name](da, actual, y)
+        result = np.asarray(actual.compute())
         assert (result.shape, result.dtype) == (wanted.shape, wanted.dtype), done
-        assert (found.ndim, found.dtype) == (wanted.ndim, wanted.dtype), done
+        assert (actual.ndim, actual.dtype) == (wanted.ndim, wanted.dtype), done
         assert all(
-            np.isnan(length) or length == size for length, size in zip(found.shape, wanted.shape, strict=True)
+            np.isnan(length) or length == size
+            for length, size in zip(actual.shape, wanted.shape, strict=True)
         )
         np.testing.assert_allclose(result, wanted, rtol=1e-4, atol=1e-5, err_msg=str(done))
 
@@ -139,10 +140,10 @@ def test_building_costs_no_memory() -> None:
     x = da.ones(20_000_000)
     few = x[x > 2]
     tracemalloc.start()
-    found = (np.add(few[:1], x) * few[0] - x.mean())[few.sum().astype(int) :]
+    actual = (np.add(few[:1], x) * few[0] - x.mean())[few.sum().astype(int) :]
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
-    assert found.ndim == 1
+    assert actual.ndim == 1
     assert peak < 1_000_000
 
 
@@ -249,15 +250,15 @@ USES: dict[str, Callable[[Any, Any], Any]] = {
 def test_elements_of_any_type_are_used_as_in_numpy(kind: str, use: str) -> None:
     a = KINDS[kind]
     wanted = outcome(lambda: USES[use](np, a.copy()))
-    found = outcome(lambda: USES[use](da, da.from_array(a.copy(), chunks=-1 if a.dtype.hasobject else 2)))
-    result = outcome(found.compute) if isinstance(found, da.Array) else found
+    actual = outcome(lambda: USES[use](da, da.from_array(a.copy(), chunks=-1 if a.dtype.hasobject else 2)))
+    result = outcome(actual.compute) if isinstance(actual, da.Array) else actual
     if isinstance(wanted, Exception):
         assert isinstance(result, Exception)
         return
     assert not isinstance(result, Exception), repr(result)
-    assert (np.shape(result), found.ndim) == (np.shape(wanted), np.ndim(wanted))
+    assert (np.shape(result), actual.ndim) == (np.shape(wanted), np.ndim(wanted))
     if isinstance(wanted, np.ndarray):
-        assert found.dtype == result.dtype == wanted.dtype
+        assert actual.dtype == result.dtype == wanted.dtype
     np.testing.assert_array_equal(result, wanted)
 
 
@@ -303,9 +304,9 @@ def test_several_results_of_one_call_need_one_call() -> None:
         return block
 
     x = da.arange(9.0, chunks=9).map_blocks(count, dtype=float)
-    values, places, counts = da.unique(x, return_index=True, return_counts=True)
+    values, indices, counts = da.unique(x, return_index=True, return_counts=True)
     called.clear()
-    assert (values + places + counts).compute().tolist() == [1, 3, 5, 7, 9, 11, 13, 15, 17]
+    assert (values + indices + counts).compute().tolist() == [1, 3, 5, 7, 9, 11, 13, 15, 17]
     assert len(called) == 1
 
 
@@ -364,8 +365,8 @@ def test_a_length_is_known_although_that_of_another_axis_is_not() -> None:
 def test_what_has_a_known_shape_again_is_an_array_like_others() -> None:
     x = da.arange(-5.0, 5, chunks=3)
     y = da.nanquantile(x[x > 0], [0.25, 0.5], axis=0)
-    found = y.map_overlap(lambda block: np.roll(block, 1), depth=1, boundary="periodic")
-    assert found.compute().tolist() == [2.5, 1.75]
+    actual = y.map_overlap(lambda block: np.roll(block, 1), depth=1, boundary="periodic")
+    assert actual.compute().tolist() == [2.5, 1.75]
     assert da.groupby_reduce(y, [0, 0], "sum")[0].compute().tolist() == [4.25]
     assert da.sort(-y).compute().tolist() == [-2.5, -1.75]
     assert da.push(y, 1, 0).compute().tolist() == [1.75, 2.5]

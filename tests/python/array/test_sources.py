@@ -398,8 +398,8 @@ def test_functions_on_chunks_give_what_dask_gives_with_each_argument(call: str) 
 
 def test_a_gufunc_may_shorten_its_axis_and_arrays_that_do_not_fit_are_refused() -> None:
     a = np.arange(12.0).reshape(3, 4) ** 2
-    found = da.apply_gufunc(np.diff, "(i)->(i)", da.from_array(a, chunks=2), output_sizes={"i": 3})
-    np.testing.assert_array_equal(found.compute(), np.diff(a))
+    actual = da.apply_gufunc(np.diff, "(i)->(i)", da.from_array(a, chunks=2), output_sizes={"i": 3})
+    np.testing.assert_array_equal(actual.compute(), np.diff(a))
     with pytest.raises(ValueError, match=r"different lengths in arrays: \[3, 4\]"):
         da.blockwise(np.add, "i", da.ones(3), "i", da.ones(4), "i", dtype=float)
 
@@ -421,10 +421,10 @@ def test_new_axes_are_as_long_as_the_function_makes_them() -> None:
 
 
 def test_a_vectorized_function_takes_keyword_arguments() -> None:
-    found = da.apply_gufunc(
+    actual = da.apply_gufunc(
         lambda p, times: p.sum() * times, "(i)->()", np.ones((2, 3)), vectorize=True, times=2
     )
-    assert found.compute().tolist() == [6, 6]
+    assert actual.compute().tolist() == [6, 6]
 
 
 def test_a_function_that_leaves_the_overlap_keeps_it_with_trim_false() -> None:
@@ -478,12 +478,12 @@ def test_a_distribution_takes_numbers_and_arrays_of_any_kind_as_numpy_does(row: 
         ([np.broadcast_to(columns[0], (1000, 100)), *columns[1:]], None),
     ):
         x = getattr(da.random.default_rng(1), name)(*given, size=size, chunks=400)
-        found = x.compute()
-        assert x.dtype == found.dtype == right.dtype
-        assert found.shape == (1000, 100)
-        assert abs(found.mean() - right.mean()) < 0.03 * right.std()
-        assert abs(found.std() / right.std() - 1) < 0.1
-        assert len(np.unique(found)) >= len(np.unique(right)) / 2
+        actual = x.compute()
+        assert x.dtype == actual.dtype == right.dtype
+        assert actual.shape == (1000, 100)
+        assert abs(actual.mean() - right.mean()) < 0.03 * right.std()
+        assert abs(actual.std() / right.std() - 1) < 0.1
+        assert len(np.unique(actual)) >= len(np.unique(right)) / 2
 
 
 def test_random_elements_are_chosen_with_all_of_numpys_arguments() -> None:
@@ -568,8 +568,8 @@ def test_text_without_a_width_gets_that_of_its_elements(kind: Any) -> None:
 
 def test_times_without_a_unit_get_that_of_their_elements() -> None:
     days = np.array(["2020-01-02", "2021-03-04"])
-    found = da.from_array(days, 1).map_blocks(lambda b: b.astype("M8"), dtype="M8").compute()
-    np.testing.assert_array_equal(found, days.astype("M8"), strict=True)
+    actual = da.from_array(days, 1).map_blocks(lambda b: b.astype("M8"), dtype="M8").compute()
+    np.testing.assert_array_equal(actual, days.astype("M8"), strict=True)
 
 
 def test_text_is_never_cut_for_lack_of_a_width() -> None:
@@ -583,8 +583,8 @@ def test_text_is_never_cut_for_lack_of_a_width() -> None:
 
 def test_a_single_object_is_an_argument_of_a_function_on_chunks() -> None:
     one = da.from_array(np.array("ab", object))
-    found = da.map_blocks(lambda b, text: b * len(text.item()), da.arange(4, chunks=2), one, dtype=int)
-    assert found.compute().tolist() == [0, 2, 4, 6]
+    actual = da.map_blocks(lambda b, text: b * len(text.item()), da.arange(4, chunks=2), one, dtype=int)
+    assert actual.compute().tolist() == [0, 2, 4, 6]
     assert np.asarray(one).dtype == object
 
 
@@ -660,9 +660,9 @@ def test_a_task_of_several_delayed_objects_runs_once_in_each_computation(schedul
     made: list[Any] = []
 
     def draw() -> Any:
-        found = np.random.default_rng().random(5)
-        made.append(weakref.ref(found))
-        return found
+        block = np.random.default_rng().random(5)
+        made.append(weakref.ref(block))
+        return block
 
     shared = delayed(draw)()
     first, *others = (da.from_delayed(one, (5,), float) for one in (shared, shared + 0, shared * 1, shared))
@@ -692,8 +692,8 @@ def test_functions_of_dask_take_arrays_together_with_its_own_objects() -> None:
     things = (x, delayed(sum)([1, 2]), dask.ones(3).sum())
     for given in (things, persist(*things), optimize(*things), (bind(x, things[1]), *things[1:])):
         assert given[0].chunks == x.chunks
-        found = compute(*given)
-        assert (found[0].tolist(), *found[1:]) == ([1, 2, 3, 4, 5, 6], 3, 3)
+        actual = compute(*given)
+        assert (actual[0].tolist(), *actual[1:]) == ([1, 2, 3, 4, 5, 6], 3, 3)
 
 
 def test_delayed_chunks_do_shared_work_once() -> None:

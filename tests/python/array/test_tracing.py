@@ -37,16 +37,16 @@ def drawn(rng: random.Random, depth: int) -> str:
 @pytest.fixture
 def traced(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
     """For each kind of block, whether the engine knows what its function does."""
-    found: list[bool] = []
+    outcomes: list[bool] = []
     trace = tracing.Traced.trace
 
     def watched(*args: Any) -> Any:
         expression = trace(*args)
-        found.append(expression is not None)
+        outcomes.append(expression is not None)
         return expression
 
     monkeypatch.setattr(tracing.Traced, "trace", watched)
-    return found
+    return outcomes
 
 
 def by_blocks(function: Callable[[Any], Any], a: Any, chunks: tuple[int, int]) -> Any:
@@ -73,9 +73,9 @@ def test_random_functions_give_the_same_in_the_engine(traced: list[bool]) -> Non
             x = da.from_array(a, chunks)
             if rng.random() < 0.5:
                 x = x + 0  # computed for each block, not in memory
-            found = x.map_blocks(function, dtype=wanted.dtype).compute()
+            actual = x.map_blocks(function, dtype=wanted.dtype).compute()
         np.testing.assert_allclose(
-            found, wanted, rtol=1e-9, atol=1e-9, err_msg=f"{seed}: {text} of {a.dtype}"
+            actual, wanted, rtol=1e-9, atol=1e-9, err_msg=f"{seed}: {text} of {a.dtype}"
         )
     assert sum(traced) > len(traced) / 2
 
@@ -94,10 +94,10 @@ def test_a_stencil_gives_the_same_in_the_engine_at_every_edge(boundary: Any, tra
         return smooth(block)
 
     settings = {"depth": 1, "boundary": boundary, "dtype": float}
-    found = x.map_overlap(smooth, **settings).compute()
+    actual = x.map_overlap(smooth, **settings).compute()
     assert {*traced} == {True}
     traced.clear()
-    np.testing.assert_allclose(found, x.map_overlap(as_written, **settings).compute(), rtol=1e-12)
+    np.testing.assert_allclose(actual, x.map_overlap(as_written, **settings).compute(), rtol=1e-12)
     assert len(seen) == 8
     assert not traced
 
@@ -152,11 +152,11 @@ def test_random_filters_give_the_same_in_the_engine() -> None:
             a, rng.choice([(100, 100), (350, 50), ((7, 200, 123), 350), ((40, 290), (150, 200))])
         )
         read = rng.choice([*READ])
-        found = READ[read](x.map_overlap(eval(f"lambda b: {text}", names), **settings))
+        actual = READ[read](x.map_overlap(eval(f"lambda b: {text}", names), **settings))
         names["open"] = open  # what the engine does not know keeps it from computing the function itself
         wanted = READ[read](x.map_overlap(eval(f"lambda b: ({text}) if open else 0", names), **settings))
         np.testing.assert_allclose(
-            found.compute(),
+            actual.compute(),
             wanted.compute(),
             rtol=1e-9,
             atol=1e-9,
@@ -219,8 +219,8 @@ def sorting(block: Any) -> Any:
 def test_a_function_that_does_more_runs_as_it_was_written(function: Any, traced: list[bool]) -> None:
     a = np.random.default_rng(3).normal(size=(12, 8))
     before = a.copy()
-    found = da.from_array(a, (5, 8)).map_blocks(function, dtype=float).compute()
-    np.testing.assert_array_equal(found, by_blocks(function, a, (5, 8)))
+    actual = da.from_array(a, (5, 8)).map_blocks(function, dtype=float).compute()
+    np.testing.assert_array_equal(actual, by_blocks(function, a, (5, 8)))
     np.testing.assert_array_equal(a, before)
     assert True not in traced
 
@@ -243,8 +243,8 @@ def test_a_function_reads_the_values_that_hold_when_it_is_computed(traced: list[
 def test_a_block_that_a_function_returns_is_not_the_callers_memory() -> None:
     a = np.ones((4, 4))
     for function in (lambda block: block, lambda block: block[::-1], lambda block: block.T):
-        found = da.from_array(a).map_blocks(function, dtype=float).compute()
-        found[0, 0] = 5
+        actual = da.from_array(a).map_blocks(function, dtype=float).compute()
+        actual[0, 0] = 5
         assert a.sum() == 16
 
 

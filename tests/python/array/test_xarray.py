@@ -25,11 +25,11 @@ def weather() -> xr.Dataset:
     warm = rng.normal(10, 5, (60, 6, 8)).round(2)
     warm[rng.random(warm.shape) < 0.05] = np.nan
     time = pd.date_range("2000-01-15", periods=60, freq="12D")
-    place = {"lat": np.arange(6) * 10.0, "lon": np.arange(8) * 5.0}
+    grid = {"lat": np.arange(6) * 10.0, "lon": np.arange(8) * 5.0}
     rain = (("time", "lat", "lon"), rng.integers(0, 9, warm.shape))
     return xr.Dataset(
         {"warm": (("time", "lat", "lon"), warm), "rain": rain, "height": (("lat", "lon"), warm[0] * 9)},
-        {"time": time, **place},
+        {"time": time, **grid},
     )
 
 
@@ -58,9 +58,11 @@ xr.full_like(t, 3) ; xr.zeros_like(ds) ; xr.ones_like(t, dtype=int) ; t.chunk({"
 """
 
 
-def holds(found: Any) -> list[Any]:
+def holds(actual: Any) -> list[Any]:
     """What holds the elements of each variable that is not a coordinate."""
-    return [one.data for one in found.data_vars.values()] if isinstance(found, xr.Dataset) else [found.data]
+    return (
+        [one.data for one in actual.data_vars.values()] if isinstance(actual, xr.Dataset) else [actual.data]
+    )
 
 
 def evaluate(program: str, kind: str) -> Any:
@@ -133,8 +135,8 @@ def test_objects_are_written_as_whole_text(tmp_path: Path) -> None:
 def test_methods_of_text_give_what_they_give_in_memory(program: str, kind: Any) -> None:
     plain = xr.DataArray(np.array(["Oslo", "Berlin", "x"], kind), dims="t")
     lazy = plain.chunk(t=2, chunked_array_type="coterie")
-    wanted, found = (eval(f"a.str.{program}", {"a": a}).to_numpy().tolist() for a in (plain, lazy))
-    assert found == wanted
+    wanted, actual = (eval(f"a.str.{program}", {"a": a}).to_numpy().tolist() for a in (plain, lazy))
+    assert actual == wanted
 
 
 @pytest.mark.parametrize("engine", ["netcdf4", "scipy"])

@@ -54,9 +54,9 @@ def test_logistic_regression_has_the_coefficients_of_scikit_learn(load: Any, sol
     weights = np.linspace(0.5, 2, len(y))
     known = linear_model.LogisticRegression(**settings).fit(X, y, weights)
     for data in ([X, y, weights], chunked(X, y, weights)):
-        found = ml.LogisticRegression(solver=solver, **settings).fit(*data)
-        assert_same(found, known, "coef_", "intercept_", "classes_")
-        assert found.loss_curve_[-1] == min(found.loss_curve_)
+        actual = ml.LogisticRegression(solver=solver, **settings).fit(*data)
+        assert_same(actual, known, "coef_", "intercept_", "classes_")
+        assert actual.loss_curve_[-1] == min(actual.loss_curve_)
 
 
 @pytest.mark.filterwarnings("ignore::FutureWarning")  # of parameters that scikit-learn is replacing
@@ -124,8 +124,8 @@ def test_linear_regression_has_the_coefficients_of_scikit_learn(load: Any, fit_i
     weights = np.linspace(0.5, 2, len(y))
     known = linear_model.LinearRegression(fit_intercept=fit_intercept).fit(X, y, weights)
     for data in ([X, y, weights], chunked(X, y, weights)):
-        found = ml.LinearRegression(fit_intercept=fit_intercept).fit(*data)
-        assert_same(found, known, "coef_", "intercept_", "rank_", "singular_")
+        actual = ml.LinearRegression(fit_intercept=fit_intercept).fit(*data)
+        assert_same(actual, known, "coef_", "intercept_", "rank_", "singular_")
 
 
 @pytest.mark.usefixtures("blocks")
@@ -133,11 +133,11 @@ def test_linear_regression_has_the_coefficients_of_scikit_learn(load: Any, fit_i
 def test_components_are_those_of_scikit_learn(wanted: Any) -> None:
     X, _ = datasets.load_wine(return_X_y=True)
     known = decomposition.PCA(wanted, svd_solver="full", whiten=True).fit(X)
-    found = ml.PCA(wanted, whiten=True).fit(*chunked(X))
-    assert_same(found, known, "components_", "explained_variance_", "noise_variance_", "n_components_")
-    parts = found.transform(*chunked(X))
+    actual = ml.PCA(wanted, whiten=True).fit(*chunked(X))
+    assert_same(actual, known, "components_", "explained_variance_", "noise_variance_", "n_components_")
+    parts = actual.transform(*chunked(X))
     np.testing.assert_allclose(parts, known.transform(X), atol=1e-6)
-    np.testing.assert_allclose(found.inverse_transform(parts), known.inverse_transform(known.transform(X)))
+    np.testing.assert_allclose(actual.inverse_transform(parts), known.inverse_transform(known.transform(X)))
 
 
 @pytest.mark.usefixtures("blocks")
@@ -146,13 +146,13 @@ def test_a_scaler_learns_in_parts_and_skips_missing_numbers() -> None:
     X[::7, 1] = np.nan
     X[:, 2] = 0.1  # a constant column is not divided by what rounding leaves of its deviation
     known = preprocessing.StandardScaler().fit(X)
-    found = ml.StandardScaler()
+    actual = ml.StandardScaler()
     for part in (X[:100], X[100:]):
-        found.partial_fit(*chunked(part))
-    assert_same(found, known, "mean_", "var_", "scale_", "n_samples_seen_")
-    scaled = found.transform(*chunked(X))
+        actual.partial_fit(*chunked(part))
+    assert_same(actual, known, "mean_", "var_", "scale_", "n_samples_seen_")
+    scaled = actual.transform(*chunked(X))
     np.testing.assert_allclose(scaled, known.transform(X), atol=1e-9)
-    np.testing.assert_allclose(found.inverse_transform(scaled), X)
+    np.testing.assert_allclose(actual.inverse_transform(scaled), X)
 
 
 @pytest.mark.parametrize(("sample", "offset"), [(1 << 23, 0), (10_000, 0), (10_000, 1e6)])
@@ -163,9 +163,9 @@ def test_clusters_from_given_centres_are_those_of_scikit_learn(
     X, _ = datasets.make_blobs(3000, 5, centers=7, cluster_std=2.0, random_state=0)
     X += offset
     known = cluster.KMeans(7, init=X[:7], n_init=1, tol=0).fit(X)
-    found = ml.KMeans(7, init=X[:7], n_init=1, tol=0).fit(*chunked(X))
-    assert_same(found, known, "cluster_centers_", "inertia_", "labels_")
-    assert found.score(*chunked(X)) == pytest.approx(-known.inertia_)
+    actual = ml.KMeans(7, init=X[:7], n_init=1, tol=0).fit(*chunked(X))
+    assert_same(actual, known, "cluster_centers_", "inertia_", "labels_")
+    assert actual.score(*chunked(X)) == pytest.approx(-known.inertia_)
 
 
 @pytest.mark.parametrize(
@@ -183,9 +183,9 @@ def test_a_pipeline_learns_text_labels_of_the_rows_that_a_mask_selects() -> None
     known = make_pipeline(preprocessing.StandardScaler(), linear_model.LogisticRegression())
     known.fit(X[chosen], names[chosen])
     cut, labels = chunked(X, names)
-    found = make_pipeline(ml.StandardScaler(), ml.LogisticRegression())
-    found.fit(cut[cut[:, 0] > 12], labels[cut[:, 0] > 12])
-    predicted = found.predict(cut)
+    actual = make_pipeline(ml.StandardScaler(), ml.LogisticRegression())
+    actual.fit(cut[cut[:, 0] > 12], labels[cut[:, 0] > 12])
+    predicted = actual.predict(cut)
     assert isinstance(predicted, da.Array)
     np.testing.assert_array_equal(predicted, known.predict(X))
 

@@ -26,7 +26,8 @@ class BaseArray:
     chunks: tuple[tuple[Any, ...], ...]
     dtype: np.dtype[Any]
     _node: ArrayNode | None
-    _unresolved: Unresolved | None
+    if TYPE_CHECKING:  # typing.get_type_hints() would not find the name
+        _unresolved: Unresolved | None
     _token: str | None  # the name that Dask's functions know it by
     # If these are the windows of another array: that, and for each window its axis and length.
     _windows: tuple[Array, list[tuple[int, int]]] | None
@@ -90,9 +91,9 @@ def map_arrays(change: Callable[[Array], Any], thing: Any) -> Any:
 
 def arrays_in(things: Any) -> list[Array]:
     """Return the arrays among arguments."""
-    found: list[Array] = []
-    map_arrays(found.append, things)
-    return found
+    arrays: list[Array] = []
+    map_arrays(arrays.append, things)
+    return arrays
 
 
 def is_unresolved(thing: Any) -> bool:

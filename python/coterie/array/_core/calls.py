@@ -42,25 +42,25 @@ def as_numpy(block: ArrayBlock, dtype: np.dtype[Any]) -> np.ndarray[Any, Any]:
     return array if array.dtype == dtype else array.view(dtype)
 
 
-def exact(found: np.ndarray[Any, Any], dtype: np.dtype[Any], name: str) -> np.ndarray[Any, Any]:
+def exact(block: np.ndarray[Any, Any], dtype: np.dtype[Any], name: str) -> np.ndarray[Any, Any]:
     """Convert what a user's function or file gave to the promised dtype, but raise an error if that changes values.
 
     Floats may be rounded.
     """
-    if np.ma.is_masked(found):
+    if np.ma.is_masked(block):
         raise TypeError(
             f"{name} gave masked elements, which were not promised; say meta=np.ma.empty(0, {str(dtype)!r})"
         )
-    if found.dtype == dtype:
-        return found
+    if block.dtype == dtype:
+        return block
     with np.errstate(all="ignore"):
-        converted = found.astype(dtype)
+        converted = block.astype(dtype)
     # A narrower type is accepted if all elements of this block survive the conversion.
-    rounds = dtype.kind in "fc" and (found.dtype.hasobject or np.can_cast(found.dtype, dtype, "same_kind"))
-    if not rounds and not np.can_cast(found.dtype, dtype, "safe") and not np.array_equal(converted, found):
+    rounds = dtype.kind in "fc" and (block.dtype.hasobject or np.can_cast(block.dtype, dtype, "same_kind"))
+    if not rounds and not np.can_cast(block.dtype, dtype, "safe") and not np.array_equal(converted, block):
         raise TypeError(
-            f"{name} gave elements of dtype {found.dtype}, which are not those of the promised dtype {dtype}; "
-            f"say dtype={str(found.dtype)!r}, or for a file meta=np.empty(0, {str(found.dtype)!r})"
+            f"{name} gave elements of dtype {block.dtype}, which are not those of the promised dtype {dtype}; "
+            f"say dtype={str(block.dtype)!r}, or for a file meta=np.empty(0, {str(block.dtype)!r})"
         )
     return converted
 
@@ -89,15 +89,15 @@ def wrap(
 
     def call(block: Block, region: Region, blocks: list[ArrayBlock]) -> np.ndarray[Any, Any]:
         arrays = [as_numpy(block, kind) for block, kind in zip(blocks, inputs, strict=True)]
-        found = _computing(function, block, region, arrays)
+        result = _computing(function, block, region, arrays)
         shape = tuple(end - start for start, end in region)
-        if found.shape != shape:
+        if result.shape != shape:
             # The engine relies on the promised shape. A single value is broadcast, and a result that lacks
             # axes is reshaped.
-            if found.ndim > len(shape) or found.size not in (1, math.prod(shape)):
-                raise ValueError(f"{name} gave an array of shape {found.shape} for a block of shape {shape}")
-            found = np.broadcast_to(found, shape) if found.size == 1 else found.reshape(shape)
-        return found.astype(dtype, copy=False)
+            if result.ndim > len(shape) or result.size not in (1, math.prod(shape)):
+                raise ValueError(f"{name} gave an array of shape {result.shape} for a block of shape {shape}")
+            result = np.broadcast_to(result, shape) if result.size == 1 else result.reshape(shape)
+        return result.astype(dtype, copy=False)
 
     return call
 
@@ -120,8 +120,8 @@ def on_blocks(
     shape, dtype = [cut[-1] for cut in cuts], np.dtype(dtype)
     nodes = [(node(array), spans) for array, spans in inputs]
     call = wrap(function, name, [array.dtype for array, _ in inputs], dtype)
-    found = ArrayNode.call(call, name, nodes, shape, dtype.str, cuts, elastic=False, borrows=borrows)
-    return from_node(found, chunks or [(length,) for length in shape], dtype)
+    expression = ArrayNode.call(call, name, nodes, shape, dtype.str, cuts, elastic=False, borrows=borrows)
+    return from_node(expression, chunks or [(length,) for length in shape], dtype)
 
 
 def elementwise(
@@ -141,8 +141,8 @@ def elementwise(
     def call(_block: Block, _region: Region, blocks: list[ArrayBlock]) -> np.ndarray[Any, Any]:
         given = [as_numpy(block, kind) for block, kind in zip(blocks, kinds, strict=True)]
         with np.errstate(all="ignore"):  # the engine's own loops do not warn either
-            found = _computing(function, *given)
-        return np.broadcast_to(found, given[0].shape).astype(dtype, copy=False)
+            result = _computing(function, *given)
+        return np.broadcast_to(result, given[0].shape).astype(dtype, copy=False)
 
     if any(array.ndim > len(shape) for array in arrays):
         raise ValueError(
@@ -169,9 +169,9 @@ def whole(
 
     def apply(_block: Block, _region: Region, blocks: list[np.ndarray[Any, Any]]) -> Any:
         with np.errstate(all="ignore"):  # the engine's own loops do not warn either
-            found = np.asarray(function(*blocks))
+            result = np.asarray(function(*blocks))
         # The inputs may be borrowed memory of a user's array, so a result that is a view of them is copied.
-        return found if found.base is None or overwrites else found.copy()
+        return result if result.base is None or overwrites else result.copy()
 
     inputs = [(array, [None] * array.ndim) for array in arrays]
     cuts = [[0, sum(parts)] for parts in chunks]
@@ -205,32 +205,32 @@ def in_pieces(
         if letter is not None and length > 1 and (letter in output or dtype.kind in "biuf")
     }
     longest = max(lengths, key=lengths.__getitem__, default=None)
-    places = [
+    cut_inputs = [
         (array, axis)
         for array, axes in zip(arrays, letters, strict=True)
         for axis, letter in enumerate(axes)
         if letter is not None and letter == longest and array.shape[axis] > 1
     ]
-    row = sum(array.size // array.shape[axis] for array, axis in places)
+    row = sum(array.size // array.shape[axis] for array, axis in cut_inputs)
     if longest is None or row * lengths[longest] <= PIECE:
         return whole(function, name, arrays, chunks, dtype)
     # Each array proposes cuts between the blocks of its file or function. The coarsest proposal wins, so that
     # its long blocks are not cut.
-    parts = min((node(array).cuts(axis, max(PIECE // row, 1)) for array, axis in places), key=len)
+    parts = min((node(array).cuts(axis, max(PIECE // row, 1)) for array, axis in cut_inputs), key=len)
     pieces = list(pairwise(parts))
     cuts = [[0, sum(parts)] for parts in chunks]
     if is_sum := longest not in output:
         # The results of the pieces are stacked along a new first axis, which is reduced at the end.
-        place = 0
+        cut_axis = 0
         cuts.insert(0, list(range(len(pieces) + 1)))
     else:
-        place = list(output).index(longest)
-        cuts[place] = parts
+        cut_axis = list(output).index(longest)
+        cuts[cut_axis] = parts
     inputs: list[tuple[Array, list[Any]]] = []
     taken: list[tuple[int, bool]] = []  # for each array its input, and whether that is transposed
     for array, axes in zip(arrays, letters, strict=True):
         spans = [
-            (place, pieces) if one == longest and length > 1 else None
+            (cut_axis, pieces) if one == longest and length > 1 else None
             for one, length in zip(axes, array.shape, strict=True)
         ]
         # `x.T @ x` reads x once.
@@ -249,8 +249,8 @@ def in_pieces(
 
     def apply(_block: Block, _region: Region, blocks: list[np.ndarray[Any, Any]]) -> Any:
         with np.errstate(all="ignore"):
-            found = function(*(blocks[number].T if turned else blocks[number] for number, turned in taken))
-        return np.asarray(found)[None] if is_sum else found
+            result = function(*(blocks[number].T if turned else blocks[number] for number, turned in taken))
+        return np.asarray(result)[None] if is_sum else result
 
     if is_sum:
         each = on_blocks(apply, name, inputs, cuts, dtype)

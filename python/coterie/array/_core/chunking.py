@@ -175,27 +175,27 @@ def common(candidates: Iterable[tuple[Any, ...]]) -> tuple[Any, ...]:
 def balanced(chunks: tuple[int, ...]) -> tuple[int, ...]:
     """Return chunks of about equal lengths. As in dask, there is one less if one was half as long as another."""
     count = max(len(chunks) - (2 * min(chunks) <= max(chunks)), 1)
-    found = uniform(sum(chunks), -(-sum(chunks) // count))
-    return found if len(found) == count and found[0] <= 1.5 * np.median(chunks) else chunks
+    even = uniform(sum(chunks), -(-sum(chunks) // count))
+    return even if len(even) == count and even[0] <= 1.5 * np.median(chunks) else chunks
 
 
 def joined(chunks: Chunks, size: int) -> Chunks:
     """Join neighbouring chunks until they have about `size` elements, along the last axis first."""
-    found = list(chunks)
+    result = list(chunks)
     room = size // max(math.prod(map(max, chunks)), 1)
-    for axis in reversed(range(len(found))):
-        parts = found[axis]
+    for axis in reversed(range(len(result))):
+        parts = result[axis]
         if room > 1:
-            found[axis] = tuple(sum(parts[start : start + room]) for start in range(0, len(parts), room))
+            result[axis] = tuple(sum(parts[start : start + room]) for start in range(0, len(parts), room))
             # The axis ahead is joined only by the factor that remains when this one has become a single
             # chunk.
             room //= len(parts)
-    return tuple(found)
+    return tuple(result)
 
 
 def selected(chunks: tuple[Any, ...], chosen: range) -> tuple[int, ...]:
     """Return how many elements of a slice come from each chunk, in the slice's order; zeros are left out."""
-    found = []
+    counts = []
     for start, end in pairwise(cuts(chunks)):
         # `first` and `past` count elements of the slice, not of the axis. -(a // b) is -a / b rounded up.
         if chosen.step > 0:
@@ -206,8 +206,8 @@ def selected(chunks: tuple[Any, ...], chosen: range) -> tuple[int, ...]:
             past = (chosen.start - start) // -chosen.step + 1 if chosen.start >= start else 0
         count = min(past, len(chosen)) - max(first, 0)
         if count > 0:
-            found.append(count)
-    return tuple(found if chosen.step > 0 else found[::-1]) or (0,)
+            counts.append(count)
+    return tuple(counts if chosen.step > 0 else counts[::-1]) or (0,)
 
 
 def taken(chunks: tuple[Any, ...], count: int) -> tuple[int, ...]:
@@ -215,11 +215,11 @@ def taken(chunks: tuple[Any, ...], count: int) -> tuple[int, ...]:
     if not count:
         return (0,)
     size = max(sum(chunks) // len(chunks), 1)
-    found = list(uniform(count, size))
+    result = list(uniform(count, size))
     # A short remainder joins the chunk before it.
-    if len(found) > 1 and found[-2] + found[-1] <= int(sum(chunks) / len(chunks) * TOLERANCE):
-        found[-2:] = [found[-2] + found[-1]]
-    return tuple(found)
+    if len(result) > 1 and result[-2] + result[-1] <= int(sum(chunks) / len(chunks) * TOLERANCE):
+        result[-2:] = [result[-2] + result[-1]]
+    return tuple(result)
 
 
 def reshaped(chunks: Chunks, shape: Sequence[int], merges: bool = True) -> Chunks:

@@ -24,7 +24,7 @@ _LENGTHS = (5040, 0, 1, 2520)
 
 
 def describe(
-    later: Unresolved, function: Callable[..., Any], args: Any, kwargs: dict[str, Any], typed: Any = None
+    unresolved: Unresolved, function: Callable[..., Any], args: Any, kwargs: dict[str, Any], typed: Any = None
 ) -> Any:
     """Return an unresolved array, or several, with the dtype and the known lengths of what a function returns.
 
@@ -46,9 +46,9 @@ def describe(
         except (ValueError, IndexError, ZeroDivisionError):
             continue
         if len(examples) == 3:
-            return _promised(examples, later, typed)
+            return _promised(examples, unresolved, typed)
     # Whether the call is possible depends on the very lengths, so they are needed now.
-    return _promised(examples, later, typed) if examples else running.resolve(later)
+    return _promised(examples, unresolved, typed) if examples else running.resolve(unresolved)
 
 
 def _example(array: Array, length: int, is_object: bool) -> Array:
@@ -75,16 +75,16 @@ def call_on_ones(function: Callable[..., Any], args: Any, kwargs: Any, dtype: np
         return np.empty(0, dtype)
 
 
-def _promised(examples: list[Any], later: Unresolved, typed: Any) -> Any:
+def _promised(examples: list[Any], unresolved: Unresolved, typed: Any) -> Any:
     """Return an unresolved array, or several, with everything that the examples have in common."""
     first = examples[0]
     if isinstance(first, (tuple, list)):
         several = isinstance(typed, (tuple, list))
         return (list if isinstance(first, list) else tuple)(
             _promised(
-                [one[place] for one in examples], Part(later, place), typed[place] if several else typed
+                [one[index] for one in examples], Part(unresolved, index), typed[index] if several else typed
             )
-            for place in range(len(first))
+            for index in range(len(first))
         )
     if first is None:
         return None
@@ -100,4 +100,4 @@ def _promised(examples: list[Any], later: Unresolved, typed: Any) -> Any:
     ]
     # What NumPy returns for objects may be an object of any class.
     dtype = first.dtype if typed is None else getattr(typed, "dtype", np.dtype(object))
-    return promise(later, chunks, dtype)
+    return promise(unresolved, chunks, dtype)

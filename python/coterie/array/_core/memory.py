@@ -28,11 +28,6 @@ class Objects(Unresolved):
         return resolver.keep(new_array(None, self._chunks, self._elements.dtype, self), self._elements.copy())
 
 
-def from_objects(array: np.ndarray[Any, Any], chunks: chunking.Chunks) -> Array:
-    """Create a chunked array of objects, which only NumPy can compute with."""
-    return promise(Objects(array, chunks), chunks, array.dtype)
-
-
 def from_numpy(x: np.ndarray[Any, Any], chunks: Any = "auto", copy: bool = False) -> Array:
     """Create an array that borrows the memory of a NumPy array, or has a copy of it."""
     if isinstance(x, np.ma.MaskedArray):
@@ -41,7 +36,7 @@ def from_numpy(x: np.ndarray[Any, Any], chunks: Any = "auto", copy: bool = False
         return promise(Masked(data, mask, x.fill_value), data.chunks, data.dtype)
     chunks = chunking.of_source(x, chunks, x.shape, x.dtype)
     if x.dtype.hasobject:
-        return from_objects(x.copy() if copy else x, chunks)
+        return promise(Objects(x.copy() if copy else x, chunks), chunks, x.dtype)
     # The engine's loops need aligned elements.
     held = np.array(x) if copy or not x.flags.aligned else np.asarray(x)
     return from_node(ArrayNode.memory(held), chunks, x.dtype)

@@ -27,11 +27,11 @@ def compute(nodes: Sequence[ArrayNode], shapes: Sequence[tuple[int, ...]], pool:
     """Compute expressions together on a pool's workers."""
     nodes = list(nodes)
     # Each round computes the large reductions that depend on no other one; results replace them in `nodes`.
-    while folds := [_Fold(*found) for found in array_folds(nodes, _MIN_ELEMENTS)]:
+    while folds := [_Fold(*fields) for fields in array_folds(nodes, _MIN_ELEMENTS)]:
         count = _PIECES_PER_WORKER * pool._processes
         # All reductions of a round go into one map, so the workers stay busy. Each takes its results in turn.
-        told = iter(pool.map(_work, [task for fold in folds for task in fold.tasks(count)], chunksize=1))
-        others = [(fold.node, ArrayNode.memory(fold.merged(told, count))) for fold in folds]
+        results = iter(pool.map(_work, [task for fold in folds for task in fold.tasks(count)], chunksize=1))
+        others = [(fold.node, ArrayNode.memory(fold.merged(results, count))) for fold in folds]
         nodes = [array_replace(node, others) for node in nodes]
     return [_whole(node, shape, pool) for node, shape in zip(nodes, shapes, strict=True)]
 
@@ -54,7 +54,7 @@ def _ranges(length: int, count: int) -> list[tuple[int, int]]:
 
 
 def _box(shape: Sequence[int], axis: int, part: tuple[int, int]) -> list[tuple[int, int]]:
-    return [part if place == axis else (0, length) for place, length in enumerate(shape)]
+    return [part if one == axis else (0, length) for one, length in enumerate(shape)]
 
 
 class _Fold(NamedTuple):
@@ -89,15 +89,15 @@ class _Fold(NamedTuple):
             folds = [piece.fold(name, self.reduced) for name in (self.name, *more.get(self.name, []))]
             yield _task([fold for fold in folds if fold is not None])
 
-    def merged(self, told: Iterator[list[_Array]], count: int) -> _Array:
-        """Return the result of the reduction; `told` yields the results of the pieces."""
+    def merged(self, results: Iterator[list[_Array]], count: int) -> _Array:
+        """Return the result of the reduction; `results` yields the results of the pieces."""
         ranges = self.ranges(count)
-        found = [next(told) for _ in ranges]
+        pieces = [next(results) for _ in ranges]
         # Pieces along an axis that is kept are finished parts of the result.
         if not self.reduced[self.axis]:
             kept = sum(not reduced for reduced in self.reduced[: self.axis])
-            return np.concatenate([part[0] for part in found], axis=kept)
-        first, *more = (np.stack(parts) for parts in zip(*found, strict=True))
+            return np.concatenate([part[0] for part in pieces], axis=kept)
+        first, *more = (np.stack(parts) for parts in zip(*pieces, strict=True))
         others = math.prod(
             length
             for axis, (length, reduced) in enumerate(zip(self.shape, self.reduced, strict=True))
@@ -115,8 +115,8 @@ class _Fold(NamedTuple):
             if self.name.startswith("where"):
                 # Of equal extremes NumPy takes the first piece's, which has the least index.
                 best = (np.argmin if self.name == "where_minimum" else np.argmax)(more[0], axis=0)
-                places = first + np.reshape([start * others for start, _ in ranges], along)
-                return np.asarray(np.take_along_axis(places, np.asarray(best)[None], axis=0)[0])
+                indices = first + np.reshape([start * others for start, _ in ranges], along)
+                return np.asarray(np.take_along_axis(indices, np.asarray(best)[None], axis=0)[0])
             return np.asarray(_MERGE[self.name].reduce(first, axis=0))
 
 
@@ -150,25 +150,25 @@ def _work(task: Any) -> list[_Array]:
     nodes: list[ArrayNode] = []
     for name, args in steps:
         nodes.append(_BUILD[name](nodes, *args))
-    return [np.asarray(block) for block in array_compute([nodes[place] for place in results], 1)]
+    return [np.asarray(block) for block in array_compute([nodes[slot] for slot in results], 1)]
 
 
 def _mapped(nodes: list[ArrayNode], name: str, inputs: list[int], shape: list[int], kind: str) -> Any:
-    found = [nodes[place] for place in inputs]
+    operands = [nodes[slot] for slot in inputs]
     if name == "cast":
-        return found[0].cast(kind)
+        return operands[0].cast(kind)
     if name == "where":
-        mask, yes, no = found
+        mask, yes, no = operands
         return ArrayNode.select(mask, yes, no, shape)
-    return ArrayNode.map(name, found, shape)
+    return ArrayNode.map(name, operands, shape)
 
 
-def _viewed(nodes: list[ArrayNode], place: int, shape: list[int], axes: list[Any]) -> ArrayNode:
+def _viewed(nodes: list[ArrayNode], slot: int, shape: list[int], axes: list[Any]) -> ArrayNode:
     known = [
         (axis[0], np.asarray(axis[1], np.int64)) if isinstance(axis, tuple) and len(axis) == 2 else axis
         for axis in axes
     ]
-    return nodes[place].view(shape, known)
+    return nodes[slot].view(shape, known)
 
 
 # The constructor for each name of a step that `array_steps` returns.
@@ -178,13 +178,13 @@ _BUILD: dict[str, Callable[..., Any]] = {
     "drawn": lambda _, *args: ArrayNode.drawn(*args),
     "map": _mapped,
     "view": _viewed,
-    "reshape": lambda nodes, place, shape: nodes[place].reshape(shape),
+    "reshape": lambda nodes, slot, shape: nodes[slot].reshape(shape),
     "assemble": lambda nodes, parts, shape: ArrayNode.assemble(
-        [(origin, nodes[place]) for origin, place in parts], shape
+        [(origin, nodes[slot]) for origin, slot in parts], shape
     ),
-    "fold": lambda nodes, place, name, reduced: nodes[place].fold(name, reduced),
-    "scan": lambda nodes, place, name, axis: nodes[place].scan(name, axis),
+    "fold": lambda nodes, slot, name, reduced: nodes[slot].fold(name, reduced),
+    "scan": lambda nodes, slot, name, axis: nodes[slot].scan(name, axis),
     "call": lambda nodes, function, name, inputs, *args: ArrayNode.call(
-        function, name, [(nodes[place], spans) for place, spans in inputs], *args
+        function, name, [(nodes[slot], spans) for slot, spans in inputs], *args
     ),
 }

@@ -39,23 +39,23 @@ class Resolver:
         resolved = [one if one._unresolved is None else self.resolve(one._unresolved) for one in arrays]
         return [self.take(one) if isinstance(one, Array) else one for one in resolved]
 
-    def expect(self, later: Unresolved) -> None:
+    def expect(self, unresolved: Unresolved) -> None:
         """Count how often each array is used for this one."""
         # The inputs of a step count once, however often it is used: it runs only once.
-        stack = [] if later in self._uses else [later]
-        self._uses[later] += 1
+        stack = [] if unresolved in self._uses else [unresolved]
+        self._uses[unresolved] += 1
         while stack:
             for one in stack.pop().needs:
                 if one not in self._uses:
                     stack.append(one)
                 self._uses[one] += 1
 
-    def resolve(self, later: Unresolved) -> Any:
+    def resolve(self, unresolved: Unresolved) -> Any:
         """Return an unresolved array, or several, with all lengths known."""
-        if later not in self._uses:
-            self.expect(later)
+        if unresolved not in self._uses:
+            self.expect(unresolved)
         steps: dict[Unresolved, Any] = {}
-        stack = [later]  # instead of recursion, as an expression may have thousands of steps
+        stack = [unresolved]  # instead of recursion, as an expression may have thousands of steps
         while stack:
             top = stack[-1]
             if top in self._resolved:
@@ -69,25 +69,25 @@ class Resolver:
             # and must not run a second time.
             if top not in steps:
                 steps[top] = top.step(self)
-            found = steps[top]
-            if isinstance(found, Array) and found._unresolved is not None and found._unresolved is not top:
-                if found._unresolved not in self._resolved:
-                    self.expect(found._unresolved)
-                    stack.append(found._unresolved)
+            result = steps[top]
+            if isinstance(result, Array) and result._unresolved is not None and result._unresolved is not top:
+                if result._unresolved not in self._resolved:
+                    self.expect(result._unresolved)
+                    stack.append(result._unresolved)
                     continue
-                found = self._resolved[found._unresolved]
-            elif isinstance(found, Array) and self._uses[top] > 1 and found.size <= self._largest:
-                found = self.keep_result(self.compute(found), found.chunks)
-            self._resolved[top] = found
+                result = self._resolved[result._unresolved]
+            elif isinstance(result, Array) and self._uses[top] > 1 and result.size <= self._largest:
+                result = self.keep_result(self.compute(result), result.chunks)
+            self._resolved[top] = result
             for one in top.needs:
                 self._forget(one)
-        return self._resolved[later]
+        return self._resolved[unresolved]
 
-    def _forget(self, later: Unresolved) -> None:
-        self._uses[later] -= 1
-        if not self._uses[later]:
+    def _forget(self, unresolved: Unresolved) -> None:
+        self._uses[unresolved] -= 1
+        if not self._uses[unresolved]:
             # This was the last use, so a long chain of steps holds only the arrays that are still needed.
-            self._memory.pop(id(self._resolved.pop(later)), None)
+            self._memory.pop(id(self._resolved.pop(unresolved)), None)
 
     def known(self, things: Any) -> Any:
         """Replace the arrays among arguments by arrays whose lengths are known."""
@@ -96,17 +96,17 @@ class Resolver:
     def _known(self, array: Array) -> Array:
         if array._unresolved is None:
             return array
-        found = cast("Array", self._resolved[array._unresolved])
+        resolved = cast("Array", self._resolved[array._unresolved])
         # What was built on a wrong length, such as a division by len(x), would be wrong, too.
-        if array.ndim == found.ndim and any(
+        if array.ndim == resolved.ndim and any(
             length != real and not math.isnan(length)
-            for length, real in zip(array.shape, found.shape, strict=True)
+            for length, real in zip(array.shape, resolved.shape, strict=True)
         ):
             raise ValueError(
-                f"an array turned out to have the shape {found.shape}, not {array.shape}; if it is from bincount(), "
+                f"an array turned out to have the shape {resolved.shape}, not {array.shape}; if it is from bincount(), "
                 "minlength= has to be greater than each element, or left out"
             )
-        return found
+        return resolved
 
     def keep(self, array: Array, elements: np.ndarray[Any, Any]) -> Array:
         """Remember the elements of an array, which need not be computed again."""
@@ -118,9 +118,7 @@ class Resolver:
     def keep_result(self, result: Any, chunks: Any = -1) -> Array:
         """Return an array for what NumPy has computed, and remember its elements."""
         elements = np.asarray(result)
-        if not isinstance(
-            result, (np.ndarray, np.generic)
-        ):  # an element of an array of objects, whatever it is
+        if not isinstance(result, (np.ndarray, np.generic)):  # an element of an array of objects
             elements = np.empty((), object)
             elements[()] = result
         return self.keep(from_numpy(elements, chunks), elements)
@@ -142,7 +140,6 @@ class Resolver:
         arrays = {id(one): one for one in arrays_in(things)}
         # They are computed together, so that inputs which they share are read once.
         missing = {key: one for key, one in arrays.items() if key not in self._memory}
-        found = dict(zip(missing, self._compute(*missing.values()), strict=True))
-        return map_arrays(
-            lambda one: found[id(one)] if id(one) in found else self._memory[id(one)][1], things
-        )
+        computed = dict(zip(missing, self._compute(*missing.values()), strict=True))
+        computed |= {key: self._memory[key][1] for key in arrays.keys() - missing.keys()}
+        return map_arrays(lambda one: computed[id(one)], things)

@@ -37,7 +37,9 @@ class _Thread(threading.local):
 
     deep = False  # whether it runs a user's function: arrays computed there use that thread alone
     traces = False  # whether it finds out what a user's function does: nothing can be computed or changed
-    spills = False  # whether results are for a function that needs whole arrays: large ones may lie in files
+    spills = (
+        False  # whether results are for a function that needs whole arrays: large ones may be stored in files
+    )
 
 
 _inside = _Thread()
@@ -62,9 +64,9 @@ _SCHEDULING = frozenset({"chunksize", "pool", "rerun_exceptions_locally"})
 def replaced(change: Callable[[list[Array]], Sequence[Any]], args: tuple[Any, ...]) -> tuple[Any, ...]:
     """Change all arrays in nested lists, tuples and dicts at once."""
     # Arrays cannot be hashed, so they go by id. One that occurs twice is changed once.
-    found: dict[int, Array] = {}
-    map_arrays(lambda array: found.setdefault(id(array), array), args)
-    known = dict(zip(found, change(list(found.values())), strict=True))
+    distinct: dict[int, Array] = {}
+    map_arrays(lambda array: distinct.setdefault(id(array), array), args)
+    known = dict(zip(distinct, change(list(distinct.values())), strict=True))
     return map_arrays(lambda array: known[id(array)], args)
 
 
@@ -104,7 +106,7 @@ def compute(
         The number of threads; by default one for each CPU that this process may use.
     memory_limit : int or str, optional
         How much memory the computation may add to that of the process, results included: ``"2 GiB"``. A result
-        that does not fit is refused; what only later steps need then lies in a temporary file.
+        that does not fit is refused; what only later steps need is then stored in a temporary file.
     progress : bool or callable, default False
         Whether to draw a progress bar (tqdm's, if it is installed), or a function that is called with
         ``(done, total)`` in per cent.
@@ -148,9 +150,11 @@ def compute(
             "threads": threads,
             "memory_limit": memory_limit,
         }
-        found = replaced(lambda arrays: compute(*arrays, progress=progress, engine=engine, **settings), args)
+        results = replaced(
+            lambda arrays: compute(*arrays, progress=progress, engine=engine, **settings), args
+        )
         # Dask's function of this name also computes its own collections, and objects of xarray.
-        return tuple(one.compute() if hasattr(type(one), "__dask_graph__") else one for one in found)
+        return tuple(one.compute() if hasattr(type(one), "__dask_graph__") else one for one in results)
     if engine is not None:
         if memory_limit is not None:
             raise ConfigError("memory_limit applies only to this machine; it cannot be combined with engine=")
@@ -160,10 +164,10 @@ def compute(
 
     def run(arrays: list[Array]) -> list[Any]:
         bar = bars.bar(progress, 100, "array")
-        told = None if bar is None else lambda share: bar.to(int(share * 100))
+        report_progress = None if bar is None else lambda share: bar.to(int(share * 100))
         try:
             nodes = [node(array) for array in arrays]
-            blocks = array_compute(nodes, workers, limit, told, _inside.spills) if nodes else []
+            blocks = array_compute(nodes, workers, limit, report_progress, _inside.spills) if nodes else []
             if bar is not None:
                 bar.to(100)
         finally:
@@ -188,17 +192,17 @@ def _results(
             one._unresolved.joined(next(computed), next(computed)) if is_masked(one) else next(computed)
             for one in args
         )
-    places = [place for place, arg in enumerate(args) if isinstance(arg, Array)]
+    positions = [position for position, arg in enumerate(args) if isinstance(arg, Array)]
     # Unresolved arrays come first, since the engine has to know all shapes before it plans the computation.
-    found = [args[place] for place in places]
-    if is_unresolved(found):
-        found = _resolver(settings).resolve_all(found)
-    blocks = iter(run([one for one in found if isinstance(one, Array)]))
+    resolved = [args[position] for position in positions]
+    if is_unresolved(resolved):
+        resolved = _resolver(settings).resolve_all(resolved)
+    blocks = iter(run([one for one in resolved if isinstance(one, Array)]))
     results = list(args)
-    for place, one in zip(places, found, strict=True):
+    for position, one in zip(positions, resolved, strict=True):
         array = calls.as_numpy(next(blocks), one.dtype) if isinstance(one, Array) else one
         # As from NumPy's reductions, a result without axes is a scalar.
-        results[place] = array if array.ndim else array[()]
+        results[position] = array if array.ndim else array[()]
     return tuple(results)
 
 
@@ -243,8 +247,8 @@ def persist(*args: Any, **settings: Any) -> tuple[Any, ...]:
 
     def kept(arrays: list[Array]) -> list[Array]:
         return [
-            from_numpy(np.asanyarray(found), -1 if math.isnan(array.size) else array.chunks)
-            for array, found in zip(arrays, compute(*arrays, **settings), strict=True)
+            from_numpy(np.asanyarray(elements), -1 if math.isnan(array.size) else array.chunks)
+            for array, elements in zip(arrays, compute(*arrays, **settings), strict=True)
         ]
 
     return replaced(kept, args)
@@ -252,13 +256,13 @@ def persist(*args: Any, **settings: Any) -> tuple[Any, ...]:
 
 def explain(array: Array) -> str:
     """Describe how an array would be computed."""
-    later = array._unresolved
-    if later is None:
+    unresolved = array._unresolved
+    if unresolved is None:
         return array_explain([node(array)])
-    if isinstance(later, Masked):
-        return array_explain([node(later.data), node(later.mask)])
-    if isinstance(later, Filtered):
-        return f"{explain(later.mask)}\nthen what the mask leaves is picked from\n{explain(later.values)}"
+    if isinstance(unresolved, Masked):
+        return array_explain([node(unresolved.data), node(unresolved.mask)])
+    if isinstance(unresolved, Filtered):
+        return f"{explain(unresolved.mask)}\nthen what the mask leaves is picked from\n{explain(unresolved.values)}"
     return (
         "NumPy works on whole arrays here, as the number of elements is not known before or they are objects"
     )
@@ -267,9 +271,9 @@ def explain(array: Array) -> str:
 def count(array: Array) -> None:
     """Determine the lengths of an array that are not known yet, and store them in the array."""
     if array._unresolved is not None:
-        found = resolve(array._unresolved)
-        array._change(found)
-        array.chunks = found.chunks
+        resolved = resolve(array._unresolved)
+        array._change(resolved)
+        array.chunks = resolved.chunks
 
 
 def refuse_in_trace() -> None:

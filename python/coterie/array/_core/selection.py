@@ -9,15 +9,21 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from coterie._coterie import ArrayNode
-from coterie.array._core import chunking
-from coterie.array._core.base import Array, from_node, new_array
+from coterie.array._core import calls, chunking
+from coterie.array._core.base import (
+    Array,
+    arrays_in,
+    from_node,
+    is_same,
+    is_unresolved,
+    map_arrays,
+    new_array,
+)
+from coterie.array._core.calls import node
+from coterie.array._core.unresolved import Unresolved
 
 if TYPE_CHECKING:
     from coterie.array._core.resolver import Resolver
-from coterie.array._core import calls
-from coterie.array._core.base import arrays_in, is_same, is_unresolved, map_arrays
-from coterie.array._core.calls import node
-from coterie.array._core.unresolved import Unresolved, promise
 
 
 class Filtered(Unresolved):
@@ -36,8 +42,8 @@ class Filtered(Unresolved):
         counts = tuple(int(np.count_nonzero(flags[start:end])) for start, end in cuts)
         # The indices of many elements would take much memory.
         is_many = sum(counts) > calls.PIECE and values.size and values._unresolved is None
-        found = _selected(values, flags) if is_many else values[np.flatnonzero(flags)]
-        return resolver.keep_result(resolver.compute(found), (counts, *values.chunks[1:]))
+        selected = _selected(values, flags) if is_many else values[np.flatnonzero(flags)]
+        return resolver.keep_result(resolver.compute(selected), (counts, *values.chunks[1:]))
 
 
 def _selected(values: Array, flags: np.ndarray[Any, Any]) -> Array:
@@ -76,16 +82,16 @@ def before_selection(function: Callable[..., Any], args: Sequence[Any], kwargs: 
         lambda one: one._unresolved.values if isinstance(one._unresolved, Filtered) else one,
         [list(args), kwargs],
     )
-    found = function(*args, **kwargs)
-    if is_unresolved(found):
+    values = function(*args, **kwargs)
+    if is_unresolved(values):
         return None
-    return _filtered(found, mask, next(array for array in arrays if array.ndim == ndim).chunks[0])
+    return _filtered(values, mask, next(array for array in arrays if array.ndim == ndim).chunks[0])
 
 
 def _filtered(values: Any, mask: Array, lengths: tuple[Any, ...]) -> Any:
     if isinstance(values, tuple):
         return tuple(_filtered(one, mask, lengths) for one in values)
-    return promise(Filtered(values, mask), (lengths, *values.chunks[1:]), values.dtype)
+    return apply_mask(values, mask, (lengths, *values.chunks[1:]))
 
 
 def apply_mask(values: Array, mask: Array, chunks: chunking.Chunks) -> Array:

@@ -76,12 +76,12 @@ def dtype_of(source: Any) -> np.dtype[Any]:
         )
     with lock_of(source):
         empty = source[(slice(0, 0),) * len(source.shape)]
-    found = np.dtype(getattr(empty, "dtype", declared))
+    actual = np.dtype(getattr(empty, "dtype", declared))
     may_miss = isinstance(empty, np.ma.MaskedArray) and any(
         hasattr(source, name) for name in _DECLARES_MISSING
     )
     # A missing integer becomes nan. float32 holds all integers of 16 bits, and float64 those of 32.
-    return np.result_type(found, np.float32) if may_miss and found.kind in "iu" else found
+    return np.result_type(actual, np.float32) if may_miss and actual.kind in "iu" else actual
 
 
 class Reader:
@@ -116,32 +116,32 @@ class Reader:
             # The function takes the lock itself, and could wait forever if this thread held it already.
             more, lock = {"asarray": self.asarray is not False, "lock": lock}, None
         with holding(lock), lock_of(self.source):
-            found = self.source[part] if self.getitem is None else self.getitem(self.source, part, **more)
-            if self.asarray is False and not isinstance(found, np.ndarray):
+            block = self.source[part] if self.getitem is None else self.getitem(self.source, part, **more)
+            if self.asarray is False and not isinstance(block, np.ndarray):
                 raise TypeError(
-                    f"reading {self._name} gives {type(found).__name__}, and chunks can only be NumPy arrays; "
+                    f"reading {self._name} gives {type(block).__name__}, and chunks can only be NumPy arrays; "
                     "leave out asarray=False to convert them"
                 )
             # The conversion is still under the locks, because a lazy object reads its file only now.
-            found = found if isinstance(found, np.ndarray) else np.asarray(found)
+            block = block if isinstance(block, np.ndarray) else np.asarray(block)
         shape = tuple(end - start for start, end in region)
-        if found.shape != shape:
+        if block.shape != shape:
             raise ValueError(
-                f"reading {self._name} gave an array of shape {found.shape} for a part of shape {shape}"
+                f"reading {self._name} gave an array of shape {block.shape} for a part of shape {shape}"
             )
-        return self._converted(found)
+        return self._converted(block)
 
     @property
     def _name(self) -> str:
         return f"{type(self.source).__module__}.{type(self.source).__qualname__}"
 
-    def _converted(self, found: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
-        missing = np.ma.getmask(found)
+    def _converted(self, block: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
+        missing = np.ma.getmask(block)
         if np.any(missing):
-            return self._filled(np.asarray(found), missing)
-        return calls.exact(np.asarray(found), self.dtype, f"reading {self._name}")
+            return self._filled(np.asarray(block), missing)
+        return calls.exact(np.asarray(block), self.dtype, f"reading {self._name}")
 
-    def _filled(self, found: np.ndarray[Any, Any], missing: Any) -> np.ndarray[Any, Any]:
+    def _filled(self, block: np.ndarray[Any, Any], missing: Any) -> np.ndarray[Any, Any]:
         """Return the elements with nan, or what else stands for nothing, where one is missing."""
         if self.dtype.kind not in _MISSING:
             raise ValueError(
@@ -149,9 +149,9 @@ class Reader:
                 "argument meta=np.empty(0, float) to get nan for them, or call variable.set_auto_mask(False) to "
                 "get the numbers that are stored"
             )
-        filled = found.astype(self.dtype)
+        filled = block.astype(self.dtype)
         # Above 2**53, not even float64 has each integer.
-        if found.dtype.kind in "iu" and np.any(np.abs(filled[~missing]) > 2**53):
+        if block.dtype.kind in "iu" and np.any(np.abs(filled[~missing]) > 2**53):
             raise ValueError(
                 f"{self._name} has missing elements and integers beyond 2**53, which {self.dtype} cannot both "
                 "express; call variable.set_auto_mask(False) to get the numbers that are stored"

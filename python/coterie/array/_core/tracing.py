@@ -93,16 +93,16 @@ def outside(function: Any, callers: tuple[Any, ...] = ()) -> list[Any]:
         raise _NotTraceableError
     cells = dict(zip(code.co_freevars, function.__closure__ or (), strict=True))
     # A function's code and defaults can be replaced, so they are compared like the values that it reads.
-    found = [code, defaults]
+    values = [code, defaults]
     for name in _names(code):
         if name in cells:
             value = cells[name].cell_contents
         else:
             value = function.__globals__.get(name, getattr(builtins, name, None))
-        found.append(value)
+        values.append(value)
         if value is not np and not is_plain(value) and value not in _BUILTINS:
-            found += outside(value, (*callers, function))
-    return found
+            values += outside(value, (*callers, function))
+    return values
 
 
 def is_traceable(function: Any) -> bool:
@@ -144,12 +144,12 @@ class Traced:
     def __call__(self, block: tuple[int, ...], region: Any, blocks: list[ArrayBlock]) -> Any:
         arrays = [calls.as_numpy(one, kind) for one, kind in zip(blocks, self._dtypes, strict=True)]
         shape = tuple(end - start for start, end in region)
-        found = self.trace(block, shape, [one.shape for one in arrays])
-        if found is None:
+        traced = self.trace(block, shape, [one.shape for one in arrays])
+        if traced is None:
             # The function may change its arguments, which are the caller's memory here.
             return self._as_written(block, region, [one.copy() for one in arrays])
         memory = map(ArrayNode.memory, arrays)
-        return array_replace(found[0], list(zip(found[1], memory, strict=True)))
+        return array_replace(traced[0], list(zip(traced[1], memory, strict=True)))
 
     def trace(
         self, block: tuple[int, ...], shape: tuple[int, ...], shapes: list[tuple[int, ...]]
@@ -182,16 +182,16 @@ class Traced:
             arrays.append(from_node(node, [(length,) for length in lengths], kind))
         try:
             with running.inside(traces=True):
-                found = self._call(block, arrays)
+                result = self._call(block, arrays)
         except Exception:  # noqa: BLE001 - the function as it was written may well succeed, or says what is wrong
             return None
         if (
-            not isinstance(found, Array)
-            or found._node is None
-            or (found.shape, found.dtype) != (shape, self._dtype)
+            not isinstance(result, Array)
+            or result._node is None
+            or (result.shape, result.dtype) != (shape, self._dtype)
         ):
             return None
-        steps, _ = array_steps([found._node])
+        steps, _ = array_steps([result._node])
         if len(steps) > _STEPS:
             return None
         # Without an operation, the result would be the memory of a block. And for what NumPy has to do in any case, the
@@ -200,7 +200,7 @@ class Traced:
         called = [arguments for name, arguments in steps if name == "call"]
         if not {"map", "fold"} & {*names} or any(arguments[0] is not _placeholder for arguments in called):
             return None
-        return found._node, inputs
+        return result._node, inputs
 
 
 def _placeholder(*_: Any) -> Any:

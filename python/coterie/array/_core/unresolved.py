@@ -64,38 +64,38 @@ class AwaitsElements(Unresolved):
     def step(self, resolver: Resolver) -> Any:
         args, kwargs = resolver.compute(resolver.known(self.inputs))
         with np.errstate(all="ignore"):  # the engine's own loops do not warn either
-            found = self._function(*args, **kwargs)
-        if isinstance(found, (tuple, list)):
-            return [resolver.keep_result(one) for one in found]
-        return resolver.keep_result(found)
+            result = self._function(*args, **kwargs)
+        if isinstance(result, (tuple, list)):
+            return [resolver.keep_result(one) for one in result]
+        return resolver.keep_result(result)
 
 
 class Part(Unresolved):
     """One of the arrays that an unresolved call returns."""
 
-    def __init__(self, call: Unresolved, place: int) -> None:
+    def __init__(self, call: Unresolved, index: int) -> None:
         super().__init__()
         self.needs = [call]
-        self._index = place
+        self._index = index
 
     def step(self, resolver: Resolver) -> Any:
-        found = resolver.resolve(self.needs[0])[self._index]
-        return found if isinstance(found, Array) else resolver.keep_result(found)
+        result = resolver.resolve(self.needs[0])[self._index]
+        return result if isinstance(result, Array) else resolver.keep_result(result)
 
 
-def promise(later: Unresolved, chunks: Sequence[tuple[Any, ...]], dtype: Any) -> Array:
+def promise(unresolved: Unresolved, chunks: Sequence[tuple[Any, ...]], dtype: Any) -> Array:
     """Return an unresolved array; unknown lengths are nan."""
-    return new_array(None, tuple(chunks), np.dtype(dtype), later)
+    return new_array(None, tuple(chunks), np.dtype(dtype), unresolved)
 
 
 def resolved_inputs(source: Array) -> list[Array]:
     """Return the arrays of the engine that an array is made from: itself, if it is one."""
     if source._unresolved is None:
         return [source]
-    found, seen, stack = [], {source._unresolved}, [source._unresolved]
+    inputs, seen, stack = [], {source._unresolved}, [source._unresolved]
     while stack:
-        later = stack.pop()
-        found += [one for one in arrays_in(later.inputs) if one._unresolved is None]
-        stack += set(later.needs) - seen
-        seen.update(later.needs)
-    return found
+        unresolved = stack.pop()
+        inputs += [one for one in arrays_in(unresolved.inputs) if one._unresolved is None]
+        stack += set(unresolved.needs) - seen
+        seen.update(unresolved.needs)
+    return inputs

@@ -75,13 +75,13 @@ def from_dask(x: Any) -> Array:
 
 def _unmasked(x: Any) -> Any:
     """Compute an array of Dask, which may have forgotten that it has a mask."""
-    found = x.compute()
-    if np.ma.is_masked(found):
+    elements = x.compute()
+    if np.ma.is_masked(elements):
         raise TypeError(
             "the array of Dask has masked elements, but does not say so; pass x.map_blocks(np.ma.asarray, "
             "meta=np.ma.empty((0,) * x.ndim, x.dtype))"
         )
-    return found
+    return elements
 
 
 def from_delayed(value: Any, shape: Any, dtype: Any = None, meta: Any = None, name: Any = None) -> Array:  # noqa: ARG001 - dask's own
@@ -118,17 +118,17 @@ def to_delayed(x: Array, optimize_graph: bool = True) -> Any:  # noqa: ARG001 - 
     """
     from dask.delayed import delayed  # noqa: PLC0415 - only this function needs it
 
-    found = np.empty(x.numblocks, object)
-    if found.size > 1 and _shares_work(x):
+    tasks = np.empty(x.numblocks, object)
+    if tasks.size > 1 and _shares_work(x):
         # Otherwise the task of each chunk would repeat the shared work, such as the mean of the whole array.
         whole = delayed(functools.partial(_spilled, x.copy()))()
         cuts = [chunking.cuts(parts) for parts in x.chunks]
-        for place in np.ndindex(x.numblocks):
-            found[place] = whole[tuple(slice(*cut[at : at + 2]) for cut, at in zip(cuts, place, strict=True))]
-        return found
-    for place in np.ndindex(x.numblocks):
-        found[place] = delayed(indexing.Blocks(x)[place].compute)()
-    return found
+        for block in np.ndindex(x.numblocks):
+            tasks[block] = whole[tuple(slice(*cut[at : at + 2]) for cut, at in zip(cuts, block, strict=True))]
+        return tasks
+    for block in np.ndindex(x.numblocks):
+        tasks[block] = delayed(indexing.Blocks(x)[block].compute)()
+    return tasks
 
 
 def _shares_work(x: Array) -> bool:
@@ -219,15 +219,15 @@ def _rebuilt(x: Array, key: str, results: Any, rename: Any = None) -> Array:
 
     # Depending on the function of Dask and its scheduler, `results` has the elements, a task or a future.
     key = (rename or {}).get(key, key)
-    found = results[key]
-    is_task = istask(found)  # type: ignore[no-untyped-call]
+    result = results[key]
+    is_task = istask(result)  # type: ignore[no-untyped-call]
     if is_task and not rename:  # dask.optimize() cannot improve a single task
         return x.copy()
-    if is_task or type(found).__module__.startswith("distributed."):  # or a future
-        delayed = Delayed(key, results) if is_task else found  # type: ignore[no-untyped-call]
+    if is_task or type(result).__module__.startswith("distributed."):  # or a future
+        delayed = Delayed(key, results) if is_task else result  # type: ignore[no-untyped-call]
         whole = from_delayed(delayed, x.shape, x.dtype, np.ma.empty(0) if is_masked(x) else None)
         return whole if math.isnan(x.size) else whole.rechunk(x.chunks)
-    return creation.from_array(np.asanyarray(found), -1 if math.isnan(x.size) else x.chunks)
+    return creation.from_array(np.asanyarray(result), -1 if math.isnan(x.size) else x.chunks)
 
 
 def scheduler(_: Array) -> Any:

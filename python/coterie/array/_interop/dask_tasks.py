@@ -79,10 +79,10 @@ _computations: dict[int, dict[Any, _Result]] = {}
 
 def _begin(*_: Any) -> np.ndarray[Any, Any]:
     # The number may travel to a worker in another process. Being random, it matches no computation there.
-    found = np.array(secrets.randbits(63), np.int64)
-    _computations[int(found)] = {}
-    weakref.finalize(found, _computations.pop, int(found), None)  # when the engine drops it
-    return found
+    number = np.array(secrets.randbits(63), np.int64)
+    _computations[int(number)] = {}
+    weakref.finalize(number, _computations.pop, int(number), None)  # when the engine drops it
+    return number
 
 
 @functools.cache

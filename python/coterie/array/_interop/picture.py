@@ -79,10 +79,10 @@ def drawn(passes: str, filename: str | None, kind: str | None) -> Any:
         )
     lines, width, high = passes.splitlines(), 0, 26
     parts = []
-    for place, line in enumerate(lines):
-        top = 1 + place * 2 * high
+    for row, line in enumerate(lines):
+        top = 1 + row * 2 * high
         width = max(width, 8 * len(line) + 20)
-        if place:
+        if row:
             parts.append(
                 f'<path d="M30 {top - high}v{high - 2}m-4 -6l4 6l4 -6" fill="none" stroke="#8a5a1f"/>'
             )

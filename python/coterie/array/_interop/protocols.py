@@ -60,16 +60,16 @@ def _call(
         first, second = map(elementwise.asarray, inputs)
         # With an axis of length one for each of the second array's, broadcasting forms all pairs.
         inputs = (first[(..., *(None,) * second.ndim)], second)
-    found: Any
+    outputs: Any
     if ufunc is np.matmul and not settings:
-        found = products.matmul(*inputs)
+        outputs = products.matmul(*inputs)
     elif ufunc.signature is not None:
-        found = gufuncs.apply_gufunc(ufunc, ufunc.signature, *inputs, **settings)
+        outputs = gufuncs.apply_gufunc(ufunc, ufunc.signature, *inputs, **settings)
     elif settings:
         raise TypeError(f"{ufunc.__name__}() got an unexpected keyword argument {min(settings)!r}")
     else:
-        found = elementwise.apply(ufunc, *inputs)
-    results: tuple[Any, ...] = found if ufunc.nout > 1 else (found,)
+        outputs = elementwise.apply(ufunc, *inputs)
+    results: tuple[Any, ...] = outputs if ufunc.nout > 1 else (outputs,)
     targets = out if isinstance(out, tuple) else (out,) * len(results)
     results = tuple(_put(one, target, where, casting) for one, target in zip(results, targets, strict=True))
     return results if ufunc.nout > 1 else results[0]
@@ -89,20 +89,20 @@ def _converted(ufunc: np.ufunc, inputs: tuple[Any, ...], dtype: Any, casting: An
     )
 
 
-def _put(found: Array, target: Any, where: Any = True, casting: Any = "same_kind") -> Any:
+def _put(result: Array, target: Any, where: Any = True, casting: Any = "same_kind") -> Any:
     """Write a result to `target`, where a mask selects it.
 
     Without a target, NumPy leaves the other elements undefined; here they are zeros.
     """
     if where is not True:
-        old = np.zeros((), found.dtype) if target is None else target
-        if target is not None and not np.can_cast(found.dtype, target.dtype, casting):
+        old = np.zeros((), result.dtype) if target is None else target
+        if target is not None and not np.can_cast(result.dtype, target.dtype, casting):
             raise TypeError(
-                f"cannot cast from {found.dtype} to {target.dtype} according to the rule {casting!r}"
+                f"cannot cast from {result.dtype} to {target.dtype} according to the rule {casting!r}"
             )
-        found = elementwise.where(elementwise.astype(elementwise.asarray(where), bool), found, old)
+        result = elementwise.where(elementwise.astype(elementwise.asarray(where), bool), result, old)
         casting = "unsafe"  # the old elements may have made the type wider
-    return found if target is None else write(target, found, casting, stretches=True)
+    return result if target is None else write(target, result, casting, stretches=True)
 
 
 def _reduce(ufunc: np.ufunc, method: str, array: Any, *args: Any, out: Any = None, **settings: Any) -> Any:
@@ -115,10 +115,10 @@ def _reduce(ufunc: np.ufunc, method: str, array: Any, *args: Any, out: Any = Non
         return _REDUCTIONS[ufunc.__name__, method](x, *args, out=target, **{"axis": 0, **settings})
     call = getattr(ufunc, method)
     if is_unresolved([x, settings]):
-        found = dispatch(call, x, *args, **settings)
+        result = dispatch(call, x, *args, **settings)
     else:
-        found = _reduce_by_numpy(call, x, args, **{"axis": 0, **settings})
-    return found if target is None else write(target, found, "unsafe")
+        result = _reduce_by_numpy(call, x, args, **{"axis": 0, **settings})
+    return result if target is None else write(target, result, "unsafe")
 
 
 def _reduce_by_numpy(call: Any, x: Array, args: tuple[Any, ...], where: Any = True, **settings: Any) -> Array:
@@ -206,12 +206,12 @@ def function(
     is_passed_on = calls.this_thread.is_computing and not running._inside.deep
     ours = None if is_passed_on else _OWN.get(function) or IMPLEMENTATIONS.get(function)
     call = None if ours is None else _translated(given, ours)
-    found = _computed(function, given.args, given.kwargs) if call is None else call()
+    result = _computed(function, given.args, given.kwargs) if call is None else call()
     if out is None:
-        return found.compute() if xarray_callers.needs_computed_result(function) else found
+        return result.compute() if xarray_callers.needs_computed_result(function) else result
     # NumPy's reductions convert their result to any type of `out`.
     is_reduction = ours is not None and ours.__module__ == reductions.__name__
-    return write(out, elementwise.asarray(found), "unsafe" if is_reduction else "same_kind")
+    return write(out, elementwise.asarray(result), "unsafe" if is_reduction else "same_kind")
 
 
 def _translated(given: inspect.BoundArguments, ours: Callable[..., Any]) -> Callable[..., Any] | None:

@@ -72,11 +72,11 @@ def store(
         raise ValueError("all sources must be chunked arrays")
     if len(sources) != len(targets):
         raise ValueError(f"there are {len(sources)} sources, but {len(targets)} targets")
-    places = list(regions) if isinstance(regions, list) else [regions] * len(sources)
-    if len(places) != len(sources):
-        raise ValueError(f"there are {len(sources)} sources, but {len(places)} regions")
+    each_region = list(regions) if isinstance(regions, list) else [regions] * len(sources)
+    if len(each_region) != len(sources):
+        raise ValueError(f"there are {len(sources)} sources, but {len(each_region)} regions")
     held = threading.Lock() if lock is True else lock
-    parts = [_region(*one) for one in zip(sources, targets, places, strict=True)]
+    parts = [_region(*one) for one in zip(sources, targets, each_region, strict=True)]
     # With compute=False, in_two_steps() runs later, and must not see assignments that were made meanwhile.
     copies = [source.copy() for source in sources]
 
@@ -91,7 +91,7 @@ def store(
 
     written = writing(sources)
     # Chunks are written in any order, so one could be read after another one has overwritten it.
-    if _overwrites_input(sources, targets, places):
+    if _overwrites_input(sources, targets, each_region):
         call = AwaitsElements(in_two_steps, (), {})
         written = tuple(promise(Part(call, at), one.chunks, one.dtype) for at, one in enumerate(written))
     if compute:
@@ -100,7 +100,7 @@ def store(
             return None
         written = tuple(
             creation.from_array(target, lock=lock)[... if region is None else region].rechunk(source.chunks)
-            for source, target, region in zip(sources, targets, places, strict=True)
+            for source, target, region in zip(sources, targets, each_region, strict=True)
         )
     return written[0] if len(written) == 1 else written
 
@@ -111,7 +111,7 @@ def _overwrites_input(sources: list[Array], targets: list[Any], regions: list[An
     for number, source in enumerate(sources):
         for array in resolved_inputs(source):
             steps = array_steps([node(array)])[0]
-            for place, (name, parts) in enumerate(steps):
+            for slot, (name, parts) in enumerate(steps):
                 # An expression reads from memory, or from a source that from_array() has noted on its
                 # function.
                 read = np.asarray(parts[0]) if name == "memory" else None
@@ -123,7 +123,7 @@ def _overwrites_input(sources: list[Array], targets: list[Any], regions: list[An
                     # place.
                     is_own = at == number and array is source and regions[at] is None
                     if _overlaps(read, target) and not (
-                        is_own and _layout(read) == _layout(target) and _stays(steps, place, source.shape)
+                        is_own and _layout(read) == _layout(target) and _stays(steps, slot, source.shape)
                     ):
                         return True
     return False
@@ -152,10 +152,10 @@ def _layout(thing: Any) -> Any:
 
 
 def _stays(steps: Sequence[tuple[str, Any]], first: int, shape: tuple[int, ...]) -> bool:
-    """Whether each element of one step is needed only for the same place, or chunk, of the last step."""
+    """Whether each element of one step is needed only for the same position, or chunk, of the last step."""
     # Each step comes after its inputs, so one pass finds all that depend on the first one.
     needing = {first}
-    for place, (name, parts) in enumerate(steps):
+    for slot, (name, parts) in enumerate(steps):
         if name == "map":
             inputs, stays = parts[1], tuple(parts[2]) == shape
         elif name == "call":
@@ -176,7 +176,7 @@ def _stays(steps: Sequence[tuple[str, Any]], first: int, shape: tuple[int, ...])
         if needing.intersection(inputs):
             if not stays:
                 return False
-            needing.add(place)
+            needing.add(slot)
     return True
 
 
@@ -201,11 +201,11 @@ def _region(source: Array, target: Any, region: Any) -> list[Any]:
     parts += [slice(None)] * (len(shape) - len(parts))
     if unlimited := _unlimited(target):
         shape = _grown(shape, unlimited, parts, source.shape)
-    found = [_indices(one, length) for one, length in zip(parts, shape, strict=True)]
-    written = tuple(len(one) for one in found if not isinstance(one, int))
+    indices = [_indices(one, length) for one, length in zip(parts, shape, strict=True)]
+    written = tuple(len(one) for one in indices if not isinstance(one, int))
     if written != source.shape:
         raise ValueError(f"the array has the shape {source.shape}, and its target {written}")
-    return found
+    return indices
 
 
 def _unlimited(target: Any) -> list[int]:
@@ -222,16 +222,16 @@ def _unlimited(target: Any) -> list[int]:
 
 def _grown(shape: Any, unlimited: list[int], parts: list[Any], written: tuple[int, ...]) -> tuple[int, ...]:
     """Return a shape whose unlimited axes end where the writing does, unless indices count from their end."""
-    found, lengths = list(shape), iter(written)
+    grown, lengths = list(shape), iter(written)
     for axis, part in enumerate(parts):
         length = 1 if isinstance(part, Integral) else next(lengths, 0)
         if axis not in unlimited:
             continue
         if not isinstance(part, slice):
-            found[axis] = max(found[axis], int(np.max(part, initial=-1)) + 1)
+            grown[axis] = max(grown[axis], int(np.max(part, initial=-1)) + 1)
         elif min(part.start or 0, part.stop or 0, part.step or 1) >= 0:
-            found[axis] = (part.start or 0) + length * (part.step or 1) if part.stop is None else part.stop
-    return tuple(found)
+            grown[axis] = (part.start or 0) + length * (part.step or 1) if part.stop is None else part.stop
+    return tuple(grown)
 
 
 def _indices(part: Any, length: int) -> Any:
@@ -248,18 +248,18 @@ def _by_stored_chunks(source: Array, target: Any, region: list[Any]) -> Array:
     ):
         return source
     written = [
-        (places, size) for places, size in zip(region, stored, strict=True) if not isinstance(places, int)
+        (indices, size) for indices, size in zip(region, stored, strict=True) if not isinstance(indices, int)
     ]
     chunks = []
-    for parts, (places, size) in zip(source.chunks, written, strict=True):
+    for parts, (indices, size) in zip(source.chunks, written, strict=True):
         cuts = chunking.cuts(parts)
-        if not isinstance(places, range) or places.step != 1:
+        if not isinstance(indices, range) or indices.step != 1:
             # Such a region may touch any stored chunk, so a single writer takes the whole axis.
-            cuts = [0, len(places)]
-        elif any((places.start + cut) % size for cut in cuts[1:-1]):
+            cuts = [0, len(indices)]
+        elif any((indices.start + cut) % size for cut in cuts[1:-1]):
             # The new chunks are about as long as the old ones, and begin where stored chunks do.
             length = max(max(parts) // size, 1) * int(size)
-            cuts = sorted({0, *range(-places.start % size, len(places), length), len(places)})
+            cuts = sorted({0, *range(-indices.start % size, len(indices), length), len(indices)})
         chunks.append(tuple(end - start for start, end in pairwise(cuts)) or (0,))
     return source.rechunk(tuple(chunks))
 
@@ -272,7 +272,7 @@ def _written(source: Array, target: Any, region: list[Any], lock: Any, reads: bo
     cuts = [chunking.cuts(parts) for parts in source.chunks]
 
     def write(block: tuple[int, ...], blocks: list[Any]) -> Any:
-        spans = iter([slice(cut[place], cut[place + 1]) for cut, place in zip(cuts, block, strict=True)])
+        spans = iter([slice(cut[index], cut[index + 1]) for cut, index in zip(cuts, block, strict=True)])
         part = tuple(one if isinstance(one, int) else _slice(one[next(spans)]) for one in region)
         if blocks[0].dtype != source.dtype:
             # The target may have been made for a width that was not known yet.
@@ -302,12 +302,12 @@ def _knows_masks(target: Any) -> bool:
     return type(target).__module__.startswith("netCDF4")
 
 
-def _slice(places: Any) -> Any:
-    if not isinstance(places, range):
-        return places
+def _slice(indices: Any) -> Any:
+    if not isinstance(indices, range):
+        return indices
     # After its last element, a range with a negative step may stop at -1, which would count from the end.
-    stop = places.stop if places.stop >= 0 else None
-    return slice(places.start, stop, None if places.step == 1 else places.step)
+    stop = indices.stop if indices.stop >= 0 else None
+    return slice(indices.start, stop, None if indices.step == 1 else indices.step)
 
 
 def to_npy_stack(dirname: Any, x: Array, axis: int = 0) -> None:
@@ -321,7 +321,7 @@ def to_npy_stack(dirname: Any, x: Array, axis: int = 0) -> None:
     """
     directory = Path(dirname)
     directory.mkdir(parents=True, exist_ok=True)
-    x = x.rechunk(tuple(parts if place == axis else -1 for place, parts in enumerate(x.chunks)))
+    x = x.rechunk(tuple(parts if one == axis else -1 for one, parts in enumerate(x.chunks)))
     # The name and the content of this file are dask's.
     with (directory / "info").open("wb") as file:
         pickle.dump({"chunks": x.chunks, "dtype": x.dtype, "axis": axis}, file)
@@ -348,10 +348,10 @@ def from_npy_stack(dirname: Any, mmap_mode: Any = "r") -> Array:
     chunks, axis, dtype = info["chunks"], info["axis"], info["dtype"]
     parts = [
         creation.from_array(
-            np.load(directory / f"{place}.npy", mmap_mode=mmap_mode),
+            np.load(directory / f"{number}.npy", mmap_mode=mmap_mode),
             tuple((length,) if one == axis else lengths for one, lengths in enumerate(chunks)),
         )
-        for place, length in enumerate(chunks[axis])
+        for number, length in enumerate(chunks[axis])
     ]
     return shapes.concatenate(parts, axis) if parts else creation.from_array(np.empty((0,), dtype))
 

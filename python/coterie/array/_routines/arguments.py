@@ -36,7 +36,7 @@ def check_split(split_every: Any) -> None:
         raise ValueError(f"split_every= must be a number of chunks, or a dict of them, not {split_every!r}")
 
 
-def write(out: Any, found: Array, casting: Any = "same_kind", stretches: bool = False) -> Any:
+def write(out: Any, result: Array, casting: Any = "same_kind", stretches: bool = False) -> Any:
     """Write a result to the array that was given as `out=`, and return that array.
 
     A chunked array stays lazy. A NumPy array is written to at once. With `stretches`, the result is broadcast
@@ -44,14 +44,14 @@ def write(out: Any, found: Array, casting: Any = "same_kind", stretches: bool = 
     """
     if not isinstance(out, (Array, np.ndarray)):
         raise TypeError(f"out= must be an array, not {type(out).__name__}")
-    shape = found._known()
+    shape = result._known()
     if out.shape != shape:
         # The result may be stretched to the target, but never the target to the result.
         if not stretches or np.broadcast_shapes(shape, out.shape) != out.shape:
             raise ValueError(f"out= has the shape {out.shape}, but the result has the shape {shape}")
-        found = elementwise.broadcast(found, out.shape)
+        result = elementwise.broadcast(result, out.shape)
     if isinstance(out, np.ndarray):
-        np.copyto(out, found.compute(), casting)
+        np.copyto(out, result.compute(), casting)
     else:
-        out._change(elementwise.astype(found, out.dtype, casting))
+        out._change(elementwise.astype(result, out.dtype, casting))
     return out

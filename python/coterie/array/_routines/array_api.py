@@ -214,7 +214,7 @@ class UniqueInverse(NamedTuple):
 
 
 def unique_all(x: Any, /) -> UniqueAll:
-    """Return the distinct elements, with their first indices, their places in `x`, and their counts.
+    """Return the distinct elements, with their first indices, the inverse indices, and their counts.
 
     >>> da.unique_all(da.asarray([3, 1, 3])).counts.compute()
     array([1, 2])
@@ -233,7 +233,7 @@ def unique_counts(x: Any, /) -> UniqueCounts:
 
 
 def unique_inverse(x: Any, /) -> UniqueInverse:
-    """Return the distinct elements, and for each element of `x` its place among them.
+    """Return the distinct elements, and for each element of `x` its index among them.
 
     >>> da.unique_inverse(da.asarray([3, 1, 3])).inverse_indices.compute()
     array([1, 0, 1])
@@ -260,11 +260,11 @@ def _scanned(scan: Any, start: int, x: Any, axis: int | None, dtype: Any, includ
             raise ValueError("For arrays which have more than one dimension ``axis`` argument is required.")
         axis = 0
     (axis,) = reductions.axes_of(axis, x.ndim)
-    found: Array = scan(x, axis, dtype)
+    scanned: Array = scan(x, axis, dtype)
     if not include_initial:
-        return found
+        return scanned
     shape: Sequence[int] = [1 if one == axis else length for one, length in enumerate(x.shape)]
-    return shapes.concatenate([creation.full(shape, start, found.dtype), found], axis)
+    return shapes.concatenate([creation.full(shape, start, scanned.dtype), scanned], axis)
 
 
 def cumulative_sum(

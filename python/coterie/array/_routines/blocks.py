@@ -58,13 +58,13 @@ def infer(
 ) -> np.dtype[Any]:
     """Find out the dtype of a function's result by calling it with arrays of one element."""
     try:
-        found = trial(function, args, kwargs)
+        result = trial(function, args, kwargs)
     except Exception as error:
         raise ValueError(
             f"{name}: the dtype that {name_of(function)} returns could not be found by calling it with an "
             f"array of one element; say it with dtype=. The call raised {type(error).__name__}: {error}"
         ) from error
-    return promised(getattr(found, "dtype", type(found)), [found])
+    return promised(getattr(result, "dtype", type(result)), [result])
 
 
 def promised(dtype: Any, things: Sequence[Any]) -> np.dtype[Any]:
@@ -84,9 +84,9 @@ def trial(function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, A
     """Call a function with arrays of one element."""
 
     def small(array: Any) -> np.ndarray[Any, Any]:
-        found = np.zeros((1,) * array.ndim, array.dtype)
+        sample = np.zeros((1,) * array.ndim, array.dtype)
         # Only with masked arguments does the trial show whether the function returns masks.
-        return np.ma.MaskedArray(found, False) if _any_has_mask([array]) else found
+        return np.ma.MaskedArray(sample, False) if _any_has_mask([array]) else sample
 
     plain = [small(arg) if isinstance(arg, Blocks) else arg for arg in args]
     plain, named = map_arrays(small, [plain, kwargs])
@@ -179,16 +179,16 @@ def lengths_of(pairs: Sequence[tuple[Any, Any]], align: bool) -> dict[Any, tuple
             for letter, parts in zip(letters, array.chunks, strict=True):
                 met.setdefault(letter, []).append(parts)
     if align:
-        for letter, found in met.items():
+        for letter, candidates in met.items():
             # A length of 1 is broadcast, and unknown lengths cannot be compared yet.
-            totals = [sum(parts) for parts in found]
+            totals = [sum(parts) for parts in candidates]
             if len({*totals} - {1}) > 1 and not any(map(math.isnan, totals)):
                 raise ValueError(f"axis {letter!r} has different lengths in arrays: {totals}")
         return {
-            letter: chunking.common([parts for parts in found if sum(parts) != 1] or found)
-            for letter, found in met.items()
+            letter: chunking.common([parts for parts in candidates if sum(parts) != 1] or candidates)
+            for letter, candidates in met.items()
         }
-    return {letter: max(found, key=len) for letter, found in met.items()}
+    return {letter: max(candidates, key=len) for letter, candidates in met.items()}
 
 
 def aligned(array: Array, letters: Any, lengths: dict[Any, tuple[Any, ...]]) -> Array:
@@ -262,12 +262,12 @@ def call_blocks(
     dtypes += [array.dtype for array in whole]
 
     def call(block: tuple[int, ...], blocks: list[np.ndarray[Any, Any]]) -> Any:
-        found = iter(blocks[: len(blocks) - len(whole)])
+        remaining = iter(blocks[: len(blocks) - len(whole)])
         known = dict(zip(map(id, whole), blocks[len(blocks) - len(whole) :], strict=True))
         others, named = map_arrays(lambda array: known[id(array)], [plain, kwargs or {}])
         given = []
         for (arg, letters), other in zip(pairs, others, strict=True):
-            one: Any = other if letters is None else next(found)
+            one: Any = other if letters is None else next(remaining)
             given.append(_listed(one, arg, letters, out_ind) if as_lists and letters is not None else one)
         # The other CPUs have blocks of their own, so what the function computes itself gets no threads.
         with running.inside(deep=True):
@@ -292,10 +292,10 @@ def call_blocks(
     # A user's function may change its blocks, so it must not get the memory of a source. A traced one may
     # borrow it: `Traced` copies the blocks if it has to call the function after all.
     cuts = [chunking.cuts(parts) for parts in chunks]
-    found = ArrayNode.call(
+    expression = ArrayNode.call(
         adapted, name, inputs, [cut[-1] for cut in cuts], dtype.str, cuts, elastic=False, borrows=is_traced
     )
-    return from_node(found, list(chunks), dtype)
+    return from_node(expression, list(chunks), dtype)
 
 
 def _copied(thing: Any) -> Any:
@@ -308,7 +308,7 @@ def _after_inputs(
     """Call a function on blocks of inputs that the engine cannot represent: of unknown length, or of objects."""
     known = list(pairs)
     objects: dict[int, np.ndarray[Any, Any]] = {}
-    for place, (array, letters) in enumerate(pairs):
+    for position, (array, letters) in enumerate(pairs):
         if letters is None or not is_unresolved(array):
             continue
         # count() stores what it finds in the array, and a later computation has to count again.
@@ -322,16 +322,16 @@ def _after_inputs(
             parts = tuple(map(_completed, array.chunks, whole.shape))
             if array.dtype.hasobject:
                 # The engine divides the indices of the objects.
-                objects[place] = whole.reshape(-1)
+                objects[position] = whole.reshape(-1)
                 counted = from_node(ArrayNode.count([whole.size]).reshape(list(whole.shape)), parts, np.int64)
             else:
                 counted = from_node(ArrayNode.memory(whole), parts, whole.dtype)
-        known[place] = counted, letters
+        known[position] = counted, letters
 
     def call(block: tuple[int, ...], blocks: list[Any], /, **named: Any) -> Any:
         given = [
-            _deep(functools.partial(_taken, objects[place]), one) if place in objects else one
-            for place, one in enumerate(blocks)
+            _deep(functools.partial(_taken, objects[position]), one) if position in objects else one
+            for position, one in enumerate(blocks)
         ]
         return function(block, given, **named)
 
@@ -339,16 +339,16 @@ def _after_inputs(
     return np.asarray(call_blocks(call, name, known, *others))
 
 
-def _taken(objects: np.ndarray[Any, Any], places: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
+def _taken(objects: np.ndarray[Any, Any], indices: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
     """Return the objects at some indices; a single one as an array, too."""
-    return objects[places.reshape(-1)].reshape(places.shape)
+    return objects[indices.reshape(-1)].reshape(indices.shape)
 
 
 def _completed(parts: tuple[Any, ...], length: int) -> tuple[int, ...]:
     """Return chunks for a length that is known now; those of unknown length share what the others leave."""
     unknown = sum(math.isnan(part) for part in parts)
     left = length - sum(part for part in parts if not math.isnan(part))
-    shares = iter([left // max(unknown, 1) + (place < left % max(unknown, 1)) for place in range(unknown)])
+    shares = iter([left // max(unknown, 1) + (index < left % max(unknown, 1)) for index in range(unknown)])
     return tuple(next(shares) if math.isnan(part) else part for part in parts)
 
 
@@ -368,17 +368,17 @@ REMEDY = (
 )
 
 
-def fitting(found: Any, shape: tuple[int, ...], name: str, remedy: str = REMEDY) -> np.ndarray[Any, Any]:
+def fitting(block: Any, shape: tuple[int, ...], name: str, remedy: str = REMEDY) -> np.ndarray[Any, Any]:
     """Return what a function gave for a block in its promised shape, which may differ by axes of length one."""
     # A traced function returns a lazy array, which must not be computed.
-    found = found if isinstance(found, Array) else np.asanyarray(found)
-    if found.shape == shape:
-        return found
-    if [length for length in found.shape if length != 1] != [length for length in shape if length != 1]:
+    block = block if isinstance(block, Array) else np.asanyarray(block)
+    if block.shape == shape:
+        return block
+    if [length for length in block.shape if length != 1] != [length for length in shape if length != 1]:
         raise ValueError(
-            f"{name} gave an array of shape {found.shape} for a block that should have the shape {shape}; {remedy}"
+            f"{name} gave an array of shape {block.shape} for a block that should have the shape {shape}; {remedy}"
         )
-    return found.reshape(shape)
+    return block.reshape(shape)
 
 
 def _listed(block: np.ndarray[Any, Any], array: Array, letters: Any, out_ind: Any) -> Any:
@@ -407,10 +407,10 @@ def _collected(
     blocks = tuple(map(len, chunks))
 
     def compute() -> np.ndarray[Any, Any]:
-        found = np.empty(blocks, object)
+        results = np.empty(blocks, object)
 
         def keep(block: tuple[int, ...], _region: Any, given: Any) -> Any:
-            found[block] = np.asarray(call(block, given))
+            results[block] = np.asarray(call(block, given))
             # The engine only runs the calls on its threads here. It gets a dummy element for each block.
             return np.zeros((1,) * len(block), bool)
 
@@ -418,7 +418,7 @@ def _collected(
         cuts = [list(range(count + 1)) for count in blocks]
         made = ArrayNode.call(adapted, name, inputs, list(blocks), "|b1", cuts, elastic=False, borrows=False)
         from_node(made, [(1,) * count for count in blocks], bool).compute()
-        joined = cast("np.ndarray[Any, Any]", np.block(found.tolist()))
+        joined = cast("np.ndarray[Any, Any]", np.block(results.tolist()))
         # Only text of a promised width is checked, since astype() would cut it without an error.
         if dtype.kind not in "SU" or calls.is_open(dtype):
             return joined.astype(dtype, copy=False)
@@ -552,18 +552,18 @@ class Plan:
             kwargs["block_id"] = block
         if "block_info" in self._extra:
             kwargs["block_info"] = self._info(block)
-        found = self.func(*blocks, **kwargs)
-        if self.enforce_ndim and np.ndim(found) != len(block):
+        result = self.func(*blocks, **kwargs)
+        if self.enforce_ndim and np.ndim(result) != len(block):
             raise ValueError(
-                f"{self.name} gave an array of {np.ndim(found)} axes for a block that should have {len(block)}"
+                f"{self.name} gave an array of {np.ndim(result)} axes for a block that should have {len(block)}"
             )
-        return found
+        return result
 
     def _info(self, block: tuple[int, ...]) -> dict[Any, Any]:
         """Return dask's `block_info`: where a block lies in each argument, and under None in the result."""
         location = dict(zip(self.letters, block, strict=True))
-        found: dict[Any, Any] = {}
-        for place, (array, letters) in enumerate(self.pairs):
+        info: dict[Any, Any] = {}
+        for position, (array, letters) in enumerate(self.pairs):
             if letters is None:
                 continue
             parts = [
@@ -571,10 +571,10 @@ class Plan:
                 for one, letter in zip(array.chunks, letters, strict=True)
             ]
             at = [location[letter] if len(one) > 1 else 0 for one, letter in zip(parts, letters, strict=True)]
-            found[place] = _position(parts, at)
-        shape = tuple(parts[place] for parts, place in zip(self.chunks, block, strict=True))
-        found[None] = {**_position(self.chunks, block), "chunk-shape": shape, "dtype": self.dtype}
-        return found
+            info[position] = _position(parts, at)
+        shape = tuple(parts[index] for parts, index in zip(self.chunks, block, strict=True))
+        info[None] = {**_position(self.chunks, block), "chunk-shape": shape, "dtype": self.dtype}
+        return info
 
     def array(self, call: Callable[..., Any] | None = None) -> Array:
         """Return the array that the calls give; `call` may do more with their results."""
@@ -606,7 +606,7 @@ def _position(chunks: Sequence[tuple[Any, ...]], block: Sequence[int]) -> dict[s
     return {
         "shape": tuple(map(sum, chunks)),
         "num-chunks": tuple(map(len, chunks)),
-        "array-location": [(cut[place], cut[place + 1]) for cut, place in zip(cuts, block, strict=True)],
+        "array-location": [(cut[index], cut[index + 1]) for cut, index in zip(cuts, block, strict=True)],
         "chunk-location": tuple(block),
     }
 
@@ -638,7 +638,7 @@ def apply_along_axis(
         shape = probe.shape if shape is None else shape
     new = [(length,) for length in shape]
     pairs: list[tuple[Any, Any]] = [(arr, tuple(range(arr.ndim)))]
-    letters = [*range(axis), *(("new", place) for place in range(len(new))), *range(axis + 1, arr.ndim)]
+    letters = [*range(axis), *(("new", number) for number in range(len(new))), *range(axis + 1, arr.ndim)]
     chunks = [*arr.chunks[:axis], *new, *arr.chunks[axis + 1 :]]
 
     def call(_block: Any, blocks: list[Any], /, **named: Any) -> Any:
@@ -655,16 +655,16 @@ def apply_over_axes(func: Callable[..., Any], a: Any, axes: Any) -> Array:
     >>> da.apply_over_axes(da.sum, da.ones((2, 3)), [0, 1]).compute()
     array([[6.]])
     """
-    found = elementwise.asarray(a)
+    reduced = elementwise.asarray(a)
     for axis in np.atleast_1d(axes):
-        place = shapes._axis(axis, found.ndim)
-        result = func(found, place)
-        if result.ndim == found.ndim - 1:
-            result = shapes.expand_dims(result, place)
-        if result.ndim != found.ndim:
+        one = shapes._axis(axis, reduced.ndim)
+        result = func(reduced, one)
+        if result.ndim == reduced.ndim - 1:
+            result = shapes.expand_dims(result, one)
+        if result.ndim != reduced.ndim:
             raise ValueError("function is not returning an array of the correct shape")
-        found = result
-    return found
+        reduced = result
+    return reduced
 
 
 def _without_masks(
@@ -686,13 +686,13 @@ def _without_masks(
 
     def call(block: tuple[int, ...], blocks: list[Any], /, **named: Any) -> Any:
         given = iter(blocks)
-        found = function(
+        result = function(
             block, [_joined(next(given), next(given)) if both else next(given) for both in joint], **named
         )
         if not returns_mask:
-            return found
-        records = np.empty(np.shape(found), record)
-        records["data"], records["mask"] = np.ma.getdata(found), np.ma.getmaskarray(found)
+            return result
+        records = np.empty(np.shape(result), record)
+        records["data"], records["mask"] = np.ma.getdata(result), np.ma.getmaskarray(result)
         return records
 
     return call, inputs, record

@@ -43,13 +43,13 @@ def _related(
         x = x - x.mean(axis=1, keepdims=True)
         ddof = settings.get("ddof")
         free = x.shape[1] - ((0 if settings.get("bias") else 1) if ddof is None else ddof)
-        found = x @ x.conj().T / builtins.max(free, 0)
+        matrix = x @ x.conj().T / builtins.max(free, 0)
         if function is np.corrcoef:
-            spread = apply(np.sqrt, diagonal(found).real)
-            found = found / spread[:, None] / spread
+            spread = apply(np.sqrt, diagonal(matrix).real)
+            matrix = matrix / spread[:, None] / spread
             # Rounding may take a coefficient just beyond 1, and NumPy clips it, too.
-            found = found if kind.kind == "c" else found.clip(-1, 1)
-        return found if count > 1 else found[0, 0]
+            matrix = matrix if kind.kind == "c" else matrix.clip(-1, 1)
+        return matrix if count > 1 else matrix[0, 0]
 
     def relate(*blocks: Any) -> Any:
         weighted = dict(zip(names, blocks[len(rows) :], strict=True))

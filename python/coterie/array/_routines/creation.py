@@ -14,7 +14,7 @@ from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking, earlier, running
 from coterie.array._core.base import Array, from_node
 from coterie.array._core.dispatch import like
-from coterie.array._core.memory import from_numpy, from_objects
+from coterie.array._core.memory import from_numpy
 from coterie.array._core.sources import Reader, dtype_of
 from coterie.array._core.unresolved import AwaitsElements, promise
 from coterie.array._routines import elementwise, shapes
@@ -89,11 +89,11 @@ def full(
     value = np.asarray(fill_value, dtype)
     if value.ndim:
         raise ValueError(f"fill_value must be scalar, not an array of shape {value.shape}")
-    found = chunking.normalize(chunks, lengths, value.dtype)
+    normalized = chunking.normalize(chunks, lengths, value.dtype)
     if value.dtype.hasobject:
-        return from_objects(np.full(lengths, fill_value, value.dtype), found)
+        return from_numpy(np.full(lengths, fill_value, value.dtype), normalized)
     # Only one element is stored, whatever the shape is.
-    return from_node(ArrayNode.memory(value).broadcast(list(lengths)), found, value.dtype)
+    return from_node(ArrayNode.memory(value).broadcast(list(lengths)), normalized, value.dtype)
 
 
 def ones(shape: Any, dtype: Any = float, chunks: Any = "auto", **layout: Unpack[Named]) -> Array:
@@ -238,13 +238,13 @@ def arange(
     # As in NumPy, the step is the difference of the first two values, with the rounding errors of their dtype.
     exact = np.dtype(np.float32) if kind == np.float16 else kind
     first, second = (np.asarray(value).astype(kind).astype(exact) for value in (start, start + step))
-    found = elementwise.astype(_count(length, chunks, kind), exact)
+    values = elementwise.astype(_count(length, chunks, kind), exact)
     difference = np.subtract(second, first)  # which wraps, where `-` of scalars would warn
     if difference != 1:
-        found = found * difference
+        values = values * difference
     if first != 0:
-        found = found + first
-    return elementwise.astype(found, kind)
+        values = values + first
+    return elementwise.astype(values, kind)
 
 
 def _with_time_unit(dtype: Any, *bounds: Any) -> tuple[Any, ...]:
@@ -300,16 +300,16 @@ def linspace(
     kind = exact if dtype is None else np.dtype(dtype)
     gaps = num - 1 if endpoint else num
     step = (stop - start) / gaps if gaps > 0 else math.nan
-    places = _count(num, chunks, kind)
-    found = elementwise.astype(places, exact) * (step if gaps > 0 else stop - start) + start
+    indices = _count(num, chunks, kind)
+    values = elementwise.astype(indices, exact) * (step if gaps > 0 else stop - start) + start
     if endpoint and num > 1:
         # Rounding may miss `stop`, so the last element is set to it, as in NumPy.
-        found = elementwise.where(places == num - 1, stop, found)
+        values = elementwise.where(indices == num - 1, stop, values)
     if kind.kind in "iu":
         # NumPy rounds down here, whereas the conversion would round negative numbers up.
-        found = elementwise.apply(np.floor, found)
-    found = elementwise.astype(found, kind)
-    return (found, step) if retstep else found
+        values = elementwise.apply(np.floor, values)
+    values = elementwise.astype(values, kind)
+    return (values, step) if retstep else values
 
 
 def eye(
@@ -356,11 +356,11 @@ def tri(
 
 def _ordered(compare: np.ufunc, rows: int, columns: int | None, k: int, dtype: Any, chunks: Any) -> Array:
     shape = (int(rows), int(rows if columns is None else columns))
-    found = chunking.normalize(chunks, shape, np.dtype(dtype))
+    normalized = chunking.normalize(chunks, shape, np.dtype(dtype))
     row, column = _count(shape[0], -1), _count(shape[1], -1)
     # Limiting `k` to the matrix changes no element, and keeps a huge one from overflowing.
     answer = elementwise.apply(compare, column[None, :], row[:, None] + min(max(int(k), -shape[0]), shape[1]))
-    return from_node(elementwise.astype(answer, dtype)._node, found, dtype)  # type: ignore[arg-type]
+    return from_node(elementwise.astype(answer, dtype)._node, normalized, dtype)  # type: ignore[arg-type]
 
 
 def indices(dimensions: Sequence[int], dtype: Any = int, chunks: Any = "auto") -> Array:
@@ -370,9 +370,10 @@ def indices(dimensions: Sequence[int], dtype: Any = int, chunks: Any = "auto") -
     [[[0, 0], [1, 1]], [[0, 1], [0, 1]]]
     """
     shape = _shape(dimensions)
-    found = chunking.normalize(chunks, shape, np.dtype(dtype))
+    normalized = chunking.normalize(chunks, shape, np.dtype(dtype))
     grids = meshgrid(
-        *(arange(length, chunks=(parts,)) for length, parts in zip(shape, found, strict=True)), indexing="ij"
+        *(arange(length, chunks=(parts,)) for length, parts in zip(shape, normalized, strict=True)),
+        indexing="ij",
     )
     if not grids:
         return empty((0,), dtype)
@@ -397,8 +398,8 @@ def meshgrid(*xi: Any, sparse: bool = False, indexing: str = "xy", copy: bool = 
         # The first coordinate, x, runs along the columns.
         order[:2] = [1, 0]
     placed = [
-        array[tuple(slice(None) if axis == order[place] else None for axis in range(len(arrays)))]
-        for place, array in enumerate(arrays)
+        array[tuple(slice(None) if axis == order[position] else None for axis in range(len(arrays)))]
+        for position, array in enumerate(arrays)
     ]
     if sparse or not arrays:
         return tuple(placed)
@@ -417,9 +418,9 @@ def fromfunction(
            [10., 11., 12.]])
     """
     lengths = _shape(shape)
-    found = chunking.normalize(chunks, lengths, np.dtype(dtype or float))
-    places = indices(lengths, dtype or float, found)
-    return elementwise.asarray(func(*(places[axis] for axis in range(len(lengths))), **kwargs))
+    normalized = chunking.normalize(chunks, lengths, np.dtype(dtype or float))
+    grids = indices(lengths, dtype or float, normalized)
+    return elementwise.asarray(func(*(grids[axis] for axis in range(len(lengths))), **kwargs))
 
 
 def from_array(
@@ -504,12 +505,12 @@ def _with_elements(x: Any) -> Any:
     # NumPy's scalars have a shape and a dtype, too, and would be read like a file.
     if known and not isinstance(x, np.generic):
         return x
-    found = np.asarray(x)
-    if found.dtype == object and found.ndim == 0 and getattr(x, "shape", None):
+    elements = np.asarray(x)
+    if elements.dtype == object and elements.ndim == 0 and getattr(x, "shape", None):
         raise TypeError(
             f"{type(x).__name__} has a shape, but no dtype; pass its elements, such as x[:] or x.data"
         )
-    return found
+    return elements
 
 
 def _reading(read: Reader, shape: Sequence[int], chunks: chunking.Chunks) -> ArrayNode:
@@ -544,22 +545,22 @@ def asarray(
     """
     check("asarray", Named, layout)
     if isinstance(a, Array):
-        found = a if chunks is None else a.rechunk(chunks)
-        found = found.copy() if copy else found
+        result = a if chunks is None else a.rechunk(chunks)
+        result = result.copy() if copy else result
     # np.asarray() would compute the lazy arrays in the list.
     elif isinstance(a, (list, tuple)) and any(isinstance(one, Array) for one in a):
-        found = shapes.stack(a)
-        found = found if chunks is None else found.rechunk(chunks)
+        result = shapes.stack(a)
+        result = result if chunks is None else result.rechunk(chunks)
     else:
         known = hasattr(a, "shape") and hasattr(a, "dtype") and not isinstance(a, np.generic)
-        found = from_array(
+        result = from_array(
             a if known else np.asarray(a, dtype, copy=copy), -1 if chunks is None else chunks, copy=bool(copy)
         )
-    if copy is False and dtype is not None and found.dtype != dtype:
+    if copy is False and dtype is not None and result.dtype != dtype:
         raise ValueError(
             f"copy=False is not possible: the elements have to be converted to {np.dtype(dtype)}"
         )
-    return found if dtype is None else elementwise.astype(found, dtype)
+    return result if dtype is None else elementwise.astype(result, dtype)
 
 
 def asanyarray(a: Any, dtype: Any = None, chunks: Any = None, **layout: Any) -> Array:
@@ -588,8 +589,8 @@ def array(
     array([[1, 2]])
     """
     check("array", Layout, layout)
-    found = asarray(x, dtype, chunks, copy=copy)
-    return found[(None,) * max((ndmin or 0) - found.ndim, 0)]
+    result = asarray(x, dtype, chunks, copy=copy)
+    return result[(None,) * max((ndmin or 0) - result.ndim, 0)]
 
 
 def _show_layout(function: Any) -> None:

@@ -31,7 +31,7 @@ def diff(a: Any, n: int = 1, axis: int = -1, prepend: Any = None, append: Any = 
     if n == 0:
         return a
     (one,) = reductions.axes_of(axis, a.ndim)
-    thin = [1 if place == one else size for place, size in enumerate(a.shape)]
+    thin = [1 if other == one else size for other, size in enumerate(a.shape)]
     parts = [asarray(part) for part in (prepend, a, append) if part is not None]
     parts = [part if part.ndim else broadcast_to(part, thin) for part in parts]
     a = concatenate(parts, one) if len(parts) > 1 else a
@@ -77,7 +77,7 @@ def gradient(f: Any, *varargs: Any, axis: Any = None, edge_order: int = 1) -> An
     spacing = list(varargs) * len(axes) if len(varargs) == 1 else list(varargs) or [1.0] * len(axes)
     if len(spacing) != len(axes):
         raise TypeError("invalid number of arguments")
-    found = []
+    gradients = []
     # Chunked coordinates are computed here: NumPy would pass the call of each block back to this function.
     for one, step in zip(
         axes, [np.asarray(each) if isinstance(each, Array) else each for each in spacing], strict=True
@@ -92,8 +92,8 @@ def gradient(f: Any, *varargs: Any, axis: Any = None, edge_order: int = 1) -> An
                 "Shape of array too small to calculate a numerical gradient, "
                 "at least (edge_order + 1) elements are required."
             )
-        found.append(calls.along(slope, "gradient", f, [one], [f.shape[one]], dtype))
-    return found[0] if len(found) == 1 else found
+        gradients.append(calls.along(slope, "gradient", f, [one], [f.shape[one]], dtype))
+    return gradients[0] if len(gradients) == 1 else gradients
 
 
 def allclose(a: Any, b: Any, rtol: float = 1e-5, atol: float = 1e-8, equal_nan: bool = False) -> Array:

@@ -74,12 +74,12 @@ def chunks_of(arrays: Sequence[Array], shape: Sequence[int]) -> chunking.Chunks:
     first = arrays[0].chunks
     if len(first) == len(shape) and all(array.chunks == first for array in arrays):
         return first
-    found = []
+    chunks = []
     for axis, length in enumerate(shape, -len(shape)):
         met = [array.chunks[axis] for array in arrays if array.ndim >= -axis]
         # An array that is broadcast along this axis has no say in its chunks.
-        found.append(chunking.common([parts for parts in met if sum(parts) == length] or [(length,)]))
-    return tuple(found)
+        chunks.append(chunking.common([parts for parts in met if sum(parts) == length] or [(length,)]))
+    return tuple(chunks)
 
 
 @functools.lru_cache(4096)
@@ -94,8 +94,8 @@ def apply(ufunc: np.ufunc, *operands: Any) -> Any:
         one if isinstance(one, Array) or type(one) in _WEAK else asarray(one) for one in operands
     )
     if is_unresolved(operands):
-        found = push_down(functools.partial(apply, ufunc), operands, {})
-        return dispatch(ufunc, *operands) if found is None else found
+        pushed = push_down(functools.partial(apply, ufunc), operands, {})
+        return dispatch(ufunc, *operands) if pushed is None else pushed
     # NumPy itself chooses the loop, so the dtypes and the errors are its own, without an element being
     # computed.
     kinds: tuple[Any, ...] = tuple(one.dtype if isinstance(one, Array) else type(one) for one in operands)
@@ -120,13 +120,13 @@ def apply(ufunc: np.ufunc, *operands: Any) -> Any:
     shape = shape_of(arrays)
     chunks = chunks_of(arrays, shape)
     if any(kind.hasobject for kind in resolved[ufunc.nin :]):  # what np.frompyfunc() returns gives objects
-        later: Unresolved = AwaitsElements(ufunc, operands, {})
-        each = [Part(later, place) for place in range(ufunc.nout)] if ufunc.nout > 1 else [later]
+        unresolved: Unresolved = AwaitsElements(ufunc, operands, {})
+        each = [Part(unresolved, index) for index in range(ufunc.nout)] if ufunc.nout > 1 else [unresolved]
         objects = tuple(promise(one, chunks, object) for one in each)
         return objects if ufunc.nout > 1 else objects[0]
     nodes = _nodes(ufunc, arrays, resolved, shape)
-    found = [from_node(one, chunks, kind) for one, kind in zip(nodes, resolved[ufunc.nin :], strict=True)]
-    return tuple(found) if ufunc.nout > 1 else found[0]
+    outputs = [from_node(one, chunks, kind) for one, kind in zip(nodes, resolved[ufunc.nin :], strict=True)]
+    return tuple(outputs) if ufunc.nout > 1 else outputs[0]
 
 
 def _nodes(
@@ -140,22 +140,22 @@ def _nodes(
     nodes = [cast(array, kind) for array, kind in zip(arrays, resolved, strict=False)]
     # The engine's loops take operands of one type; NumPy compares signed with unsigned integers unconverted.
     if ufunc.nout == 1 and None not in nodes and len(set(resolved[: ufunc.nin])) == 1:
-        found = ArrayNode.map(name, [node for node in nodes if node], list(shape))
-        if found is not None:
-            return [found]
+        expression = ArrayNode.map(name, [node for node in nodes if node], list(shape))
+        if expression is not None:
+            return [expression]
     return [
         calls.elementwise(
-            ufunc if ufunc.nout == 1 else functools.partial(_one_of, ufunc, place), name, arrays, shape, kind
+            ufunc if ufunc.nout == 1 else functools.partial(_one_of, ufunc, index), name, arrays, shape, kind
         )
-        for place, kind in enumerate(resolved[ufunc.nin :])
+        for index, kind in enumerate(resolved[ufunc.nin :])
     ]
 
 
 def mapped(function: Any, name: str, arrays: Sequence[Array], dtype: Any) -> Array:
     """Apply an elementwise function of NumPy's to arrays, which are broadcast together."""
     shape = shape_of(arrays)
-    found = calls.elementwise(function, name, arrays, shape, np.dtype(dtype))
-    return from_node(found, chunks_of(arrays, shape), dtype)
+    expression = calls.elementwise(function, name, arrays, shape, np.dtype(dtype))
+    return from_node(expression, chunks_of(arrays, shape), dtype)
 
 
 def _unbounded(number: int) -> Array:
@@ -166,8 +166,8 @@ def _unbounded(number: int) -> Array:
     return asarray(number if -(1 << 63) <= number < 1 << 64 else math.copysign(math.inf, number))
 
 
-def _one_of(ufunc: np.ufunc, place: int, *blocks: Any) -> Any:
-    return ufunc(*blocks)[place]
+def _one_of(ufunc: np.ufunc, index: int, *blocks: Any) -> Any:
+    return ufunc(*blocks)[index]
 
 
 def _scalar(value: Any, dtype: np.dtype[Any]) -> Array:
@@ -205,8 +205,8 @@ def astype(array: Array, dtype: Any, casting: Any = "unsafe") -> Array:
     if dtype.kind in "mM" and np.datetime_data(dtype)[0] == "generic" and not is_masked(array):
         dtype = _with_unit(array, dtype)
     if is_unresolved(array):
-        found = None if dtype.hasobject else push_down(astype, [array, dtype], {})
-        return dispatch(_method("astype"), array, dtype) if found is None else found
+        pushed = None if dtype.hasobject else push_down(astype, [array, dtype], {})
+        return dispatch(_method("astype"), array, dtype) if pushed is None else pushed
     if dtype.hasobject:
         return promise(AwaitsElements(_method("astype"), [array, dtype], {}), array.chunks, dtype)
     if not dtype.itemsize:  # such as str: NumPy chooses the length
@@ -309,8 +309,8 @@ def angle(x: Any, deg: bool = False) -> Array:
     array([90.])
     """
     x = asarray(x)
-    found = apply(np.arctan2, imag(x) if x.dtype.kind == "c" else 0, real(x))
-    return found * (180 / np.pi) if deg else found
+    radians = apply(np.arctan2, imag(x) if x.dtype.kind == "c" else 0, real(x))
+    return radians * (180 / np.pi) if deg else radians
 
 
 def where(condition: Any, x: Any = None, y: Any = None) -> Any:
@@ -340,10 +340,10 @@ def _either(condition: Any, x: Any, y: Any) -> Any:
     shape = shape_of([mask, *arrays])
     chunks = chunks_of([mask, *arrays], shape)
     yes, no = (astype(array, dtype) for array in arrays)
-    found = ArrayNode.select(node(mask), node(yes), node(no), list(shape))
-    if found is None:
-        found = calls.elementwise(np.where, "where", [mask, yes, no], shape, dtype)
-    return from_node(found, chunks, dtype)
+    expression = ArrayNode.select(node(mask), node(yes), node(no), list(shape))
+    if expression is None:
+        expression = calls.elementwise(np.where, "where", [mask, yes, no], shape, dtype)
+    return from_node(expression, chunks, dtype)
 
 
 # This replaces the entry of `_either`: np.where() may also be called with a condition alone, or with masks.
@@ -368,18 +368,18 @@ def clip(a: Any, a_min: Any = None, a_max: Any = None, *, min: Any = None, max: 
     >>> da.clip(da.arange(5), 1, 3).compute()
     array([1, 1, 2, 3, 3])
     """
-    found = asarray(a).copy()
+    clipped = asarray(a).copy()
     low, high = a_min if min is None else min, a_max if max is None else max
-    if found.dtype.kind in "iu":
+    if clipped.dtype.kind in "iu":
         # Python's integers may be beyond the type's range; there is nothing to limit then.
-        low = None if type(low) is int and low <= np.iinfo(found.dtype).min else low
-        high = None if type(high) is int and high >= np.iinfo(found.dtype).max else high
+        low = None if type(low) is int and low <= np.iinfo(clipped.dtype).min else low
+        high = None if type(high) is int and high >= np.iinfo(clipped.dtype).max else high
     # The maximum comes first, so that the upper limit wins if it is below the lower one, as in NumPy.
     if low is not None:
-        found = apply(np.maximum, found, low)
+        clipped = apply(np.maximum, clipped, low)
     if high is not None:
-        found = apply(np.minimum, found, high)
-    return found
+        clipped = apply(np.minimum, clipped, high)
+    return clipped
 
 
 @like(np.around, elementwise=True)
@@ -413,10 +413,10 @@ def nan_to_num(x: Any, copy: bool = True, nan: float = 0.0, posinf: Any = None, 
     if x.dtype.kind not in "fc":
         return x.copy() if copy else x
     change = functools.partial(np.nan_to_num, nan=nan, posinf=posinf, neginf=neginf)
-    found = mapped(change, "nan_to_num", [x], x.dtype)
+    finite = mapped(change, "nan_to_num", [x], x.dtype)
     if not copy:
-        x[...] = found
-    return found if copy else x
+        x[...] = finite
+    return finite if copy else x
 
 
 def _lazily(function: Any) -> Any:
@@ -494,8 +494,8 @@ def choose(a: Any, choices: Any, mode: Any = "raise") -> Array:
     """
     picked, dtype = _of_one_type(choices)
 
-    def pick(place: Any, *blocks: Any) -> Any:
-        return np.choose(place, [each.astype(dtype) for each in blocks], mode=mode)
+    def pick(indices: Any, *blocks: Any) -> Any:
+        return np.choose(indices, [each.astype(dtype) for each in blocks], mode=mode)
 
     return mapped(pick, "choose", [asarray(a), *picked], dtype)
 
@@ -512,14 +512,14 @@ def select(condlist: Sequence[Any], choicelist: Sequence[Any], default: Any = 0)
         raise ValueError("list of cases must be same length as list of conditions")
     if not len(condlist):
         raise ValueError("select with an empty condition list is not possible")
-    found: Any = default
+    chosen: Any = default
     # The first condition is applied last, so that it overrides the others.
     for condition, choice in reversed(list(zip(condlist, choicelist, strict=True))):
         if asarray(condition).dtype != bool:
             raise TypeError("the conditions of select() must be boolean arrays")
-        found = where(condition, choice, found)
+        chosen = where(condition, choice, chosen)
     kinds = (one if type(one) in _WEAK else asarray(one).dtype for one in (*choicelist, default))
-    return astype(asarray(found), np.result_type(*kinds))
+    return astype(asarray(chosen), np.result_type(*kinds))
 
 
 @like(np.piecewise)
@@ -541,5 +541,5 @@ def piecewise(x: Any, condlist: Any, funclist: Sequence[Any], *args: Any, **kw: 
     def apply_each(block: Any, *conditions: Any) -> Any:
         return np.piecewise(block, list(conditions), list(funclist), *args, **kw)
 
-    found = calls.elementwise(apply_each, "piecewise", [x, *conditions], x.shape, x.dtype)
-    return from_node(found, x.chunks, x.dtype)
+    expression = calls.elementwise(apply_each, "piecewise", [x, *conditions], x.shape, x.dtype)
+    return from_node(expression, x.chunks, x.dtype)

@@ -31,7 +31,7 @@ _NAMES = (
     "var",
     *(f"nan{one}" for one in ("max", "mean", "min", "prod", "std", "sum", "var")),
 )
-# What can be found of elements that are not real numbers, besides their count, by the kind of their dtype.
+# What can be computed from elements that are not real numbers, besides their count, by the kind of their dtype.
 _POSSIBLE = {
     "c": ("all", "any", "mean", "prod", "std", "sum", "var"),
     "m": ("max", "mean", "min", "sum"),
@@ -67,8 +67,8 @@ def groupby_reduce(
     Examples
     --------
     >>> month = [1, 1, 2, 2, 2]
-    >>> found, months = da.groupby_reduce(da.arange(5), month, "mean")
-    >>> found.compute(), months
+    >>> means, months = da.groupby_reduce(da.arange(5), month, "mean")
+    >>> means.compute(), months
     (array([0.5, 3. ]), array([1, 2]))
     """
     if func not in _NAMES:
@@ -104,8 +104,8 @@ def _numbered(labels: np.ndarray[Any, Any], expected: Any) -> tuple[Any, np.ndar
     # The groups keep the caller's order. A label that is not among them finds a neighbour, which the
     # comparison below rejects.
     order = np.argsort(groups)
-    places = order[np.minimum(np.searchsorted(groups, labels, sorter=order), len(groups) - 1)]
-    codes[known] = np.where(groups[places] == labels, places, -1)
+    positions = order[np.minimum(np.searchsorted(groups, labels, sorter=order), len(groups) - 1)]
+    codes[known] = np.where(groups[positions] == labels, positions, -1)
     return groups, codes
 
 
@@ -135,24 +135,24 @@ class _Groups:
         if name == "count":
             return shapes.broadcast_to(sizes, (*x.shape[:-1], self._count))
         if name in ("mean", "var", "std"):
-            found = self._mean(x, sizes, numbers)
+            result = self._mean(x, sizes, numbers)
             if name != "mean":
                 # Squares of deviations keep the digits that a difference of two large sums would lose.
                 # Elements without a group get the mean of group 0, and _fold() leaves them out.
-                off = x - indexing.take(found, np.maximum(self._codes, 0), -1)
+                off = x - indexing.take(result, np.maximum(self._codes, 0), -1)
                 squares = self._fold("sum", elementwise.astype(abs(off) ** 2, float), numbers)
-                found = squares / elementwise.apply(np.maximum, sizes - ddof, 0)
-            found = elementwise.apply(np.sqrt, found) if name == "std" else found
-            return elementwise.astype(found, x.dtype) if x.dtype.kind == "f" else found
+                result = squares / elementwise.apply(np.maximum, sizes - ddof, 0)
+            result = elementwise.apply(np.sqrt, result) if name == "std" else result
+            return elementwise.astype(result, x.dtype) if x.dtype.kind == "f" else result
         if name in ("sum", "prod"):
             x = elementwise.astype(x, reductions._sum_type(x.dtype))
-        found = self._fold(name, elementwise.astype(x, bool) if name in ("any", "all") else x, numbers)
+        result = self._fold(name, elementwise.astype(x, bool) if name in ("any", "all") else x, numbers)
         # A group without elements would show the identity, the greatest or least value of the dtype.
         if name in ("min", "max") and (
             numbers is not None or not np.isin(range(self._count), self._codes).all()
         ):
-            return elementwise.where(sizes > 0, found, math.nan)
-        return found
+            return elementwise.where(sizes > 0, result, math.nan)
+        return result
 
     def _of_times(self, name: str, x: Array) -> Array:
         """Reduce dates or durations as the integers that they are."""
@@ -161,17 +161,17 @@ class _Groups:
         sizes = self._fold("sum", elementwise.astype(known, np.int64))
         if name == "count":
             return sizes
-        found = self._fold("min" if name == "mean" else name, ticks, known)
+        reduced = self._fold("min" if name == "mean" else name, ticks, known)
         if name == "mean":  # counted from the least, as floats would round the dates themselves
-            off = ticks - indexing.take(found, np.maximum(self._codes, 0), -1)
-            found += elementwise.astype(
+            off = ticks - indexing.take(reduced, np.maximum(self._codes, 0), -1)
+            reduced += elementwise.astype(
                 self._mean(off, elementwise.apply(np.maximum, sizes, 1), known), np.int64
             )
         is_time = sizes >= (0 if name == "sum" else 1)
         if name == self._func:
             is_time &= self._fold("all", known)
         # NaT is stored as the least 64-bit integer.
-        return elementwise.view(elementwise.where(is_time, found, np.iinfo(np.int64).min), dtype)
+        return elementwise.view(elementwise.where(is_time, reduced, np.iinfo(np.int64).min), dtype)
 
     def _mean(self, x: Array, sizes: Array, numbers: Array | None) -> Array:
         wide = np.result_type(x.dtype, float)
@@ -189,11 +189,11 @@ class _Groups:
             # and are cut off.
             order = np.argsort(codes, kind="stable")
             order = order[np.searchsorted(codes[order], 0) :]
-            found = np.full((*block.shape[:-1], self._count), neutral, x.dtype)
+            totals = np.full((*block.shape[:-1], self._count), neutral, x.dtype)
             if order.size:
                 present, starts = np.unique(codes[order], return_index=True)
-                found[..., present] = ufunc.reduceat(block[..., order], starts, axis=-1)
-            return found
+                totals[..., present] = ufunc.reduceat(block[..., order], starts, axis=-1)
+            return totals
 
         ahead = list(range(x.ndim - 1))
         return calls.in_pieces(

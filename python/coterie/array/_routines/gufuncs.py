@@ -26,10 +26,10 @@ def _signature(text: str) -> tuple[list[tuple[str, ...]], list[tuple[str, ...]] 
     def groups(text: str) -> list[tuple[str, ...]]:
         return [tuple(one for one in part.split(",") if one) for part in re.findall(r"\(([^)]*)\)", text)]
 
-    found = groups(behind)
-    if not found or (not groups(ahead) and ahead):
+    outputs = groups(behind)
+    if not outputs or (not groups(ahead) and ahead):
         raise ValueError(f"not a valid gufunc signature: {text!r}; it looks like '(i,j),(j)->(i)'")
-    return groups(ahead), found if len(found) > 1 or behind.endswith(",") else found[0]
+    return groups(ahead), outputs if len(outputs) > 1 or behind.endswith(",") else outputs[0]
 
 
 def _sizes(arrays: list[Array], inner: list[tuple[str, ...]]) -> dict[str, int]:
@@ -72,10 +72,10 @@ def _vectorized(func: Callable[..., Any], signature: str, dtypes: list[np.dtype[
     )
 
     def call(*blocks: Any) -> Any:
-        found = loop(*blocks)
+        outputs = loop(*blocks)
         results = tuple(
             np.asarray(one, dtype.kind) if dtype.kind in "SU" else one
-            for one, dtype in zip(found if len(dtypes) > 1 else [found], dtypes, strict=True)
+            for one, dtype in zip(outputs if len(dtypes) > 1 else [outputs], dtypes, strict=True)
         )
         return results if len(dtypes) > 1 else results[0]
 
@@ -101,12 +101,12 @@ def _core_axes(
         axes = [tuple(range(-len(names), 0)) for names in every]
     if not isinstance(axes, (list, tuple)):
         raise ValueError(f"axes= must be a list with an entry for each array, not {axes!r}")  # noqa: TRY004 - as dask has it
-    places = [(one,) if isinstance(one, Integral) else tuple(one) for one in axes]
-    if len(places) == len(inner):  # results without such axes, or with the same ones, need not be listed
-        places += [places[0] if keepdims else ()] * len(outer)
-    if list(map(len, places)) != list(map(len, every)):
+    core_axes = [(one,) if isinstance(one, Integral) else tuple(one) for one in axes]
+    if len(core_axes) == len(inner):  # results without such axes, or with the same ones, need not be listed
+        core_axes += [core_axes[0] if keepdims else ()] * len(outer)
+    if list(map(len, core_axes)) != list(map(len, every)):
         raise ValueError(f"axes={axes} does not fit the core axes {every}")
-    return places[: len(inner)], places[len(inner) :]
+    return core_axes[: len(inner)], core_axes[len(inner) :]
 
 
 def apply_gufunc(
@@ -133,7 +133,7 @@ def apply_gufunc(
         The axes that the function needs whole, which are the last ones of each array, and those that it
         returns: ``"(i,j),(j)->(i)"``.
     axes : list of tuple of int, optional
-        For each array, and each result, the places of these axes, if they are not the last ones.
+        For each array, and each result, the positions of these axes, if they are not the last ones.
     axis : int, optional
         The same for functions that need a single axis whole.
     keepdims : bool, default False
@@ -163,17 +163,17 @@ def apply_gufunc(
     ahead, behind = _core_axes(axes, axis, keepdims, inner, outputs)
     arrays = [
         elementwise.asarray(arg)
-        if place == tuple(range(-len(place), 0))
-        else shapes.moveaxis(elementwise.asarray(arg), place, range(-len(place), 0))
-        for arg, place in zip(args, ahead, strict=True)
+        if core_axes == tuple(range(-len(core_axes), 0))
+        else shapes.moveaxis(elementwise.asarray(arg), core_axes, range(-len(core_axes), 0))
+        for arg, core_axes in zip(args, ahead, strict=True)
     ]
     sizes = _sizes(arrays, inner)
     if output_dtypes is None:
         called: Callable[..., Any] = functools.partial(func, **kwargs)
         called = np.vectorize(called, signature=signature) if vectorize else called
-        found = _types(called, arrays, inner, sizes) if meta is None else meta
-        is_listed = isinstance(found, (list, tuple))
-        output_dtypes = [np.asarray(one).dtype for one in found] if is_listed else np.asarray(found).dtype
+        example = _types(called, arrays, inner, sizes) if meta is None else meta
+        is_listed = isinstance(example, (list, tuple))
+        output_dtypes = [np.asarray(one).dtype for one in example] if is_listed else np.asarray(example).dtype
     single = not isinstance(output_dtypes, (list, tuple))
     dtypes = [np.dtype(one) for one in ([output_dtypes] if single else output_dtypes)]
     if len(dtypes) != len(outputs) or (single and several):
@@ -192,7 +192,7 @@ def apply_gufunc(
     lengths |= {name: (size,) for name, size in (output_sizes or {}).items()}
     results = []
     # A call of the engine has a single result, so the function runs once for each output.
-    for number, (names, place, dtype) in enumerate(zip(outputs, behind, dtypes, strict=True)):
+    for number, (names, core_axes, dtype) in enumerate(zip(outputs, behind, dtypes, strict=True)):
         missing = [name for name in names if name not in lengths]
         if missing:
             raise ValueError(f"output_sizes= must have the length of the new axis {missing[0]!r}")
@@ -207,13 +207,13 @@ def apply_gufunc(
             called: Callable[..., Any] = functools.partial(func, **named)
             called = _vectorized(called, signature, dtypes) if vectorize else called
             result = called(*blocks)
-            shape = tuple(parts[place] for parts, place in zip(_chunks, block, strict=True))
+            shape = tuple(parts[index] for parts, index in zip(_chunks, block, strict=True))
             return fitting(result[_number] if several else result, shape, name_of(func), _REMEDY)
 
         one = call_blocks(call, name_of(func), pairs, letters, chunks, dtype, kwargs=kwargs)
         if keepdims:
-            one = one[(..., *(None,) * len(place))]
-        results.append(shapes.moveaxis(one, range(-len(place), 0), place))
+            one = one[(..., *(None,) * len(core_axes))]
+        results.append(shapes.moveaxis(one, range(-len(core_axes), 0), core_axes))
     return tuple(results) if several else results[0]
 
 

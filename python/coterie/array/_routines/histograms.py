@@ -39,22 +39,22 @@ def bincount(x: Any, weights: Any = None, minlength: int = 0, split_every: Any =
     weights = None if weights is None else asarray(weights)
     one = np.zeros((1,) * x.ndim, x.dtype)
     # On one element, to get the dtype and NumPy's errors.
-    found = np.bincount(
+    example = np.bincount(
         one, None if weights is None else np.zeros((1,) * weights.ndim, weights.dtype), minlength
     )
     if weights is not None and weights.shape != x.shape:
         raise ValueError(f"weights has the shape {weights.shape}, but x has {x.shape}")
-    later: Unresolved = AwaitsElements(np.bincount, [x, weights, minlength], {})
+    unresolved: Unresolved = AwaitsElements(np.bincount, [x, weights, minlength], {})
     if ranking.is_large(x):
         # The counts of pieces can be added only if all have the same length, so a first pass finds the
         # greatest element.
         def count(x: Array, weights: Array | None, greatest: Any) -> Array:
             size = max(minlength, int(greatest) + 1)
             arrays = [x] if weights is None else [x, weights]
-            return _summed(functools.partial(_counts, size), "bincount", arrays, (size,), found.dtype)
+            return _summed(functools.partial(_counts, size), "bincount", arrays, (size,), example.dtype)
 
-        later = AwaitsLengths(count, [x, weights], {}, x.max())
-    return promise(later, [(minlength or np.nan,)], found.dtype)
+        unresolved = AwaitsLengths(count, [x, weights], {}, x.max())
+    return promise(unresolved, [(minlength or np.nan,)], example.dtype)
 
 
 def _counts(size: int, x: Any, weights: Any = None) -> Any:
@@ -109,10 +109,10 @@ def histogram(
         return np.histogram(block, size, limits, weights=weights)[0]
 
     kind = np.dtype(np.int64) if weights is None else weights.dtype
-    found = _summed(counted, "histogram", [a] if weights is None else [a, weights], (size,), kind)
+    counts = _summed(counted, "histogram", [a] if weights is None else [a, weights], (size,), kind)
     if density:
-        found = found / np.diff(edges).astype(float) / found.sum()
-    return found, edges
+        counts = counts / np.diff(edges).astype(float) / counts.sum()
+    return counts, edges
 
 
 def _shape(thing: Any) -> tuple[Any, ...]:
@@ -142,17 +142,17 @@ def _histogram_between(
         bins, limits = values
         return histogram(a, bins, limits, weights=weights, density=density)
 
-    found = AwaitsLengths(count, [a, weights], {}, values=[bins, limits])
+    call = AwaitsLengths(count, [a, weights], {}, values=[bins, limits])
     shape = _shape(bins)
     if len(shape) > 1:
         raise ValueError("`bins` must be 1d, when an array")
     size: Any = shape[0] - 1 if shape else np.nan if isinstance(bins, Array) else bins
     kind = np.dtype(np.int64) if weights is None else weights.dtype
-    counts = promise(Part(found, 0), [(size,)], float if density else kind)
+    counts = promise(Part(call, 0), [(size,)], float if density else kind)
     if shape:
         return counts, asarray(bins)
     edge = np.result_type(a.dtype, *(one.dtype for one in arrays_in(limits)))
-    return counts, promise(Part(found, 1), [(size + 1,)], edge if edge.kind == "f" else float)
+    return counts, promise(Part(call, 1), [(size + 1,)], edge if edge.kind == "f" else float)
 
 
 def _countable(a: Array) -> Array:
@@ -165,8 +165,8 @@ def _limits(arrays: Sequence[Array]) -> list[Any]:
     if any(array.size == 0 for array in arrays):
         # This is NumPy's range for no elements.
         return [(0, 1)] * len(arrays)
-    found = compute(*(array.min() for array in arrays), *(array.max() for array in arrays))
-    return list(zip(found[: len(arrays)], found[len(arrays) :], strict=True))
+    extremes = compute(*(array.min() for array in arrays), *(array.max() for array in arrays))
+    return list(zip(extremes[: len(arrays)], extremes[len(arrays) :], strict=True))
 
 
 def _summed(
@@ -174,12 +174,12 @@ def _summed(
 ) -> Array:
     """Return the sum of a function's results for pieces of arrays, which are cut along their first axis."""
     if is_unresolved(arrays):
-        later: Unresolved = AwaitsLengths(
+        unresolved: Unresolved = AwaitsLengths(
             lambda *known: _summed(function, name, known, shape, dtype), arrays, {}
         )
         if any(array.dtype.hasobject for array in arrays):
-            later = AwaitsElements(function, arrays, {})
-        return promise(later, [(length,) for length in shape], dtype)
+            unresolved = AwaitsElements(function, arrays, {})
+        return promise(unresolved, [(length,) for length in shape], dtype)
     length = arrays[0].shape[0]
     if any(array.shape[0] != length for array in arrays):
         raise ValueError(f"{name}: the arrays have different lengths: {[array.shape[0] for array in arrays]}")
@@ -242,8 +242,8 @@ def histogramdd(
     corners = np.zeros((1, count), np.result_type(*(one.dtype for one in arrays)))
     if range is None and not all(map(np.ndim, each_bins)):
         arrays = [_countable(one) for one in arrays]
-        found = _limits(arrays if is_listed else [arrays[0][:, column] for column in builtins.range(count)])
-        corners = np.array(found).T if arrays[0].size else corners[:0]
+        limits = _limits(arrays if is_listed else [arrays[0][:, column] for column in builtins.range(count)])
+        corners = np.array(limits).T if arrays[0].size else corners[:0]
     # NumPy finds the edges from the two outermost points.
     edges = np.histogramdd(corners, each_bins, range)[1]
     inputs = arrays if weights is None else [*arrays, asarray(weights).ravel()]

@@ -45,11 +45,11 @@ def _each_axis(key: Any, ndim: int) -> list[Any]:
     )
     if used > ndim:
         raise IndexError(f"too many indices for array: array is {ndim}-dimensional, but {used} were indexed")
-    dots = [place for place, part in enumerate(parts) if part is Ellipsis]
+    dots = [position for position, part in enumerate(parts) if part is Ellipsis]
     if len(dots) > 1:
         raise IndexError("an index can only have a single ellipsis ('...')")
-    place = dots[0] if dots else len(parts)
-    parts[place : place + len(dots)] = [slice(None)] * (ndim - used)
+    position = dots[0] if dots else len(parts)
+    parts[position : position + len(dots)] = [slice(None)] * (ndim - used)
     return parts
 
 
@@ -78,15 +78,15 @@ def _is_field(key: Any) -> bool:
 
 def _checked_index(part: Any, axis: int, length: int) -> int:
     try:
-        place = operator.index(part)
+        index = operator.index(part)
     except TypeError:
         raise IndexError(
             "only integers, slices (`:`), ellipsis (`...`), None and arrays of integers or booleans are valid "
             f"indices, not {part!r}"
         ) from None
-    if not -length <= place < length:
-        raise IndexError(f"index {place} is out of bounds for axis {axis} with size {length}")
-    return place % length
+    if not -length <= index < length:
+        raise IndexError(f"index {index} is out of bounds for axis {axis} with size {length}")
+    return index % length
 
 
 def _checked_indices(part: np.ndarray[Any, Any], axis: int, length: int) -> np.ndarray[Any, Any]:
@@ -98,8 +98,8 @@ def _checked_indices(part: np.ndarray[Any, Any], axis: int, length: int) -> np.n
     if wrong.size:
         raise IndexError(f"index {wrong.flat[0]} is out of bounds for axis {axis} with size {length}")
     # The conversion comes first, as the length may not fit the type of the indices.
-    found = part.astype(np.int64)
-    return np.where(found < 0, found + length, found)
+    indices = part.astype(np.int64)
+    return np.where(indices < 0, indices + length, indices)
 
 
 def get(x: Array, key: Any) -> Array:
@@ -111,20 +111,20 @@ def get(x: Array, key: Any) -> Array:
     if dots is None:
         return _get_parts(x, parts)
     # A new axis does the same as such an ellipsis, and is taken out again.
-    found = get(x, (*parts[:dots], None, *parts[dots:]))
-    place = found.ndim - 1 - sum(not _is_pointer(part) for part in parts[dots:])
-    return found[(slice(None),) * place + (0,)]
+    result = get(x, (*parts[:dots], None, *parts[dots:]))
+    axis = result.ndim - 1 - sum(not _is_pointer(part) for part in parts[dots:])
+    return result[(slice(None),) * axis + (0,)]
 
 
 def _separator(key: Any, parts: list[Any]) -> int | None:
-    """Return the place of an ellipsis that stands for no axis, but lies between index arrays.
+    """Return the position of an ellipsis that stands for no axis, but lies between index arrays.
 
     Like any other ellipsis there, it moves their axes to the front.
     """
     # There are fewer parts than items in the key only if an ellipsis has been replaced by no slice.
     if not isinstance(key, tuple) or len(parts) >= len(key) or not any(map(np.ndim, parts)):
         return None
-    dots = next(place for place, part in enumerate(key) if part is Ellipsis)
+    dots = next(position for position, part in enumerate(key) if part is Ellipsis)
     return dots if any(map(_is_pointer, parts[:dots])) and any(map(_is_pointer, parts[dots:])) else None
 
 
@@ -135,8 +135,8 @@ def _get_parts(x: Array, parts: list[Any]) -> Array:
         return x  # as in dask; NumPy returns a view
     if x.dtype.hasobject:
         # NumPy selects the objects. The shape follows from the same index on an array of integers.
-        later = AwaitsElements(_elements, [x, parts], {})
-        return cast("Array", describe(later, _alike, [x, *_unknown(parts)], {}, np.empty(0, x.dtype)))
+        unresolved = AwaitsElements(_elements, [x, parts], {})
+        return cast("Array", describe(unresolved, _alike, [x, *_unknown(parts)], {}, np.empty(0, x.dtype)))
     if is_unresolved(x) or any(isinstance(part, Array) for part in parts):
         return _get_lazy(x, parts)
     return _pick(x, parts, ahead=False)
@@ -147,11 +147,11 @@ def _field(x: Array, key: Any) -> Array:
     one = np.zeros(1, x.dtype)[key]  # raises NumPy's error if there is no such field
     inner = [(length,) for length in one.shape[1:]]
     if x.dtype.hasobject:
-        later = AwaitsElements(operator.getitem, [x, key], {})
-        return promise(later, (*x.chunks, *inner), one.dtype)
+        unresolved = AwaitsElements(operator.getitem, [x, key], {})
+        return promise(unresolved, (*x.chunks, *inner), one.dtype)
     if is_unresolved(x):
-        found = push_down(_field, [x], {"key": key})
-        return cast("Array", dispatch(operator.getitem, x, key) if found is None else found)
+        pushed = push_down(_field, [x], {"key": key})
+        return cast("Array", dispatch(operator.getitem, x, key) if pushed is None else pushed)
     read = operator.itemgetter(key)
     if inner:
         # A field that is an array itself adds axes, so this is no elementwise function.
@@ -178,28 +178,28 @@ def _elements(x: np.ndarray[Any, Any], parts: list[Any]) -> np.ndarray[Any, Any]
 
 def _get_lazy(x: Array, parts: list[Any]) -> Array:
     """Return the elements that an index selects if the array or the index is not known yet."""
-    later = selection_of(x)
-    pointers = [place for place, part in enumerate(parts) if isinstance(part, Array)]
-    has_mask = any(_is_mask(parts[place]) for place in pointers)
+    selection = selection_of(x)
+    pointers = [position for position, part in enumerate(parts) if isinstance(part, Array)]
+    has_mask = any(_is_mask(parts[position]) for position in pointers)
     if pointers == [0] and has_mask and all(map(_is_whole, parts[1:])):
-        found = _get_masked(x, parts[0])
-        if found is not None:
-            return found
-    elif later is not None and not pointers and parts and _is_whole(parts[0]):
+        picked = _get_masked(x, parts[0])
+        if picked is not None:
+            return picked
+    elif selection is not None and not pointers and parts and _is_whole(parts[0]):
         # Two index arrays, or one and a number, could move the masked axis.
         if sum(map(_is_pointer, parts)) < 2:
             # The index leaves the masked axis alone, so it can be applied before the mask, which stays lazy.
-            values = get(later.values, tuple(parts))
-            return apply_mask(values, later.mask, (x.chunks[0], *values.chunks[1:]))
+            values = get(selection.values, tuple(parts))
+            return apply_mask(values, selection.mask, (x.chunks[0], *values.chunks[1:]))
     elif not has_mask and not is_unresolved([x, parts]):
 
-        def pick(block: np.ndarray[Any, Any], *places: np.ndarray[Any, Any]) -> Any:
+        def pick(block: np.ndarray[Any, Any], *indices: np.ndarray[Any, Any]) -> Any:
             known = list(parts)
-            for place, found in zip(pointers, places, strict=True):
-                known[place] = found
+            for position, one in zip(pointers, indices, strict=True):
+                known[position] = one
             return block[tuple(known)]
 
-        arrays = [x, *(parts[place] for place in pointers)]
+        arrays = [x, *(parts[position] for position in pointers)]
         chunks = list(_alike(x, *parts).chunks)
         first = pointers[0]
         if sum(map(_is_pointer, parts)) == 1:
@@ -237,14 +237,14 @@ def _check_mask(x: Array, mask: Array) -> None:
 
 def _unknown(parts: list[Any]) -> list[Any]:
     """Return an index with results of the same shape. It has arrays of unknown lengths instead of masks."""
-    found: list[Any] = []
+    key: list[Any] = []
     for part in parts:
         if _is_mask(part):
             counted = np.nan if isinstance(part, Array) else int(np.count_nonzero(part))
-            found += [promise(Unresolved(), [(counted,)], int)] * part.ndim
+            key += [promise(Unresolved(), [(counted,)], int)] * part.ndim
         else:
-            found.append(0 if isinstance(part, Integral) else part)
-    return found
+            key.append(0 if isinstance(part, Integral) else part)
+    return key
 
 
 def _alike(x: Array, *parts: Any, ahead: bool = False) -> Array:
@@ -270,7 +270,7 @@ def _pick(x: Array, parts: list[Any], ahead: bool) -> Array:
     runs: list[int] = []  # the positions of index arrays in the key
     axis = 0
     at = None  # the axis of the result where the first index array stands
-    for place, part in enumerate(parts):
+    for position, part in enumerate(parts):
         if part is None:
             shape.append(1)
             chunks.append((1,))
@@ -286,7 +286,7 @@ def _pick(x: Array, parts: list[Any], ahead: bool) -> Array:
             )
         elif has_table:
             tables[axis] = _checked_indices(np.asarray(part), axis, length)
-            runs.append(place)
+            runs.append(position)
             axes.append(None)
             at = len(shape) if at is None else at
         else:
@@ -307,16 +307,16 @@ def _pick(x: Array, parts: list[Any], ahead: bool) -> Array:
     shape.insert(first, count)
     source = next(iter(tables))
     chunks.insert(first, chunking.taken(x.chunks[source], count))
-    found = from_node(node(x).view(shape, axes), chunks, x.dtype)
+    view = from_node(node(x).view(shape, axes), chunks, x.dtype)
     if len(together) == 1:
-        return found
+        return view
     chunks[first : first + 1] = [(length,) for length in together]
     shape[first : first + 1] = together
-    return from_node(node(found).reshape(shape), chunks, x.dtype)
+    return from_node(node(view).reshape(shape), chunks, x.dtype)
 
 
 def _without_masks(parts: list[Any], x: Array) -> list[Any]:
-    found: list[Any] = []
+    plain: list[Any] = []
     axis = 0
     for part in parts:
         if isinstance(part, np.ndarray) and part.dtype == bool:
@@ -324,12 +324,12 @@ def _without_masks(parts: list[Any], x: Array) -> list[Any]:
                 raise IndexError(
                     f"boolean index of shape {part.shape} did not match axes {axis} and on of an array of shape {x.shape}"
                 )
-            found += part.nonzero()
+            plain += part.nonzero()
             axis += part.ndim
         else:
-            found.append(part)
+            plain.append(part)
             axis += part is not None
-    return found
+    return plain
 
 
 class Points:
@@ -343,8 +343,8 @@ class Points:
         if any(part is None for part in parts):
             raise IndexError("vindex does not support new axes (None)")
         if is_unresolved(self._array) or any(isinstance(part, Array) for part in parts):
-            later = AwaitsLengths(lambda x, parts: Points(x)[tuple(parts)], [self._array], {}, values=parts)
-            return cast("Array", describe(later, _alike, [self._array, *_unknown(parts)], {"ahead": True}))
+            call = AwaitsLengths(lambda x, parts: Points(x)[tuple(parts)], [self._array], {}, values=parts)
+            return cast("Array", describe(call, _alike, [self._array, *_unknown(parts)], {"ahead": True}))
         parts = [np.asarray(part) if isinstance(part, (list, Integral)) else part for part in parts]
         if not any(isinstance(part, np.ndarray) for part in parts):
             raise IndexError(
@@ -371,7 +371,7 @@ class Blocks:
 
     def ravel(self) -> list[Array]:
         """Return each chunk as an array."""
-        return [self[place] for place in np.ndindex(self.shape)]
+        return [self[block] for block in np.ndindex(self.shape)]
 
     def __getitem__(self, key: Any) -> Array:
         x = self._array
@@ -397,11 +397,11 @@ class Blocks:
             else:
                 ranges = [np.arange(cuts[number], cuts[number + 1]) for number in numbers]
                 keys.append(np.concatenate(ranges) if ranges else slice(0, 0))
-        found = x
+        result = x
         # One axis at a time, because several index arrays in one key would be combined point by point.
         for axis, one in enumerate(keys):
-            found = found[(slice(None),) * axis + (one,)]
-        return with_chunks(found, tuple(chunks))
+            result = result[(slice(None),) * axis + (one,)]
+        return with_chunks(result, tuple(chunks))
 
 
 def put(x: Array, key: Any, value: Any) -> Array:
@@ -415,9 +415,9 @@ def put(x: Array, key: Any, value: Any) -> Array:
     value = elementwise.astype(elementwise.asarray(given), x.dtype)
     parts = _each_axis(key, x.ndim)
     if parts and _is_mask(parts[0]) and all(map(_is_whole, parts[1:])):
-        found = _put_masked(x, elementwise.asarray(parts[0]), value)
-        if found is not None:
-            return found
+        result = _put_masked(x, elementwise.asarray(parts[0]), value)
+        if result is not None:
+            return result
     if is_unresolved([x, parts, value]):
         return promise(AwaitsLengths(_assigned, [x, tuple(parts), value], {}), x.chunks, x.dtype)
     arrays = [part for part in parts if isinstance(part, Array)]
@@ -430,8 +430,8 @@ def put(x: Array, key: Any, value: Any) -> Array:
         if not tables or (len(tables) == 1 and tables[0].ndim == 1):
             return _overlaid(x, plain, value)
 
-    def assign(block: Any, value: Any, *found: Any) -> Any:
-        known = iter(found)
+    def assign(block: Any, value: Any, *indices: Any) -> Any:
+        known = iter(indices)
         return _assigned(
             block, tuple(next(known) if isinstance(part, Array) else part for part in parts), value
         )
@@ -451,8 +451,8 @@ def _put_field(x: Array, key: Any, value: Any) -> Array:
 
     if np.zeros(1, x.dtype)[key].ndim > 1:
         return calls.whole(assign, f"x[{key!r}] = value", [x, value], x.chunks, x.dtype)
-    found = calls.elementwise(assign, f"x[{key!r}] = value", [x, value], x.shape, x.dtype)
-    return from_node(found, x.chunks, x.dtype)
+    expression = calls.elementwise(assign, f"x[{key!r}] = value", [x, value], x.shape, x.dtype)
+    return from_node(expression, x.chunks, x.dtype)
 
 
 def _put_masked(x: Array, mask: Array, value: Array) -> Array | None:
@@ -477,15 +477,15 @@ def _put_masked(x: Array, mask: Array, value: Array) -> Array | None:
 
 
 def _replaced(mask: Any, value: Array, x: Array) -> Array:
-    found = elementwise.where(mask, value, x)
+    chosen = elementwise.where(mask, value, x)
     # The choice has the byte order of this machine, and `x` keeps its own.
-    return from_node(node(elementwise.astype(found, x.dtype)), x.chunks, x.dtype)
+    return from_node(node(elementwise.astype(chosen, x.dtype)), x.chunks, x.dtype)
 
 
 def _assigned(x: Any, key: Any, value: Any) -> Any:
-    found = x.copy() if isinstance(x, Array) else np.array(x)
-    found[key] = value
-    return found
+    changed = x.copy() if isinstance(x, Array) else np.array(x)
+    changed[key] = value
+    return changed
 
 
 def _overlaid(x: Array, parts: Sequence[Any], value: Array) -> Array:
@@ -499,8 +499,8 @@ def _overlaid(x: Array, parts: Sequence[Any], value: Array) -> Array:
         elif isinstance(part, np.ndarray) and part.ndim:
             chosen.append(_checked_indices(part, axis, length))
         else:
-            place = _checked_index(part, axis, length)
-            chosen.append(range(place, place + 1))
+            index = _checked_index(part, axis, length)
+            chosen.append(range(index, index + 1))
     wanted = _alike(x, *parts).shape
     # NumPy accepts a value with additional leading axes of length one.
     while value.ndim > len(wanted) and value.shape[0] == 1:
@@ -514,18 +514,18 @@ def _overlaid(x: Array, parts: Sequence[Any], value: Array) -> Array:
         raise ValueError(f"could not broadcast input array from shape {value.shape} into shape {wanted}")
     if 0 in wanted:
         return x
-    box = _in_order(elementwise.broadcast(value, wanted), parts).reshape([len(places) for places in chosen])
-    if all(isinstance(places, range) and places.step == 1 for places in chosen):
+    box = _in_order(elementwise.broadcast(value, wanted), parts).reshape([len(indices) for indices in chosen])
+    if all(isinstance(indices, range) and indices.step == 1 for indices in chosen):
         # Where the parts of an assembled array overlap, the last one counts.
-        parts_of_it = [([0] * x.ndim, node(x)), ([places.start for places in chosen], box)]
+        parts_of_it = [([0] * x.ndim, node(x)), ([indices.start for indices in chosen], box)]
         return from_node(ArrayNode.assemble(parts_of_it, list(x.shape)), x.chunks, x.dtype)
     # Find for each element of `x` the element of `value` that replaces it, and a mask of those replaced.
     axes = []
     mask: Any = None
-    for axis, (places, length) in enumerate(zip(chosen, x.shape, strict=True)):
+    for axis, (indices, length) in enumerate(zip(chosen, x.shape, strict=True)):
         back = np.full(length, -1)
         # If an index is repeated, its last value wins, as in NumPy.
-        back[np.asarray(places)] = np.arange(len(places))
+        back[np.asarray(indices)] = np.arange(len(indices))
         axes.append((axis, np.maximum(back, 0)))
         met = elementwise.asarray(back >= 0)[(slice(None), *(None,) * (x.ndim - axis - 1))]
         mask = met if mask is None else mask & met
@@ -545,11 +545,11 @@ def take(a: Any, indices: Any, axis: int | None = 0, mode: Any = "raise") -> Arr
 
 def _in_order(value: Array, parts: Sequence[Any]) -> ArrayNode:
     """Return the value of an assignment with its axes in the order of the index."""
-    pointers = [place for place, part in enumerate(parts) if _is_pointer(part)]
-    tables = [place for place in pointers if np.ndim(parts[place])]
+    pointers = [position for position, part in enumerate(parts) if _is_pointer(part)]
+    tables = [position for position in pointers if np.ndim(parts[position])]
     # NumPy puts the axis of an index array first if a slice separates it from an integer.
     if tables and pointers[-1] - pointers[0] >= len(pointers):
-        value = moveaxis(value, 0, sum(place not in pointers for place in range(tables[0])))
+        value = moveaxis(value, 0, sum(position not in pointers for position in range(tables[0])))
     return node(value)
 
 
@@ -559,16 +559,16 @@ def _take(a: Any, indices: Any, axis: int | None = None, mode: Any = "raise") ->
     if axis is None or not a.ndim:
         a, axis = a.ravel(), axis or 0
     (axis,) = reductions.axes_of(axis, a.ndim)
-    places: Any = indices if isinstance(indices, (Array, Integral)) else np.asarray(indices)
+    positions: Any = indices if isinstance(indices, (Array, Integral)) else np.asarray(indices)
     if mode == "wrap":
         # The length may not fit the type of the indices. NumPy would combine uint64 with int64 to floats.
-        is_unsigned = getattr(places, "dtype", np.dtype(int)).kind == "u"
-        places = places % (np.uint64 if is_unsigned else np.int64)(max(a.shape[axis], 1))
+        is_unsigned = getattr(positions, "dtype", np.dtype(int)).kind == "u"
+        positions = positions % (np.uint64 if is_unsigned else np.int64)(max(a.shape[axis], 1))
     elif mode == "clip":
-        places = elementwise.clip(places, 0, a.shape[axis] - 1)
+        positions = elementwise.clip(positions, 0, a.shape[axis] - 1)
     elif mode != "raise":
         raise ValueError(f"mode must be 'raise', 'wrap' or 'clip', not {mode!r}")
-    return a[(slice(None),) * axis + (places,)]
+    return a[(slice(None),) * axis + (positions,)]
 
 
 def shuffle(x: Any, indexer: Sequence[Sequence[int]], axis: int, chunks: str = "auto") -> Array:
@@ -628,7 +628,7 @@ def extract(condition: Any, arr: Any) -> Array:
 
 
 class _NonzeroIndices(AwaitsElements):
-    """A call of `nonzero` or `argwhere`. If the places may not fit the memory limit, the engine finds them."""
+    """A call of `nonzero` or `argwhere`. If the indices may not fit the memory limit, the engine finds them."""
 
     def step(self, resolver: Resolver) -> Any:
         ((a,), _) = resolver.known(self.inputs)
@@ -637,8 +637,8 @@ class _NonzeroIndices(AwaitsElements):
         # One flat index is stored for each element, in a file if need be, and those along the axes follow
         # from it.
         flat = elementwise.asarray(resolver.compute(creation.arange(a.size)[(a != 0).ravel()]))
-        found = [flat // math.prod(a.shape[axis + 1 :]) % length for axis, length in enumerate(a.shape)]
-        return found if self._function is np.nonzero else stack(found, 1)
+        indices = [flat // math.prod(a.shape[axis + 1 :]) % length for axis, length in enumerate(a.shape)]
+        return indices if self._function is np.nonzero else stack(indices, 1)
 
 
 @like(np.nonzero)
@@ -651,8 +651,8 @@ def nonzero(a: Any) -> tuple[Array, ...]:
     a = elementwise.asarray(a)
     if not a.ndim:
         raise ValueError("nonzero() needs an array with at least one axis; use atleast_1d() first")
-    found = _NonzeroIndices(np.nonzero, [a], {})
-    return tuple(promise(Part(found, axis), [(np.nan,)], np.int64) for axis in range(a.ndim))
+    call = _NonzeroIndices(np.nonzero, [a], {})
+    return tuple(promise(Part(call, axis), [(np.nan,)], np.int64) for axis in range(a.ndim))
 
 
 @like(np.flatnonzero)

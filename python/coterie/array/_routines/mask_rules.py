@@ -32,13 +32,13 @@ def _elementwise(function: Callable[..., Any], args: Sequence[Any], kwargs: dict
     given, named = map_arrays(data_of, [list(args), kwargs])
     # Masked elements are computed, too. That is harmless, as the engine neither warns nor raises for
     # undefined results.
-    found = function(*given, **named)
+    data = function(*given, **named)
     mask = functools.reduce(operator.or_, map(mask_of, filter(is_masked, arrays)))
     # elementwise.apply() passes itself here, with the ufunc as its first argument.
     ufunc = function.args[0] if isinstance(function, functools.partial) else None
     domain = np.ma.core.ufunc_domain.get(ufunc)  # type: ignore[attr-defined]
     if ufunc in _FINITE:
-        mask = mask | ~elementwise.apply(np.isfinite, found)
+        mask = mask | ~elementwise.apply(np.isfinite, data)
     elif domain is not None and len(given) == 2:
         # The quotient would be greater than all numbers.
         first, second = (elementwise.apply(np.absolute, one) for one in given)
@@ -46,9 +46,9 @@ def _elementwise(function: Callable[..., Any], args: Sequence[Any], kwargs: dict
     elif domain is not None:
         mask = mask | domain(*given)
     kept = next(filter(is_masked, arrays))
-    if isinstance(found, tuple):
-        return tuple(make(one, mask, fill_of(kept, one.dtype)) for one in found)
-    return make(found, mask, fill_of(kept, found.dtype))
+    if isinstance(data, tuple):
+        return tuple(make(one, mask, fill_of(kept, one.dtype)) for one in data)
+    return make(data, mask, fill_of(kept, data.dtype))
 
 
 def where(condition: Any, x: Any, y: Any) -> Array:
@@ -62,8 +62,8 @@ def where(condition: Any, x: Any, y: Any) -> Array:
     values = [False if one is np.ma.masked else one for one in map_arrays(data_of, [x, y])]
     masks = [mask_of(one) if isinstance(one, Array) else one is np.ma.masked for one in (x, y)]
     chosen = data_of(condition)
-    found = elementwise.where(chosen, *values)
-    return make(found, elementwise.where(chosen, *masks) | mask_of(condition))
+    data = elementwise.where(chosen, *values)
+    return make(data, elementwise.where(chosen, *masks) | mask_of(condition))
 
 
 # ── Other functions ──────────────────────────────────────────────────────────────────────────────────────────────────
@@ -71,11 +71,11 @@ def where(condition: Any, x: Any, y: Any) -> Array:
 
 def _moved(function: Any, own: Any, *args: Any, **kwargs: Any) -> Array:
     """Move the elements, and those of the mask in the same way."""
-    found = own(*map_arrays(data_of, args), **kwargs)
+    data = own(*map_arrays(data_of, args), **kwargs)
     kept = next(filter(is_masked, arrays_in(args)))
     is_joint = function is np.concatenate  # other arrays without a mask say where elements go
     masks = map_arrays(lambda one: mask_of(one) if is_joint or is_masked(one) else one, args)
-    return make(found, own(*masks, **kwargs), fill_of(kept, found.dtype))
+    return make(data, own(*masks, **kwargs), fill_of(kept, data.dtype))
 
 
 def _composed(_: Any, own: Any, *args: Any, **kwargs: Any) -> Any:
@@ -85,9 +85,9 @@ def _composed(_: Any, own: Any, *args: Any, **kwargs: Any) -> Any:
 
 
 def _like(_: Any, own: Any, x: Array, *args: Any, **kwargs: Any) -> Array:
-    found = own(data_of(x), *args, **kwargs)
-    is_alike = found.shape == x.shape or math.isnan(found.size)
-    return make(found, mask_of(x) if is_alike else creation.zeros_like(found, bool))
+    data = own(data_of(x), *args, **kwargs)
+    is_alike = data.shape == x.shape or math.isnan(data.size)
+    return make(data, mask_of(x) if is_alike else creation.zeros_like(data, bool))
 
 
 def _padded(function: Any, own: Any, x: Array, width: Any, mode: Any = "constant", **kwargs: Any) -> Array:
@@ -102,15 +102,15 @@ def _padded(function: Any, own: Any, x: Array, width: Any, mode: Any = "constant
 def _multiplied(_: Any, own: Any, first: Any, second: Any, *args: Any, **kwargs: Any) -> Array:
     """Multiply matrices without the masked elements; a result is masked if there are no others."""
     pair = [elementwise.asarray(one) for one in (first, second)]
-    found = own(*(filled(one, 0) for one in pair), *args, **kwargs)
+    data = own(*(filled(one, 0) for one in pair), *args, **kwargs)
     # The same product of ones and zeros counts the terms in which neither factor is masked.
     terms = own(*(elementwise.astype(~mask_of(one), float) for one in pair), *args, **kwargs)
-    return make(found, terms == 0)
+    return make(data, terms == 0)
 
 
 def _scanned(function: Any, own: Any, x: Array, *args: Any, **kwargs: Any) -> Array:
-    found = own(filled(x, 0 if function is np.cumsum else 1), *args, **kwargs)
-    return make(found, mask_of(x).reshape(found.shape))
+    data = own(filled(x, 0 if function is np.cumsum else 1), *args, **kwargs)
+    return make(data, mask_of(x).reshape(data.shape))
 
 
 def _reduced(
@@ -129,12 +129,12 @@ def _reduced(
             raise refuse_mask(function)
         # argmin() and argmax() have no `where`, and min() would raise an error if it excluded all elements.
         limit = np.asarray(reductions._limit(x.dtype, _EXTREMES[function]), x.dtype)
-        found = own(elementwise.where(kept, data_of(x), limit), axis=axis, keepdims=keepdims, **settings)
+        data = own(elementwise.where(kept, data_of(x), limit), axis=axis, keepdims=keepdims, **settings)
         if function in (np.argmin, np.argmax):
-            return found
+            return data
     else:
-        found = own(data_of(x), axis=axis, keepdims=keepdims, where=kept, **settings)
-    return make(found, reductions.sum(kept, axis=axis, keepdims=keepdims) <= settings.get("ddof", 0))
+        data = own(data_of(x), axis=axis, keepdims=keepdims, where=kept, **settings)
+    return make(data, reductions.sum(kept, axis=axis, keepdims=keepdims) <= settings.get("ddof", 0))
 
 
 def _range(_: Any, __: Any, x: Array, **kwargs: Any) -> Any:
@@ -180,8 +180,8 @@ def plain(key: Any) -> Any:
 
 def get(x: Array, key: Any) -> Array:
     """Return the elements that an index selects, with their masks."""
-    found = indexing.get(data_of(x), key)
-    return make(found, indexing.get(mask_of(x), key), fill_of(x, found.dtype))
+    data = indexing.get(data_of(x), key)
+    return make(data, indexing.get(mask_of(x), key), fill_of(x, data.dtype))
 
 
 def put(x: Array, key: Any, value: Any) -> Array:

@@ -53,17 +53,17 @@ def _ranked(
         (one,) = axes
 
         def along(block: Any) -> Any:
-            found = function(block, axis=one, keepdims=True)
+            result = function(block, axis=one, keepdims=True)
             # along() needs as many axes back as it gives, so the axis of `q` takes the place of the reduced
             # one.
-            return np.moveaxis(found, 0, one).squeeze(one + 1) if ahead else found
+            return np.moveaxis(result, 0, one).squeeze(one + 1) if ahead else result
 
         # The axis is replaced by that of the results.
-        found = calls.along(along, name, a, [one], [*ahead, 1][:1], dtype)
+        result = calls.along(along, name, a, [one], [*ahead, 1][:1], dtype)
         if ahead:
-            found = moveaxis(found, one, 0)
-            return expand_dims(found, one + 1) if keepdims else found
-        return found if keepdims else squeeze(found, one)
+            result = moveaxis(result, one, 0)
+            return expand_dims(result, one + 1) if keepdims else result
+        return result if keepdims else squeeze(result, one)
     if ranking.is_for(a, axes, weights, method):
         find = functools.partial(ranking.find, name=name, q=q, method=method, keepdims=keepdims)
         return calls.whole(find, name, [a], chunks, dtype)
@@ -179,11 +179,11 @@ def nanquantile(
     return _quantile(a, q, axis, method, keepdims, weights, np.nanquantile)
 
 
-def _top(block: Any, k: int, axis: int = -1, places: bool = False, split_every: Any = None) -> Any:  # noqa: ARG001
-    """Return the greatest elements of a NumPy array, or their places."""
+def _top(block: Any, k: int, axis: int = -1, as_indices: bool = False, split_every: Any = None) -> Any:  # noqa: ARG001
+    """Return the greatest elements of a NumPy array, or their indices."""
     count = min(abs(k), block.shape[axis])
     if not count:
-        return np.take(np.arange(0) if places else block, np.arange(0), axis=axis)
+        return np.take(np.arange(0) if as_indices else block, np.arange(0), axis=axis)
     cut = -count if k > 0 else count - 1
     # Partitioning takes linear time, and only the chosen elements are sorted.
     order = np.argpartition(block, cut, axis=axis)
@@ -191,10 +191,10 @@ def _top(block: Any, k: int, axis: int = -1, places: bool = False, split_every: 
     values = np.take_along_axis(block, order, axis)
     within = np.argsort(values, axis=axis)
     within = np.flip(within, axis) if k > 0 else within
-    return np.take_along_axis(order if places else values, within, axis)
+    return np.take_along_axis(order if as_indices else values, within, axis)
 
 
-_top_indices = functools.partial(_top, places=True)
+_top_indices = functools.partial(_top, as_indices=True)
 
 
 def _along_top(a: Any, k: int, axis: int, function: Callable[..., Any], name: str, dtype: Any) -> Array:
@@ -210,10 +210,10 @@ def _along_top(a: Any, k: int, axis: int, function: Callable[..., Any], name: st
         if function is _top:
             return calls.whole(lambda values: _top(values, k), name, [best], ((length,),), dtype)
 
-        def places(block: Any, block_id: Any, **settings: Any) -> Any:
+        def best_indices(block: Any, block_id: Any, **settings: Any) -> Any:
             return _top_indices(block, **settings) + cuts[block_id[0]]
 
-        where = pieces.map_blocks(places, dtype=dtype, **settings)
+        where = pieces.map_blocks(best_indices, dtype=dtype, **settings)
         return calls.whole(
             lambda values, where: where[_top_indices(values, k)], name, [best, where], ((length,),), dtype
         )

@@ -92,7 +92,7 @@ def map_overlap(
     arrays = _aligned(arrays, borders, align_arrays, allow_rechunk)
     plan = Plan(func, *map(_widened, arrays, borders), **kwargs)
     # Letters count axes from the last one. The first array with the most axes says what to remove from results.
-    most = max(range(len(arrays)), key=lambda place: arrays[place].ndim)
+    most = max(range(len(arrays)), key=lambda index: arrays[index].ndim)
     edges = dict(enumerate(reversed(borders[most])))
     lengths = dict(enumerate(reversed(arrays[most].chunks)))
     edges = {letter: edge for letter, edge in edges.items() if any(edge[:2]) and letter in plan.letters}
@@ -109,15 +109,15 @@ def map_overlap(
     # `call` returns.
     whole = plan.chunks
     cut = [
-        [_removed(edges.get(letter), place, len(parts)) for place in range(len(parts))]
+        [_removed(edges.get(letter), index, len(parts)) for index in range(len(parts))]
         for letter, parts in zip(plan.letters, whole, strict=True)
     ]
 
     def call(block: tuple[int, ...], blocks: list[Any], /, **named: Any) -> Any:
-        shape = tuple(parts[place] for parts, place in zip(whole, block, strict=True))
-        found = fitting(plan.call(block, blocks, **named), shape, plan.name, _REMEDY)
-        ends = [each[place] for each, place in zip(cut, block, strict=True)]
-        return found[
+        shape = tuple(parts[index] for parts, index in zip(whole, block, strict=True))
+        result = fitting(plan.call(block, blocks, **named), shape, plan.name, _REMEDY)
+        ends = [each[index] for each, index in zip(cut, block, strict=True)]
+        return result[
             tuple(slice(before, length - after) for (before, after), length in zip(ends, shape, strict=True))
         ]
 
@@ -128,14 +128,14 @@ def map_overlap(
     return plan.array(call)
 
 
-def _removed(border: tuple[int, int, Any] | None, place: int, count: int) -> tuple[int, int]:
+def _removed(border: tuple[int, int, Any] | None, index: int, count: int) -> tuple[int, int]:
     """Return how many elements a block has in addition at each end."""
     if border is None:
         return 0, 0
     before, after, edge = border
     if edge is not None:
         return before, after
-    return (0 if place == 0 else before), (0 if place == count - 1 else after)
+    return (0 if index == 0 else before), (0 if index == count - 1 else after)
 
 
 def _keeps(plan: Plan, edges: dict[int, tuple[int, int, Any]]) -> bool:
@@ -156,15 +156,15 @@ def _keeps(plan: Plan, edges: dict[int, tuple[int, int, Any]]) -> bool:
 
 def _borders(depth: Any, boundary: Any, ndim: int) -> list[tuple[int, int, Any]]:
     """Return for each axis the depth before and after a block, and the boundary; None stands for "none"."""
-    found = []
+    borders = []
     for wish, edge in zip(
         _for_each_axis(depth, ndim, 0), _for_each_axis(boundary, ndim, "none"), strict=True
     ):
         before, after = (wish, wish) if isinstance(wish, Integral) else wish
         if min(before, after) < 0:
             raise ValueError(f"depth= must not be negative: {depth}")
-        found.append((int(before), int(after), None if isinstance(edge, str) and edge == "none" else edge))
-    return found
+        borders.append((int(before), int(after), None if isinstance(edge, str) and edge == "none" else edge))
+    return borders
 
 
 def _aligned(
@@ -179,7 +179,7 @@ def _aligned(
     if align and len(arrays) > 1:
         common = lengths_of(list(zip(arrays, letters, strict=True)), align=True)
         arrays = [aligned(array, each, common) for array, each in zip(arrays, letters, strict=True)]
-    found = []
+    result = []
     for array, each in zip(arrays, letters, strict=True):
         array._known()
         chunks = tuple(
@@ -195,22 +195,22 @@ def _aligned(
                 f"the overlap is longer than the shortest of the chunks {array.chunks}; rechunk the array, or leave out "
                 "allow_rechunk=False"
             )
-        found.append(array.rechunk(chunks))
-    return found
+        result.append(array.rechunk(chunks))
+    return result
 
 
 def _widened(array: Array, borders: Sequence[tuple[int, int, Any]]) -> Blocks:
     """Return the extended blocks of an array."""
-    found, ranges = array, []
+    widened, ranges = array, []
     for axis, (length, (before, after, edge)) in enumerate(zip(array.shape, borders, strict=True)):
         parts = list(pairwise(chunking.cuts(array.chunks[axis])))
         if edge is None:
             ranges.append(tuple((max(a - before, 0), min(b + after, length)) for a, b in parts))
         else:
-            found = _padded(found, axis, before, after, edge) if before or after else found
+            widened = _padded(widened, axis, before, after, edge) if before or after else widened
             # The padding has moved all elements by `before`, so the extended block starts at `a`.
             ranges.append(tuple((a, b + before + after) for a, b in parts))
-    return Blocks(found, tuple(ranges))
+    return Blocks(widened, tuple(ranges))
 
 
 def _long_enough(parts: tuple[int, ...], depth: int) -> tuple[int, ...]:
@@ -220,29 +220,29 @@ def _long_enough(parts: tuple[int, ...], depth: int) -> tuple[int, ...]:
     """
     if min(parts) >= depth:
         return parts
-    found: list[int] = []
+    lengths: list[int] = []
     was_long = False  # whether the chunk ahead can lend elements, or take a short one
     for length in parts:
-        if found and found[-1] < depth:
-            found[-1] += length
+        if lengths and lengths[-1] < depth:
+            lengths[-1] += length
             was_long = length >= depth
         elif length < depth and was_long:
             lent = depth - length
-            if found[-1] - lent > depth:
-                found[-1:] = [found[-1] - lent, depth]
+            if lengths[-1] - lent > depth:
+                lengths[-1:] = [lengths[-1] - lent, depth]
             else:
-                found[-1] += length
+                lengths[-1] += length
             was_long = False
         else:
-            found.append(length)
+            lengths.append(length)
             was_long = length >= depth
-    if len(found) > 1 and found[-1] < depth:
-        found[-2:] = [found[-2] + found[-1]]
-    if found[0] < depth:
+    if len(lengths) > 1 and lengths[-1] < depth:
+        lengths[-2:] = [lengths[-2] + lengths[-1]]
+    if lengths[0] < depth:
         raise ValueError(
             f"an overlap of {depth} is longer than the whole axis, which has the length {sum(parts)}"
         )
-    return tuple(found)
+    return tuple(lengths)
 
 
 def _padded(array: Array, axis: int, before: int, after: int, edge: Any) -> Array:

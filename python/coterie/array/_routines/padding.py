@@ -52,28 +52,28 @@ def pad(array: Any, pad_width: Any, mode: Any = "constant", **kwargs: Any) -> Ar
         return calls.whole(
             lambda block: np.pad(block, widths, mode, **kwargs), "pad", [array], whole, array.dtype
         )
-    found = array.copy()
+    padded = array.copy()
     # Each axis pads what the earlier ones have made, which fills the corners as NumPy does.
     for axis, (before, after) in enumerate(widths):
-        parts = [found]
+        parts = [padded]
         for side, width in enumerate((before, after)):
             if not width:
                 continue
             if mode in ("constant", "empty"):
                 value = 0 if constants is None else constants[axis][side]
-                chunks = [*found.chunks[:axis], (width,), *found.chunks[axis + 1 :]]
+                chunks = [*padded.chunks[:axis], (width,), *padded.chunks[axis + 1 :]]
                 border = astype(full(list(map(sum, chunks)), value, chunks=chunks), array.dtype)
             elif mode in _SUMMARIES:
                 length = np.broadcast_to(np.asarray(kwargs.get("stat_length")), (array.ndim, 2))[axis][side]
-                border = _summary(found, axis, width, mode, length, side)
+                border = _summary(padded, axis, width, mode, length, side)
             else:
                 # Let NumPy pad the indices: they show which elements the border repeats.
-                places = np.pad(np.arange(found.shape[axis]), (before, after), mode)
-                places = places[:width] if side == 0 else places[-width:]
-                border = found[(slice(None),) * axis + (places,)]
+                indices = np.pad(np.arange(padded.shape[axis]), (before, after), mode)
+                indices = indices[:width] if side == 0 else indices[-width:]
+                border = padded[(slice(None),) * axis + (indices,)]
             parts.insert(side * len(parts), border)
-        found = concatenate(parts, axis) if len(parts) > 1 else found
-    return found
+        padded = concatenate(parts, axis) if len(parts) > 1 else padded
+    return padded
 
 
 def _summary(array: Array, axis: int, width: int, mode: str, length: int | None, side: int) -> Array:
@@ -84,7 +84,7 @@ def _summary(array: Array, axis: int, width: int, mode: str, length: int | None,
     value = getattr(edge, _SUMMARIES[mode])(axis, keepdims=True)
     # NumPy rounds the mean for integers, whereas the conversion would cut it off.
     value = value.round() if array.dtype.kind in "iu" else value
-    shape = [width if place == axis else one for place, one in enumerate(array.shape)]
+    shape = [width if other == axis else one for other, one in enumerate(array.shape)]
     return broadcast_to(astype(value, array.dtype), shape)
 
 
@@ -101,12 +101,12 @@ def diag(v: Any, k: int = 0) -> Array:
         return diagonal(v, k)
     if v.ndim != 1:
         raise ValueError("Input must be 1- or 2-d.")
-    places = arange(len(v), chunks=(v.chunks[0],))
+    indices = arange(len(v), chunks=(v.chunks[0],))
     zero = np.zeros((), v.dtype)
     # Multiplying by an identity matrix would spread nan and infinities, and fail for text.
-    found = elementwise.where(places[:, None] == places, v[:, None], zero)
+    matrix = elementwise.where(indices[:, None] == indices, v[:, None], zero)
     widths = ((max(-k, 0), max(k, 0)), (max(k, 0), max(-k, 0)))
-    return pad(found, widths, constant_values=zero) if k else found
+    return pad(matrix, widths, constant_values=zero) if k else matrix
 
 
 def _triangle(m: Any, k: int, lower: bool) -> Array:

@@ -28,7 +28,7 @@ __all__ = ["dot", "einsum", "matmul", "outer", "tensordot", "vdot"]
 @functools.cache
 def _openblas(paths: tuple[str, ...]) -> list[tuple[Callable[[], int], Callable[[int], None]]]:
     """Return the functions of each loaded OpenBLAS that tell and set its number of threads. NumPy and SciPy have one each."""
-    found = []
+    libraries = []
     for path in paths:
         if "openblas" not in path.rsplit("/", 1)[1]:
             continue
@@ -38,9 +38,9 @@ def _openblas(paths: tuple[str, ...]) -> list[tuple[Callable[[], int], Callable[
         for name in ("scipy_openblas_{}64_", "openblas_{}64_", "scipy_openblas_{}", "openblas_{}"):
             if hasattr(library, name.format("get_num_threads")):
                 get, put = (getattr(library, name.format(f"{verb}_num_threads")) for verb in ("get", "set"))
-                found.append((get, put))
+                libraries.append((get, put))
                 break
-    return found
+    return libraries
 
 
 class _OneThread:
@@ -242,11 +242,11 @@ def _einsum_axes(subscripts: str, arrays: list[Array]) -> tuple[list[str], str, 
     # The axes that "..." stands for get unused letters, counted from the last axis.
     spare = [letter for letter in string.ascii_letters if letter not in subscripts]
     most = 0
-    for place, (term, array) in enumerate(zip(terms, arrays, strict=True)):
+    for position, (term, array) in enumerate(zip(terms, arrays, strict=True)):
         if "..." in term:
             count = array.ndim - len(term.replace("...", ""))
             most = max(most, count)
-            terms[place] = term.replace("...", "".join(reversed(spare[:count])))
+            terms[position] = term.replace("...", "".join(reversed(spare[:count])))
     dots = "".join(reversed(spare[:most]))
     if arrow:
         output = output.replace("...", dots)

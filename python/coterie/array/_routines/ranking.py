@@ -23,7 +23,7 @@ from coterie.array._core.running import _threads
 __all__ = ["TooManyError", "distinct", "find", "first_indices", "is_for", "sort", "sorts"]
 
 _Elements = np.ndarray[Any, Any]
-# For methods that look at the neighbours of a place in the sorted array, the one that they choose; None stands for both.
+# For methods that look at the neighbours of a position in the sorted array, the one that they choose; None stands for both.
 METHODS: dict[str, Callable[..., Any] | None] = {
     "linear": None,
     "midpoint": None,
@@ -64,11 +64,11 @@ def _fold(
         # map() submits all its work at once, so it gets only a few pieces for each thread: their results wait
         # in memory.
         while some := list(islice(pieces, 8 * count)):
-            for found in threads.map(lambda piece: function(piece[1].ravel(), piece[0]), some):
-                joined.append((1, found))
+            for result in threads.map(lambda piece: function(piece[1].ravel(), piece[0]), some):
+                joined.append((1, result))
                 while len(joined) > 1 and joined[-2][0] == joined[-1][0]:
                     joined[-2:] = [(2 * joined[-1][0], merge(joined[-2][1], joined[-1][1]))]
-    return functools.reduce(merge, (found for _, found in joined))
+    return functools.reduce(merge, (result for _, result in joined))
 
 
 # ── Quantiles ────────────────────────────────────────────────────────────────────────────────────────────────────────
@@ -98,8 +98,8 @@ def is_for(array: Array, axes: Sequence[int], weights: Any, method: str) -> bool
 def find(array: _Elements, name: str, q: Any, method: str, keepdims: bool) -> Any:
     """Return what the function of NumPy's with this name returns for all elements."""
     q = np.true_divide(q, 100) if name.endswith("percentile") else q
-    found = quantiles(array, q, method, name.startswith("nan"))
-    return np.reshape(found, np.shape(q) + (1,) * array.ndim) if keepdims else found
+    values = quantiles(array, q, method, name.startswith("nan"))
+    return np.reshape(values, np.shape(q) + (1,) * array.ndim) if keepdims else values
 
 
 def quantiles(array: _Elements, q: Any, method: str, skips_nan: bool) -> Any:
@@ -111,18 +111,18 @@ def quantiles(array: _Elements, q: Any, method: str, skips_nan: bool) -> Any:
         return np.full(np.shape(q), np.nan)
     if method == "median":
         return np.mean(_at(array, span, sorted({(count - 1) // 2, count // 2})))
-    places = (count - 1) * np.asarray(q, float)
+    positions = (count - 1) * np.asarray(q, float)
     if method == "midpoint":
-        places = (np.floor(places) + np.ceil(places)) / 2
+        positions = (np.floor(positions) + np.ceil(positions)) / 2
     rounded = METHODS[method]
-    before = (rounded or np.floor)(places).astype(int)
+    before = (rounded or np.floor)(positions).astype(int)
     after = before if rounded else np.minimum(before + 1, count - 1)
     ranks, where = np.unique(np.stack([before, after]), return_inverse=True)
-    least, most = _at(array, span, ranks.tolist())[where.reshape(2, *places.shape)]
+    least, most = _at(array, span, ranks.tolist())[where.reshape(2, *positions.shape)]
     if rounded:
         return least
     # As NumPy does, so that both results have the same bits.
-    share = places - before if np.ndim(q) else float(places - before)
+    share = positions - before if np.ndim(q) else float(positions - before)
     apart = most - least
     return np.where(np.asarray(share) < 0.5, least + apart * share, most - apart * (1 - share))
 
@@ -139,7 +139,7 @@ def _at(array: _Elements, span: _Span, ranks: list[int]) -> _Elements:
     """Return the elements that have these ranks in the sorted array, all of which are in `span`."""
     if len(span.known) == span.size:
         return span.known[ranks]
-    found: dict[int, Any] = {}
+    by_rank: dict[int, Any] = {}
     near = dict.fromkeys(ranks, span)
     # Each round is one pass over the array for all ranks. The sample suggests a narrow span for each rank,
     # and the pass counts exactly. So a bad sample costs another round, but never gives a wrong result.
@@ -149,19 +149,19 @@ def _at(array: _Elements, span: _Span, ranks: list[int]) -> _Elements:
         shares = [_share(_count(span, *one), len(spans)) for one in spans]
         seen = _look(array, spans, shares)
         for rank, ends in wanted.items():
-            place = spans.index(ends)
-            one = seen[place]
+            index = spans.index(ends)
+            one = seen[index]
             if not one.below <= rank < one.below + one.size:
                 near[rank] = _outside(near[rank], one, is_below=rank < one.below)
             elif one.low == one.high:
-                found[rank] = one.low
-            elif shares[place] == 1:
+                by_rank[rank] = one.low
+            elif shares[index] == 1:
                 # All elements of the span were kept, so the rank can be read off.
-                found[rank] = one.known[rank - one.below]
+                by_rank[rank] = one.known[rank - one.below]
             else:
                 near[rank] = one
-        near = {rank: one for rank, one in near.items() if rank not in found}
-    return np.array([found[rank] for rank in ranks], array.dtype)
+        near = {rank: one for rank, one in near.items() if rank not in by_rank}
+    return np.array([by_rank[rank] for rank in ranks], array.dtype)
 
 
 def _count(span: _Span, low: Any, high: Any) -> float:
@@ -182,7 +182,7 @@ def _narrowed(span: _Span, rank: int) -> tuple[Any, Any]:
     low, high, below, count, known = span
     if len(known) < _LEAST // 4:
         return low, high  # what is left beside another span: it gets a new sample
-    # The rank's place in the sample is binomially distributed, with a standard deviation of at most √n / 2.
+    # The rank's position in the sample is binomially distributed, with a standard deviation of at most √n / 2.
     middle = int((rank - below) / count * len(known))
     reach = int(4 * math.sqrt(len(known)))  # eight standard deviations at least
     first = middle // reach * reach - reach  # in steps, so that neighbours have the same span
@@ -219,7 +219,7 @@ def _look(array: _Elements, spans: Sequence[tuple[Any, Any]], shares: Sequence[f
         piece = np.sort(piece) if many else piece
         # The seed depends on the piece alone, so the samples are the same with any number of threads.
         random = np.random.default_rng(start)
-        found = []
+        tallies = []
         for (low, high), share in zip(spans, shares, strict=True):
             if many:
                 first = int(np.searchsorted(piece, low))
@@ -234,16 +234,16 @@ def _look(array: _Elements, spans: Sequence[tuple[Any, Any]], shares: Sequence[f
             elif share < 1 and count:
                 inside = inside[random.integers(0, count, math.ceil(count * share))]
             # A view would keep the whole piece in memory.
-            found.append((first, count, [inside.copy()]))
-        return found
+            tallies.append((first, count, [inside.copy()]))
+        return tallies
 
     def merge(one: Any, other: Any) -> Any:
         return [tuple(a + b for a, b in zip(*both, strict=True)) for both in zip(one, other, strict=True)]
 
-    found = _fold(look, merge, array)
+    tallies = _fold(look, merge, array)
     return [
         _Span(*span, below, count, np.sort(np.concatenate(inside)))
-        for span, (below, count, inside) in zip(spans, found, strict=True)
+        for span, (below, count, inside) in zip(spans, tallies, strict=True)
     ]
 
 
@@ -270,13 +270,13 @@ class TooManyError(Exception):
     """There are more distinct elements than memory has room for."""
 
 
-def first_indices(array: _Elements, values: _Elements, places: _Elements) -> _Elements:
-    """Lower the place of each distinct value to that of its first element in an array."""
+def first_indices(array: _Elements, values: _Elements, indices: _Elements) -> _Elements:
+    """Lower the index of each distinct value to that of its first element in an array."""
     for start, piece in _pieces(array):
-        found, first = np.unique(piece, return_index=True)
-        at = np.searchsorted(values, found)
-        places[at] = np.minimum(places[at], first + start)
-    return places
+        distinct_values, first = np.unique(piece, return_index=True)
+        at = np.searchsorted(values, distinct_values)
+        indices[at] = np.minimum(indices[at], first + start)
+    return indices
 
 
 def distinct(
@@ -285,11 +285,11 @@ def distinct(
     """Return what :func:`numpy.unique` returns for all elements, unless more than `most` come together."""
 
     def find(piece: _Elements, start: int) -> list[_Elements]:
-        found: Any = np.unique(piece, return_index=return_index, return_counts=return_counts)  # type: ignore[call-overload]
-        found = list(found) if isinstance(found, tuple) else [found]
+        outputs: Any = np.unique(piece, return_index=return_index, return_counts=return_counts)  # type: ignore[call-overload]
+        outputs = list(outputs) if isinstance(outputs, tuple) else [outputs]
         if return_index:
-            found[1] += start
-        return found
+            outputs[1] += start
+        return outputs
 
     def merge(one: list[_Elements], other: list[_Elements]) -> list[_Elements]:
         if len(one[0]) + len(other[0]) > most:

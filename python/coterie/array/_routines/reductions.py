@@ -41,10 +41,10 @@ def axes_of(axis: Any, ndim: int) -> tuple[int, ...]:
     for one in axes:
         if not -ndim <= one < ndim:
             raise np.exceptions.AxisError(one, ndim)
-    found = tuple(one % ndim for one in axes)
-    if len(set(found)) < len(found):
+    normalized = tuple(one % ndim for one in axes)
+    if len(set(normalized)) < len(normalized):
         raise ValueError("duplicate value in 'axis'")
-    return found
+    return normalized
 
 
 def _kept(x: Array, axes: tuple[int, ...], keepdims: bool) -> chunking.Chunks:
@@ -99,18 +99,18 @@ def _reduce(
     axes = axes_of(axis, x.ndim)
     if x.dtype.hasobject:
         chunks = _kept(x, axes, keepdims)
-        found = _by_numpy(numpy_function, x, chunks, axis=axis, keepdims=keepdims, **own, **given)
+        result = _by_numpy(numpy_function, x, chunks, axis=axis, keepdims=keepdims, **own, **given)
     elif is_unresolved(x) or (given and is_unresolved(given)):
-        found = _before_selection(core, x, axes, keepdims, {**own, **given})
-        if found is None:
-            found = dispatch(numpy_function, x, axis=axis, keepdims=keepdims, **own, **given)
+        result = _before_selection(core, x, axes, keepdims, {**own, **given})
+        if result is None:
+            result = dispatch(numpy_function, x, axis=axis, keepdims=keepdims, **own, **given)
     else:
         if "where" in given:
             mask = astype(asarray(given["where"]), bool)
             given["where"] = from_node(node(elementwise.broadcast(mask, x.shape)), x.chunks, bool)
         joined = None if given or keepdims else _over_windows(numpy_function, x, axes, **own)
-        found = core(x, axes, keepdims, **own, **given) if joined is None else joined
-    return found if out is None else write(out, found, "unsafe")
+        result = core(x, axes, keepdims, **own, **given) if joined is None else joined
+    return result if out is None else write(out, result, "unsafe")
 
 
 # What combines two windows that follow each other.
@@ -135,27 +135,27 @@ def _over_windows(
         return None if total is None else astype(total / _count(x, axes), kind)
     if x._windows is None or function not in _JOINING or x.dtype.kind not in "biuf":
         return None
-    found, windows = x._windows
+    reduced, windows = x._windows
     # The shortcut holds only if exactly the axes of the windows, the last ones, are reduced.
-    if axes != tuple(range(found.ndim, x.ndim)):
+    if axes != tuple(range(reduced.ndim, x.ndim)):
         return None
     if function in (np.sum, np.prod):
-        found = astype(found, _sum_type(x.dtype, dtype))
+        reduced = astype(reduced, _sum_type(x.dtype, dtype))
     elif function in (np.any, np.all):
-        found = astype(found, bool)
+        reduced = astype(reduced, bool)
     for axis, length in windows:
         if length == 1:
             continue
         # On whole lines, so that what is slow to read or to compute is needed once and not for each window.
-        found = calls.along(
+        reduced = calls.along(
             functools.partial(_joined, _JOINING[function], axis, length),
             f"{function.__name__} of windows",
-            found,
+            reduced,
             [axis],
-            [found.shape[axis] - length + 1],
-            found.dtype,
+            [reduced.shape[axis] - length + 1],
+            reduced.dtype,
         )
-    return from_node(node(found), x.chunks[: found.ndim], found.dtype)
+    return from_node(node(reduced), x.chunks[: reduced.ndim], reduced.dtype)
 
 
 def _joined(ufunc: np.ufunc, axis: int, length: int, block: Any) -> Any:
@@ -166,19 +166,19 @@ def _joined(ufunc: np.ufunc, axis: int, length: int, block: Any) -> Any:
 
     count = block.shape[axis] - length + 1
     windows, size = block, 1
-    found, done = None, 0
+    combined, done = None, 0
     while done < length:
         # `windows` has the results for `size` elements. The binary digits of `length` say which sizes make up
         # a window, so the work grows with the logarithm of the length.
         if length & size:
             more = part(windows, done, done + count)
-            found = more if found is None else ufunc(found, more)
+            combined = more if combined is None else ufunc(combined, more)
             done += size
         left = windows.shape[axis] - size
         if done < length:
             windows = ufunc(part(windows, 0, left), part(windows, size, size + left))
             size *= 2
-    return found
+    return combined
 
 
 def _before_selection(
@@ -188,25 +188,27 @@ def _before_selection(
 
     Return None if there is no such array.
     """
-    later = selection_of(x)
-    if later is None or is_unresolved([later.values, later.mask]):
+    selection = selection_of(x)
+    if selection is None or is_unresolved([selection.values, selection.mask]):
         return None
     chosen = settings.get("where")
     if chosen is not None:
         # The elements to reduce can be chosen before the mask, too, if it has selected them from as many.
         inner = selection_of(asarray(chosen))
-        if inner is None or not is_same(inner.mask, later.mask) or chosen.ndim != x.ndim:
+        if inner is None or not is_same(inner.mask, selection.mask) or chosen.ndim != x.ndim:
             return None
-        chosen = settings["where"] = elementwise.broadcast(inner.values, later.values.shape)
+        chosen = settings["where"] = elementwise.broadcast(inner.values, selection.values.shape)
     # The masked axis is kept, so all rows can be reduced first, and the mask selects among the results.
     if 0 not in axes:
-        found = core(later.values, axes, keepdims, **settings)
-        return apply_mask(found, later.mask, _kept(x, axes, keepdims))
+        result = core(selection.values, axes, keepdims, **settings)
+        return apply_mask(result, selection.mask, _kept(x, axes, keepdims))
     if "where" not in _options_of(core):
         return None
-    mask = elementwise.broadcast(later.mask[(slice(None), *(None,) * (x.ndim - 1))], later.values.shape)
+    mask = elementwise.broadcast(
+        selection.mask[(slice(None), *(None,) * (x.ndim - 1))], selection.values.shape
+    )
     settings["where"] = mask if chosen is None else mask & chosen
-    return core(later.values, axes, keepdims, **settings)
+    return core(selection.values, axes, keepdims, **settings)
 
 
 def _by_numpy(function: Callable[..., Any], x: Array, chunks: chunking.Chunks, **settings: Any) -> Array:
@@ -229,17 +231,17 @@ def _fold(
     chunks = _kept(x, axes, keepdims)
     dtype = np.dtype(dtype)
     is_native = x.dtype.isnative and x.dtype.kind in "biuf"
-    found = node(x).fold(name, [place in axes for place in range(x.ndim)]) if is_native else None
-    if found is None:
+    expression = node(x).fold(name, [one in axes for one in range(x.ndim)]) if is_native else None
+    if expression is None:
         # Reducing twice is right for sums, products and extremes. The callers keep other reductions of such
         # types away from here.
         name, first = numpy_function.__name__, functools.partial(numpy_function, axis=axes, keepdims=True)
         last = functools.partial(numpy_function, axis=axes, keepdims=keepdims)
         return calls.whole(last, name, [_each_reduced(first, name, [x], axes)], chunks, dtype)
     if keepdims:
-        found = found.reshape([builtins.sum(parts) for parts in chunks])
+        expression = expression.reshape([builtins.sum(parts) for parts in chunks])
     # The engine may accumulate in a wider type than the result has.
-    return astype(from_node(found, chunks, np.dtype(found.kind)), dtype)
+    return astype(from_node(expression, chunks, np.dtype(expression.kind)), dtype)
 
 
 def _filled(x: Array, where: Array | None, value: Any) -> Array:
@@ -247,13 +249,13 @@ def _filled(x: Array, where: Array | None, value: Any) -> Array:
     return x if where is None else elementwise.where(where, x, np.asarray(value, x.dtype))
 
 
-def _started(ufunc: np.ufunc, found: Array, initial: Any) -> Array:
+def _started(ufunc: np.ufunc, reduced: Array, initial: Any) -> Array:
     """Combine the result of a reduction with the value that it was to start with."""
     if initial is None:
-        return found
-    value = np.empty((), found.dtype)
+        return reduced
+    value = np.empty((), reduced.dtype)
     value[()] = initial  # converts it as NumPy does
-    return elementwise.apply(ufunc, found, value)
+    return elementwise.apply(ufunc, reduced, value)
 
 
 def _count(x: Array, axis: Any) -> int:
@@ -453,8 +455,8 @@ def moment(
         raise ValueError(f"order must be an integer of at least 0, not {order!r}")
     x = unmasked(asarray(a), moment)
     off = x - mean(x, axis, dtype, keepdims=True)
-    found = sum(off**order, axis, dtype, keepdims=keepdims) / (_count(x, axis) - ddof)
-    return found if out is None else write(out, found, "unsafe")
+    result = sum(off**order, axis, dtype, keepdims=keepdims) / (_count(x, axis) - ddof)
+    return result if out is None else write(out, result, "unsafe")
 
 
 # ── Extremes ─────────────────────────────────────────────────────────────────────────────────────────────────────────
@@ -508,12 +510,12 @@ def _extreme(
         return _filled_like(x, axis, keepdims, initial)
     fold = f"skip_{name}" if skips_nan and x.dtype.kind == "f" else name
     filled = x if where is None else _filled(x, where, _limit(x.dtype, sign))
-    found = _fold(filled, fold, axis, keepdims, x.dtype, function)
+    result = _fold(filled, fold, axis, keepdims, x.dtype, function)
     if where is not None and initial is None:
         # NumPy would demand initial= here, but x[mask].min() comes this way, too. So it is an error only if
         # nothing is selected, which shows when the array is computed.
-        return _checked(found, _any(where, axis, keepdims), message)
-    return _started(combine, found, initial)
+        return _checked(result, _any(where, axis, keepdims), message)
+    return _started(combine, result, initial)
 
 
 def _checked(x: Array, good: Array, message: str) -> Array:
@@ -524,8 +526,8 @@ def _checked(x: Array, good: Array, message: str) -> Array:
             raise ValueError(message)
         return block
 
-    found = calls.elementwise(check, "check", [x, good], x.shape, x.dtype)
-    return from_node(found, x.chunks, x.dtype)
+    expression = calls.elementwise(check, "check", [x, good], x.shape, x.dtype)
+    return from_node(expression, x.chunks, x.dtype)
 
 
 def _filled_like(x: Array, axis: Any, keepdims: bool, value: Any, dtype: Any = None) -> Array:
@@ -659,9 +661,11 @@ def average(
     """
     x = asarray(a)
     if weights is None:
-        found = mean(x, axis, keepdims=keepdims)
+        result = mean(x, axis, keepdims=keepdims)
         return (
-            (found, sum(creation.ones_like(x, found.dtype), axis, keepdims=keepdims)) if returned else found
+            (result, sum(creation.ones_like(x, result.dtype), axis, keepdims=keepdims))
+            if returned
+            else result
         )
     weights = asarray(weights)
     has_mask = is_masked(x) or is_masked(weights)
@@ -684,8 +688,8 @@ def average(
     scale = sum(weights, axis, kind, keepdims)
     if scale.size and not _count(x, axis):
         raise ZeroDivisionError("Weights sum to zero, can't be normalized")
-    found = sum(astype(x, kind) * weights, axis, kind, keepdims) / scale
-    return (found, scale) if returned else found
+    result = sum(astype(x, kind) * weights, axis, kind, keepdims) / scale
+    return (result, scale) if returned else result
 
 
 # ── Ignoring nan ─────────────────────────────────────────────────────────────────────────────────────────────────────
@@ -707,12 +711,12 @@ def _without_nan(core: Callable[..., Array]) -> Callable[..., Array]:
 
 @functools.wraps(_var)
 def _nanvar(x: Array, axis: Any, keepdims: bool = False, *, ddof: float = 0, **settings: Any) -> Array:
-    found = _without_nan(_var)(x, axis, keepdims, ddof=ddof, **settings)
+    variance = _without_nan(_var)(x, axis, keepdims, ddof=ddof, **settings)
     if x.dtype.kind not in "fc" or ddof < 2:
-        return found
+        return variance
     # Where there are too few numbers, var() returns inf, but nanvar() nan.
     numbers = _without_nan(_sum)(x * 0 + 1, axis, keepdims, where=settings.get("where"))
-    return elementwise.where(numbers > ddof, found, found.dtype.type(np.nan))
+    return elementwise.where(numbers > ddof, variance, variance.dtype.type(np.nan))
 
 
 def nansum(
@@ -811,10 +815,10 @@ def _index_of_extreme_number(
         return _index_of_extreme(function, x, axis, keepdims)
     numbers = ~elementwise.apply(np.isnan, x)
     # An infinity takes the place of each nan, so that it loses against all finite numbers.
-    found = _index_of_extreme(
+    index = _index_of_extreme(
         function, _filled(x, numbers, math.inf if function is np.argmin else -math.inf), axis, keepdims
     )
-    return _checked(found, _any(numbers, axis, keepdims), "All-NaN slice encountered")
+    return _checked(index, _any(numbers, axis, keepdims), "All-NaN slice encountered")
 
 
 _least_number = functools.partial(_index_of_extreme_number, np.argmin)
@@ -847,8 +851,8 @@ def _scan(a: Any, axis: int | None, dtype: Any, out: Any, method: str, function:
         raise ValueError(
             f"method must be 'sequential' or 'blelloch', not {method!r}; it does not change the result"
         )
-    found = _scanned(asarray(a), axis, dtype, function)
-    return found if out is None else write(out, found, "unsafe")
+    result = _scanned(asarray(a), axis, dtype, function)
+    return result if out is None else write(out, result, "unsafe")
 
 
 def _scanned(x: Array, axis: int | None, dtype: Any, function: Any) -> Array:
@@ -868,9 +872,9 @@ def _scanned(x: Array, axis: int | None, dtype: Any, function: Any) -> Array:
     # The engine scans only numbers of 64 bits. Integers that are cut to their type afterwards wrap as in
     # NumPy.
     is_native = kind.itemsize != 2 and wide.kind in "iuf"
-    found = node(astype(astype(x, kind), wide)).scan(name, axis) if is_native else None
-    if found is not None:
-        return astype(from_node(found, x.chunks, wide), kind)
+    expression = node(astype(astype(x, kind), wide)).scan(name, axis) if is_native else None
+    if expression is not None:
+        return astype(from_node(expression, x.chunks, wide), kind)
     scan = functools.partial(function, axis=axis, dtype=kind)
     return calls.along(scan, function.__name__, x, [axis], [x.shape[axis]], kind)
 
@@ -931,11 +935,13 @@ def push(array: Any, n: int | None, axis: int) -> Array:
     (one,) = axes_of(axis, x.ndim)
 
     def fill(block: Any) -> Any:
-        places = np.arange(block.shape[one]).reshape([-1 if axis == one else 1 for axis in range(block.ndim)])
+        indices = np.arange(block.shape[one]).reshape(
+            [-1 if axis == one else 1 for axis in range(block.ndim)]
+        )
         # The running maximum of the indices of present elements is the index of the last one so far.
-        last = np.maximum.accumulate(np.where(np.isnan(block), 0, places), axis=one)
+        last = np.maximum.accumulate(np.where(np.isnan(block), 0, indices), axis=one)
         # An element that is too far from the last one points at itself, and so stays missing.
-        last = last if n is None else np.where(places - last > n, places, last)
+        last = last if n is None else np.where(indices - last > n, indices, last)
         return np.take_along_axis(block, last, one)
 
     return calls.along(fill, "push", x, [one], [x._known()[one]], x.dtype)
@@ -1002,14 +1008,14 @@ def reduction(
     # If each chunk gives one element of an array, the engine holds these results. Any others are kept as
     # objects.
     if concatenate and output_size == 1 and not is_unresolved(arrays):
-        found = calls.whole(
+        result = calls.whole(
             last, label, [_each_reduced(first, label, arrays, axes)], _kept(x, axes, keepdims), dtype
         )
     else:
-        found = _by_objects(
+        result = _by_objects(
             first, last, label, arrays, axes, dtype, concatenate, output_size if keepdims else None
         )
-    return found if out is None else write(out, found, "unsafe")
+    return result if out is None else write(out, result, "unsafe")
 
 
 def _each_reduced(
@@ -1021,10 +1027,10 @@ def _each_reduced(
     dtype = np.asarray(function(*(np.ones((1,) * x.ndim, one.dtype) for one in arrays))).dtype
     cuts = [chunking.cuts(parts) for parts in x.chunks]
     spans = [(axis, list(pairwise(cut))) for axis, cut in enumerate(cuts)]
-    places = [list(range(len(cut))) if axis in axes else cut for axis, cut in enumerate(cuts)]
+    result_cuts = [list(range(len(cut))) if axis in axes else cut for axis, cut in enumerate(cuts)]
     inputs = [(one, spans) for one in arrays]
     return calls.on_blocks(
-        lambda _block, _region, blocks: function(*blocks), name, inputs, places, dtype, borrows=False
+        lambda _block, _region, blocks: function(*blocks), name, inputs, result_cuts, dtype, borrows=False
     )
 
 

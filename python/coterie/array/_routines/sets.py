@@ -40,23 +40,23 @@ def unique(
     array([1, 3])
     """
     ar = asarray(ar)
-    place = None if axis is None else reductions.axes_of(axis, ar.ndim)[0]
+    along = None if axis is None else reductions.axes_of(axis, ar.ndim)[0]
     wanted = {"return_index": return_index, "return_inverse": return_inverse, "return_counts": return_counts}
     # Pieces are merged by np.unique() and by sorting, and both make one element of all nan.
     is_plain = ar.dtype.kind in "biu" or (ar.dtype.kind == "f" and equal_nan)
-    if place is None and ar.size > calls.PIECE and is_plain:
+    if along is None and ar.size > calls.PIECE and is_plain:
         return _distinct(ar, **wanted)
-    if ranking.is_large(ar) and place is None and equal_nan and not any(wanted.values()):
+    if ranking.is_large(ar) and along is None and equal_nan and not any(wanted.values()):
         ar = _distinct_of_pieces(ar)
-    call = AwaitsElements(np.unique, [ar], {**wanted, "axis": place, "equal_nan": equal_nan})
+    call = AwaitsElements(np.unique, [ar], {**wanted, "axis": along, "equal_nan": equal_nan})
     unknown = (np.nan,)
-    chunks = [unknown if one == place else (length,) for one, length in enumerate(ar.shape)]
-    chunks = [unknown] if place is None else chunks
+    chunks = [unknown if one == along else (length,) for one, length in enumerate(ar.shape)]
+    chunks = [unknown] if along is None else chunks
     if not any(wanted.values()):
         return promise(call, chunks, ar.dtype)
     # Only the inverse has a known length; NumPy's versions differ in its number of axes.
-    ndim = np.unique(np.zeros((1,) * ar.ndim), return_inverse=True, axis=place)[1].ndim
-    shape = (ar.shape[place],) if place is not None else ar.shape if ndim == ar.ndim else (ar.size,)
+    ndim = np.unique(np.zeros((1,) * ar.ndim), return_inverse=True, axis=along)[1].ndim
+    shape = (ar.shape[along],) if along is not None else ar.shape if ndim == ar.ndim else (ar.size,)
     inverse = [(length,) for length in shape]
     others = [inverse if name == "return_inverse" else [unknown] for name in wanted if wanted[name]]
     return (
@@ -70,18 +70,18 @@ def _distinct_of_pieces(ar: Array, most: float = math.inf) -> Array:
     counts: list[int] = []
 
     def find(piece: Any) -> Any:
-        found = np.unique(piece)
-        counts.append(len(found))
+        values = np.unique(piece)
+        counts.append(len(values))
         if sum(counts) > most:
             raise ranking.TooManyError
-        return found
+        return values
 
     flat = ar.ravel().rechunk(calls.PIECE)
     return flat.map_blocks(find, dtype=ar.dtype, chunks=((np.nan,) * flat.npartitions,))
 
 
 class _Distinct(Unresolved):
-    """The distinct elements of a large array of numbers, and perhaps their first places and their counts."""
+    """The distinct elements of a large array of numbers, and perhaps their first indices and their counts."""
 
     def __init__(self, ar: Array, return_index: bool, return_counts: bool) -> None:
         super().__init__(ar)
@@ -101,7 +101,7 @@ class _Distinct(Unresolved):
         return self._by_sorting(resolver, ar.ravel())
 
     def _by_sorting(self, resolver: Resolver, flat: Array) -> list[Any]:
-        """Find them with arrays of the engine alone, which may lie in files."""
+        """Find them with arrays of the engine alone, which may be stored in files."""
         ordered = asarray(
             resolver.compute(
                 calls.whole(ranking.sort, "sort", [flat], flat.chunks, flat.dtype, overwrites=True)
@@ -111,36 +111,36 @@ class _Distinct(Unresolved):
         # nan sorts last and differs from itself, so only the first one may begin a run.
         is_first = concatenate([asarray([True]), (ordered[1:] != before) & ~apply(np.isnan, before)])
         values = asarray(resolver.compute(ordered[is_first]))
-        found = [values]
+        outputs = [values]
         if self._index:
-            # Each place starts beyond the end, and is lowered to the first occurrence.
-            places = creation.full(values.shape, flat.size, np.int64)
-            arrays = [flat, values, places]
-            found.append(
-                calls.whole(ranking.first_indices, "unique", arrays, places.chunks, np.int64, overwrites=True)
+            # Each index starts beyond the end, and is lowered to the first occurrence.
+            first = creation.full(values.shape, flat.size, np.int64)
+            arrays = [flat, values, first]
+            outputs.append(
+                calls.whole(ranking.first_indices, "unique", arrays, first.chunks, np.int64, overwrites=True)
             )
         if self._counts:
             # A value's count is the distance from the start of its run to that of the next one.
-            found.append(diff(creation.arange(flat.size)[is_first], append=flat.size))
-        return found
+            outputs.append(diff(creation.arange(flat.size)[is_first], append=flat.size))
+        return outputs
 
 
 def _distinct(ar: Array, return_index: bool, return_inverse: bool, return_counts: bool) -> Any:
     """Return the distinct elements of a large array of numbers, within the memory limit."""
     call = _Distinct(ar, return_index, return_counts)
-    places = itertools.count()
-    values = promise(Part(call, next(places)), [(np.nan,)], ar.dtype)
+    part_numbers = itertools.count()
+    values = promise(Part(call, next(part_numbers)), [(np.nan,)], ar.dtype)
     if not (return_index or return_inverse or return_counts):
         return values
-    found = [values]
+    outputs = [values]
     if return_index:
-        found.append(promise(Part(call, next(places)), [(np.nan,)], np.int64))
+        outputs.append(promise(Part(call, next(part_numbers)), [(np.nan,)], np.int64))
     if return_inverse:
         # The inverse is as large as the array, so it is not stored, but looked up piece by piece.
-        found.append(searchsorted(values, ar))
+        outputs.append(searchsorted(values, ar))
     if return_counts:
-        found.append(promise(Part(call, next(places)), [(np.nan,)], np.int64))
-    return tuple(found)
+        outputs.append(promise(Part(call, next(part_numbers)), [(np.nan,)], np.int64))
+    return tuple(outputs)
 
 
 @like(np.union1d)

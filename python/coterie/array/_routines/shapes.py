@@ -70,9 +70,9 @@ def transpose(a: Any, axes: Any = None) -> Array:
     if sorted(order) != list(range(a.ndim)):
         raise ValueError("axes don't match array")
     # A view says for each axis of its input which axis of the result it becomes, with a start and a step.
-    places: list[Any] = [(order.index(axis), 0, 1) for axis in range(a.ndim)]
+    view_axes: list[Any] = [(order.index(axis), 0, 1) for axis in range(a.ndim)]
     shape = [a.shape[axis] for axis in order]
-    return from_node(node(a).view(shape, places), [a.chunks[axis] for axis in order], a.dtype)
+    return from_node(node(a).view(shape, view_axes), [a.chunks[axis] for axis in order], a.dtype)
 
 
 @like(np.swapaxes)
@@ -203,16 +203,16 @@ def reshape_blockwise(x: Any, shape: Any, chunks: Any = None) -> Array:
         raise ValueError(
             f"Chunk sizes do not match: the chunks of {x.chunks} have other sizes than those of {chunks}"
         )
-    found = np.empty(tuple(map(len, chunks)), object)
-    for place, one, box in zip(np.ndindex(found.shape), x.blocks.ravel(), boxes, strict=True):
-        found[place] = reshape(one, box)
-    return block(found.tolist()).rechunk(tuple(map(tuple, chunks)))
+    reshaped = np.empty(tuple(map(len, chunks)), object)
+    for index, one, box in zip(np.ndindex(reshaped.shape), x.blocks.ravel(), boxes, strict=True):
+        reshaped[index] = reshape(one, box)
+    return block(reshaped.tolist()).rechunk(tuple(map(tuple, chunks)))
 
 
 def _merged(x: Array, lengths: Sequence[int]) -> chunking.Chunks:
     """Return the chunks for neighbouring axes that are merged to the given lengths."""
     axes = list(x.chunks)
-    found: list[tuple[int, ...]] = []
+    chunks: list[tuple[int, ...]] = []
     for length in lengths:
         parts = [axes.pop(0)] if axes and (length != 1 or sum(axes[0]) == 1) else []
         while axes and math.prod(map(sum, parts)) < length:
@@ -222,10 +222,10 @@ def _merged(x: Array, lengths: Sequence[int]) -> chunking.Chunks:
                 f"reshape_blockwise not implemented for expanding dimensions: {x.shape} to {tuple(lengths)} does not "
                 "only merge neighbouring axes"
             )
-        found.append(tuple(map(math.prod, itertools.product(*parts))))
+        chunks.append(tuple(map(math.prod, itertools.product(*parts))))
     if any(sum(parts) != 1 for parts in axes):
         raise NotImplementedError("reshape_blockwise merges neighbouring axes only")
-    return tuple(found)
+    return tuple(chunks)
 
 
 def ravel(a: Any, order: str = "C") -> Array:
@@ -244,14 +244,14 @@ def squeeze(a: Any, axis: Any = None) -> Array:
     (3,)
     """
     a = asarray(a)
-    short = [place for place, length in enumerate(a.shape) if length == 1]
+    short = [position for position, length in enumerate(a.shape) if length == 1]
     axes = short if axis is None else [_axis(one, a.ndim) for one in np.atleast_1d(axis)]
     if is_unresolved(a):
         # The axes are fixed now: an unknown length that turns out to be 1 must not change the number of axes.
         return dispatch(np.squeeze, a, axis=tuple(axes))
     if not set(axes) <= set(short):
         raise ValueError("cannot select an axis to squeeze out which has size not equal to one")
-    return a[tuple(0 if place in axes else slice(None) for place in range(a.ndim))]
+    return a[tuple(0 if position in axes else slice(None) for position in range(a.ndim))]
 
 
 @like(np.expand_dims)
@@ -266,7 +266,7 @@ def expand_dims(a: Any, axis: Any) -> Array:
     new = {_axis(int(one), a.ndim + len(axes)) for one in axes}
     if len(new) < len(axes):
         raise ValueError("repeated axis")
-    return a[tuple(None if place in new else slice(None) for place in range(a.ndim + len(new)))]
+    return a[tuple(None if position in new else slice(None) for position in range(a.ndim + len(new)))]
 
 
 def rechunk(x: Any, chunks: Any = "auto", **settings: Any) -> Array:
@@ -297,18 +297,18 @@ def coarsen(reduction: Any, x: Any, axes: dict[int, int], trim_excess: bool = Fa
     whole = x[tuple(slice(count * factor) for count, factor in zip(counts, factors, strict=True))]
     # Each axis is split in two, and the second of each pair runs over the neighbours that are reduced.
     groups = reshape(whole, [length for pair in zip(counts, factors, strict=True) for length in pair])
-    found = asarray(reduction(groups, axis=tuple(range(1, 2 * x.ndim, 2)), **kwargs))
+    reduced = asarray(reduction(groups, axis=tuple(range(1, 2 * x.ndim, 2)), **kwargs))
     chunks = []
     for parts, factor, count in zip(x.chunks, factors, counts, strict=True):
         # The result keeps the bounds of the chunks, scaled down. Bounds that fall together become one.
         cuts = sorted({min(cut // factor, count) for cut in chunking.cuts(parts)} | {0, count})
         chunks.append(tuple(end - start for start, end in pairwise(cuts)) or (0,))
-    return found.rechunk(tuple(chunks))
+    return reduced.rechunk(tuple(chunks))
 
 
-def _at_least(arrays: Sequence[Any], ndim: int, place: Any) -> Any:
-    found = [array if array.ndim >= ndim else array[place[array.ndim]] for array in map(asarray, arrays)]
-    return found[0] if len(found) == 1 else tuple(found)
+def _at_least(arrays: Sequence[Any], ndim: int, keys: Any) -> Any:
+    results = [array if array.ndim >= ndim else array[keys[array.ndim]] for array in map(asarray, arrays)]
+    return results[0] if len(results) == 1 else tuple(results)
 
 
 def atleast_1d(*arys: Any) -> Any:
@@ -348,7 +348,7 @@ def flip(m: Any, axis: Any = None) -> Array:
     """
     m = asarray(m)
     axes = range(m.ndim) if axis is None else [_axis(int(one), m.ndim) for one in np.atleast_1d(axis)]
-    return m[tuple(slice(None, None, -1) if place in axes else slice(None) for place in range(m.ndim))]
+    return m[tuple(slice(None, None, -1) if position in axes else slice(None) for position in range(m.ndim))]
 
 
 def flipud(m: Any) -> Array:
@@ -409,8 +409,8 @@ def broadcast_to(x: Any, shape: Any, chunks: Any = None, meta: Any = None) -> Ar
         for parts, old, length in zip(x.chunks, x.shape, lengths[new:], strict=True)
     ]
     added = [(length,) for length in lengths[:new]]
-    found = added + kept if chunks is None else chunking.normalize(chunks, lengths, x.dtype)
-    return from_node(node(x).broadcast(list(lengths)), found, x.dtype)
+    new_chunks = added + kept if chunks is None else chunking.normalize(chunks, lengths, x.dtype)
+    return from_node(node(x).broadcast(list(lengths)), new_chunks, x.dtype)
 
 
 @like(np.broadcast_arrays)
@@ -456,7 +456,7 @@ def concatenate(
     axis = _axis(axis, first.ndim)
     for array in arrays:
         fits = array.ndim == first.ndim and all(
-            place == axis or length == first.shape[place] for place, length in enumerate(array.shape)
+            other == axis or length == first.shape[other] for other, length in enumerate(array.shape)
         )
         if not fits:
             raise ValueError(
@@ -476,9 +476,9 @@ def concatenate(
         at += array.shape[axis]
     shape[axis] = at
     chunks = [
-        chunking.common([array.chunks[place] for array in kept])
-        for place in range(first.ndim)
-        if place != axis
+        chunking.common([array.chunks[other] for array in kept])
+        for other in range(first.ndim)
+        if other != axis
     ]
     chunks.insert(axis, tuple(length for array in kept for length in array.chunks[axis]))
     return from_node(ArrayNode.assemble(parts, shape), chunks, dtype)
@@ -625,23 +625,23 @@ def insert(arr: Any, obj: Any, values: Any, axis: int | None = None) -> Array:
     """
     arr, axis = with_axis(arr, axis)
     length = arr.shape[axis]
-    places = np.atleast_1d(np.arange(length)[obj] if isinstance(obj, slice) else np.asarray(obj))
-    if places.size and (places.min() < -length or places.max() > length):
-        raise IndexError(f"index {places} is out of bounds for axis {axis} with size {length}")
-    places = np.where(places < 0, places + np.int64(length), places)
+    indices = np.atleast_1d(np.arange(length)[obj] if isinstance(obj, slice) else np.asarray(obj))
+    if indices.size and (indices.min() < -length or indices.max() > length):
+        raise IndexError(f"index {indices} is out of bounds for axis {axis} with size {length}")
+    indices = np.where(indices < 0, indices + np.int64(length), indices)
     values = asarray(values, arr.dtype)  # which refuses integers that the type lacks
     values = values[(None,) * (arr.ndim - values.ndim)]
     # As in NumPy, a scalar index takes the values along their first axis, and a single index takes all of them.
     if np.ndim(obj) == 0 and not isinstance(obj, slice):
         values = moveaxis(values, 0, axis)
-    each = values.shape[axis] if len(places) == 1 else 1
-    new = broadcast_to(values, (*arr.shape[:axis], len(places) * each, *arr.shape[axis + 1 :]))
+    each = values.shape[axis] if len(indices) == 1 else 1
+    new = broadcast_to(values, (*arr.shape[:axis], len(indices) * each, *arr.shape[axis + 1 :]))
     ahead = (slice(None),) * axis
     parts, at = [], 0
-    for number in np.argsort(places, kind="stable").tolist():
-        place = int(places[number])
-        parts += [arr[(*ahead, slice(at, place))], new[(*ahead, slice(number, number + each))]]
-        at = place
+    for number in np.argsort(indices, kind="stable").tolist():
+        index = int(indices[number])
+        parts += [arr[(*ahead, slice(at, index))], new[(*ahead, slice(number, number + each))]]
+        at = index
     return concatenate([*parts, arr[(*ahead, slice(at, None))]], axis)
 
 
@@ -689,15 +689,15 @@ def tile(A: Any, reps: Any) -> Array:  # noqa: N803 - NumPy's own name
     >>> da.tile(da.arange(2), 2).compute()
     array([0, 1, 0, 1])
     """
-    found = asarray(A)
+    tiled = asarray(A)
     times = [int(one) for one in np.atleast_1d(reps)]
     if any(one < 0 for one in times):
         raise ValueError("negative dimensions are not allowed")
-    found = found[(None,) * (len(times) - found.ndim)]
-    times = [1] * (found.ndim - len(times)) + times
+    tiled = tiled[(None,) * (len(times) - tiled.ndim)]
+    times = [1] * (tiled.ndim - len(times)) + times
     for axis, one in enumerate(times):
-        found = concatenate([found] * one, axis) if one else found[(slice(None),) * axis + (slice(0, 0),)]
-    return found
+        tiled = concatenate([tiled] * one, axis) if one else tiled[(slice(None),) * axis + (slice(0, 0),)]
+    return tiled
 
 
 @like(np.roll)
@@ -710,10 +710,10 @@ def roll(array: Any, shift: Any, axis: Any = None) -> Array:
     array = asarray(array)
     if axis is None:
         return reshape(roll(ravel(array), int(np.sum(shift)), 0), array.shape) if array.ndim else array.copy()
-    found, shape = node(array), list(array.shape)
+    expression, shape = node(array), list(array.shape)
     for one, along in np.broadcast(shift, axis):
-        place = _axis(int(along), array.ndim)
-        length = shape[place]
+        rolled = _axis(int(along), array.ndim)
+        length = shape[rolled]
         # The element at `cut` comes to the front, and those before it go to the end.
         cut = -int(one) % length if length else 0
         if cut:
@@ -721,12 +721,12 @@ def roll(array: Any, shift: Any, axis: Any = None) -> Array:
             for at, start, end in ((0, cut, length), (length - cut, 0, cut)):
                 origin, size = [0] * len(shape), shape.copy()
                 axes = [(one, 0, 1) for one in range(len(shape))]
-                origin[place], size[place], axes[place] = at, end - start, (place, start, 1)
-                parts.append((origin, found.view(size, axes)))
-            found = ArrayNode.assemble(parts, shape)
+                origin[rolled], size[rolled], axes[rolled] = at, end - start, (rolled, start, 1)
+                parts.append((origin, expression.view(size, axes)))
+            expression = ArrayNode.assemble(parts, shape)
     # The chunks stay as they are. If they were cut where elements moved, a loop of shifts would end with chunks of
     # one element.
-    return from_node(found, array.chunks, array.dtype)
+    return from_node(expression, array.chunks, array.dtype)
 
 
 # ── Diagonals ────────────────────────────────────────────────────────────────────────────────────────────────────────
@@ -749,8 +749,8 @@ def diagonal(a: Any, offset: int = 0, axis1: int = 0, axis2: int = 1) -> Array:
     length = max(min(a.shape[row] - first[0], a.shape[column] - first[1]), 0)
     others = [axis for axis in range(a.ndim) if axis not in (row, column)]
     axes: list[Any] = [None] * a.ndim
-    for place, axis in enumerate(others):
-        axes[axis] = (place, 0, 1)
+    for position, axis in enumerate(others):
+        axes[axis] = (position, 0, 1)
     # Both axes of the input follow the same axis of the result, which walks along the diagonal.
     for axis, start in zip((row, column), first, strict=True):
         axes[axis] = (len(others), start if length else 0, 1)

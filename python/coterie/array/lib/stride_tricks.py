@@ -69,21 +69,21 @@ def sliding_window_view(
         windows.append((one, length))
     if 0 in lengths:
         return creation.zeros((*shape, *lengths), dtype=x.dtype)
-    # The windows are the array, shifted by each of their places. These come first, so that neighbours in memory are
+    # The windows are the array, shifted by each of their offsets. These come first, so that neighbours in memory are
     # neighbours in the array, and last in the result.
     parts = []
-    for place in np.ndindex(*lengths):
+    for offsets in np.ndindex(*lengths):
         starts = [0] * x.ndim
-        for (one, _), at in zip(windows, place, strict=True):
+        for (one, _), at in zip(windows, offsets, strict=True):
             starts[one] += at
         axes_of_view = [(len(lengths) + axis, start, 1) for axis, start in enumerate(starts)]
         view = node(x).view([*(1 for _ in lengths), *shape], axes_of_view)
-        parts.append(([*place, *(0 for _ in shape)], view))
+        parts.append(([*offsets, *(0 for _ in shape)], view))
     chunks += [(length,) for length in lengths]
-    found = ArrayNode.assemble(parts, [*lengths, *shape])
+    expression = ArrayNode.assemble(parts, [*lengths, *shape])
     order = [*range(x.ndim, x.ndim + len(lengths)), *range(x.ndim)]
-    found = found.view([*shape, *lengths], [(axis, 0, 1) for axis in order])
-    result = from_node(found, chunks, x.dtype)
+    expression = expression.view([*shape, *lengths], [(axis, 0, 1) for axis in order])
+    result = from_node(expression, chunks, x.dtype)
     # A reduction over the windows finds the array here, and need not build them.
     result._windows = x.copy(), windows
     return result

@@ -100,9 +100,9 @@ def finfo(type: Any, /) -> Any:  # noqa: A002 - the standard's name
     >>> da.standard.finfo(da.float32).eps
     1.1920928955078125e-07
     """
-    found = np.finfo(type.dtype if isinstance(type, _Array) else type)
-    limits = {name: float(getattr(found, name)) for name in ("eps", "max", "min", "smallest_normal")}
-    return types.SimpleNamespace(bits=found.bits, dtype=found.dtype, **limits)
+    info = np.finfo(type.dtype if isinstance(type, _Array) else type)
+    limits = {name: float(getattr(info, name)) for name in ("eps", "max", "min", "smallest_normal")}
+    return types.SimpleNamespace(bits=info.bits, dtype=info.dtype, **limits)
 
 
 def nonzero(x: Any, /) -> tuple[_Array, ...]:
@@ -115,7 +115,7 @@ def nonzero(x: Any, /) -> tuple[_Array, ...]:
 
 
 def unique_all(x: Any, /) -> _array_api.UniqueAll:
-    """Compute the distinct elements, with their first indices, their places in `x`, and their counts.
+    """Compute the distinct elements, with their first indices, the inverse indices, and their counts.
 
     >>> da.standard.unique_all(da.ones(3)).counts.shape
     (1,)
@@ -133,7 +133,7 @@ def unique_counts(x: Any, /) -> _array_api.UniqueCounts:
 
 
 def unique_inverse(x: Any, /) -> _array_api.UniqueInverse:
-    """Compute the distinct elements, and for each element of `x` its place among them.
+    """Compute the distinct elements, and for each element of `x` its index among them.
 
     >>> da.standard.unique_inverse(da.ones(3)).values.shape
     (1,)
