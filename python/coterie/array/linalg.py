@@ -28,7 +28,7 @@ from coterie.array import random
 from coterie.array._core import calls, chunking
 from coterie.array._core.base import Array, is_unresolved
 from coterie.array._core.dispatch import dispatch
-from coterie.array._routines import elementwise, ranking, reductions
+from coterie.array._routines import elementwise, reductions
 from coterie.array._routines.array_api import matrix_transpose, vecdot
 from coterie.array._routines.blocks import map_blocks
 from coterie.array._routines.creation import arange, eye, zeros
@@ -117,7 +117,7 @@ def _result(
     return _results(lambda *blocks: [function(*blocks)], name, arrays, [shape])[0]
 
 
-def is_large(a: Array) -> bool:
+def _is_large(a: Array) -> bool:
     """Whether to factorize a matrix in place: NumPy's functions would need several copies of it in memory."""
     return a.ndim == 2 and a.size > calls.PIECE and importlib.util.find_spec("scipy") is not None
 
@@ -385,7 +385,7 @@ def cholesky(a: Any, lower: bool = False) -> Array:
            [0., 3.]])
     """
     a = _matrix(a, is_square=True, several=True)
-    if ranking.is_large(a):
+    if _is_large(a):
         factor = _in_place(lambda a: _lapack("potrf", a, lower=True, overwrite_a=True)[0], "cholesky", a)
     else:
         factor = _result(np.linalg.cholesky, "cholesky", [a], a.shape[-2:])
@@ -400,7 +400,7 @@ def solve(a: Any, b: Any, sym_pos: Any = None, assume_a: str = "gen") -> Array:
     """
     assume_a = "pos" if sym_pos else assume_a
     a, b = _system(a, b)
-    if ranking.is_large(a) and b.ndim < 3 and b.size and assume_a in ("gen", "pos"):
+    if _is_large(a) and b.ndim < 3 and b.size and assume_a in ("gen", "pos"):
         return _solved("gesv" if assume_a == "gen" else "posv", a, b, overwrite_a=True)
     if assume_a == "gen":
         return _each_system(np.linalg.solve, "solve", a, b)
@@ -436,7 +436,7 @@ def solve_triangular(a: Any, b: Any, lower: bool = False) -> Array:
     import scipy.linalg  # noqa: PLC0415 - only some functions need SciPy
 
     a, b = _system(a, b)
-    if ranking.is_large(a) and b.ndim < 3 and b.size:
+    if _is_large(a) and b.ndim < 3 and b.size:
         return _solved("trtrs", a, b, lower=lower)
     return _each_system(
         functools.partial(scipy.linalg.solve_triangular, lower=lower), "solve_triangular", a, b
@@ -451,7 +451,7 @@ def inv(a: Any) -> Array:
            [0. , 0.5]])
     """
     a = _matrix(a, is_square=True, several=True)
-    if ranking.is_large(a):
+    if _is_large(a):
         return solve(a, eye(len(a), a.chunks, dtype=a.dtype))
     return _result(np.linalg.inv, "inv", [a], a.shape[-2:])
 
