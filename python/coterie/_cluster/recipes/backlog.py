@@ -6,6 +6,7 @@ import bisect
 import functools
 import heapq
 import json
+import operator
 import random
 import time
 import zlib
@@ -41,6 +42,12 @@ class StoredItem(NamedTuple):
         return cls(
             priority, entry.create_revision, entry.key, entry.mod_revision, due, tries, consumer, value
         )
+
+    def taken_by(self, consumer: str, revision: int) -> StoredItem:
+        """Return the item as it is during its next try."""
+        # Not by `_replace`, which takes three times as long.
+        priority, created, key, _, due, tries, _, value, needs_ticket = self
+        return StoredItem(priority, created, key, revision, due, tries + 1, consumer, value, needs_ticket)
 
     def record(self) -> bytes:
         """Return the value of the item's key."""
@@ -116,6 +123,13 @@ class Backlog:
                 self._passed = self.free[at]
                 return self.items[self._passed[2]]
         return self.items[self.free[random.randrange(end)][2]]  # noqa: S311 - no secret
+
+    def contenders(self) -> int:
+        """Return the number of idle consumers if they outnumber the free items; otherwise 0."""
+        if len(self.free) >= len(self.consumers):
+            return 0
+        idle = operator.countOf(self.consumers.values(), set())
+        return idle if idle > len(self.free) else 0
 
     def reserve(self, key: bytes) -> None:
         """Keep an item from the other tasks of this consumer, until `release` or its deletion."""

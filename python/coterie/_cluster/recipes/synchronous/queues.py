@@ -245,7 +245,8 @@ class WorkQueue(Follower):
         self._retry_delays = [_delay("retry_delays", delay) for delay in delays] or [0.0]
         # The objects for this queue in this client, which may differ in their settings.
         self._siblings, self._url = siblings, url
-        self._backlog = Backlog()
+        self._has_leases = not url.startswith(("redis", "zookeeper"))
+        self._backlog, self._tickets = Backlog(), f"{self._home}ticket/".encode()
         self._joining, self._consumer, self._is_consumer = Mutex(), "", False
         # The items that threads work on, and those whose claim was sent but not answered.
         self._taken: set[bytes] = set()
@@ -272,7 +273,7 @@ class WorkQueue(Follower):
             Add nothing if an item with this key is waiting. One that a consumer works on is not waiting.
         """
         self._check_usable()
-        due = _due(_delay("delay", delay))
+        due = 0.0 if type(delay) is float and not delay else _due(_delay("delay", delay))
         if not isinstance(value, (str, bytes, bytearray, memoryview)):
             raise TypeError(
                 f"an item must be bytes or str, not {type(value).__name__}; json.dumps makes text of plain data"
@@ -379,27 +380,30 @@ class WorkQueue(Follower):
 
     def _check_usable(self) -> None:
         check_not_applying()
-        if self._url.startswith(("redis", "zookeeper")):
+        if not self._has_leases:
             raise RequestError(NO_LEASES)
 
     def _new_key(self, group: str) -> bytes:
         return self._prefix + f"item/{group}{os.urandom(16).hex()}".encode()
 
     def _ticket(self, key: bytes) -> bytes:
-        return f"{self._home}ticket/".encode() + key.rpartition(b"/")[2]
+        return self._tickets + key.rpartition(b"/")[2]
 
     def _consumer_key(self, consumer: str) -> bytes:
         return self._prefix + f"consumer/{consumer}".encode()
 
     def _join(self) -> str:
         """Announce this consumer, the first time and after its lease was lost. Return its id; "" in a full store."""
+        # Twice for each item, so the usual case takes no lock.
+        if self._failure is None and (consumer := self._announced_id()):
+            return consumer
         with self._joining:
             self._check()
             if self._watch is None:
                 self._is_consumer = True
                 self._follow()
-            if self._lease is not None and self._consumer and not self._lease.lost.is_set():
-                return self._consumer
+            if consumer := self._announced_id():
+                return consumer
             # A new id, so that the items which were taken under the old one are free for everybody.
             consumer, lease, self._consumer = uuid.uuid4().hex, self._lease, ""
             if lease is not None:
@@ -416,6 +420,11 @@ class WorkQueue(Follower):
                     raise
                 self._consumer, self._lease = consumer, lease
             return self._consumer
+
+    def _announced_id(self) -> str:
+        """Return the id of this consumer while its lease lasts; otherwise ""."""
+        consumer, lease = self._consumer, self._lease
+        return "" if lease is None or lease._hold.is_lost() else consumer
 
     def _leave(self) -> None:
         """Give back what this consumer still has, without counting a try, and delete its key."""
@@ -450,8 +459,8 @@ class WorkQueue(Follower):
                         return None
                     self._sleep(left, due)
                 item = backlog.choose(self._consumer if time.monotonic() < self._shares_until else "")
-                idle = operator.countOf(backlog.consumers.values(), set())
-                pause = random.random() * _SPREAD * idle if idle > len(backlog.free) else 0  # noqa: S311 - no secret
+                rivals = backlog.contenders()
+                pause = random.random() * _SPREAD * rivals if rivals else 0  # noqa: S311 - no secret
                 backlog.reserve(item.key)
                 return item, pause
             finally:
@@ -492,7 +501,7 @@ class WorkQueue(Follower):
         """Take a reserved item, and return it; None if another consumer was faster, or if it is a failure now."""
         if not consumer:
             return self._claim_ticket(item)
-        taken, session = item._replace(tries=item.tries + 1, consumer=consumer), self._consumer_key(consumer)
+        taken, session = item.taken_by(consumer, item.revision), self._consumer_key(consumer)
         # If the consumer of its last try has died, nobody has moved the item to the failures.
         steps = [("put", item.key, taken.record())] if item.tries < self._tries else self._failing(item)
         self._claimed.add(item.key)
@@ -503,7 +512,7 @@ class WorkQueue(Follower):
                 return self._claim_ticket(item)
             raise
         if succeeded and item.tries < self._tries:
-            return taken._replace(revision=revision)
+            return item.taken_by(consumer, revision)
         self._claimed.discard(item.key)
         is_gone = not succeeded and not results[0]
         if is_gone and self._consumer == consumer:
