@@ -317,14 +317,15 @@ class Run:
 
     async def end(self, process: Process) -> None:
         if process.taken:
-            error = self.random.choice([None, ValueError(), ValueError(), asyncio.CancelledError()])
+            # Nothing cancels this task, so a `CancelledError` is a failure of the job, and not a shutdown.
+            error = self.random.choice([None, ValueError(), asyncio.CancelledError(), SystemExit()])
             await self.finish(process, self.random.choice(process.taken), error)
 
     async def finish(self, process: Process, job: coterie.aio.WorkItem, error: BaseException | None) -> None:
         await job.__aexit__(error and type(error), error, None)
         process.taken.remove(job)
         item = self.items[job.value]
-        item.is_taken, item.tries = False, item.tries - isinstance(error, asyncio.CancelledError)
+        item.is_taken, item.tries = False, item.tries - isinstance(error, SystemExit)
         if error is None or item.tries == TRIES:
             del self.items[job.value]
             self.failures += [job.value] * (error is not None)
