@@ -51,7 +51,7 @@ if TYPE_CHECKING:
         WorkItem,
         WorkQueue,
     )
-    from coterie._cluster.recipes.replicas import reads
+    from coterie._cluster.recipes.methods import reads
 
 __all__ = [
     "Client",
@@ -94,7 +94,7 @@ __getattr__ = import_on_use(
     | {
         "Rights": "coterie._cluster.client.rules",
         "Steps": "coterie._cluster.client.steps",
-        "reads": "coterie._cluster.recipes.replicas",
+        "reads": "coterie._cluster.recipes.methods",
     },
 )
 

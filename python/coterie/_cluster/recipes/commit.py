@@ -47,7 +47,7 @@ def two_phase_commit(coordinator: Any, participants: Iterable[Any], *, timeout: 
     ------
     UnavailableError
         The transaction is committed, but a participant could not be informed. It has promised to commit, so
-        it must still be told. All other participants were informed.
+        it must still be informed. All other participants were informed.
 
     Notes
     -----
@@ -120,45 +120,45 @@ def _decide(
     if not participants:
         return True
     core = TextbookCommit(len(participants), three_phases)
-    words = core.begin()
+    messages = core.begin()
     while core.outcome() is None:
         # Before the decision, a participant that cannot be reached is a reason to abort.
-        if _send(coordinator, participants, words, timeout):
-            words = core.abort()
+        if _send(coordinator, participants, messages, timeout):
+            messages = core.abort()
             break
-        words = []
+        messages = []
         answers = _answers(coordinator, participants, timeout)
-        for place, answer in enumerate(answers):
-            words += core.agree(place) if _agrees(answer) else core.abort()
-            if words:
+        for position, answer in enumerate(answers):
+            messages += core.agree(position) if _agrees(answer) else core.abort()
+            if messages:
                 # This answer decided the phase: it was the last one needed, or the first refusal.
                 break
         else:
             # Not decided: a participant has not answered.
-            words = core.abort()
-    untold = _send(coordinator, participants, words, timeout)
+            messages = core.abort()
+    uninformed = _send(coordinator, participants, messages, timeout)
     committed = core.outcome() is True
     # A lost abort is only logged: the result is right all the same, because nobody has committed.
-    if committed and untold:
-        names = ", ".join(repr(participants[place]) for place in untold)
+    if committed and uninformed:
+        names = ", ".join(repr(participants[position]) for position in uninformed)
         raise UnavailableError(
             f"the transaction is committed, but these participants could not be told: {names}"
-        ) from untold[min(untold)]
+        ) from uninformed[min(uninformed)]
     return committed
 
 
 def _send(
-    coordinator: Any, participants: Sequence[Any], words: list[tuple[int, str]], timeout: float | None
+    coordinator: Any, participants: Sequence[Any], messages: list[tuple[int, str]], timeout: float | None
 ) -> dict[int, Exception]:
-    """Send all words, even after errors; return the exceptions by the participant's position."""
+    """Send all messages, even after errors; return the exceptions by the participant's position."""
     failed: dict[int, Exception] = {}
-    for place, word in words:
-        participant = participants[place]
+    for position, message in messages:
+        participant = participants[position]
         try:
-            _in_time(partial(coordinator.send, participant, word), timeout)
-        except Exception as error:  # noqa: BLE001 - whatever it is, this participant may not have heard
-            _warn(f"{participant!r} has not received {word!r}", error)
-            failed[place] = error
+            _in_time(partial(coordinator.send, participant, message), timeout)
+        except Exception as error:  # noqa: BLE001 - after any error, the message may be lost
+            _warn(f"{participant!r} has not received {message!r}", error)
+            failed[position] = error
     return failed
 
 
@@ -166,7 +166,7 @@ def _answers(coordinator: Any, participants: Sequence[Any], timeout: float | Non
     """Return the participants' answers in their order. Missing answers are None or cut off at the end."""
     try:
         received = _in_time(coordinator.receive_all, timeout)
-    except Exception as error:  # noqa: BLE001 - no answer is no answer
+    except Exception as error:  # noqa: BLE001 - any error counts as a missing answer
         _warn("the coordinator has not received all answers", error)
         received = None
     # One answer for all. A text must not be taken for a list of its letters.

@@ -7,49 +7,32 @@ import functools
 import inspect
 import json
 import logging
-import math
 import operator
-import re
 import zlib
-from collections import Counter
-from collections.abc import (
-    Callable,
-    Generator,
-    ItemsView,
-    Iterable,
-    Iterator,
-    KeysView,
-    Sequence,
-    ValuesView,
-)
-from types import MemberDescriptorType
-from typing import Any, Final, NamedTuple, TypeVar
+from collections.abc import Callable, Generator, ItemsView, Iterator, KeysView, Sequence, ValuesView
+from typing import Any, Final, NamedTuple
 
 from coterie._cluster.client.arguments import applying, refused, whole_number
 from coterie._cluster.recipes import pickles, plain
+from coterie._cluster.recipes.counters import Tally
 from coterie._cluster.recipes.fingerprints import fingerprint_of
-from coterie._cluster.recipes.pickles import IMMUTABLE, copy_of, digest_of as digest_of, state_digest  # noqa: PLC0414 - exported
+from coterie._cluster.recipes.methods import (
+    check_method,
+    class_attribute,
+    compared_arguments,
+    depends_on_order,
+    pop_least,
+    takes_iterables,
+)
+from coterie._cluster.recipes.pickles import IMMUTABLE, copy_of, state_digest
+from coterie._cluster.recipes.records import Snapshot, tag_of, unpacked, version_of
 from coterie._cluster.recipes.shapes import Shape, ShapeError, Unconverted
 from coterie.exceptions import ConfigError, StoppedError, UnknownOutcomeError
 
 log = logging.getLogger("coterie.client")
 
-_F = TypeVar("_F", bound=Callable[..., Any])
 # The name of a method, and its arguments.
 _Call = tuple[str, tuple[Any, ...], dict[str, Any]]
-
-_BITWISE = ["and", "or", "xor", "lshift", "rshift"]
-_ARITHMETIC = ["add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "matmul", *_BITWISE]
-_CONTAINER = ["getitem", "len", "contains", "iter", "reversed"]
-_COMPARISONS = ["eq", "ne", "lt", "le", "gt", "ge"]
-# Operators that change their left side.
-_IN_PLACE = {"__setitem__", "__delitem__", *(f"__i{name}__" for name in _ARITHMETIC)}
-#: The operators that a shared object has if its class has them.
-OPERATORS: Final = [
-    *(f"__{name}__" for name in (*_CONTAINER, *_COMPARISONS, "bool", "int", "call")),
-    *(f"__{side}{name}__" for name in _ARITHMETIC for side in ("", "r")),
-    *sorted(_IN_PLACE),
-]
 
 _CODECS: dict[str, tuple[Callable[[Any, type], bytes], Callable[[bytes, type], Any]]] = {
     "pickle": (pickles.dumps, pickles.loads),
@@ -59,9 +42,6 @@ _CODECS: dict[str, tuple[Callable[[Any, type], bytes], Callable[[bytes, type], A
 #: Exceptions that depend on the process more often than on the object and the arguments.
 LOCAL_ERRORS: Final = (ImportError, MemoryError, NameError, OSError, RecursionError)
 
-# The methods of built-in containers that go through their argument in its order.
-_ITERATING = frozenset({"extend", "extendleft", "update", "subtract", "__iadd__", "__ior__"})
-
 #: The number of commands between two snapshots, at least. A large state is saved more rarely: when the commands
 #: since the last snapshot are about as large as the state itself.
 COMMANDS_MIN = 256
@@ -70,157 +50,8 @@ _BYTES_PER_COMMAND = 256
 _LOG_BYTES_MIN = 1 << 20
 
 
-@functools.cache
-def class_attribute(kind: type, name: str) -> Any:
-    """Return what a class defines under this name; None if it defines nothing that `object` does not have."""
-    # Every class has a method that reads attributes.
-    default = object.__getattribute__ if name == "__getattribute__" else None
-    return next((vars(base)[name] for base in kind.__mro__[:-1] if name in vars(base)), default)
-
-
-_READS = {
-    method
-    for kind, names in {
-        dict: "copy get items keys values",
-        list: "copy count index",
-        set: "copy difference intersection isdisjoint issubset issuperset symmetric_difference union",
-        Counter: "copy elements most_common total __missing__",
-    }.items()
-    for name in {*names.split(), *OPERATORS} - _IN_PLACE
-    if (method := class_attribute(kind, name)) is not None
-}
-
-
-def reads(method: _F) -> _F:
-    """Mark a method of a class as one that changes nothing, for `Client.object`.
-
-    Each process answers such a call from its own copy of the object, without asking the cluster. All other
-    methods count as changes.
-
-    Examples
-    --------
-    >>> import coterie
-    >>> from coterie.client import reads
-    >>> class Bank:
-    ...     def __init__(self):
-    ...         self.accounts = {"ann": 10, "bob": 0}
-    ...
-    ...     def pay(self, payer, payee, amount):
-    ...         if self.accounts[payer] < amount:
-    ...             raise ValueError(f"{payer} has only {self.accounts[payer]}")
-    ...         self.accounts[payer] -= amount
-    ...         self.accounts[payee] += amount
-    ...
-    ...     @reads
-    ...     def balance(self, name):
-    ...         return self.accounts[name]
-    >>> with coterie.connect("memory:") as client:
-    ...     bank = client.object("bank", Bank)
-    ...     bank.pay("ann", "bob", 3)
-    ...     print(bank.balance("bob"))
-    3
-    """
-    method._coterie_reads = True  # type: ignore[attr-defined]
-    return method
-
-
-@functools.cache
-def is_read(kind: type, name: str) -> bool:
-    """Return whether looking up this name, and calling what is there, changes nothing.
-
-    That holds for attributes of instances, constants of the class, reading methods of built-in classes, and what
-    `reads` has marked. Everything else counts as a change.
-    """
-    found = class_attribute(kind, name)
-    if name == "__getitem__" and class_attribute(kind, "__missing__") is not None:
-        return found in _READS and is_read(kind, "__missing__")  # a defaultdict adds the missing key
-    # What is no descriptor runs no code when it is looked up, and a slot is only an attribute.
-    if not hasattr(found, "__get__") or isinstance(found, MemberDescriptorType):
-        return True
-    return hasattr(getattr(found, "fget", found), "_coterie_reads") or found in _READS
-
-
-@functools.cache
-def _check_method(kind: type, name: str) -> None:
-    found = class_attribute(kind, name)
-    if found is None:
-        raise AttributeError(f"{kind.__name__!r} object has no method {name!r}")
-    if inspect.iscoroutinefunction(found):
-        raise ConfigError(
-            f"{name} is a coroutine function; the methods of a shared object must not wait for anything"
-        )
-
-
-def _iterates(kind: type, name: str, first: Any) -> bool:
-    """Return whether a call is one of a built-in method whose effect depends on the order of its last argument."""
-    if issubclass(kind, set) or not (name in _ITERATING or (name == "__setitem__" and type(first) is slice)):
-        return False
-    # A method of the user's own may want a set, and gets it unchanged.
-    return _is_built_in(kind, name)
-
-
-def _takes_iterables(kind: type, name: str) -> bool:
-    return (name.endswith("update") or _iterates(kind, name, None)) and _is_built_in(kind, name)
-
-
-def _compared_arguments(kind: type, method: str, args: tuple[Any, ...]) -> list[Any]:
-    """Return the parts of its arguments that a method of a built-in class compares with the object's contents."""
-    if issubclass(kind, Sequence):
-        return [*args] if method == "remove" else []
-    if not (issubclass(kind, dict) and args):
-        return [*args]
-    if method not in _ITERATING:
-        return [args[0]]
-    if isinstance(args[0], dict):
-        return [*args[0]]
-    if isinstance(args[0], list | tuple) and not issubclass(kind, Counter):
-        return [pair[0] if type(pair) in (list, tuple) and pair else pair for pair in args[0]]
-    return [*args]
-
-
-def _is_built_in(kind: type, name: str) -> bool:
-    home = next(base for base in kind.__mro__ if name in vars(base)).__module__
-    return home in ("array", "builtins", "collections", "collections.abc")
-
-
-def _pop(elements: set[Any], home: str) -> Any:
-    """Remove and return the same element in all processes. That of `set.pop` depends on hashes and on the set's past."""
-    least = min(set.__iter__(elements), key=functools.partial(_rank, home))
-    set.remove(elements, least)
-    return least
-
-
-def _rank(home: str, value: Any) -> tuple[str, Any]:
-    """Return a key by which values of any types have the same order in all processes."""
-    kind = type(value)
-    # The type's name comes first, so that values of different types are never compared. NaN has no order.
-    if kind in (str, int, bytes) or (kind is float and not math.isnan(value)):
-        return kind.__name__, value
-    if kind is tuple:
-        return "tuple", [_rank(home, each) for each in value]
-    if digest := digest_of(value, home):
-        return "", digest
-    raise ConfigError(
-        "pop cannot choose the same element in all processes, because an element contains itself: use remove"
-    )
-
-
 #: Stands for the whole state where a method returns it.
 WHOLE: Final = object()
-
-
-def packed(commands: Iterable[bytes]) -> bytes:
-    """Return several commands as one value."""
-    return b"".join(len(command).to_bytes(4) + command for command in commands)
-
-
-def unpacked(batch: bytes) -> Iterator[bytes]:
-    """Return the commands in a value."""
-    at = 0
-    while at < len(batch):
-        end = at + 4 + int.from_bytes(batch[at : at + 4])
-        yield batch[at + 4 : end]
-        at = end
 
 
 class Outcome(NamedTuple):
@@ -228,55 +59,6 @@ class Outcome(NamedTuple):
 
     value: Any
     error: BaseException | None
-
-
-class Snapshot(NamedTuple):
-    """The state of an object after all commands up to a revision. The cluster keeps the state in parts."""
-
-    revision: int
-    #: The number of commands that were applied to the object since it was created.
-    commands: int
-    #: The number of commands until the next snapshot.
-    interval: int
-    digest: str
-    folder: str = ""
-    parts: int = 0
-
-    @classmethod
-    def of(cls, header: bytes) -> Snapshot:
-        """Return the snapshot that a stored header describes."""
-        return cls(**json.loads(header))
-
-    @property
-    def errors(self) -> int:
-        """The number of commands that have raised an exception. Earlier releases accept no further field."""
-        match = re.search(r"-e(\d+)\.", self.folder)
-        return int(match[1]) if match else 0
-
-    @property
-    def declared(self) -> set[str] | None:
-        """The attributes that factories have given the object, also deleted ones; None if that was not recorded."""
-        match = re.search(r"-n([0-9a-f]+)-e", self.folder)
-        return set(json.loads(bytes.fromhex(match[1]))) if match else None
-
-    @property
-    def shapes(self) -> str:
-        """A checksum of the shapes of the classes in the state; "" if it has no such classes."""
-        match = re.search(r"-s([0-9a-f]+)-", self.folder)
-        return match[1] if match else ""
-
-    def header(self) -> str:
-        """Return the header as it is stored."""
-        return json.dumps(self._asdict())
-
-
-def tag_of(name: str) -> str:
-    """Return the tag at the end of a call's key or a snapshot's folder; "" if a release before tags wrote it."""
-    return name.rstrip("/").rpartition("/")[2].partition(".")[2]
-
-
-def _version_of(tag: str) -> int:
-    return int(tag.partition(".")[0] or 0)
 
 
 _STORE_IT = "Open and close it once with the code that has changed it last"
@@ -338,7 +120,7 @@ class Replica:
         self.tag = f"{self._version}.{fingerprint_of(self.kind, _attributes(self.state).values())}"
         #: False for built-in classes, whose methods are the same in all releases of a program.
         self.has_code = self.tag != "0."
-        # The state alone does not tell a new attribute from one that a method has deleted.
+        # From the state alone, a new attribute looks like one that a method has deleted.
         self._declared = set(_attributes(self.state))
         #: Whether the calls of any code are applied, as well as this code can.
         self.is_forced = False
@@ -383,14 +165,14 @@ class Replica:
 
     def command(self, method: str, args: tuple[Any, ...], named: dict[str, Any]) -> bytes:
         """Return a call of a method as bytes."""
-        _check_method(self.kind, method)
-        if not IMMUTABLE.issuperset(map(type, args)) and _takes_iterables(self.kind, method):
+        check_method(self.kind, method)
+        if not IMMUTABLE.issuperset(map(type, args)) and takes_iterables(self.kind, method):
             # These cannot be pickled.
             args = tuple(
                 list(each) if isinstance(each, Generator | KeysView | ItemsView | ValuesView) else each
                 for each in args
             )
-        if args and isinstance(args[-1], (set, frozenset)) and _iterates(self.kind, method, args[0]):
+        if args and isinstance(args[-1], (set, frozenset)) and depends_on_order(self.kind, method, args[0]):
             args = (*args[:-1], list(args[-1]))  # a set has another order in each process
         if self.kind is Tally and method == "add":
             args, named = (
@@ -432,7 +214,7 @@ class Replica:
         if self.kind is list and method == "sort":
             return pickles.shapes_of(self.state, list)  # with enums, whose order may be that of their numbers
         values = (
-            _compared_arguments(self.kind, method, args)
+            compared_arguments(self.kind, method, args)
             if self.tag.endswith(".")
             else [*args, *named.values()]
         )
@@ -453,7 +235,7 @@ class Replica:
         return bool(shapes)
 
     def is_foreign(self, tag: str) -> bool:
-        """Return whether other code has made a call or a snapshot. Without a tag, nothing but the version tells."""
+        """Return whether other code has made a call or a snapshot. Without a tag, only the version is compared."""
         return tag != self.tag if tag else self._version > 0
 
     def apply(self, revision: int, batch: bytes, *, is_ours: bool, tag: str = "") -> list[Outcome]:
@@ -464,7 +246,7 @@ class Replica:
         CannotFollowError
             If this process cannot be sure to give them the effect that they had for their caller.
         """
-        if _version_of(tag) != self._version:
+        if version_of(tag) != self._version:
             self._check_other_version(tag, batch)
             self.is_of_earlier_version |= not self.commands
             if self._migrate is not None:
@@ -508,7 +290,7 @@ class Replica:
 
     def _check_other_version(self, tag: str, batch: bytes) -> None:
         """Raise `CannotFollowError` unless this process may repeat these calls of another version."""
-        version = _version_of(tag)
+        version = version_of(tag)
         reason = f"its latest calls were made with other code, in version {version}"
         if version > self._version:
             raise CannotFollowError(
@@ -551,7 +333,7 @@ class Replica:
     def _decoded(self, command: bytes, unconverted: Unconverted | None = None) -> _Call:
         try:
             method, args, named = self._load(command, unconverted, is_call=True)
-            _check_method(self.kind, method)
+            check_method(self.kind, method)
         except Exception as error:
             # Skipping a command would let this copy differ from all others.
             is_misfit = isinstance(error, ShapeError)
@@ -614,7 +396,7 @@ class Replica:
         return self.commands in self._digests
 
     def snapshot(self, revision: int, unique: str) -> tuple[Snapshot, bytes]:
-        """Return the present state as bytes, and its description with a folder that has `unique` in its name."""
+        """Return the present state as bytes, and its description with a key prefix that contains `unique`."""
         data = self.saved()
         self.state_bytes, self._digests[self.commands] = len(data), self._digest()
         interval = max(COMMANDS_MIN, len(data) // _BYTES_PER_COMMAND)
@@ -622,7 +404,7 @@ class Replica:
             unique += f"-s{shapes}"
         if self.has_code:
             unique += f"-n{json.dumps(sorted(self._declared)).encode().hex()}"
-        # With leading zeros, the order of the folders is that of the revisions, on which their deletion relies.
+        # With leading zeros, the prefixes sort by revision, which their deletion relies on.
         folder = f"state/{revision:020}-{unique}-e{self._errors + len(self._failed)}.{self.tag}/"
         return Snapshot(revision, self.commands, interval, self._digests[self.commands], folder), data
 
@@ -694,7 +476,7 @@ class Replica:
     def restore(self, snapshot: Snapshot, data: bytes) -> None:
         """Replace the state with that of a snapshot."""
         tag = tag_of(snapshot.folder)
-        version = _version_of(tag)
+        version = version_of(tag)
         if version > self._version:
             raise StoppedError(
                 f"{self.name!r} is stored in version {version}, and this process has version={self._version}: deploy the newer code"
@@ -776,7 +558,7 @@ class Replica:
         stored, initial = _attributes(state), _attributes(self._factory())
         added = [name for name in initial if name not in stored and name not in declared]
         removed = sorted(declared - initial.keys())
-        # Probably an attribute has another name, and its initial value would take the place of the stored one.
+        # Probably an attribute has another name, and its initial value would replace the stored one.
         if added and removed and not is_migrated:
             raise StoppedError(
                 f"{self.name!r} is stored with the attributes {removed}, and this {self.kind.__name__} has {added} instead: open it with version={max(version + 1, self._version)} and a migrate function"
@@ -792,9 +574,9 @@ class Replica:
     def _call(self, state: Any, name: str, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
         is_set_pop = name == "pop" and class_attribute(self.kind, name) is set.pop
         if is_set_pop and state and not (args or named):
-            return _pop(state, self.kind.__module__)
-        found = getattr(state, name)
-        return found(*args, **named) if callable(found) and class_attribute(self.kind, name) else found
+            return pop_least(state, self.kind.__module__)
+        member = getattr(state, name)
+        return member(*args, **named) if callable(member) and class_attribute(self.kind, name) else member
 
     def outside(self, value: Any) -> Any:
         """Return a copy of a part of the state, so that a caller cannot change the state through it.
@@ -833,41 +615,3 @@ def _view_of(view: KeysView[Any] | ItemsView[Any, Any] | ValuesView[Any]) -> Any
     if isinstance(view, KeysView):
         return dict.fromkeys(parts).keys()
     return dict(parts).items() if isinstance(view, ItemsView) else dict(enumerate(parts)).values()
-
-
-def _comparing(compare: Callable[[Any, Any], Any]) -> Any:
-    return reads(lambda tally, other: compare(tally.value, other))
-
-
-class Tally:
-    """The number that `Client.counter` shares."""
-
-    __eq__, __lt__, __le__, __gt__, __ge__ = map(
-        _comparing, (operator.eq, operator.lt, operator.le, operator.gt, operator.ge)
-    )
-
-    def __init__(self) -> None:
-        self.value = 0
-
-    def add(self, number: int = 1) -> int:
-        """Add a number, and return the sum."""
-        self.value += operator.index(number)
-        return self.value
-
-    @reads
-    def __bool__(self) -> bool:
-        return self.value != 0
-
-    @reads
-    def __int__(self) -> int:
-        return self.value
-
-    @reads
-    def __format__(self, specification: str) -> str:
-        return format(self.value, specification)
-
-    @reads
-    def __str__(self) -> str:
-        return str(self.value)
-
-    __repr__ = __str__

@@ -260,7 +260,7 @@ class ShapeUnpickler(pickle._Unpickler):
         if kind is self.whole:
             return values
         missing = [name for name in added if defaults[name] is None]
-        # Probably a field has another name, and its default would take the place of the stored value.
+        # Probably a field has another name, and its default would replace the stored value.
         if missing or (added and removed):
             reason = (
                 f"a stored {kind.__name__} has the fields {removed}, and its class has {added} instead"

@@ -23,7 +23,7 @@ from typing import Any
 import pytest
 
 import coterie
-from coterie._cluster.recipes import replicas
+from coterie._cluster.recipes import records, replicas
 from coterie._cluster.recipes.fingerprints import fingerprint_of
 from coterie._cluster.recipes.pickles import copy_of, dumps, loads, state_digest
 from coterie._cluster.recipes.shapes import ShapeError
@@ -674,7 +674,7 @@ def test_a_call_that_compares_values_is_repeated_only_with_the_same_fields(
     value = release_with_fees("frozen", "buy: int", monkeypatch)(1)
     caller = replicas.Replica("fees", lambda: [value] if factory is list else factory())
     command = caller.command(method, tuple(arguments(value)), {})
-    batch = replicas.packed([caller.with_sorted_shapes(command) if method == "sort" else command])
+    batch = records.packed([caller.with_sorted_shapes(command) if method == "sort" else command])
     caller.apply(1, batch, is_ours=True, tag=caller.tag)
     assert caller.compared == compares
     value = release_with_fees("frozen", "buy: int; sell: int = 0", monkeypatch)(1)
@@ -978,7 +978,7 @@ class Marker:
 def test_reading_a_counter_runs_no_code(connect: Connect, tmp_path: Path) -> None:
     client, marker = connect(), Marker(tmp_path / "unpickled")
     client.counter("hits").add()
-    client.kv["coterie/counter/hits/log/mine"] = replicas.packed([pickle.dumps(("add", (marker,), {}))])
+    client.kv["coterie/counter/hits/log/mine"] = records.packed([pickle.dumps(("add", (marker,), {}))])
     assert connect().counter("hits").value == 1
     [part] = client.kv.range("coterie/counter/hits/state/")
     client.kv[part.key] = pickle.dumps(marker)

@@ -683,7 +683,9 @@ def test_pop_takes_the_same_element_from_each_copy_of_a_set(connect: Connect, ki
 
 IN_ANY_PROCESS = """
 import collections, pickle, sys
-from coterie._cluster.recipes.replicas import Replica, digest_of, packed
+from coterie._cluster.recipes.pickles import digest_of
+from coterie._cluster.recipes.records import packed
+from coterie._cluster.recipes.replicas import Replica
 
 class Jobs(set):
     pass

@@ -31,7 +31,8 @@ from coterie._cluster.recipes.asynchronous.mirrors import Mirror, flush
 from coterie._cluster.recipes.asynchronous.objects import open_object, shared_object
 from coterie._cluster.recipes.asynchronous.queues import WorkQueue
 from coterie._cluster.recipes.asynchronous.services import Service
-from coterie._cluster.recipes.replicas import Replica, Tally
+from coterie._cluster.recipes.counters import Tally
+from coterie._cluster.recipes.replicas import Replica
 
 _RECIPES = ("barrier", "cached", "counter", "object", "queue", "service")
 

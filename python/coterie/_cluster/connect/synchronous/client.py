@@ -24,7 +24,8 @@ from coterie._cluster.client.synchronous.watches import Watch
 from coterie._cluster.client.threads import ClientCore, adapt_core, first_revision
 from coterie._cluster.client.values import Key, Status, status_of
 from coterie._cluster.connect.urls import open_core
-from coterie._cluster.recipes.replicas import Replica, Tally
+from coterie._cluster.recipes.counters import Tally
+from coterie._cluster.recipes.replicas import Replica
 from coterie._cluster.recipes.synchronous.barriers import ClusterBarrier
 from coterie._cluster.recipes.synchronous.caches import cached, origins
 from coterie._cluster.recipes.synchronous.calls import ObjectFollower

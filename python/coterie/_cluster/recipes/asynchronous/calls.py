@@ -39,19 +39,10 @@ from coterie._cluster.client.tasks import ClientCore, Mutex, Reply, run_beside, 
 from coterie._cluster.client.values import Entries, Entry, Event
 from coterie._cluster.recipes.asynchronous.mirrors import Follower, persist
 from coterie._cluster.recipes.interrupts import Uninterrupted
+from coterie._cluster.recipes.methods import class_attribute
 from coterie._cluster.recipes.pickles import IMMUTABLE, copier_of, copy_of
-from coterie._cluster.recipes.replicas import (
-    LOCAL_ERRORS,
-    WHOLE,
-    CannotFollowError,
-    Outcome,
-    Replica,
-    Snapshot,
-    class_attribute,
-    log,
-    packed,
-    tag_of,
-)
+from coterie._cluster.recipes.records import Snapshot, packed, tag_of
+from coterie._cluster.recipes.replicas import LOCAL_ERRORS, WHOLE, CannotFollowError, Outcome, Replica, log
 from coterie.exceptions import (
     AuthError,
     ConfigError,

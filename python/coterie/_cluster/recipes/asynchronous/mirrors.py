@@ -95,7 +95,7 @@ class Follower(Uncopied):
                 self._notify()
 
     def _notify(self) -> None:
-        """Wake those who wait for a change of the copy."""
+        """Wake the tasks that wait for a change of the copy."""
         self._changed.notify_all()
 
     def _keep(self) -> None:
@@ -389,7 +389,7 @@ class Mirror(Follower, Mapping[Any, bytes]):
 
 
 class _Unreadable(dict[Any, bytes]):
-    """Takes the place of the entries when they are no longer current: looking up a key raises the reason."""
+    """Replaces the entries when they are no longer current: looking up a key raises the reason."""
 
     def __init__(self, check: Callable[[], None]) -> None:
         super().__init__()

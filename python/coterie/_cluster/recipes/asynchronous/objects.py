@@ -12,8 +12,9 @@ from coterie._cluster.client.arguments import refused
 from coterie._cluster.client.asynchronous.keyvalue import KeyValue
 from coterie._cluster.client.tasks import OPERATORS_WAIT, ClientCore
 from coterie._cluster.recipes.asynchronous.calls import ObjectFollower
+from coterie._cluster.recipes.methods import OPERATORS, class_attribute, is_read
 from coterie._cluster.recipes.pickles import IMMUTABLE
-from coterie._cluster.recipes.replicas import OPERATORS, WHOLE, Replica, class_attribute, is_read
+from coterie._cluster.recipes.replicas import WHOLE, Replica
 from coterie.exceptions import AuthError, StoppedError
 
 

@@ -264,8 +264,8 @@ class Service(Follower):
 
     def _install(self, entries: Entries) -> None:
         # In the order of the registrations, as events would have given them.
-        found = sorted(entries, key=lambda entry: entry.create_revision)
-        self._change({entry.key: entry.value.decode() for entry in found})
+        registrations = sorted(entries, key=lambda entry: entry.create_revision)
+        self._change({entry.key: entry.value.decode() for entry in registrations})
 
     def _apply(self, events: list[Event]) -> None:
         # A new dict, because readers iterate over the present one without a lock.

@@ -48,13 +48,13 @@ class ClusterBarrier(Follower):
         if parties > _PARTIES_MAX:
             raise refused("parties", parties, f"{_PARTIES_MAX} at most")
         self._beginning = Mutex()
-        # Who waits, in the cluster: the revision of the arrival, and for how many.
+        # All waiting participants, each with the revision of its arrival and its number of parties.
         self._arrived: dict[str, tuple[int, int]] = {}
-        # Who waits in this process, with the place in the group once the group is complete.
-        self._places: dict[str, int | None] = {}
+        # The participants in this process, each with its position in the group once the group is complete.
+        self._positions: dict[str, int | None] = {}
 
     def wait(self, *, timeout: float | None = None) -> int:
-        """Wait until all have arrived, and return the place of this one among them: 0 for the first.
+        """Wait until all have arrived, and return the position of this one among them: 0 for the first.
 
         Raises
         ------
@@ -70,12 +70,12 @@ class ClusterBarrier(Follower):
                 self._follow()
         while True:
             me, lease = uuid.uuid4().hex, open_lease(self._core, self._ttl, self._timeout)
-            self._places[me] = None
+            self._positions[me] = None
             try:
                 # Until the copy has this arrival, the key would seem to have vanished.
                 self._wait(lease._put_unique(self._key(me), str(self._parties)), None)
                 if self._is_complete(me, end):
-                    return self._places[me] or 0
+                    return self._positions[me] or 0
                 # The key of this participant is gone. If its lease was lost, it arrives anew. If not, the group
                 # may have opened in history that this copy has missed.
                 if not lease.lost.wait(self._ttl):
@@ -83,7 +83,7 @@ class ClusterBarrier(Follower):
                         f"the barrier {self._name!r} may have opened or not: its history is gone"
                     )
             finally:
-                del self._places[me]
+                del self._positions[me]
                 lease.release()
 
     def _key(self, participant: str) -> str:
@@ -95,7 +95,7 @@ class ClusterBarrier(Follower):
         tried = list[str]()
 
         def is_over() -> bool:
-            return self._places[me] is not None or me not in self._arrived or self._failure is not None
+            return self._positions[me] is not None or me not in self._arrived or self._failure is not None
 
         def can_go_on() -> bool:
             return (
@@ -110,7 +110,7 @@ class ClusterBarrier(Follower):
                 self._changed.wait_for(can_go_on, left)
                 if is_over():
                     self._check()
-                    return self._places[me] is not None
+                    return self._positions[me] is not None
                 # The earliest arrival decides how many parties there are.
                 wanted = min(self._arrived.values())[1]
                 if wanted != self._parties:
@@ -166,6 +166,6 @@ class ClusterBarrier(Follower):
         if name != "opened":
             self._arrived[name.rpartition("/")[2]] = entry.create_revision, int(entry.value)
             return
-        for place, participant in enumerate(json.loads(entry.value)):
-            if participant in self._places:
-                self._places[participant] = place
+        for position, participant in enumerate(json.loads(entry.value)):
+            if participant in self._positions:
+                self._positions[participant] = position

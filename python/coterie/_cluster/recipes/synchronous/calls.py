@@ -38,19 +38,10 @@ from coterie._cluster.client.mapping import KeyValue
 from coterie._cluster.client.threads import ClientCore, Mutex, Reply, run_beside, run_later
 from coterie._cluster.client.values import Entries, Entry, Event
 from coterie._cluster.recipes.interrupts import Uninterrupted
+from coterie._cluster.recipes.methods import class_attribute
 from coterie._cluster.recipes.pickles import IMMUTABLE, copier_of, copy_of
-from coterie._cluster.recipes.replicas import (
-    LOCAL_ERRORS,
-    WHOLE,
-    CannotFollowError,
-    Outcome,
-    Replica,
-    Snapshot,
-    class_attribute,
-    log,
-    packed,
-    tag_of,
-)
+from coterie._cluster.recipes.records import Snapshot, packed, tag_of
+from coterie._cluster.recipes.replicas import LOCAL_ERRORS, WHOLE, CannotFollowError, Outcome, Replica, log
 from coterie._cluster.recipes.synchronous.mirrors import Follower, persist
 from coterie.exceptions import (
     AuthError,

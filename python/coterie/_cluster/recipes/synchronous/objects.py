@@ -11,8 +11,9 @@ from coterie._base.exports import public
 from coterie._cluster.client.arguments import refused
 from coterie._cluster.client.mapping import KeyValue
 from coterie._cluster.client.threads import OPERATORS_WAIT, ClientCore
+from coterie._cluster.recipes.methods import OPERATORS, class_attribute, is_read
 from coterie._cluster.recipes.pickles import IMMUTABLE
-from coterie._cluster.recipes.replicas import OPERATORS, WHOLE, Replica, class_attribute, is_read
+from coterie._cluster.recipes.replicas import WHOLE, Replica
 from coterie._cluster.recipes.synchronous.calls import ObjectFollower
 from coterie.exceptions import AuthError, StoppedError
 

@@ -130,7 +130,7 @@ class WorkItem(Uncopied):
         self._end(None)
 
     def give_back(self, *, delay: float | None = None) -> None:
-        """Return the item to the queue, where it keeps its place. After too many tries it becomes a failure.
+        """Return the item to the queue, where it keeps its position. After too many tries it becomes a failure.
 
         Parameters
         ----------

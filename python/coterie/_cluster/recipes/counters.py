@@ -1,0 +1,47 @@
+"""The state of a shared counter."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable
+from typing import Any
+
+from coterie._cluster.recipes.methods import reads
+
+
+def _comparing(compare: Callable[[Any, Any], Any]) -> Any:
+    return reads(lambda tally, other: compare(tally.value, other))
+
+
+class Tally:
+    """The number that `Client.counter` shares."""
+
+    __eq__, __lt__, __le__, __gt__, __ge__ = map(
+        _comparing, (operator.eq, operator.lt, operator.le, operator.gt, operator.ge)
+    )
+
+    def __init__(self) -> None:
+        self.value = 0
+
+    def add(self, number: int = 1) -> int:
+        """Add a number, and return the sum."""
+        self.value += operator.index(number)
+        return self.value
+
+    @reads
+    def __bool__(self) -> bool:
+        return self.value != 0
+
+    @reads
+    def __int__(self) -> int:
+        return self.value
+
+    @reads
+    def __format__(self, specification: str) -> str:
+        return format(self.value, specification)
+
+    @reads
+    def __str__(self) -> str:
+        return str(self.value)
+
+    __repr__ = __str__

@@ -1,0 +1,169 @@
+"""The methods of a shared object's class: which ones only read, and how the built-in ones use their arguments."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import math
+from collections import Counter
+from collections.abc import Callable, Sequence
+from types import MemberDescriptorType
+from typing import Any, Final, TypeVar
+
+from coterie._cluster.recipes.pickles import digest_of
+from coterie.exceptions import ConfigError
+
+_F = TypeVar("_F", bound=Callable[..., Any])
+
+_BITWISE = ["and", "or", "xor", "lshift", "rshift"]
+_ARITHMETIC = ["add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "matmul", *_BITWISE]
+_CONTAINER = ["getitem", "len", "contains", "iter", "reversed"]
+_COMPARISONS = ["eq", "ne", "lt", "le", "gt", "ge"]
+# Operators that change their left side.
+_IN_PLACE = {"__setitem__", "__delitem__", *(f"__i{name}__" for name in _ARITHMETIC)}
+#: The operators that a shared object has if its class has them.
+OPERATORS: Final = [
+    *(f"__{name}__" for name in (*_CONTAINER, *_COMPARISONS, "bool", "int", "call")),
+    *(f"__{side}{name}__" for name in _ARITHMETIC for side in ("", "r")),
+    *sorted(_IN_PLACE),
+]
+
+# The methods of built-in containers that go through their argument in its order.
+_ITERATING = frozenset({"extend", "extendleft", "update", "subtract", "__iadd__", "__ior__"})
+
+
+@functools.cache
+def class_attribute(kind: type, name: str) -> Any:
+    """Return a class's attribute with this name; None if it has none, or only inherits it from `object`."""
+    # Every class has a method that reads attributes.
+    default = object.__getattribute__ if name == "__getattribute__" else None
+    return next((vars(base)[name] for base in kind.__mro__[:-1] if name in vars(base)), default)
+
+
+_READS = {
+    method
+    for kind, names in {
+        dict: "copy get items keys values",
+        list: "copy count index",
+        set: "copy difference intersection isdisjoint issubset issuperset symmetric_difference union",
+        Counter: "copy elements most_common total __missing__",
+    }.items()
+    for name in {*names.split(), *OPERATORS} - _IN_PLACE
+    if (method := class_attribute(kind, name)) is not None
+}
+
+
+def reads(method: _F) -> _F:
+    """Mark a method of a class as one that changes nothing, for `Client.object`.
+
+    Each process answers such a call from its own copy of the object, without asking the cluster. All other
+    methods count as changes.
+
+    Examples
+    --------
+    >>> import coterie
+    >>> from coterie.client import reads
+    >>> class Bank:
+    ...     def __init__(self):
+    ...         self.accounts = {"ann": 10, "bob": 0}
+    ...
+    ...     def pay(self, payer, payee, amount):
+    ...         if self.accounts[payer] < amount:
+    ...             raise ValueError(f"{payer} has only {self.accounts[payer]}")
+    ...         self.accounts[payer] -= amount
+    ...         self.accounts[payee] += amount
+    ...
+    ...     @reads
+    ...     def balance(self, name):
+    ...         return self.accounts[name]
+    >>> with coterie.connect("memory:") as client:
+    ...     bank = client.object("bank", Bank)
+    ...     bank.pay("ann", "bob", 3)
+    ...     print(bank.balance("bob"))
+    3
+    """
+    method._coterie_reads = True  # type: ignore[attr-defined]
+    return method
+
+
+@functools.cache
+def is_read(kind: type, name: str) -> bool:
+    """Return whether looking up this name, and calling what is there, changes nothing.
+
+    That holds for attributes of instances, constants of the class, reading methods of built-in classes, and what
+    `reads` has marked. Everything else counts as a change.
+    """
+    attribute = class_attribute(kind, name)
+    if name == "__getitem__" and class_attribute(kind, "__missing__") is not None:
+        return attribute in _READS and is_read(kind, "__missing__")  # a defaultdict adds the missing key
+    # Only descriptors run code when they are looked up, and a slot is a plain attribute.
+    if not hasattr(attribute, "__get__") or isinstance(attribute, MemberDescriptorType):
+        return True
+    return hasattr(getattr(attribute, "fget", attribute), "_coterie_reads") or attribute in _READS
+
+
+@functools.cache
+def check_method(kind: type, name: str) -> None:
+    """Raise an exception unless a class has this method, and it is not a coroutine function."""
+    attribute = class_attribute(kind, name)
+    if attribute is None:
+        raise AttributeError(f"{kind.__name__!r} object has no method {name!r}")
+    if inspect.iscoroutinefunction(attribute):
+        raise ConfigError(
+            f"{name} is a coroutine function; the methods of a shared object must not wait for anything"
+        )
+
+
+def depends_on_order(kind: type, name: str, first: Any) -> bool:
+    """Return whether a call is one of a built-in method whose effect depends on the order of its last argument."""
+    if issubclass(kind, set) or not (name in _ITERATING or (name == "__setitem__" and type(first) is slice)):
+        return False
+    # A method of the user's own may want a set, and gets it unchanged.
+    return _is_built_in(kind, name)
+
+
+def takes_iterables(kind: type, name: str) -> bool:
+    """Return whether a method is a built-in one that only iterates over its arguments."""
+    return (name.endswith("update") or depends_on_order(kind, name, None)) and _is_built_in(kind, name)
+
+
+def compared_arguments(kind: type, method: str, args: tuple[Any, ...]) -> list[Any]:
+    """Return the parts of its arguments that a method of a built-in class compares with the object's contents."""
+    if issubclass(kind, Sequence):
+        return [*args] if method == "remove" else []
+    if not (issubclass(kind, dict) and args):
+        return [*args]
+    if method not in _ITERATING:
+        return [args[0]]
+    if isinstance(args[0], dict):
+        return [*args[0]]
+    if isinstance(args[0], list | tuple) and not issubclass(kind, Counter):
+        return [pair[0] if type(pair) in (list, tuple) and pair else pair for pair in args[0]]
+    return [*args]
+
+
+def _is_built_in(kind: type, name: str) -> bool:
+    home = next(base for base in kind.__mro__ if name in vars(base)).__module__
+    return home in ("array", "builtins", "collections", "collections.abc")
+
+
+def pop_least(elements: set[Any], home: str) -> Any:
+    """Remove and return the same element in all processes. That of `set.pop` depends on hashes and on the set's past."""
+    least = min(set.__iter__(elements), key=functools.partial(_rank, home))
+    set.remove(elements, least)
+    return least
+
+
+def _rank(home: str, value: Any) -> tuple[str, Any]:
+    """Return a key by which values of any types have the same order in all processes."""
+    kind = type(value)
+    # The type's name comes first, so that values of different types are never compared. NaN has no order.
+    if kind in (str, int, bytes) or (kind is float and not math.isnan(value)):
+        return kind.__name__, value
+    if kind is tuple:
+        return "tuple", [_rank(home, each) for each in value]
+    if digest := digest_of(value, home):
+        return "", digest
+    raise ConfigError(
+        "pop cannot choose the same element in all processes, because an element contains itself: use remove"
+    )

@@ -1,0 +1,73 @@
+"""The stored formats of a shared object: batches of commands, headers of snapshots, and the tags of both."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+
+def packed(commands: Iterable[bytes]) -> bytes:
+    """Return several commands as one value."""
+    return b"".join(len(command).to_bytes(4) + command for command in commands)
+
+
+def unpacked(batch: bytes) -> Iterator[bytes]:
+    """Return the commands in a value."""
+    offset = 0
+    while offset < len(batch):
+        end = offset + 4 + int.from_bytes(batch[offset : offset + 4])
+        yield batch[offset + 4 : end]
+        offset = end
+
+
+class Snapshot(NamedTuple):
+    """The state of an object after all commands up to a revision. The cluster keeps the state in parts."""
+
+    revision: int
+    #: The number of commands that were applied to the object since it was created.
+    commands: int
+    #: The number of commands until the next snapshot.
+    interval: int
+    digest: str
+    #: The prefix of the keys of the parts. The names of the fields are stored.
+    folder: str = ""
+    parts: int = 0
+
+    @classmethod
+    def of(cls, header: bytes) -> Snapshot:
+        """Return the snapshot that a stored header describes."""
+        return cls(**json.loads(header))
+
+    @property
+    def errors(self) -> int:
+        """The number of commands that have raised an exception. Earlier releases accept no further field."""
+        match = re.search(r"-e(\d+)\.", self.folder)
+        return int(match[1]) if match else 0
+
+    @property
+    def declared(self) -> set[str] | None:
+        """The attributes that factories have given the object, also deleted ones; None if that was not recorded."""
+        match = re.search(r"-n([0-9a-f]+)-e", self.folder)
+        return set(json.loads(bytes.fromhex(match[1]))) if match else None
+
+    @property
+    def shapes(self) -> str:
+        """A checksum of the shapes of the classes in the state; "" if it has no such classes."""
+        match = re.search(r"-s([0-9a-f]+)-", self.folder)
+        return match[1] if match else ""
+
+    def header(self) -> str:
+        """Return the header as it is stored."""
+        return json.dumps(self._asdict())
+
+
+def tag_of(name: str) -> str:
+    """Return the tag at the end of a call's key or a snapshot's prefix; "" if a release before tags wrote it."""
+    return name.rstrip("/").rpartition("/")[2].partition(".")[2]
+
+
+def version_of(tag: str) -> int:
+    """Return the version of the object that a tag names; 0 for an empty tag."""
+    return int(tag.partition(".")[0] or 0)
