@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 import operator
+import sys
 from collections.abc import Callable, Iterator
-from types import ModuleType
+from types import MethodType, ModuleType
 from typing import Any, ClassVar, SupportsIndex
 
 import numpy as np
@@ -16,7 +17,7 @@ from coterie.array._core.earlier import also_accepts
 from coterie.array._core.masks import has_mask, is_masked
 from coterie.array._interop import dask, picture, protocols, xarray_callers
 from coterie.array._interop.dask import from_graph as _from_graph
-from coterie.array._io import files, storing
+from coterie.array._io import files, locations, storing
 from coterie.array._routines import (
     blocks,
     creation,
@@ -44,6 +45,8 @@ def _operator(name: str, ufunc: np.ufunc, is_reflected: bool = False) -> _Operat
         if not elementwise.is_operand(other):
             return NotImplemented
         operands = (other, self) if is_reflected else (self, other)
+        if dask.takes_over([other]):
+            return ufunc(*dask.as_dask(operands))
         return elementwise.apply(ufunc, *operands)
 
     method.__name__, method.__qualname__ = name, f"Array.{name}"
@@ -53,6 +56,20 @@ def _operator(name: str, ufunc: np.ufunc, is_reflected: bool = False) -> _Operat
 def _operators(name: str, ufunc: np.ufunc) -> tuple[_Operator, _Operator]:
     """Return the method of a binary operator and its reflected one: for "add", `__add__` and `__radd__`."""
     return _operator(f"__{name}__", ufunc), _operator(f"__r{name}__", ufunc, is_reflected=True)
+
+
+class _UnlessHidden:
+    """The method `__array_function__`. NumPy finds it in the class, and xarray tests for it in an instance."""
+
+    def __init__(self, method: Callable[..., Any]) -> None:
+        self._method = method
+
+    def __get__(self, array: Array | None, owner: type | None = None) -> Callable[..., Any]:
+        if array is None:
+            return self._method
+        if xarray_callers.hides_array_function():
+            raise AttributeError("__array_function__")
+        return MethodType(self._method, array)
 
 
 class Array(base.BaseArray):
@@ -100,6 +117,10 @@ class Array(base.BaseArray):
     @property
     def shape(self) -> tuple[Any, ...]:
         """The length along each axis; nan where it is not known yet."""
+        if "xarray" in sys.modules and (call := xarray_callers.zarr_about_to_be_replaced()):
+            locations.refuse_to_replace(
+                self.copy(), call["store"], call.get("group"), call.get("storage_options")
+            )
         return tuple(map(sum, self.chunks))
 
     @property
@@ -253,6 +274,7 @@ class Array(base.BaseArray):
     def __array_ufunc__(self, ufunc: np.ufunc, method: str, *inputs: Any, **settings: Any) -> Any:
         return protocols.ufunc(ufunc, method, inputs, settings)
 
+    @_UnlessHidden
     def __array_function__(
         self, function: Callable[..., Any], types: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Any:
@@ -280,6 +302,9 @@ class Array(base.BaseArray):
 
     def __complex__(self) -> complex:
         return complex(self._scalar(complex))
+
+    def __format__(self, spec: str) -> str:
+        return format(self.compute(), spec) if spec and not self.ndim else super().__format__(spec)
 
     def __index__(self) -> int:
         # NumPy would take a mask of one element for a position.
@@ -623,7 +648,7 @@ class Array(base.BaseArray):
     __dask_postcompute__ = dask.postcompute
     __dask_postpersist__ = dask.postpersist
     __dask_scheduler__ = property(dask.scheduler)
-    __dask_optimize__ = None  # there is a single task
+    __dask_optimize__ = staticmethod(dask.optimize)
     dask = property(dask.tasks)  # the last line that needs the module
 
 

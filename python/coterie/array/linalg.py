@@ -76,7 +76,9 @@ def _matrix(a: Any, is_square: bool = False, several: bool = False) -> Array:
     """Return a matrix of floats, or with `several` perhaps an array of matrices in its last two axes."""
     a = elementwise.asarray(a)
     if a.ndim < 2 or (a.ndim > 2 and not several) or (is_square and a._known()[-2] != a.shape[-1]):
-        raise ValueError(f"a {'square ' * is_square}matrix is needed, not an array of shape {a.shape}")
+        raise np.linalg.LinAlgError(
+            f"a {'square ' * is_square}matrix is needed, not an array of shape {a.shape}"
+        )
     return elementwise.astype(a, float) if a.dtype.kind in "biu" else a
 
 

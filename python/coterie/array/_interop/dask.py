@@ -6,14 +6,14 @@ import functools
 import math
 import operator
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
 from coterie._coterie import array_steps
-from coterie.array._core import chunking, running
-from coterie.array._core.base import Array
+from coterie.array._core import calls, chunking, running
+from coterie.array._core.base import Array, map_arrays
 from coterie.array._core.masks import is_masked, parts_of
 from coterie.array._core.unresolved import AwaitsElements, promise
 from coterie.array._interop import dask_tasks, xarray_callers
@@ -24,6 +24,9 @@ from coterie.array._routines.masking import make
 __all__ = ["PerformanceWarning", "array_expr_enabled", "atop", "from_dask", "from_delayed"]
 
 atop = blockwise  # its old name
+
+# How the name of a task begins that computes a whole array for the tasks of its chunks.
+_WHOLE = "coterie-whole-"
 
 
 class PerformanceWarning(Warning):
@@ -70,7 +73,15 @@ def from_dask(x: Any) -> Array:
         return make(from_dask(ma.getdata(x)), from_dask(ma.getmaskarray(x)))
     if math.isnan(x.size):
         return promise(AwaitsElements(functools.partial(_unmasked, x), (), {}), x.chunks, x.dtype)
+    if not x.dtype.hasobject and any(_has_whole_task(layer) for layer in x.dask.layers.values()):
+        # Chunk by chunk, that task would run again each time.
+        return calls.whole(x.compute, "from_dask", [], x.chunks, x.dtype)
     return creation.from_array(x, x.chunks, getitem=read)
+
+
+def _has_whole_task(layer: Any) -> bool:
+    tasks = getattr(layer, "mapping", None)
+    return isinstance(tasks, _Tasks) and tasks.is_shared
 
 
 def _unmasked(x: Any) -> Any:
@@ -156,12 +167,33 @@ def _spilled(x: Array) -> Any:
 
 
 def to_dask_array(x: Array) -> Any:
-    """Return an array of Dask with the same chunks. The elements are computed together, so they have to fit into memory."""
+    """Return an array of Dask with the same chunks, each of which is a task.
+
+    If chunks share work, as in ``x - x.mean()``, one task computes them all: in a temporary file if they are large.
+    With an unknown length they have to fit into memory.
+    """
     import dask.array  # noqa: PLC0415 - only this function needs it
     from dask.delayed import delayed  # noqa: PLC0415 - the same
 
-    whole = dask.array.from_delayed(delayed(x.compute)(), x.shape, x.dtype)  # type: ignore[no-untyped-call]
-    return whole if math.isnan(x.size) else whole.rechunk(x.chunks)
+    meta = np.ma.empty((0,) * x.ndim, x.dtype) if is_masked(x) else x._meta
+    if math.isnan(x.size):
+        return dask.array.from_delayed(delayed(x.copy().compute)(), x.shape, meta=meta)  # type: ignore[no-untyped-call]
+    return dask.array.Array(_graph(x), token(x), x.chunks, meta=meta)  # type: ignore[no-untyped-call]
+
+
+def is_array_class(kind: type) -> bool:
+    """Whether a class is that of Dask's arrays."""
+    return kind.__name__ == "Array" and kind.__module__.startswith("dask.array")
+
+
+def takes_over(operands: Sequence[Any]) -> bool:
+    """Whether to leave an operation to Dask: xarray combines its arrays, which flox and `map_blocks` return, with ours."""
+    return any(is_array_class(type(one)) for one in operands) and xarray_callers.is_within_xarray()
+
+
+def as_dask(things: Any) -> Any:
+    """Convert the arrays among arguments to Dask's."""
+    return map_arrays(to_dask_array, things)
 
 
 def to_dask_dataframe(x: Array, columns: Any = None, index: Any = None, meta: Any = None) -> Any:
@@ -169,15 +201,102 @@ def to_dask_dataframe(x: Array, columns: Any = None, index: Any = None, meta: An
     return x.to_dask_array().to_dask_dataframe(columns, index, meta)
 
 
-# ── What Dask's functions ask of a collection: the methods `__dask_…__` of arrays. It computes one as a single task. ───────
+# ── What Dask's functions ask of a collection: the methods `__dask_…__` of arrays ────────────────────────────────────
+
+
+class _Tasks(Mapping[Any, Any]):
+    """The tasks of an array, made when they are first needed: most callers only ask whether there are any.
+
+    `dask.compute` runs the one under the array's name, which computes all elements. Libraries that build on the graph,
+    such as xarray's `map_blocks`, expect one for each chunk, under the name and the chunk's numbers.
+    """
+
+    def __init__(self, x: Array) -> None:
+        # With a copy, a later assignment to `x` does not change the tasks.
+        self._x, self._name = x.copy(), token(x)
+
+    @functools.cached_property
+    def is_shared(self) -> bool:
+        """Whether the chunks are cut from the result of one task, because each would repeat the work of others."""
+        x = self._x
+        return x.npartitions > 1 and (x.dtype.hasobject or _shares_work(x) or _shares_reads(x))
+
+    @functools.cached_property
+    def _tasks(self) -> dict[Any, Any]:
+        x, whole = self._x, _WHOLE + self._name
+        tasks: dict[Any, Any] = {self._name: (x.compute,)}
+        if math.isnan(x.size):
+            return tasks
+        if self.is_shared:
+            tasks[whole] = (functools.partial(_spilled, x),)
+        cuts = [chunking.cuts(parts) for parts in x.chunks]
+        for block in np.ndindex(x.numblocks):
+            part = tuple(slice(*cut[at : at + 2]) for cut, at in zip(cuts, block, strict=True))
+            tasks[self._name, *block] = (
+                (functools.partial(_cut, part), whole) if self.is_shared else (_ChunkTask(x, part),)
+            )
+        return tasks
+
+    def __getitem__(self, key: Any) -> Any:
+        return self._tasks[key]
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._tasks)
+
+    def __len__(self) -> int:
+        return len(self._tasks)
+
+
+class _ChunkTask:
+    """Computes a part of an array on the calling thread: Dask's other threads compute other parts."""
+
+    def __init__(self, x: Array, part: tuple[slice, ...]) -> None:
+        self._x, self._part = x, part
+
+    def __call__(self) -> Any:
+        elements = self._x[self._part].compute(scheduler=dask_tasks.ALONE)
+        return elements if self._part else np.asanyarray(elements, self._x.dtype)
+
+    def __dask_tokenize__(self) -> Any:
+        return token(self._x), self._part
+
+    def __reduce__(self) -> Any:
+        # A pickle of an array has its elements, so a worker in another process gets only those of the part.
+        return _ChunkTask, (self._x[self._part], (slice(None),) * len(self._part))
+
+
+def _cut(part: tuple[slice, ...], whole: Any) -> Any:
+    return whole[part].copy()  # a function on the chunk may change it
+
+
+def _shares_reads(x: Array) -> bool:
+    """Whether the chunks of an array cut through those that it reads, so that these would be read more than twice."""
+    grid = None if x._node is None else getattr(x._node, "grid", lambda: None)()
+    if grid is None:
+        return False
+    pieces = math.prod(
+        len({*cuts, *chunking.cuts(parts)}) - 1 for cuts, parts in zip(grid, x.chunks, strict=True)
+    )
+    return pieces > 2 * math.prod(len(cuts) - 1 for cuts in grid)
+
+
+def _graph(x: Array) -> Any:
+    from dask.highlevelgraph import HighLevelGraph, MaterializedLayer  # noqa: PLC0415 - only Dask asks for this
+
+    return HighLevelGraph({token(x): MaterializedLayer(_Tasks(x))}, {token(x): set()})
 
 
 def graph(x: Array) -> Any:
-    """Return the task that computes an array; None if xarray asks, which then would take it for one of Dask's."""
-    if xarray_callers.hides_dask_graph(x.dtype):
-        return None
-    # The task gets a copy, so that a later assignment to `x` does not change it.
-    return {token(x): (x.copy().compute,)}
+    """Return the tasks that compute an array; None where xarray must not take it for one of Dask's."""
+    return None if xarray_callers.hides_dask_graph() else _graph(x)
+
+
+def optimize(tasks: Any, keys: Any, **_: Any) -> Any:
+    """Drop the tasks that are not needed."""
+    from dask.core import flatten  # noqa: PLC0415 - only Dask's functions call this
+    from dask.optimization import cull  # noqa: PLC0415 - the same
+
+    return cull(dict(tasks), list(flatten(keys)))[0]  # type: ignore[no-untyped-call]
 
 
 def tasks(_: Array) -> Any:

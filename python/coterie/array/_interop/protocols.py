@@ -12,7 +12,7 @@ import numpy as np
 from coterie.array._core import calls, running
 from coterie.array._core.base import Array, is_unresolved, map_arrays
 from coterie.array._core.dispatch import IMPLEMENTATIONS, dispatch
-from coterie.array._interop import xarray_callers
+from coterie.array._interop import dask, numpy_linalg
 from coterie.array._interop.signatures import signature
 from coterie.array._routines import creation, elementwise, gufuncs, indexing, products, reductions
 from coterie.array._routines.arguments import write
@@ -35,6 +35,8 @@ def ufunc(ufunc: np.ufunc, method: str, inputs: tuple[Any, ...], settings: dict[
     """Call a method of a NumPy ufunc on chunked arrays, as `__array_ufunc__` has to."""
     if not all(map(elementwise.is_operand, inputs)):
         return NotImplemented
+    if dask.takes_over(inputs) and "out" not in settings:
+        return getattr(ufunc, method)(*dask.as_dask(inputs), **settings)
     if method == "at":
         return _change(ufunc.at, inputs, settings)
     if method in ("__call__", "outer"):
@@ -179,6 +181,7 @@ _OWN: dict[Any, Callable[..., Any]] = {
     np.copyto: _copyto,
     np.size: _size,
     np.take: _take,
+    **numpy_linalg.FUNCTIONS,
 }
 
 
@@ -192,7 +195,8 @@ def function(
     """
     # Another library's array is among the arguments, and NumPy asks it next.
     if not all(issubclass(one, (Array, np.ndarray)) for one in types):
-        return NotImplemented
+        is_dask = all(issubclass(one, (Array, np.ndarray)) or dask.is_array_class(one) for one in types)
+        return function(*dask.as_dask(args), **dask.as_dask(kwargs)) if is_dask else NotImplemented
     given = signature(function).bind(*args, **kwargs)
     if function in _CHANGING:
         return _change(function, given.args, given.kwargs)
@@ -206,9 +210,11 @@ def function(
     is_passed_on = calls.this_thread.is_computing and not running._inside.deep
     ours = None if is_passed_on else _OWN.get(function) or IMPLEMENTATIONS.get(function)
     call = None if ours is None else _translated(given, ours)
-    result = _computed(function, given.args, given.kwargs) if call is None else call()
+    result = NotImplemented if call is None else call()
+    if result is NotImplemented:
+        result = _computed(function, given.args, given.kwargs)
     if out is None:
-        return result.compute() if xarray_callers.needs_computed_result(function) else result
+        return result
     # NumPy's reductions convert their result to any type of `out`.
     is_reduction = ours is not None and ours.__module__ == reductions.__name__
     return write(out, elementwise.asarray(result), "unsafe" if is_reduction else "same_kind")

@@ -5,16 +5,69 @@ xarray finds it by its entry point, and uses it only for arrays of this package.
 
 from __future__ import annotations
 
+import functools
+import importlib.util
+import warnings
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
+import numpy as np
 from xarray.namedarray.parallelcompat import ChunkManagerEntrypoint
 
 import coterie.array as da
 from coterie.array import core
-from coterie.array._core import chunking
+from coterie.array._core import calls, chunking
+from coterie.array._interop import dask, xarray_callers
+from coterie.array._io import locations
+from coterie.array._routines.products import one_thread
 from coterie.array.reductions import cumreduction
+
+
+class _Functions(ModuleType):
+    """`coterie.array` as xarray sees it."""
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(da, name)
+
+    def apply_along_axis(
+        self, func1d: Callable[..., Any], axis: int, arr: da.Array, *args: Any, **settings: Any
+    ) -> Any:
+        """As :func:`coterie.array.apply_along_axis`, but `polyfit` solves for many lines at a time."""
+        if getattr(func1d, "__name__", None) != "_nanpolyfit_1d" or axis != 0 or arr.ndim != 2:
+            return da.apply_along_axis(func1d, axis, arr, *args, **settings)
+        terms = np.asarray(args[0])
+        fit = functools.partial(_fitted, func1d, terms, settings.get("rcond"))
+        return calls.along(fit, "polyfit", arr, [0], [terms.shape[1] + 1], float)
+
+
+def _fitted(fit_line: Callable[..., Any], terms: Any, rcond: Any, lines: Any) -> Any:
+    """Return the coefficients of each column with its residual below them, as xarray's `fit_line` does for one."""
+    fits = np.full((terms.shape[1] + 1, lines.shape[1]), np.nan)
+    is_complete = np.isfinite(lines).all(axis=0)
+    with one_thread:
+        coefficients, residuals, rank, _ = np.linalg.lstsq(terms, lines[:, is_complete], rcond=rcond)
+        if rank == terms.shape[1]:
+            fits[:-1, is_complete], fits[-1, is_complete] = (
+                coefficients,
+                residuals if residuals.size else np.nan,
+            )
+        else:
+            is_complete[:] = False  # xarray's function warns of it
+        for column in np.flatnonzero(~is_complete & ~np.isnan(lines).all(axis=0)):
+            fits[:, column] = fit_line(lines[:, column], terms, rcond=rcond)
+    return fits
+
+
+@functools.cache
+def _warn_without_dask() -> None:
+    if importlib.util.find_spec("dask") is None:
+        warnings.warn(
+            "Dask is not installed, and xarray tests for lazy arrays through it. Without it, xarray.map_blocks calls "
+            "its function once for the whole object, and ffill, polyfit, .dt and rolling with Bottleneck load whole "
+            "variables. To prevent that: pip install 'dask[array]'",
+            stacklevel=2,
+        )
 
 
 class ChunkManager(ChunkManagerEntrypoint[Any]):
@@ -26,7 +79,12 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
     @property
     def array_api(self) -> ModuleType:
         """The module with the functions for these arrays."""
-        return da
+        return _Functions(da.__name__)
+
+    def is_chunked_array(self, data: Any) -> bool:
+        # flox and `xarray.map_blocks` return arrays of Dask, which a data set then has beside ours.
+        is_beside_ours = dask.is_array_class(type(data)) and xarray_callers.is_checking_others()
+        return is_beside_ours or isinstance(data, da.Array)
 
     def chunks(self, data: da.Array) -> Any:
         return data.chunks
@@ -38,25 +96,28 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
         return chunking.TARGET
 
     def from_array(self, data: Any, chunks: Any, **settings: Any) -> da.Array:
+        _warn_without_dask()
+        if dask.is_array_class(type(data)):
+            return da.from_dask(data).rechunk(chunks)
         return da.from_array(data, chunks, **settings)
 
     def compute(self, *data: Any, **settings: Any) -> tuple[Any, ...]:
-        return da.compute(*data, **settings)
+        return da.compute(*_ours(data), **settings)
 
     def persist(self, *data: Any, **settings: Any) -> tuple[Any, ...]:
-        return da.persist(*data, **settings)
+        return da.persist(*_ours(data), **settings)
 
     def apply_gufunc(self, func: Callable[..., Any], signature: str, *args: Any, **settings: Any) -> Any:
-        return da.apply_gufunc(func, signature, *args, **settings)
+        return da.apply_gufunc(func, signature, *_ours(args), **settings)
 
     def map_blocks(self, func: Callable[..., Any], *args: Any, **settings: Any) -> da.Array:
-        return da.map_blocks(func, *args, **settings)
+        return da.map_blocks(func, *_ours(args), **settings)
 
     def blockwise(self, func: Callable[..., Any], out_ind: Any, *args: Any, **settings: Any) -> da.Array:
-        return da.blockwise(func, out_ind, *args, **settings)
+        return da.blockwise(func, out_ind, *_ours(args), **settings)
 
     def unify_chunks(self, *args: Any, **settings: Any) -> Any:
-        return core.unify_chunks(*args, **settings)
+        return core.unify_chunks(*_ours(args), **settings)
 
     def shuffle(self, x: da.Array, indexer: list[list[int]], axis: int, chunks: Any) -> da.Array:
         return da.shuffle(x, indexer, axis, chunks or "auto")
@@ -89,9 +150,22 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
 
     def store(self, sources: Any, targets: Any, **settings: Any) -> Any:
         settings.pop("flush", None)  # nothing is kept back here
+        sources = [sources] if (is_single := isinstance(sources, da.Array)) else _ours(sources)
+        targets = [targets] if is_single else targets
+        emptied = xarray_callers.replaced_netcdf()
+        if emptied is not None and any(locations.reads_from(source, emptied) for source in sources):
+            raise ValueError(
+                f"xarray has emptied {str(emptied)!r}, from which the data set was still to be read, so its data are "
+                "lost. Call load() before writing a file over its source, or write to another file"
+            )
         if settings.get("compute", True):
             return da.store(sources, targets, **settings)
         from dask.delayed import delayed  # noqa: PLC0415 - xarray needs it, too, to write a file later
 
         # xarray goes on with the result as a delayed object of Dask.
-        return delayed(da.compute)(da.store(sources, targets, **settings))
+        return delayed(functools.partial(da.compute, da.store(sources, targets, **settings)))()
+
+
+def _ours(things: Any) -> list[Any]:
+    """Convert the arrays of Dask among arguments."""
+    return [da.from_dask(one) if dask.is_array_class(type(one)) else one for one in things]

@@ -6,7 +6,7 @@ import os
 from typing import Any
 
 from coterie.array._core.base import Array
-from coterie.array._io import storing
+from coterie.array._io import locations, storing
 from coterie.array._routines import creation
 
 __all__ = ["from_zarr", "to_hdf5", "to_zarr"]
@@ -87,7 +87,7 @@ def to_zarr(
     compute, return_stored : bool
         As in :func:`store`.
     mode : {"a", "w", "w-"}, default "a"
-        With "w", an array that exists there is replaced; otherwise that is an error.
+        With "w", an array that exists there is replaced, unless `arr` is read from it; otherwise that is an error.
     **kwargs
         Other arguments of `zarr.create_array`, such as `dtype`, `chunks`, `shards` and `compressors`.
 
@@ -118,6 +118,8 @@ def to_zarr(
             )
         # An empty axis has a chunk of length 0, but Zarr's chunks need at least one element.
         given = {"chunks": tuple(max(length, 1) for length in arr.chunksize), "overwrite": mode == "w"}
+        if kwargs.get("overwrite", mode == "w"):
+            locations.refuse_to_replace(arr, url, component, storage_options)
         url = zarr.create_array(
             _name(url),
             name=component,

@@ -19,6 +19,7 @@ from coterie.array._core.calls import node
 from coterie.array._core.masks import is_masked, refuse_mask
 from coterie.array._core.sources import holding, lock_of
 from coterie.array._core.unresolved import AwaitsElements, Part, promise, resolved_inputs
+from coterie.array._io import locations
 from coterie.array._routines import creation, shapes
 from coterie.array._routines.blocks import call_blocks
 
@@ -131,13 +132,7 @@ def _overwrites_input(sources: list[Array], targets: list[Any], regions: list[An
 
 def _storage(thing: Any) -> Any:
     """Return what two objects with the same elements have in common; all memory counts as one."""
-    library = type(thing).__module__.partition(".")[0]
-    if isinstance(thing, np.ndarray):
-        return "memory"
-    # Opening a file twice gives two objects for the same elements, so their identity is not enough.
-    if library == "zarr" and hasattr(thing, "store_path"):
-        return str(thing.store_path)
-    return thing.id if library == "h5py" and hasattr(thing, "id") else id(thing)
+    return "memory" if isinstance(thing, np.ndarray) else locations.identity(thing)
 
 
 def _overlaps(read: Any, target: Any) -> bool:
@@ -328,7 +323,10 @@ def to_npy_stack(dirname: Any, x: Array, axis: int = 0) -> None:
     letters = tuple(range(x.ndim))
 
     def write(block: tuple[int, ...], blocks: list[Any]) -> Any:
-        np.save(directory / f"{block[axis]}.npy", blocks[0])
+        # The array may be read from this stack, whose files stay mapped when others take their names.
+        with (unfinished := directory / f"{block[axis]}.npy.new").open("wb") as file:
+            np.save(file, blocks[0])
+        unfinished.replace(directory / f"{block[axis]}.npy")
         return np.zeros((1,) * len(block), bool)
 
     ones = [(1,) * len(parts) for parts in x.chunks]

@@ -192,6 +192,12 @@ def _get_lazy(x: Array, parts: list[Any]) -> Array:
             values = get(selection.values, tuple(parts))
             return apply_mask(values, selection.mask, (x.chunks[0], *values.chunks[1:]))
     elif not has_mask and not is_unresolved([x, parts]):
+        if len(parts) == x.ndim == 1 and x.size <= calls.PIECE and parts[0].ndim:
+            # A short table goes to each block of the indices, which then need not be in memory together.
+            places, letters = parts[0], range(parts[0].ndim)
+            return calls.in_pieces(
+                operator.getitem, "x[places]", [x, places], [[None], letters], letters, places.chunks, x.dtype
+            )
 
         def pick(block: np.ndarray[Any, Any], *indices: np.ndarray[Any, Any]) -> Any:
             known = list(parts)
@@ -298,10 +304,19 @@ def _pick(x: Array, parts: list[Any], ahead: bool) -> Array:
     # As in NumPy, index arrays with a slice between them put their axes first.
     apart = ahead or any(after - before > 1 for before, after in pairwise(runs))
     first = 0 if apart or at is None else at
+    if len(together) > 1 and (own := _own_axes(tables, len(together))) is not None:
+        # Each index array varies along one axis, as those of np.ix_() do, so none has to be expanded.
+        grid = [(length,) for length in together]
+        axes = [_shifted(one, first, len(together)) for one in axes]
+        for axis, table in tables.items():
+            axes[axis], parts_along = _outer(table.reshape(-1), first + own[axis], x.chunks[axis])
+            grid[own[axis]] = parts_along if table.size > 1 else grid[own[axis]]
+        shape[first:first], chunks[first:first] = together, grid
+        return from_node(node(x).view(shape, axes), chunks, x.dtype)
     count = math.prod(together)
     # All points lie along one new axis, so the axes behind it move up by one. Its real shape comes at the
     # end.
-    axes = [one if not isinstance(one, tuple) or one[0] < first else (one[0] + 1, *one[1:]) for one in axes]
+    axes = [_shifted(one, first, 1) for one in axes]
     for axis, table in tables.items():
         axes[axis] = (first, np.ascontiguousarray(np.broadcast_to(table, together)).reshape(-1))
     shape.insert(first, count)
@@ -313,6 +328,34 @@ def _pick(x: Array, parts: list[Any], ahead: bool) -> Array:
     chunks[first : first + 1] = [(length,) for length in together]
     shape[first : first + 1] = together
     return from_node(node(view).reshape(shape), chunks, x.dtype)
+
+
+def _shifted(axis: Any, first: int, count: int) -> Any:
+    """Return an axis of a view after `count` axes were inserted into the result at `first`."""
+    return axis if not isinstance(axis, tuple) or axis[0] < first else (axis[0] + count, *axis[1:])
+
+
+def _own_axes(tables: dict[int, np.ndarray[Any, Any]], ndim: int) -> dict[int, int] | None:
+    """Return the axis along which each index array varies, of their `ndim` common ones; None if one has several."""
+    varying = {
+        axis: [at for at, length in enumerate(table.shape, ndim - table.ndim) if length != 1]
+        for axis, table in tables.items()
+    }
+    if any(len(along) > 1 for along in varying.values()) or not all(table.size for table in tables.values()):
+        return None
+    return {axis: along[0] if along else 0 for axis, along in varying.items()}
+
+
+def _outer(table: np.ndarray[Any, Any], along: int, parts: tuple[int, ...]) -> tuple[Any, Any]:
+    """Return the axis of a view that takes some indices along an axis of the result, and its chunks."""
+    start = int(table[0])
+    if len(table) == 1:
+        return start, (1,)
+    # xarray writes out the slices beside two lists. As slices again, they keep their chunks.
+    step = int(table[1]) - start
+    if step and (np.diff(table) == step).all():
+        return (along, start, step), chunking.selected(parts, range(start, int(table[-1]) + step, step))
+    return (along, np.ascontiguousarray(table)), chunking.taken(parts, len(table))
 
 
 def _without_masks(parts: list[Any], x: Array) -> list[Any]:

@@ -1,0 +1,63 @@
+"""The functions of `numpy.linalg` that are lazy for Dask's arrays, with NumPy's arguments and meanings.
+
+Each returns NotImplemented for arguments that only NumPy's own function takes, which then gets the computed arrays.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+from coterie.array import linalg
+from coterie.array._core.base import is_unresolved
+from coterie.array._routines import creation, elementwise
+
+
+def _cholesky(a: Any, *, upper: bool = False) -> Any:
+    # NumPy reads only the triangle that it returns.
+    return linalg.cholesky(a.mT.conj(), lower=False) if upper else linalg.cholesky(a, lower=True)
+
+
+def _lstsq(a: Any, b: Any, rcond: Any = None) -> Any:
+    if rcond is not None:
+        return NotImplemented
+    # NumPy solves in the common type, whose precision also decides the rank.
+    a, b = elementwise.asarray(a), elementwise.asarray(b)
+    dtype = np.result_type(*(one.dtype if one.dtype.kind in "fc" else float for one in (a, b)))
+    x, residuals, rank, values = linalg.lstsq(a.astype(dtype), b.astype(dtype))
+    return x, residuals if a.shape[0] > a.shape[1] else creation.empty(0, dtype=values.dtype), rank, values
+
+
+def _qr(a: Any, mode: str = "reduced") -> Any:
+    if mode == "r":
+        return linalg.qr(a).R
+    return linalg.qr(a, mode=mode) if mode in ("reduced", "complete") else NotImplemented
+
+
+def _svd(a: Any, full_matrices: bool = True, compute_uv: bool = True, hermitian: bool = False) -> Any:
+    if hermitian:
+        return NotImplemented
+    return linalg.svd(a, coerce_signs=False, full_matrices=full_matrices) if compute_uv else linalg.svdvals(a)
+
+
+def _of_plain_arrays(function: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        return NotImplemented if is_unresolved((args, kwargs)) else function(*args, **kwargs)
+
+    return call
+
+
+_LAZY: dict[Any, Callable[..., Any]] = {
+    np.linalg.cholesky: _cholesky,
+    np.linalg.inv: linalg.inv,
+    np.linalg.lstsq: _lstsq,
+    np.linalg.norm: linalg.norm,
+    np.linalg.qr: _qr,
+    np.linalg.solve: linalg.solve,
+    np.linalg.svd: _svd,
+}
+FUNCTIONS = {theirs: _of_plain_arrays(ours) for theirs, ours in _LAZY.items()}

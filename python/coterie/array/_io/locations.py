@@ -1,0 +1,159 @@
+"""Where sources and targets are stored, so that a write does not destroy what it has yet to read.
+
+A location is the same for each spelling of a name: a relative path, a symbolic link, a URL.
+"""
+
+from __future__ import annotations
+
+import os
+import posixpath
+from collections.abc import Hashable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from coterie._coterie import array_steps
+from coterie.array._core.base import Array
+from coterie.array._core.calls import node
+from coterie.array._core.unresolved import resolved_inputs
+
+_LOCAL = "LocalFileSystem"
+
+
+class _Location(NamedTuple):
+    space: Hashable  # a kind of file system, or a store that has no name
+    path: str
+
+    def joined(self, inner: str | None) -> _Location:
+        return _Location(self.space, posixpath.join(self.path, (inner or "").strip("/")))
+
+    def identity(self) -> Hashable:
+        if self.space != _LOCAL:
+            return self.space, posixpath.normpath("/" + self.path.lstrip("/"))
+        with suppress(OSError):
+            status = Path(self.path).stat()
+            return status.st_dev, status.st_ino
+        return os.path.realpath(self.path)
+
+    def is_within(self, outer: _Location) -> bool:
+        """Whether deleting `outer` makes this location unreadable; it may hold just a link on the way here."""
+        paths = (
+            [Path(self.path).absolute(), Path(self.path).resolve()]
+            if self.space == _LOCAL
+            else [Path(self.path)]
+        )
+        around = {
+            _Location(self.space, str(one)).identity() for path in paths for one in (path, *path.parents)
+        }
+        return outer.identity() in around
+
+
+def identity(thing: Any) -> Hashable:
+    """Return what all objects for the same stored elements have in common."""
+    inner = _unwrapped(thing)
+    if _library(inner) == "h5py" and hasattr(inner, "id"):
+        return inner.id  # type: ignore[no-any-return]
+    location, variable = _located(inner)
+    return id(inner) if location is None else (location.identity(), variable)
+
+
+def refuse_to_replace(x: Array, store: Any, inner: str | None, storage_options: Any = None) -> None:
+    """Raise an error if an array reads from a Zarr store, or a part of one, that is about to be deleted."""
+    if store is None or not reads_from(x, store, inner, storage_options):
+        return
+    raise ValueError(
+        f"{str(store)!r} cannot be replaced, because the array to write is read from it; nothing was changed. "
+        "Write to another place, or load the array first: by persist(), or in xarray by load()"
+    )
+
+
+def reads_from(x: Array, store: Any, inner: str | None = None, storage_options: Any = None) -> bool:
+    """Whether an array reads from a file, a directory or a Zarr store; `inner` is a path in the latter."""
+    stored = [location for source in _sources(x) if (location := _located(_unwrapped(source))[0])]
+    if not stored:
+        return False
+    outer = _of_store(store, storage_options).joined(inner)
+    return any(location.is_within(outer) for location in stored)
+
+
+def _sources(x: Array) -> Iterator[Any]:
+    """Yield the objects that an array reads through `from_array`."""
+    for name, parts in array_steps([node(one) for one in resolved_inputs(x)])[0]:
+        source = getattr(parts[0], "source", None) if name == "call" else None
+        if _library(source) == "dask":  # its sources are layers of a single value
+            layers = source.dask.layers.values()
+            yield from (one for layer in layers if len(layer) == 1 for one in layer.values())
+        elif source is not None:
+            yield source
+
+
+def _library(thing: Any) -> str:
+    return type(thing).__module__.partition(".")[0]
+
+
+def _unwrapped(thing: Any) -> Any:
+    """Return the array below xarray's layers of indexing and decoding."""
+    while _library(thing) == "xarray":
+        if type(thing).__module__ == "xarray.backends.zarr":
+            return thing.get_array()
+        below = getattr(thing, "array", None)
+        if below is None:
+            break
+        thing = below
+    return thing
+
+
+def _located(array: Any) -> tuple[_Location | None, str | None]:
+    """Return the location of a Zarr array, or that of a netCDF file and the path of the variable in it."""
+    library = _library(array)
+    if library == "zarr" and hasattr(array, "store"):
+        return _of_store(array.store).joined(array.path), None
+    if library == "netCDF4" and hasattr(array, "group"):
+        group = array.group()
+        return _Location(_LOCAL, group.filepath()), posixpath.join(group.path, array.name)
+    if library == "xarray" and hasattr(array, "datastore") and hasattr(array, "variable_name"):
+        store = array.datastore
+        # SciPy's backend leaves the name to its file manager.
+        names = [getattr(store, "_filename", None), *getattr(getattr(store, "_manager", None), "_args", ())]
+        if name := next((one for one in names if isinstance(one, str)), None):
+            group = getattr(store, "_group", None) or ""
+            return _Location(_LOCAL, name), posixpath.join("/", group, array.variable_name)
+    return None, None
+
+
+def _of_store(store: Any, storage_options: Any = None) -> _Location:
+    """Return the location of anything that zarr takes as a store."""
+    if isinstance(store, (str, os.PathLike)):
+        return _of_name(str(store if hasattr(store, "protocol") else os.fspath(store)), storage_options)
+    if hasattr(store, "store") and hasattr(store, "path"):  # a StorePath
+        return _of_store(store.store).joined(store.path)
+    return _of_object(store)
+
+
+def _of_object(store: Any) -> _Location:
+    if hasattr(store, "_store") and _library(store) == "zarr":  # a wrapper, such as for logging
+        return _of_store(store._store)
+    path = getattr(store, "root", None) or getattr(store, "path", None)
+    if hasattr(store, "fs"):
+        return _of_file_system(store.fs, path or "")
+    if isinstance(path, (str, os.PathLike)):  # a directory, or a zip file
+        return _Location(_LOCAL, os.fspath(path))
+    if type(store).__name__ == "ObjectStore":  # obstore's stores print their bucket and prefix
+        is_local = type(store.store).__name__ == "LocalStore"
+        return _Location(_LOCAL, str(store.store.prefix or "/")) if is_local else _Location(str(store), "")
+    return _Location(id(getattr(store, "_store_dict", store)), "")
+
+
+def _of_name(name: str, storage_options: Any) -> _Location:
+    if "://" not in name and "::" not in name:
+        return _Location(_LOCAL, name)
+    import fsspec  # type: ignore[import-untyped]  # noqa: PLC0415 - zarr needs it, too, for a URL
+
+    return _of_file_system(*fsspec.url_to_fs(name, **(storage_options or {})))
+
+
+def _of_file_system(system: Any, path: str) -> _Location:
+    # Wrappers add a cache, a prefix or coroutines.
+    while (inner := vars(system).get("sync_fs") or vars(system).get("fs")) is not None:
+        system, path = inner, system._join(path) if type(system).__name__ == "DirFileSystem" else path
+    return _Location(type(system).__name__, system._strip_protocol(path))
