@@ -469,7 +469,9 @@ class Array(base.BaseArray):
 
     def copy(self) -> Array:
         """Return a copy: assignments to one of the two arrays do not change the other."""
-        return base.with_chunks(self, self.chunks)
+        copied = base.with_chunks(self, self.chunks)
+        copied._token = self._token
+        return copied
 
     def __deepcopy__(self, _: Any) -> Array:
         return self.copy()

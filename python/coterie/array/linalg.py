@@ -547,6 +547,7 @@ def lstsq(a: Any, b: Any) -> tuple[Array, Array, Array, Array]:
 
     shapes = [(columns, *b.shape[1:]), (), (min(rows, columns),)]
     x, rank, s = _results(find, "lstsq", [r, dot(q.conj().T, b)], shapes)
+    x = x.rechunk((-1, *b.chunks[1:]))
     squares = (abs(b - dot(a, x)) ** 2).sum(axis=0, keepdims=b.ndim == 1)
     return x, squares, rank.real.astype(int), s.real
 

@@ -62,20 +62,23 @@ class KMeans(
         share = max(_SAMPLE // (X.shape[1] * X.itemsize), 100 * self.n_clusters) / max(len(X), 1)
         # A row's number depends on its position alone, so the sample is the same for any chunks and engine.
         chance = random.default_rng(check_random_state(self.random_state).randint(1 << 31)).random(len(X))
-        with self._rows(X, sample_weight, chance) as rows:
+        with self._rows(X, sample_weight, chance, keeps=True) as rows:
             sample, moments = rows.total(_sample, share, merge=_joined_samples)
             super().fit(sample[0], None, *sample[1:])
             # Otherwise the sample was all rows, and scikit-learn's result is final.
             if share < 1:
                 self._improve(rows, *moments)
-        self.labels_ = self.predict(X)
+            # Now, so that the model can be used and saved when the file of the rows is closed.
+            labels = rows.each(self.predict)
+        self.labels_ = labels.rechunk((X.chunks[0],)) if isinstance(X, Array) else labels.compute()
         return self
 
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
         """Return the negative sum of the squared distances to the next centres."""
-        if not isinstance(X, Array):
+        if not isinstance(X, Array) and not isinstance(sample_weight, Array):
             return float(super().score(X, y, sample_weight))
-        with self._rows(self._floats(X), sample_weight, None) as rows:
+        X, _, sample_weight = self._checked(X, None, sample_weight, reset=False)
+        with self._rows(X, sample_weight, None) as rows:
             middle = self.cluster_centers_.mean(axis=0)
             return -float(rows.total(_distance, middle, self.cluster_centers_ - middle, merge=_farther)[0])
 

@@ -8,6 +8,7 @@ from typing import Any, Self
 import numpy as np
 from sklearn import decomposition  # type: ignore[import-untyped]
 
+from coterie.array import Array
 from coterie.ml._estimator import OnChunks
 from coterie.ml._moments import triangle
 
@@ -56,7 +57,7 @@ class PCA(
         ):
             return super().fit(X, y)  # type: ignore[no-any-return]
         X, _, _ = self._checked(X)
-        with self._rows(X, None, None) as rows:
+        with self._rows(X, None, None, keeps=True) as rows:
             total, mean, factor = triangle(rows, X.shape[1])
             if not np.all(np.isfinite(factor)):
                 self._check_finite(rows, "X")
@@ -94,4 +95,12 @@ class PCA(
 
     def score(self, X: Any, y: Any = None) -> float:  # noqa: ARG002 - scikit-learn's own
         """Return the mean logarithm of the likelihood of the rows."""
-        return float(self.score_samples(X).mean())
+        if not isinstance(X, Array):
+            return float(super().score(X))
+        X, _, _ = self._checked(X, reset=False)
+        with self._rows(X) as rows:
+            return float(rows.total(_likelihood, self._frozen()) / len(X))
+
+
+def _likelihood(x: Any, model: Any) -> float:
+    return float(model.score_samples(x).sum(dtype=float))

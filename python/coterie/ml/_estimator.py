@@ -17,7 +17,7 @@ from sklearn.utils import assert_all_finite  # type: ignore[import-untyped]
 from sklearn.utils.validation import _check_sample_weight, check_is_fitted, validate_data  # type: ignore[import-untyped]
 
 from coterie.array import Array, asarray, broadcast_to
-from coterie.ml._rows import Rows, known
+from coterie.ml._rows import Rows, known, stored_order
 
 if TYPE_CHECKING:
     from coterie._pool.pool import Pool
@@ -153,8 +153,14 @@ class OnChunks:
         # As in scikit-learn, single precision is kept, and all other types become double precision.
         return X if X.dtype in (np.float32, np.float64) else X.astype(float)
 
-    def _rows(self, *arrays: Any) -> Rows:
-        return Rows(*arrays, engine=self.engine, memory_limit=self.memory_limit)
+    def _frozen(self) -> Any:
+        """Return a copy that does not see the model learn anew, and can be pickled for a worker: a pool cannot be."""
+        frozen = copy.copy(self)
+        frozen.engine = None
+        return frozen
+
+    def _rows(self, *arrays: Any, keeps: bool = False) -> Rows:
+        return Rows(*arrays, engine=self.engine, memory_limit=self.memory_limit, keeps=keeps)
 
     def _check_finite(self, rows: Rows, *names: str, allow_nan: bool = False) -> None:
         """Raise scikit-learn's error for the element that made a sum infinite or no number; `names` are of the arrays."""
@@ -204,9 +210,10 @@ def _blockwise(method: Callable[..., Any]) -> Callable[..., Any]:
     def call(self: Any, X: Any, *args: Any, **settings: Any) -> Any:
         if not isinstance(X, Array):
             return method(self, X, *args, **settings)
-        frozen = copy.copy(self)  # what is computed later must not see that the model has learnt anew
-        # The copy may be pickled for a worker, and a pool cannot be.
-        frozen.engine = None
+        if (order := stored_order(X)) is not None:
+            # The result is shuffled in turn, which the next step of a pipeline can undo again.
+            return call(self, X[order], *args, **settings)[np.argsort(order)].rechunk({0: X.chunks[0]})
+        frozen = self._frozen()
 
         def block(rows: Any) -> Any:
             return method(frozen, rows, *args, **settings)

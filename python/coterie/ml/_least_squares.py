@@ -8,9 +8,11 @@ from typing import Any, Self
 import numpy as np
 from scipy import linalg  # type: ignore[import-untyped]
 from sklearn import linear_model  # type: ignore[import-untyped]
+from sklearn.utils import assert_all_finite  # type: ignore[import-untyped]
 
+from coterie.array import Array
 from coterie.ml._estimator import OnChunks
-from coterie.ml._moments import triangle
+from coterie.ml._moments import joined, spread, triangle
 
 __all__ = ["LinearRegression"]
 
@@ -48,7 +50,7 @@ class LinearRegression(
             return super().fit(X, y, sample_weight)  # type: ignore[no-any-return]
         X, y, sample_weight = self._checked(X, y, sample_weight, y_numeric=True, multi_output=True)
         width = X.shape[1]
-        with self._rows(X, y, sample_weight) as rows:
+        with self._rows(X, y, sample_weight, keeps=True) as rows:
             _, mean, factor = triangle(rows, width, self.fit_intercept)
             if not np.all(np.isfinite(factor)):
                 self._check_finite(rows, "X", "y", "sample_weight")
@@ -62,3 +64,30 @@ class LinearRegression(
         self.coef_ = (coef[:, 0] if is_single else coef.T).astype(X.dtype)
         self.intercept_ = (intercept[0] if is_single else intercept) if self.fit_intercept else 0.0
         return self
+
+    def score(self, X: Any, y: Any, sample_weight: Any = None) -> float:
+        """Return the coefficient of determination, R², as :func:`sklearn.metrics.r2_score` does."""
+        if not any(isinstance(array, Array) for array in (X, y, sample_weight)):
+            return float(super().score(X, y, sample_weight))
+        X, y, sample_weight = self._checked(X, y, sample_weight, reset=False, multi_output=True)
+        with self._rows(X, y.astype(float), sample_weight) as rows:
+            errors, (_, _, squares) = rows.total(_errors, self._frozen(), merge=_joined_errors)
+        if len(X) < 2:
+            return float("nan")
+        # As in scikit-learn, a constant target scores 1 if it is met exactly, and otherwise 0.
+        unexplained = np.divide(errors, squares, out=(errors != 0).astype(float), where=squares != 0)
+        return float(np.mean(1 - unexplained))
+
+
+def _errors(x: Any, y: Any, weight: Any, model: Any) -> tuple[Any, Any]:
+    """Return the sum of the squared errors for each target, and the mean and the spread of the targets."""
+    assert_all_finite(y, input_name="y")
+    y, predicted = y.reshape(len(x), -1), model.predict(x).reshape(len(x), -1)
+    if y.shape != predicted.shape:
+        raise ValueError(f"y has {y.shape[1]} targets, but the model predicts {predicted.shape[1]}")
+    errors = (y - predicted) ** 2
+    return errors.sum(axis=0) if weight is None else weight @ errors, spread(y, weight)
+
+
+def _joined_errors(one: tuple[Any, Any], other: tuple[Any, Any]) -> tuple[Any, Any]:
+    return one[0] + other[0], joined(one[1], other[1])

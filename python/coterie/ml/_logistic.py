@@ -96,7 +96,14 @@ class LogisticRegression(
         ):
             return super().fit(X, y, sample_weight)  # type: ignore[no-any-return]
         X, y, sample_weight = self._checked(X, y, sample_weight)
-        classes, counts, labels = self._labels(y, sample_weight)
+        is_chunked = isinstance(y, Array)
+        if is_chunked:
+            # The rows come first: if they stay in memory, labels in the same file are read once, with them.
+            rows = self._rows(X, y, sample_weight, keeps=True)
+            classes, counts, _ = self._labels(*rows.arrays[1:])
+        else:
+            classes, counts, codes = self._labels(y, sample_weight)
+            rows = self._rows(X, codes, sample_weight, keeps=True)
         if len(classes) < 2:
             raise ValueError(
                 "This solver needs samples of at least 2 classes in the data, but the data contains only one class: "
@@ -111,12 +118,25 @@ class LogisticRegression(
         total = counts.sum() if scale is None else counts @ scale
         self.classes_ = classes
         self.solver_ = "newton-cholesky" if self.solver == "newton-cholesky" else "lbfgs"
-        with self._rows(X, labels, sample_weight) as rows:
-            coef = self._minimize(
-                rows, X.shape[1], classes if isinstance(labels, Array) else None, scale, total
-            )
+        with rows:
+            coef = self._minimize(rows, X.shape[1], classes if is_chunked else None, scale, total)
         self.coef_, self.intercept_ = coef[:, :-1].astype(X.dtype), coef[:, -1].astype(X.dtype)
         return self
+
+    def score(self, X: Any, y: Any, sample_weight: Any = None) -> float:
+        """Return the share of the rows whose class is predicted correctly."""
+        if not any(isinstance(array, Array) for array in (X, y, sample_weight)):
+            return float(super().score(X, y, sample_weight))
+        X, y, sample_weight = self._checked(X, y, sample_weight, reset=False)
+        if y.dtype.hasobject:  # the engine takes text, but no objects
+            y = np.array(y.tolist())
+        if (y.dtype.kind in "SU") != isinstance(self.classes_[0], (str, bytes)):
+            raise ValueError(
+                f"Mix of label input types (string and number): y has {y.dtype}, the classes are {self.classes_}"
+            )
+        with self._rows(X, y, sample_weight) as rows:
+            right, total = rows.total(_right, self._frozen())
+        return float(right / total)
 
     def _strength(self) -> float:
         """Return the factor of the penalty, which scikit-learn takes as `alpha` since 1.10, and before as `C`."""
@@ -207,6 +227,12 @@ class LogisticRegression(
         coef[is_free] = solution.x
         # Adding the same row to all classes changes no probability; the smallest coefficients are the ones without it.
         return coef if outputs == 1 else coef - coef.mean(axis=0)
+
+
+def _right(x: Any, y: Any, weight: Any, model: Any) -> tuple[Any, Any]:
+    """Return the weight of the rows that a model predicts correctly, and that of all."""
+    is_right = model.predict(x) == y
+    return (is_right.sum(), len(x)) if weight is None else (weight[is_right].sum(), weight.sum())
 
 
 def _definite(hessian: Any, outputs: int) -> Any:

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import functools
 import math
+import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from itertools import pairwise
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
 
 from coterie._base.sizes import parse_bytes
 from coterie._coterie import array_part, array_steps
-from coterie.array import Array, compute, from_array
-from coterie.array._core import calls, chunking
+from coterie.array import Array, compute, from_array, persist
+from coterie.array._core import calls, chunking, running
 from coterie.array._core.base import is_unresolved
 from coterie.array._core.calls import node
 from coterie.array._core.remote import _task, _work
@@ -26,7 +28,7 @@ from coterie.exceptions import ConfigError
 if TYPE_CHECKING:
     from coterie._pool.pool import Pool
 
-__all__ = ["Rows", "add", "known"]
+__all__ = ["Rows", "add", "known", "stored_order"]
 
 _Merge = Callable[[Any, Any], Any]
 # Bytes of rows that a function gets at a time: they stay in the cache while it goes through them several times.
@@ -50,6 +52,26 @@ def known(array: Any) -> Any:
     return array.copy().compute_chunk_sizes() if math.isnan(array.size) else array
 
 
+def stored_order(array: Any) -> np.ndarray[Any, Any] | None:
+    """Return the indices that put shuffled rows back into the order of their source; None if that gains nothing.
+
+    Each block of shuffled rows needs all chunks of the source. What does not depend on the order avoids that.
+    """
+    if not isinstance(array, Array) or array._node is None or array.nbytes <= _BLOCK:
+        return None
+    steps, _ = array_steps([array._node])
+    name, parts = steps[-1]
+    while name == "map":  # such as a conversion to floats
+        name, parts = steps[parts[1][0]]
+    for axis in parts[2] if name == "view" else ():
+        # A table is an axis of the result, and an index for each of its elements.
+        if isinstance(axis, tuple) and len(axis) == 2 and axis[0] == 0:
+            table = np.asarray(axis[1])
+            if len(table) == len(array) and (table[1:] < table[:-1]).any():
+                return np.argsort(table, kind="stable")
+    return None
+
+
 def add(one: Any, other: Any) -> Any:
     """Add the results of two blocks: numbers, arrays, or tuples of them."""
     if isinstance(one, tuple):
@@ -69,6 +91,13 @@ class Rows:
         Where the functions run, as for :func:`coterie.array.compute`.
     memory_limit : int or str, optional
         As for :func:`coterie.array.compute`.
+    keeps : bool, default False
+        Whether there may be several passes. Rows from files or functions then stay in memory, if they fit.
+
+    Attributes
+    ----------
+    order : numpy.ndarray or None
+        The rows in the order in which they are read, unless that is their own.
     """
 
     def __init__(
@@ -76,6 +105,7 @@ class Rows:
         *arrays: Any,
         engine: str | Pool | None = None,
         memory_limit: float | str | None = None,
+        keeps: bool = False,
     ) -> None:
         if engine is not None and memory_limit is not None:
             raise ConfigError("memory_limit applies only to this machine; it cannot be combined with engine=")
@@ -85,6 +115,9 @@ class Rows:
         lengths = [len(array) for array in self._arrays]
         if len(set(lengths)) > 1:
             raise ValueError(f"Found input variables with inconsistent numbers of samples: {lengths}")
+        self.order = stored_order(self._arrays[0])
+        if self.order is not None:
+            self._arrays = [array[self.order] for array in self._arrays]
         self._bytes = max(self._arrays[0].nbytes // max(lengths[0], 1), 1)
         limit = math.inf if memory_limit is None else parse_bytes(memory_limit)
         if limit <= 0:
@@ -95,6 +128,18 @@ class Rows:
         # One thread goes through few rows sooner than others start: they are computed once, for all passes.
         is_small = engine is None and sum(array.nbytes for array in self._arrays) < block
         self._held = [np.asarray(array) for array in compute(*self._arrays)] if is_small else None
+        size = sum(array.nbytes for array in self._arrays)
+        room = _free_memory() if memory_limit is None else limit
+        if (
+            keeps
+            and engine is None
+            and not is_small
+            and size <= room / 2
+            and any(map(_has_calls, self._arrays))
+        ):
+            # The ranges stay, so the sums have the same bits as without it.
+            self._arrays = list(persist(*self._arrays, memory_limit=memory_limit))
+            self._limit = None if memory_limit is None else limit - size
         self._pool: Pool | None = None
         self._open = ExitStack()
 
@@ -110,6 +155,18 @@ class Rows:
 
     def __exit__(self, *error: Any) -> None:  # noqa: PYI036 - they are only passed on
         self._open.__exit__(*error)
+
+    @property
+    def arrays(self) -> list[Any]:
+        """The arrays as they are read: in `order`, and from memory if they are kept there."""
+        arrays = iter(self._arrays if self._held is None else map(_chunked, self._held))
+        return [next(arrays) if is_given else None for is_given in self._is_given]
+
+    def each(self, function: Callable[[Array], Array]) -> Array:
+        """Compute a value for each row of the first array now: into a temporary file if they are too many."""
+        with running.inside(spills=True):
+            values = function(self.arrays[0]).compute(engine=self._pool, memory_limit=self._limit)
+        return from_array(values) if self.order is None else from_array(values)[np.argsort(self.order)]
 
     def total(self, function: Callable[..., Any], *state: Any, merge: _Merge = add, least: int = 1) -> Any:
         """Call ``function(*blocks, *state)`` for all blocks, and join the results in the order of the rows.
@@ -160,14 +217,30 @@ def _chunked(array: Any) -> Array:
     return array if isinstance(array, Array) else from_array(array, -1)
 
 
+def _has_calls(array: Array) -> bool:
+    """Whether a file or a function gives elements of an array."""
+    return any(name == "call" for name, _ in array_steps([node(array)])[0])
+
+
+def _free_memory() -> float:
+    """Return how many bytes this process may still take, within the limit of its container."""
+    pages = "SC_AVPHYS_PAGES" if "SC_AVPHYS_PAGES" in os.sysconf_names else "SC_PHYS_PAGES"
+    free = os.sysconf(pages) * os.sysconf("SC_PAGE_SIZE")
+    with suppress(OSError, IndexError):  # this also counts the file cache, which the system gives up
+        free = int(Path("/proc/meminfo").read_text().partition("MemAvailable:")[2].split()[0]) << 10
+    for name in ("memory.max", "memory/memory.limit_in_bytes"):
+        with suppress(OSError, ValueError):  # "max" stands for no limit
+            free = min(free, int(Path("/sys/fs/cgroup", name).read_text()) // 2)
+    return free
+
+
 def _cuts(arrays: Sequence[Array], size: int) -> list[int]:
     """Return where blocks of about `size` rows start, and the end of the last one.
 
     Chunks that a file or a function gives stay whole, so that none is computed twice; short ones are joined.
     """
     for array in arrays:
-        steps, _ = array_steps([node(array)])
-        if any(name == "call" for name, _ in steps):
+        if _has_calls(array):
             return sorted({*chunking.cuts(chunking.joined(array.chunks[:1], size)[0])})
     return chunking.cuts(chunking.uniform(len(arrays[0]), size))
 

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import math
 from typing import Any
 
 import numpy as np
 from sklearn import metrics, model_selection  # type: ignore[import-untyped]
 
 from coterie.array import Array, asarray, average
-from coterie.ml._rows import known
+from coterie.ml._rows import known, stored_order
 
 __all__ = ["accuracy_score", "train_test_split"]
 
@@ -24,8 +23,7 @@ def train_test_split(
 ) -> list[Any]:
     """Divide arrays into a part to train with and one to test with, as :func:`sklearn.model_selection.train_test_split` does.
 
-    Each part of a chunked array is a chunked array. It has the rows that scikit-learn would choose, but in their old
-    order, so that files are read from their start to their end.
+    Each part of a chunked array is a chunked array. It has the rows that scikit-learn would choose, in the same order.
 
     Parameters
     ----------
@@ -60,7 +58,7 @@ def train_test_split(
         raise ValueError(f"Found input variables with inconsistent numbers of samples: {sorted(lengths)}")
     # scikit-learn splits the numbers of the rows, so the same seed chooses the same rows as for data in
     # memory.
-    indices = [np.sort(part) for part in model_selection.train_test_split(np.arange(*lengths), **settings)]
+    indices = model_selection.train_test_split(np.arange(*lengths), **settings)
     return [part for array in held for part in (_taken(array, indices[0]), _taken(array, indices[1]))]
 
 
@@ -91,12 +89,18 @@ def accuracy_score(y_true: Any, y_pred: Any, *, normalize: bool = True, sample_w
     """
     if not isinstance(y_true, Array) and not isinstance(y_pred, Array):
         return float(metrics.accuracy_score(y_true, y_pred, normalize=normalize, sample_weight=sample_weight))
-    held = asarray(y_true), asarray(y_pred)
-    if held[0].shape != held[1].shape and not any(math.isnan(one.size) for one in held):
+    # A column of labels counts as a vector, as in scikit-learn.
+    held = [known(asarray(one)) for one in (y_true, y_pred)]
+    held = [one[:, 0] if one.shape[1:] == (1,) else one for one in held]
+    if held[0].shape != held[1].shape:
         raise ValueError(
             f"y_true and y_pred must have the same shape, not {held[0].shape} and {held[1].shape}"
         )
-    right = held[0] == held[1]
+    sample_weight = known(sample_weight)
+    if (order := stored_order(held[1])) is not None:
+        held = [one[order] for one in held]
+        sample_weight = None if sample_weight is None else asarray(sample_weight)[order]
+    right = asarray(held[0] == held[1])
     if normalize:
         return float(average(right, weights=sample_weight))
     return float((right if sample_weight is None else right * sample_weight).sum())

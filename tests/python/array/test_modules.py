@@ -277,7 +277,7 @@ def test_functions_that_released_versions_compute_at_once_still_do() -> None:
     x = da.asarray([3.0, 1.0, 2.0])
     for actual in (np.sort(x), np.argsort(x), np.take_along_axis(x, np.array([0]), 0)):
         assert type(actual) is np.ndarray
-    for actual in (*np.linalg.svd(da.eye(2)), *np.linalg.qr(da.eye(2))):
+    for actual in (*np.linalg.eigh(da.eye(2)), np.linalg.pinv(da.eye(2))):
         assert type(actual) is np.ndarray
 
 

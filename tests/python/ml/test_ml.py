@@ -224,6 +224,85 @@ def test_a_pass_reads_each_row_of_a_file_once(monkeypatch: pytest.MonkeyPatch) -
     assert set(file.reads) == {4}
 
 
+@pytest.mark.parametrize(
+    "model", [ml.LogisticRegression(), ml.KMeans(2, n_init=1, max_iter=3, random_state=0)]
+)
+def test_a_fit_reads_a_file_once_if_it_fits_into_memory(model: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_rows, "_BLOCK", 100_000)
+    monkeypatch.setattr(_clusters, "_SAMPLE", 10_000)
+    fits, reads = [], []
+    for free in (1 << 30, 100_000):
+        monkeypatch.setattr(_rows, "_free_memory", lambda free=free: free)
+        file = File(np.random.default_rng(0).normal(size=(10_000, 4)))
+        rows = da.from_array(file, (700, 4))
+        fitted = clone(model).fit(rows[:, :3], rows[:, 3] > 0)
+        reads.append(file.reads.max())
+        fits.append(fitted.coef_ if hasattr(fitted, "coef_") else fitted.cluster_centers_)
+    assert reads[0] == 1 < reads[1]
+    np.testing.assert_array_equal(*fits)
+
+
+def test_rows_are_not_kept_beyond_the_memory_limit() -> None:
+    file = File(np.random.default_rng(0).normal(size=(400_000, 4)))
+    with _rows.Rows(da.from_array(file, (10_000, 4)), memory_limit="16 MB", keeps=True) as rows:
+        assert rows.total(len) == rows.total(len) == 400_000
+    assert file.reads.min() == 2
+
+
+@pytest.mark.usefixtures("blocks")
+def test_fitted_clusters_do_not_need_their_file() -> None:
+    file = File(datasets.load_iris().data)
+    train, _ = ml.train_test_split(da.from_array(file, (40, 4)), random_state=0)
+    model = ml.KMeans(3, random_state=0).fit(train)
+    wanted = model.predict(train.compute())
+    del file.elements
+    np.testing.assert_array_equal(pickle.loads(pickle.dumps(model)).labels_, wanted)
+
+
+def test_shuffled_rows_are_read_in_the_order_of_their_file(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_rows, "_BLOCK", 1000)
+    X, y = datasets.load_diabetes(return_X_y=True)
+    numbers, _, train, _, targets, _ = ml.train_test_split(*chunked(np.arange(len(y)), X, y), random_state=0)
+    scaled = ml.StandardScaler().fit_transform(train)
+    assert (np.diff(_rows.Rows(scaled, numbers).arrays[1].compute()) > 0).all()
+    known = preprocessing.StandardScaler().fit_transform(train.compute())
+    np.testing.assert_allclose(scaled, known, atol=1e-10)
+    model = ml.LinearRegression().fit(scaled, targets)
+    assert_same(model, linear_model.LinearRegression().fit(known, targets.compute()), "coef_")
+    weight = numbers.compute()
+    assert ml.accuracy_score(targets > 0, numbers < 99, sample_weight=weight) == pytest.approx(
+        np.average(weight < 99, weights=weight)
+    )
+
+
+@pytest.mark.filterwarnings("ignore::sklearn.exceptions.DataConversionWarning")
+@pytest.mark.usefixtures("blocks")
+@pytest.mark.parametrize(
+    "model", [ml.LogisticRegression(tol=0.01), ml.LinearRegression(), ml.KMeans(3, n_init=1), ml.PCA(2)]
+)
+def test_score_takes_what_fit_takes(model: Any) -> None:
+    X, y = datasets.load_iris(return_X_y=True)
+    weight, (rows, labels) = np.arange(150.0), chunked(X, y)
+    keep, is_weighted = rows[:, 0] > 5, not isinstance(model, ml.PCA)
+    cases = [
+        (rows, labels),
+        (rows[keep], labels[keep]),
+        (X, labels),
+        (rows, list(y)),
+        (rows, labels[:, None]),
+        *[(X, y, da.from_array(weight, 40)), (rows[keep], labels[keep], labels[keep] + 1.0)] * is_weighted,
+        *[(rows, y.astype(str).astype(object))] * isinstance(model, ml.LogisticRegression),
+        *[(rows, rows[:, :2] ** 2), (rows, y * 0)] * isinstance(model, ml.LinearRegression),
+    ]
+    for data in cases:
+        fitted = clone(model).fit(*data)
+        assert fitted.score(*data) == pytest.approx(fitted.score(*da.compute(*data)))
+    if is_weighted:
+        assert fitted.fit(rows, labels, 2.0).score(rows, labels, 2.0) == pytest.approx(
+            fitted.score(X, y, y * 0 + 2.0)
+        )
+
+
 @pytest.mark.timeout(600)  # the workers import scikit-learn, which takes long on a busy machine
 @pytest.mark.skipif(sys.platform != "linux", reason="the pool's tests of processes run on Linux")
 def test_a_pool_computes_the_same_bits() -> None:
@@ -239,13 +318,13 @@ def test_a_pool_computes_the_same_bits() -> None:
     np.testing.assert_array_equal(loaded.predict(X), models[0].predict(X))
 
 
-def test_a_split_of_chunked_arrays_has_the_rows_that_scikit_learn_chooses() -> None:
+def test_a_split_of_chunked_arrays_has_the_rows_that_scikit_learn_chooses_in_its_order() -> None:
     X, y = datasets.load_iris(return_X_y=True)
     parts = ml.train_test_split(X, y, stratify=y, random_state=0)
     for mine, theirs in zip(
         ml.train_test_split(*chunked(X, y), stratify=y, random_state=0), parts, strict=True
     ):
-        np.testing.assert_array_equal(np.sort(mine, axis=0), np.sort(theirs, axis=0))
+        np.testing.assert_array_equal(mine, theirs)
 
 
 X, Y = da.ones((10, 2), chunks=3), da.arange(10) % 2

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import collections
 import functools
 import math
 import operator
 import uuid
+import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -13,7 +15,7 @@ import numpy as np
 
 from coterie._coterie import array_steps
 from coterie.array._core import calls, chunking, running
-from coterie.array._core.base import Array, map_arrays
+from coterie.array._core.base import Array, is_same, map_arrays
 from coterie.array._core.masks import is_masked, parts_of
 from coterie.array._core.unresolved import AwaitsElements, promise
 from coterie.array._interop import dask_tasks, xarray_callers
@@ -27,6 +29,8 @@ atop = blockwise  # its old name
 
 # How the name of a task begins that computes a whole array for the tasks of its chunks.
 _WHOLE = "coterie-whole-"
+# The arrays that were given a name last.
+_named: collections.deque[weakref.ref[Array]] = collections.deque(maxlen=64)
 
 
 class PerformanceWarning(Warning):
@@ -307,8 +311,15 @@ def tasks(_: Array) -> Any:
 
 
 def token(x: Array) -> str:
-    """Return a name that no other array has: equal arrays are not recognized."""
-    x._token = x._token or f"coterie-{uuid.uuid4()}"
+    """Return a name for an array. One that was built in the same way as a recent one gets the name of that.
+
+    xarray compares the names of lazy coordinates in each operation, and computes their elements if these differ.
+    """
+    if x._token is None:
+        recent = [other for reference in _named.copy() if (other := reference()) is not None]
+        same = (one for one in recent if is_same(one, x) and (one.chunks, one.dtype) == (x.chunks, x.dtype))
+        x._token = next((one._token for one in same if one._token), None) or f"coterie-{uuid.uuid4()}"
+        _named.append(weakref.ref(x))
     return x._token
 
 

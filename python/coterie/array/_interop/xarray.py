@@ -18,6 +18,7 @@ from xarray.namedarray.parallelcompat import ChunkManagerEntrypoint
 import coterie.array as da
 from coterie.array import core
 from coterie.array._core import calls, chunking
+from coterie.array._core.unresolved import AwaitsLengths, promise
 from coterie.array._interop import dask, xarray_callers
 from coterie.array._io import locations
 from coterie.array._routines.products import one_thread
@@ -36,12 +37,34 @@ class _Functions(ModuleType):
         """As :func:`coterie.array.apply_along_axis`, but `polyfit` solves for many lines at a time."""
         if getattr(func1d, "__name__", None) != "_nanpolyfit_1d" or axis != 0 or arr.ndim != 2:
             return da.apply_along_axis(func1d, axis, arr, *args, **settings)
-        terms = np.asarray(args[0])
-        fit = functools.partial(_fitted, func1d, terms, settings.get("rcond"))
-        return calls.along(fit, "polyfit", arr, [0], [terms.shape[1] + 1], float)
+        fit = functools.partial(_fitted, func1d, rcond=settings.get("rcond"))
+        terms = da.asarray(args[0])
+        chunks = (terms.shape[1] + 1,), arr.chunks[1]
+        letters = [[None, "line"], [None, None]]
+        return calls.in_pieces(fit, "polyfit", [arr, terms], letters, [None, "line"], chunks, float)
+
+    def isnan(self, x: da.Array, dtype: Any = bool) -> da.Array:
+        """As Dask's function, whose `dtype` converts the result: `ffill` with a limit counts so."""
+        return da.isnan(x).astype(dtype)
 
 
-def _fitted(fit_line: Callable[..., Any], terms: Any, rcond: Any, lines: Any) -> Any:
+def _date_field(access: Callable[..., Any], dates: da.Array, name: str, **settings: Any) -> da.Array:
+    """Return a field of xarray's `.dt`. It promises integers, but they are floats if a date is missing."""
+    if name == "isocalendar":
+        settings["chunks"] = (3,), *dates.chunks  # xarray takes all chunks to be as long as the longest
+    promised = da.map_blocks(access, dates, name, **settings)
+    if promised.dtype.kind != "i":
+        return promised
+
+    def field(values: Any) -> da.Array:
+        known = da.from_array(np.asarray(values[0]), dates.chunks)
+        dtype = float if np.isnat(known).any().compute() else promised.dtype
+        return da.map_blocks(access, known, name, **{**settings, "dtype": dtype})
+
+    return promise(AwaitsLengths(field, [], {}, values=[dates]), promised.chunks, promised.dtype)
+
+
+def _fitted(fit_line: Callable[..., Any], lines: Any, terms: Any, rcond: Any) -> Any:
     """Return the coefficients of each column with its residual below them, as xarray's `fit_line` does for one."""
     fits = np.full((terms.shape[1] + 1, lines.shape[1]), np.nan)
     is_complete = np.isfinite(lines).all(axis=0)
@@ -111,6 +134,8 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
         return da.apply_gufunc(func, signature, *_ours(args), **settings)
 
     def map_blocks(self, func: Callable[..., Any], *args: Any, **settings: Any) -> da.Array:
+        if getattr(func, "__name__", None) == "_access_through_series":
+            return _date_field(func, *args, **settings)
         return da.map_blocks(func, *_ours(args), **settings)
 
     def blockwise(self, func: Callable[..., Any], out_ind: Any, *args: Any, **settings: Any) -> da.Array:

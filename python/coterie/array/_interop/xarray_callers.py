@@ -6,19 +6,17 @@ array API, by attributes, and a chunk manager has no say in it. So nothing but t
 
 from __future__ import annotations
 
+import itertools
 import sys
 import traceback
 from collections.abc import Iterator
 from types import FrameType
 from typing import Any
 
-# xarray's functions that must not take these arrays for Dask's.
+# Functions of xarray that must never take these arrays for Dask's.
 _NOT_DASK = frozenset({
-    "get_chunked_array_type",  # it refuses arrays that two chunk managers claim
-    "as_indexable",  # it would pass `x[[0, 1], [2, 3]]` for an outer selection
-    "_validate_indexers",  # it would refuse a lazy mask
-    "f",  # it stands for functions of NumPy's, such as sliding_window_view, and may call Dask's instead
-    "interp",  # it would add arrays of Dask for the coordinates
+    "_dask_or_eager_func",  # it would call Dask's sliding_window_view and others, and not NumPy's
+    "Dataset.interp",  # it would add arrays of Dask for the coordinates
 })  # fmt: skip
 # Modules that only pass on a question about an array.
 _ASKING = frozenset(
@@ -32,9 +30,20 @@ def hides_dask_graph() -> bool:
     asker = _asker(sys._getframe(2).f_back)
     if asker is None or not _is_xarray(asker):
         return False
-    # In Python 3.11, a list comprehension has a frame of its own.
-    asker = asker.f_back if asker.f_code.co_name == "<listcomp>" and asker.f_back else asker
-    return asker.f_code.co_name in _NOT_DASK or _avoids_flox(asker)
+    name = asker.f_code.co_qualname.partition(".<locals>")[0]
+    if name == "get_chunked_array_type":
+        # It refuses an array that two chunk managers claim. But if it has chosen Dask's for the first array, that has
+        # to take the others, too.
+        return asker.f_code.co_name != "<genexpr>"
+    if name == "as_indexable":
+        # It would take `x[[0, 1], [2, 3]]` for an outer selection. But idxmax and idxmin index by a lazy array, which
+        # xarray does only to Dask's.
+        callers = itertools.islice(traceback.walk_stack(asker), 4)
+        return all(frame.f_code.co_name != "_calc_idxminmax" for frame, _ in callers)
+    if name == "Variable._validate_indexers":
+        # A lazy mask can select, but `where(drop=True)` would fail on its unknown length: xarray's refusal says why.
+        return not any(frame.f_code.co_name == "where" and _is_xarray(frame) for frame in _frames())
+    return name in _NOT_DASK or _avoids_flox(asker)
 
 
 def hides_array_function() -> bool:
@@ -88,10 +97,29 @@ def _avoids_flox(asker: FrameType) -> bool:
     if not asker.f_code.co_qualname.startswith("contains_only_chunked_or_numpy."):
         return False
     frames = (frame for frame, _ in traceback.walk_stack(asker))
-    method = next((frame.f_locals for frame in frames if "self" in frame.f_locals), {})
-    # Only flox takes lazy labels, and options such as `method="cohorts"`.
-    needs_flox = getattr(method.get("self"), "_by_chunked", True) or method.get("kwargs")
-    return not needs_flox
+    method = next((frame for frame in frames if "self" in frame.f_locals), asker)
+    try:
+        return _is_same_without_flox(method.f_code.co_name, **dict(method.f_locals))
+    except (AttributeError, TypeError):  # another release of xarray
+        return False
+
+
+def _is_same_without_flox(name: str, /, self: Any, dim: Any = None, kwargs: Any = None, **_: Any) -> bool:
+    """Whether a method of xarray's groups gives the same result with and without flox."""
+    # Only flox takes lazy labels and options such as `method="cohorts"`. In the other cases it orders the dimensions
+    # differently.
+    if self._by_chunked or kwargs or len(self.groupers) > 1 or name.startswith("cum"):
+        return False
+    grouped = set(self.groupers[0].group.dims)
+    if dim is not None and (dim is ... or ({dim} if isinstance(dim, str) else set(dim)) != grouped):
+        return False
+    # The two count differently in a group without elements, and in a variable without the grouped dimension.
+    has_empty = self.encoded.unique_coord.size != self.encoded.full_index.size
+    variables = getattr(self._original_obj, "data_vars", {}).values()
+    has_constant = any(not grouped <= set(one.dims) for one in variables)
+    if has_empty and has_constant:
+        return False
+    return not (has_empty or has_constant) or name in ("max", "mean", "median", "min", "sum")
 
 
 def _asker(frame: FrameType | None) -> FrameType | None:

@@ -385,6 +385,8 @@ class Points:
         parts = _each_axis(key, self._array.ndim)
         if any(part is None for part in parts):
             raise IndexError("vindex does not support new axes (None)")
+        if len(parts) == 1 and isinstance(parts[0], Array):
+            return self._array[parts[0]]  # there are no axes to move
         if is_unresolved(self._array) or any(isinstance(part, Array) for part in parts):
             call = AwaitsLengths(lambda x, parts: Points(x)[tuple(parts)], [self._array], {}, values=parts)
             return cast("Array", describe(call, _alike, [self._array, *_unknown(parts)], {"ahead": True}))
