@@ -57,9 +57,9 @@ def stored_order(array: Any) -> np.ndarray[Any, Any] | None:
 
     Each block of shuffled rows needs all chunks of the source. What does not depend on the order avoids that.
     """
-    if not isinstance(array, Array) or array._node is None or array.nbytes <= _BLOCK:
+    if not isinstance(array, Array) or is_unresolved(array) or array.nbytes <= _BLOCK:
         return None
-    steps, _ = array_steps([array._node])
+    steps, _ = array_steps([node(array)])
     name, parts = steps[-1]
     while name == "map":  # such as a conversion to floats
         name, parts = steps[parts[1][0]]

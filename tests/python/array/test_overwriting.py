@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -10,9 +11,11 @@ import numpy as np
 import pytest
 import xarray as xr
 import zarr
-from test_xarray import weather
 
 import coterie.array as da
+
+sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
+from xarray_samples import weather
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 
@@ -46,7 +49,7 @@ def test_a_zarr_array_is_recognized_by_each_name(spelling: str) -> None:
             {"component": "x", "overwrite": True},
         ):
             with pytest.raises(ValueError, match="nothing was changed"):
-                x[x > 0].compute_chunk_sizes().to_zarr(written, **settings)
+                (x + 1).to_zarr(written, **settings)
     np.testing.assert_array_equal(zarr.open_array("a.zarr/x"), DATA)
     da.store(x, zarr.open_array(name, path="x", mode="r+"))
     np.testing.assert_array_equal(zarr.open_array("a.zarr/x"), DATA[::-1])

@@ -2,40 +2,20 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-import pandas as pd
 import pytest
 import xarray as xr
-from xarray.namedarray.parallelcompat import list_chunkmanagers
 
 import coterie.array as da
 from coterie.array._core import running
-from coterie.array._interop.xarray import ChunkManager
 
-# An installed package has an entry point for it.
-list_chunkmanagers().setdefault("coterie", ChunkManager())
-
-
-def weather() -> xr.Dataset:
-    rng = np.random.default_rng(3)
-    warm = rng.normal(10, 5, (60, 6, 8)).round(2)
-    warm[rng.random(warm.shape) < 0.05] = np.nan
-    time = pd.date_range("2000-01-15", periods=60, freq="12D")
-    grid = {"lat": np.arange(6) * 10.0, "lon": np.arange(8) * 5.0}
-    rain = (("time", "lat", "lon"), rng.integers(0, 9, warm.shape))
-    return xr.Dataset(
-        {"warm": (("time", "lat", "lon"), warm), "rain": rain, "height": (("lat", "lon"), warm[0] * 9)},
-        {"time": time, **grid},
-    )
-
-
-def chunked(kind: str) -> xr.Dataset:
-    return weather().chunk({"time": 25, "lat": 4}, chunked_array_type=kind)
-
+sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
+from xarray_samples import chunked, computed_too_early, holds, weather
 
 # Each expression of the dataset `ds` and its variables `t` (warm), `r` (rain) and `h` (height).
 PROGRAMS = """
@@ -56,13 +36,6 @@ t.weighted(np.cos(t.lat)).mean("lat") ; t.weighted(t.lon + t.lat).sum() ; xr.cor
 xr.apply_ufunc(lambda x: x * 2, t, dask="parallelized", output_dtypes=[float]) ; xr.apply_ufunc(np.ptp, r, input_core_dims=[["lon"]], kwargs={"axis": -1}, dask="parallelized", output_dtypes=[int])
 xr.full_like(t, 3) ; xr.zeros_like(ds) ; xr.ones_like(t, dtype=int) ; t.chunk({"time": 7}, chunked_array_type=kind) ; ds.unify_chunks() ; xr.unify_chunks(t, h)[1] ; t.groupby("time.month").shuffle_to_chunks() ; t.copy(deep=True) ; t.real ; t.T
 """
-
-
-def holds(actual: Any) -> list[Any]:
-    """What holds the elements of each variable that is not a coordinate."""
-    return (
-        [one.data for one in actual.data_vars.values()] if isinstance(actual, xr.Dataset) else [actual.data]
-    )
 
 
 def evaluate(program: str, kind: str) -> Any:
@@ -86,10 +59,6 @@ def test_a_program_is_lazy_and_gives_what_it_gives_with_dask(
     assert all(isinstance(one, da.Array) for one in holds(ours))
     assert [one.dtype for one in holds(ours)] == [one.dtype for one in holds(theirs)]
     xr.testing.assert_allclose(ours.compute(), theirs.compute(scheduler="sync"), rtol=1e-12)
-
-
-def computed_too_early(*_: Any) -> None:
-    raise AssertionError("something was computed while the expression was built")
 
 
 @pytest.mark.filterwarnings("ignore:Consolidated metadata", "ignore:The specified chunks separate")

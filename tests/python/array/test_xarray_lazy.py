@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import pickle
+import sys
 import tracemalloc
 import warnings
 from collections.abc import Iterator
@@ -14,11 +15,13 @@ import dask
 import numpy as np
 import pytest
 import xarray as xr
-from test_xarray import chunked, computed_too_early, holds, weather
 
 import coterie.array as da
 from coterie.array._core import running
 from coterie.array._interop import xarray as manager
+
+sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
+from xarray_samples import chunked, computed_too_early, holds, weather
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 
@@ -165,6 +168,13 @@ def test_zarr_accepts_the_chunks(program: str, tmp_path: Path) -> None:
     changed = evaluate(program, "coterie")
     changed.to_zarr(tmp_path)
     xr.testing.assert_allclose(xr.open_zarr(tmp_path, chunks=None), changed.compute())
+
+
+@pytest.mark.parametrize("names", [["a", "rain"], ["rain", "a"]])
+def test_arrays_of_dask_and_ours_are_written_together(names: list[str], tmp_path: Path) -> None:
+    both = evaluate("ds.assign(a=t.map_blocks(np.sin))", "coterie")[names]
+    both.to_netcdf(tmp_path / "a.nc")
+    xr.testing.assert_allclose(xr.load_dataset(tmp_path / "a.nc"), both.compute())
 
 
 @pytest.mark.parametrize("default", ["dask", "coterie"])

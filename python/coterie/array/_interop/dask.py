@@ -292,6 +292,8 @@ def _graph(x: Array) -> Any:
 
 def graph(x: Array) -> Any:
     """Return the tasks that compute an array; None where xarray must not take it for one of Dask's."""
+    if sources := xarray_callers.sources_for_dask():
+        sources[:] = as_dask(sources)
     return None if xarray_callers.hides_dask_graph() else _graph(x)
 
 

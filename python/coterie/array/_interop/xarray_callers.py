@@ -46,6 +46,21 @@ def hides_dask_graph() -> bool:
     return name in _NOT_DASK or _avoids_flox(asker)
 
 
+def sources_for_dask() -> list[Any]:
+    """For `__dask_graph__`: the list of arrays that xarray is about to hand to Dask's `store`, or an empty one.
+
+    xarray chooses the chunk manager by the first variable that it writes, and Dask's refuses the arrays of others.
+    """
+    asker = _asker(sys._getframe(2).f_back)
+    if asker is None or asker.f_code.co_qualname != "get_chunked_array_type.<locals>.<genexpr>":
+        return []
+    callers = itertools.islice(traceback.walk_stack(asker), 3)
+    writers = [
+        frame.f_locals["self"] for frame, _ in callers if frame.f_code.co_qualname == "ArrayWriter.sync"
+    ]
+    return getattr(writers[0], "sources", []) if writers else []
+
+
 def hides_array_function() -> bool:
     """For `__array_function__`: without it, xarray reduces groups itself and does not call flox."""
     asker = _asker(sys._getframe(2))
