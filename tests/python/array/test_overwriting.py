@@ -109,6 +109,13 @@ def test_a_netcdf_file_that_xarray_has_emptied_is_not_silently_filled_with_nothi
         doubled.to_netcdf("w.nc", engine=engine)
 
 
+def test_a_store_that_a_tree_has_emptied_is_not_silently_filled_with_nothing() -> None:
+    weather().to_zarr("w.zarr")
+    tree = xr.DataTree(xr.open_zarr("w.zarr", chunked_array_type="coterie"))
+    with pytest.raises(ValueError, match="has emptied"):
+        tree.to_zarr("w.zarr", mode="w")
+
+
 def test_an_hdf5_data_set_is_recognized_by_another_name() -> None:
     h5py = pytest.importorskip("h5py")
     Path("link.h5").symlink_to("a.h5")

@@ -40,7 +40,7 @@ class _Functions(ModuleType):
         fit = functools.partial(_fitted, func1d, rcond=settings.get("rcond"))
         terms = da.asarray(args[0])
         chunks = (terms.shape[1] + 1,), arr.chunks[1]
-        letters = [[None, "line"], [None, None]]
+        letters: list[list[Any]] = [[None, "line"], [None, None]]
         return calls.in_pieces(fit, "polyfit", [arr, terms], letters, [None, "line"], chunks, float)
 
     def isnan(self, x: da.Array, dtype: Any = bool) -> da.Array:
@@ -58,7 +58,7 @@ def _date_field(access: Callable[..., Any], dates: da.Array, name: str, **settin
 
     def field(values: Any) -> da.Array:
         known = da.from_array(np.asarray(values[0]), dates.chunks)
-        dtype = float if np.isnat(known).any().compute() else promised.dtype
+        dtype = float if np.isnat(known).any() else promised.dtype
         return da.map_blocks(access, known, name, **{**settings, "dtype": dtype})
 
     return promise(AwaitsLengths(field, [], {}, values=[dates]), promised.chunks, promised.dtype)
@@ -177,11 +177,11 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
         settings.pop("flush", None)  # nothing is kept back here
         sources = [sources] if (is_single := isinstance(sources, da.Array)) else _ours(sources)
         targets = [targets] if is_single else targets
-        emptied = xarray_callers.replaced_netcdf()
+        emptied = xarray_callers.emptied_target()
         if emptied is not None and any(locations.reads_from(source, emptied) for source in sources):
             raise ValueError(
                 f"xarray has emptied {str(emptied)!r}, from which the data set was still to be read, so its data are "
-                "lost. Call load() before writing a file over its source, or write to another file"
+                "lost. Call load() before writing a file over its source, or write to another place"
             )
         if settings.get("compute", True):
             return da.store(sources, targets, **settings)

@@ -18,6 +18,8 @@ _NOT_DASK = frozenset({
     "_dask_or_eager_func",  # it would call Dask's sliding_window_view and others, and not NumPy's
     "Dataset.interp",  # it would add arrays of Dask for the coordinates
 })  # fmt: skip
+# Its functions that empty a target before they ask anything of an array, and their arguments that name it.
+_TARGETS = {"to_netcdf": "path_or_file", "_datatree_to_netcdf": "filepath", "_datatree_to_zarr": "store"}
 # Modules that only pass on a question about an array.
 _ASKING = frozenset(
     {"xarray.namedarray.utils", "xarray.namedarray.pycompat", "xarray.namedarray.daskmanager"}
@@ -96,11 +98,12 @@ def zarr_about_to_be_replaced() -> dict[str, Any] | None:
     return dict(frame.f_locals) if frame.f_locals.get("mode") == "w" else None
 
 
-def replaced_netcdf() -> Any:
-    """For the chunk manager: the file that xarray's ``to_netcdf(mode="w")`` has emptied, if that is running."""
+def emptied_target() -> Any:
+    """For the chunk manager: the file or store that a running write of xarray with ``mode="w"`` has emptied."""
     for frame in _frames():
-        if frame.f_code.co_name == "to_netcdf" and _is_xarray(frame) and frame.f_locals.get("mode") == "w":
-            return frame.f_locals.get("path_or_file")
+        argument = _TARGETS.get(frame.f_code.co_name)
+        if argument and _is_xarray(frame) and frame.f_locals.get("mode") == "w":
+            return frame.f_locals.get(argument)
     return None
 
 

@@ -52,7 +52,7 @@ def identity(thing: Any) -> Hashable:
     """Return what all objects for the same stored elements have in common."""
     inner = _unwrapped(thing)
     if _library(inner) == "h5py" and hasattr(inner, "id"):
-        return inner.id  # type: ignore[no-any-return]
+        return inner.id
     location, variable = _located(inner)
     return id(inner) if location is None else (location.identity(), variable)
 
@@ -80,7 +80,7 @@ def _sources(x: Array) -> Iterator[Any]:
     """Yield the objects that an array reads through `from_array`."""
     for name, parts in array_steps([node(one) for one in resolved_inputs(x)])[0]:
         source = getattr(parts[0], "source", None) if name == "call" else None
-        if _library(source) == "dask":  # its sources are layers of a single value
+        if source is not None and _library(source) == "dask":  # its sources are layers of a single value
             layers = source.dask.layers.values()
             yield from (one for layer in layers if len(layer) == 1 for one in layer.values())
         elif source is not None:
