@@ -473,6 +473,8 @@ class Array(base.BaseArray):
         copied._token = self._token
         return copied
 
+    __copy__ = copy
+
     def __deepcopy__(self, _: Any) -> Array:
         return self.copy()
 

@@ -112,7 +112,8 @@ def test_a_netcdf_file_that_xarray_has_emptied_is_not_silently_filled_with_nothi
 def test_a_store_that_a_tree_has_emptied_is_not_silently_filled_with_nothing() -> None:
     weather().to_zarr("w.zarr")
     tree = xr.DataTree(xr.open_zarr("w.zarr", chunked_array_type="coterie"))
-    with pytest.raises(ValueError, match="has emptied"):
+    # Earlier releases of xarray write a tree as data sets, which is refused in time.
+    with pytest.raises(ValueError, match=r"has emptied|nothing was changed"):
         tree.to_zarr("w.zarr", mode="w")
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import importlib.util
 import pickle
 import sys
@@ -23,6 +24,7 @@ from coterie.array._interop import xarray as manager
 sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
 from xarray_samples import chunked, computed_too_early, holds, weather
 
+pytest.importorskip("xarray", minversion="2026.12")  # earlier releases call Dask in more places
 pytestmark = pytest.mark.filterwarnings("ignore")
 
 
@@ -192,6 +194,7 @@ def test_functions_of_dask_compute_a_data_set() -> None:
 def test_equal_lazy_coordinates_are_not_computed(monkeypatch: pytest.MonkeyPatch) -> None:
     t = chunked("coterie").set_coords("height").warm
     monkeypatch.setattr(running, "array_compute", computed_too_early)
+    assert copy.copy(t.data).shape == t.shape
     assert "height" in (t.copy(deep=True) + t.T.T + t[:, 1:]).coords
 
 
@@ -229,6 +232,13 @@ def test_index_arrays_along_axes_of_their_own_select_as_in_numpy(key: Any) -> No
     picked = (da.from_array(elements, 2) + 1)[key]
     np.testing.assert_array_equal(picked.compute(), elements[key] + 1, strict=True)
     assert picked.shape == elements[key].shape
+
+
+def test_an_earlier_xarray_loads_dates_with_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Such a release lacks this name in its private module, and calls Dask there.
+    monkeypatch.delattr("xarray.core.accessor_dt.get_chunked_array_type")
+    with pytest.warns(UserWarning, match="loads the whole variable"):
+        assert evaluate("d.dt.month", "coterie").data[0] == 1
 
 
 def test_without_dask_a_warning_says_what_is_not_lazy(monkeypatch: pytest.MonkeyPatch) -> None:

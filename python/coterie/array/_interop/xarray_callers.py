@@ -9,6 +9,7 @@ from __future__ import annotations
 import itertools
 import sys
 import traceback
+import warnings
 from collections.abc import Iterator
 from types import FrameType
 from typing import Any
@@ -45,7 +46,23 @@ def hides_dask_graph() -> bool:
     if name == "Variable._validate_indexers":
         # A lazy mask can select, but `where(drop=True)` would fail on its unknown length: xarray's refusal says why.
         return not any(frame.f_code.co_name == "where" and _is_xarray(frame) for frame in _frames())
-    return name in _NOT_DASK or _avoids_flox(asker)
+    return name in _NOT_DASK or _calls_dask_itself(asker) or _avoids_flox(asker)
+
+
+def _calls_dask_itself(asker: FrameType) -> bool:
+    """Whether an earlier release of xarray would pass the array to functions of Dask, which fail on it; warn if so."""
+    if asker.f_globals["__name__"] == "xarray.core.accessor_dt":
+        operation, module = ".dt", asker.f_globals
+    elif asker.f_code.co_qualname == "push" and "dask_array_ops" in asker.f_globals:
+        operation, module = "ffill or bfill", vars(asker.f_globals["dask_array_ops"])
+    else:
+        return False
+    if "get_chunked_array_type" in module:
+        return False
+    warnings.warn(
+        f"{operation} loads the whole variable; to keep it lazy: pip install 'xarray>=2026.7'", stacklevel=1
+    )
+    return True
 
 
 def sources_for_dask() -> list[Any]:
@@ -129,7 +146,9 @@ def _is_same_without_flox(name: str, /, self: Any, dim: Any = None, kwargs: Any 
     if self._by_chunked or kwargs or len(self.groupers) > 1 or name.startswith("cum"):
         return False
     grouped = set(self.groupers[0].group.dims)
-    if dim is not None and (dim is ... or ({dim} if isinstance(dim, str) else set(dim)) != grouped):
+    if dim is ... and hasattr(self._original_obj, "data_vars"):
+        return False
+    if dim is not None and dim is not ... and ({dim} if isinstance(dim, str) else set(dim)) != grouped:
         return False
     # The two count differently in a group without elements, and in a variable without the grouped dimension.
     has_empty = self.encoded.unique_coord.size != self.encoded.full_index.size
