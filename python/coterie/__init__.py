@@ -107,8 +107,8 @@ if TYPE_CHECKING:
     from coterie._pool.executor import Executor as Executor, Future as Future
     from coterie._pool.outcome import Outcome as Outcome
     from coterie._pool.pool import Pool as Pool
-    from coterie._pool.timeouts import TaskTimeoutError as TaskTimeoutError
     from coterie.bag._mapreduce import mapreduce as mapreduce
+    from coterie.exceptions import TaskTimeoutError as TaskTimeoutError
     from coterie.ring import ConsistentHash
 
     __version__: str
@@ -166,7 +166,7 @@ _HOMES = {
     "Outcome": "coterie._pool.outcome",
     "Pool": "coterie._pool.pool",
     "RecoveredPart": "coterie._cluster.recipes.databases",
-    "TaskTimeoutError": "coterie._pool.timeouts",
+    "TaskTimeoutError": "coterie.exceptions",
     "connect": "coterie._cluster.connect.synchronous",
     "mapreduce": "coterie.bag._mapreduce",
     "recover": "coterie._cluster.connect.synchronous",

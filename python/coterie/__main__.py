@@ -6,10 +6,11 @@ import argparse
 import os
 import sys
 from collections.abc import Sequence
-from typing import Any
+from importlib import import_module
 
-from coterie import __version__
-from coterie._cli import access, backups, command, options, proxy as _proxy_command
+from coterie import _coterie
+from coterie._cli import COMMANDS
+from coterie._cli._shared import with_options
 from coterie.exceptions import CoterieError
 
 __all__ = ["main"]
@@ -40,32 +41,24 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """
     _open_closed_outputs()
     parser = argparse.ArgumentParser(prog="coterie", description="Building blocks of distributed systems.")
-    parser.add_argument("--version", action="version", version=f"coterie {__version__}")
+    parser.add_argument("--version", action="version", version=f"coterie {_coterie.version()}")
     commands = parser.add_subparsers(dest="command", required=True)
-    demo = commands.add_parser("demo", help="run a short tour of the features")
-    demo.add_argument("--plain", action="store_true", help="no bold titles, even on a terminal")
-    demo.set_defaults(run=_run_demo)
-    command.add(commands)
-    access.add(commands)
-    backups.add(commands)
-    # Declaring the proxy's options loads its modules, so other commands go without them.
-    named = sys.argv[1:2] if arguments is None else list(arguments[:1])
-    _proxy_command.add(commands, is_wanted=named in (["proxy"], ["completion"]))
-    complete = commands.add_parser(
-        "completion",
-        help="print a script that completes commands and options",
-        description='Prints a script for a shell. Load it when the shell starts: eval "$(coterie completion bash)" in ~/.bashrc, the '
-        "same with zsh in ~/.zshrc, and `coterie completion fish | source` in ~/.config/fish/config.fish.",
-    )
-    complete.add_argument("shell", choices=options.SHELLS)
-    complete.set_defaults(run=lambda chosen: _run_completion(chosen.shell, commands))
-    chosen = parser.parse_args(arguments)
+    words = sys.argv[1:] if arguments is None else arguments
+    named = next((word for word in words if not word.startswith("-")), None)
+    for name, summary in COMMANDS.items():
+        command = commands.add_parser(name, help=summary)
+        # Only the command that runs is imported, so that it starts quickly. Completion needs the options of all.
+        if named in (name, "completion"):
+            module = import_module(f"coterie._cli.{name.replace('-', '_')}")
+            module.declare(command)
+            command.set_defaults(run=module.run, commands=commands.choices)
+    args = parser.parse_args(arguments)
     try:
-        status: int = chosen.run(chosen)
+        status: int = args.run(args)
         sys.stdout.flush()  # so that a closed pipe raises here, and not while the interpreter shuts down
     except CoterieError as error:
-        message = options.with_options(str(error), commands.choices[chosen.command])
-        print(f"coterie {chosen.command}: {message}", file=sys.stderr)
+        message = with_options(str(error), commands.choices[args.command])
+        print(f"coterie {args.command}: {message}", file=sys.stderr)
         return 1
     except KeyboardInterrupt:
         return 130  # the status that shells report after SIGINT
@@ -76,7 +69,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 0
     except OSError as error:
         cause = f"{error.strerror}: {error.filename}" if error.filename else error
-        print(f"coterie {chosen.command}: {cause}", file=sys.stderr)
+        print(f"coterie {args.command}: {cause}", file=sys.stderr)
         return 1
     return status
 
@@ -89,19 +82,6 @@ def _open_closed_outputs() -> None:
     for name in ("stdout", "stderr"):
         if getattr(sys, name) is None:
             setattr(sys, name, open(os.devnull, "w", encoding="utf-8"))  # noqa: PTH123, SIM115 - open until the end
-
-
-def _run_completion(shell: str, commands: Any) -> int:
-    print(options.completion(shell, commands), end="")
-    return 0
-
-
-def _run_demo(chosen: argparse.Namespace) -> int:
-    # Imported here, because the tour imports many modules that other commands do not need.
-    from coterie._cli import demo as _demo  # noqa: PLC0415 - see the line above
-
-    _demo.run(plain=chosen.plain)
-    return 0
 
 
 if __name__ == "__main__":

@@ -34,9 +34,6 @@ from __future__ import annotations
 from collections.abc import Hashable, Mapping
 from typing import TYPE_CHECKING, Any
 
-if TYPE_CHECKING:
-    from coterie._pool.timeouts import TaskTimeoutError
-
 __all__ = [
     "AuthError",
     "CompactedError",
@@ -431,14 +428,43 @@ class InternalError(CoterieError):
     """A bug in Coterie: please report it with the message. Do not use the object that raised it again."""
 
 
-def __getattr__(name: str) -> Any:
-    # Imported on first use, because its base classes come from multiprocessing, which is slow to import.
-    if name == "TaskTimeoutError":
-        from coterie._pool.timeouts import TaskTimeoutError  # noqa: PLC0415
+if TYPE_CHECKING:
+    import multiprocessing
 
-        globals()[name] = TaskTimeoutError
-        return TaskTimeoutError
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    class TaskTimeoutError(TaskError, multiprocessing.TimeoutError, TimeoutError):
+        """An item ran longer than `task_timeout` allows."""
+
+
+def __getattr__(name: str) -> Any:
+    if name != "TaskTimeoutError":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    import multiprocessing  # noqa: PLC0415 - slow to import, so the class is defined on first use
+
+    class TaskTimeoutError(TaskError, multiprocessing.TimeoutError, TimeoutError):
+        """An item ran longer than `task_timeout` allows.
+
+        Its worker was killed and replaced. How far the item had come is unknown.
+
+        Attributes
+        ----------
+        index : int
+            The item's index in the input.
+
+        Examples
+        --------
+        >>> import time
+        >>> import coterie
+        >>> with coterie.Pool(1, task_timeout=0.1) as pool:
+        ...     try:
+        ...         pool.map(time.sleep, [0, 60])
+        ...     except TimeoutError as error:
+        ...         print(type(error).__name__, error.index)
+        TaskTimeoutError 1
+        """
+
+    TaskTimeoutError.__qualname__ = name
+    # Threads that arrive here together must all get the same class.
+    return globals().setdefault(name, TaskTimeoutError)
 
 
 def __dir__() -> list[str]:

@@ -26,7 +26,7 @@ from typing import Any, Literal, NamedTuple, Self, TypeAlias
 from urllib.parse import parse_qs
 
 from coterie._cluster.client.arguments import address as checked_address, refused
-from coterie._cluster.member import figures
+from coterie._cluster.member import measurements
 from coterie._cluster.member.member import Member
 from coterie._pool.asynchronous import Pool as AsyncPool
 from coterie._pool.executor import Executor
@@ -236,10 +236,10 @@ class MetricsServer:
                         text = "".join(_text(metric, names) for metric in [*_process(), *collector.read()])
                         self._answer(HTTPStatus.OK, "text/plain; version=0.0.4; charset=utf-8", text)
                     case "/health":
-                        reason = "; ".join(filter(None, map(figures.complaint, members)))
+                        reason = "; ".join(filter(None, map(measurements.complaint, members)))
                         status = HTTPStatus.SERVICE_UNAVAILABLE if reason else HTTPStatus.OK
-                        told = json.dumps({"health": "false" if reason else "true", "reason": reason})
-                        self._answer(status, "application/json", told)
+                        health = json.dumps({"health": "false" if reason else "true", "reason": reason})
+                        self._answer(status, "application/json", health)
                     case _:
                         self._answer(HTTPStatus.NOT_FOUND, "text/plain", "try /metrics or /health\n")
 
@@ -282,7 +282,7 @@ def _measure(source: Source, name: str) -> _Measured:
         case Member():
             if name:
                 raise ConfigError("name= is for pools and balancers: a member has its own name")
-            status = figures.read(source)
+            status = measurements.read(source)
             # Like a counter of Prometheus, the number of leader changes begins at 0.
             read = partial(_member, first_term=status["term"] if status else 0)
             return _Measured(weakref.ref(source), "member", source.name, read)
@@ -323,63 +323,67 @@ def _latency(latency: dict[str, Any] | None, /, **labels: str) -> _Metric:
 
 def _member(member: Member, name: str, first_term: int) -> Iterator[_Metric]:
     """Return what a member knows, and about the store what a majority has confirmed."""
-    told = figures.read(member)
-    if told is None:
+    values = measurements.read(member)
+    if values is None:
         return  # it has stopped, as /health says
     who = {"member": name}
     gauge, counter = partial(_gauge, **who), partial(_counter, **who)
-    yield gauge("etcd_server_has_leader", "Whether the member knows a leader.", told["leader"] is not None)
-    yield gauge("etcd_server_is_leader", "Whether the member is the leader.", told["role"] == "leader")
-    yield gauge("etcd_server_is_learner", "Whether the member is an observer.", told["role"] == "observer")
+    yield gauge("etcd_server_has_leader", "Whether the member knows a leader.", values["leader"] is not None)
+    yield gauge("etcd_server_is_leader", "Whether the member is the leader.", values["role"] == "leader")
+    yield gauge("etcd_server_is_learner", "Whether the member is an observer.", values["role"] == "observer")
     text = "Terms since the metrics are served, each of which has one leader at most."
-    yield counter("etcd_server_leader_changes_seen", text, max(0, told["term"] - first_term))
+    yield counter("etcd_server_leader_changes_seen", text, max(0, values["term"] - first_term))
     yield gauge(
-        "etcd_server_proposals_committed_total", "The last committed entry of the log.", told["commit"]
+        "etcd_server_proposals_committed_total", "The last committed entry of the log.", values["commit"]
     )
-    yield gauge("etcd_server_proposals_applied_total", "The last applied entry of the log.", told["applied"])
-    yield gauge("etcd_server_proposals_pending", "Requests that wait at the member.", told["pending"])
-    yield gauge("etcd_server_quota_backend_bytes", "The quota of the store.", told["quota"])
-    others = [each for each in told["members"] if each["id"] != told["id"]]
+    yield gauge(
+        "etcd_server_proposals_applied_total", "The last applied entry of the log.", values["applied"]
+    )
+    yield gauge("etcd_server_proposals_pending", "Requests that wait at the member.", values["pending"])
+    yield gauge("etcd_server_quota_backend_bytes", "The quota of the store.", values["quota"])
+    others = [each for each in values["members"] if each["id"] != values["id"]]
     peers = "etcd_network_active_peers"
     links = [_Sample(peers, who | {"Remote": each["name"]}, float(each["connected"])) for each in others]
     yield _Metric(peers, "gauge", "Whether there is a connection to the other member.", links)
-    yield _latency(told["latency"], **who)
-    yield gauge("etcd_debugging_mvcc_watcher_total", "Watches that the member serves.", told["watches"])
-    yield gauge("coterie_client_connections", "Open connections of clients.", told["connections"])
-    yield counter("coterie_disk_syncs", "Syncs of the journal.", told["syncs"])
+    yield _latency(values["latency"], **who)
+    yield gauge("etcd_debugging_mvcc_watcher_total", "Watches that the member serves.", values["watches"])
+    yield gauge("coterie_client_connections", "Open connections of clients.", values["connections"])
+    yield counter("coterie_disk_syncs", "Syncs of the journal.", values["syncs"])
     yield gauge(
-        "coterie_disk_free_bytes", "Free space on the disk with the member's data.", told["disk_free"]
+        "coterie_disk_free_bytes", "Free space on the disk with the member's data.", values["disk_free"]
     )
     text = "The time of the fastest of the last three syncs, or of a longer one that still runs."
-    yield gauge("coterie_disk_sync_seconds", text, max(told["sync_seconds"] or 0, told["syncing_for"] or 0))
-    for kind, count in told["network"].items():
+    yield gauge(
+        "coterie_disk_sync_seconds", text, max(values["sync_seconds"] or 0, values["syncing_for"] or 0)
+    )
+    for kind, count in values["network"].items():
         yield counter(f"coterie_network_{kind}", f"Connections, frames or bytes: {kind}.", count)
-    store = told["store"]
+    store = values["store"]
     yield gauge("coterie_has_majority", "Whether a majority confirms the leader.", store is not None)
-    revision, _, keys, leases, size, alarm, _ = store or [None] * 7
-    yield gauge("etcd_mvcc_db_total_size_in_bytes", "The size of the store.", size)
-    yield gauge("coterie_store_revision", "The revision of the store.", revision)
-    yield gauge("coterie_store_keys", "Keys, with those of locks and elections.", keys)
-    yield gauge("coterie_store_leases", "Leases.", leases)
-    yield gauge("coterie_store_alarm", "Whether the store refuses new data, because it was full.", alarm)
-    archive = told["archive"]
+    yield gauge("etcd_mvcc_db_total_size_in_bytes", "The size of the store.", store and store.size)
+    yield gauge("coterie_store_revision", "The revision of the store.", store and store.revision)
+    yield gauge("coterie_store_keys", "Keys, with those of locks and elections.", store and store.keys)
+    yield gauge("coterie_store_leases", "Leases.", store and store.leases)
+    text = "Whether the store refuses new data, because it was full."
+    yield gauge("coterie_store_alarm", text, store and store.alarm)
+    archive = values["archive"]
     yield gauge("coterie_archive_runs", "Whether a process archives the cluster.", archive and archive.runs)
     text = "Whether changes are missing in the archive."
     yield gauge("coterie_archive_has_gap", text, archive and bool(archive.gap))
 
 
 def _pool(pool: Any, name: str) -> Iterator[_Metric]:
-    told = pool.stats()
+    stats = pool.stats()
     who = {"pool": name}
-    yield _counter("coterie_pool_items", "Items that are done.", told.done, **who)
-    yield _gauge("coterie_pool_waiting", "Items that wait.", told.waiting, **who)
-    yield _gauge("coterie_pool_workers", "Workers that run.", len(told.workers), **who)
-    yield _counter("coterie_pool_deaths", "Workers that have died.", told.deaths, **who)
+    yield _counter("coterie_pool_items", "Items that are done.", stats.done, **who)
+    yield _gauge("coterie_pool_waiting", "Items that wait.", stats.waiting, **who)
+    yield _gauge("coterie_pool_workers", "Workers that run.", len(stats.workers), **who)
+    yield _counter("coterie_pool_deaths", "Workers that have died.", stats.deaths, **who)
     for kind in ("user_code", "pickling", "transport"):
         text = f"Seconds that workers have spent on {kind.replace('_', ' ')}."
-        yield _counter(f"coterie_pool_{kind}_seconds", text, getattr(told, kind), **who)
-    yield _gauge("coterie_pool_memory_bytes", "Shared memory in use.", told.memory_used, **who)
-    yield _gauge("coterie_pool_memory_limit_bytes", "Limit of the shared memory.", told.memory_limit, **who)
+        yield _counter(f"coterie_pool_{kind}_seconds", text, getattr(stats, kind), **who)
+    yield _gauge("coterie_pool_memory_bytes", "Shared memory in use.", stats.memory_used, **who)
+    yield _gauge("coterie_pool_memory_limit_bytes", "Limit of the shared memory.", stats.memory_limit, **who)
 
 
 def _balancer(balancer: Any, name: str) -> Iterator[_Metric]:

@@ -19,7 +19,7 @@ from typing import Any
 
 import coterie
 from coterie._base.ports import free_ports
-from coterie._cluster.operations.certificates import HERE, issue
+from coterie._cluster.operations.certificates import LOOPBACK, issue
 from coterie._coterie import named_secret
 from proxy import Proxy
 from records import Records
@@ -358,5 +358,5 @@ class Group:
 
 def _certificates(folder: Path) -> tuple[str, str, str]:
     """One certificate for all members and clients, its key, and the authority."""
-    certificate, key, authority = issue(folder, "all", HERE)
+    certificate, key, authority = issue(folder, "all", LOOPBACK)
     return str(certificate), str(key), str(authority)

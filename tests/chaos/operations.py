@@ -17,7 +17,7 @@ from typing import Any
 
 import coterie
 from coterie.__main__ import main
-from coterie._cluster.operations import audit, restoring
+from coterie._cluster.operations import archive_reader, audit
 from coterie._cluster.operations.archive_files import OWN_KEYS
 from coterie.client import Client, Entry
 from machines import PATIENCE, Group
@@ -31,14 +31,14 @@ QUIET_WATCHES, BUSY_WATCHES, READS, KEYS, VALUE_BYTES = 1000, 10, 16, 200, 30_00
 @contextlib.contextmanager
 def archived(group: Group) -> Iterator[None]:
     """Archive the cluster. At the end, a restore must equal it, and the audit files have each of its revisions."""
-    place = group.folder / "archive"
-    command = [sys.executable, "-m", "coterie", "archive", group.url, str(place), *group.trust()]
+    location = group.folder / "archive"
+    command = [sys.executable, "-m", "coterie", "archive", group.url, str(location), *group.trust()]
     with (
         (group.folder / "archive.errors").open("wb") as errors,
         subprocess.Popen(command, stderr=errors) as process,
     ):
         try:
-            _await((place / "identity").exists)
+            _await((location / "identity").exists)
             with _running(group, _use_recipes, _be_greedy):
                 yield
                 # So that the comparison is not one of nothing, however busy the machine was.
@@ -50,12 +50,14 @@ def archived(group: Group) -> Iterator[None]:
                 last = client.kv.put("last", "1")
                 entries, recipes = _entries(client, last), _recipes(client)
             assert process.poll() is None, (group.folder / "archive.errors").read_text()
-            _await(lambda: json.loads((place / "identity").read_text())["revision"] >= last)
+            _await(lambda: json.loads((location / "identity").read_text())["revision"] >= last)
         finally:
             process.kill()
-    assert restoring.verify(str(place))[0] == []
+    assert archive_reader.verify(str(location))[0] == []
     folder = group.folder / "restored"
-    assert main(["restore", str(place), "--at", str(last), "--data-dir", str(folder), "--name", "new"]) == 0
+    assert (
+        main(["restore", str(location), "--at", str(last), "--data-dir", str(folder), "--name", "new"]) == 0
+    )
     with coterie.Member("new", listen="127.0.0.1:0", data_dir=folder, timeout=PATIENCE) as member:
         assert _entries(member, None) == entries
         assert _recipes(member) == recipes

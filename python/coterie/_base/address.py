@@ -37,17 +37,17 @@ class Address(NamedTuple):
             raise wrong_address(url, form, "it has no scheme")
         # At the last @, because a password may contain one.
         user, at, hosts = parts["authority"].rpartition("@")
-        found = []
+        servers = []
         for each in hosts.split(","):
             host = _HOST.fullmatch(each)
             if host is None or int(host["port"] or port) > 65_535:
                 raise wrong_address(url, form, f"{each!r} is not the address of a server")
-            found.append(each if host["port"] else f"{each}:{port}")
+            servers.append(each if host["port"] else f"{each}:{port}")
         name, _, password = user.partition(":")
         return cls(
             parts["scheme"],
             (unquote(name), unquote(password)) if at else None,
-            found,
+            servers,
             parts["path"].rstrip("/"),
             parts["more"],
         )

@@ -21,7 +21,7 @@ def parse_bytes(text: float | str) -> int:
     """Parse an amount of memory in bytes: ``"64 MiB"``, ``"2GB"`` or ``1e9``."""
     if not isinstance(text, str):
         return int(text)
-    found = re.fullmatch(r"\s*([\d_.]+(?:e[+-]?\d+)?)\s*([kmgt]?i?)b?(?:ytes?)?\s*", text.lower())
-    if found is None or found[2] not in _UNITS:
+    amount = re.fullmatch(r"\s*([\d_.]+(?:e[+-]?\d+)?)\s*([kmgt]?i?)b?(?:ytes?)?\s*", text.lower())
+    if amount is None or amount[2] not in _UNITS:
         raise ValueError(f"{text!r} is not an amount of memory; write it like '64 MiB' or '2 GB'")
-    return int(float(found[1]) * _UNITS[found[2]])
+    return int(float(amount[1]) * _UNITS[amount[2]])

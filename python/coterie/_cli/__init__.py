@@ -1,1 +1,23 @@
-"""The commands of `coterie`: their options and their output. Only `coterie.__main__` imports them."""
+"""The commands of `coterie`, one module each. Only `__main__` imports them.
+
+A module has `declare(command)`, which adds its arguments to a parser, and `run(args)`, which prints and returns the exit
+status. The work that needs neither is in `_cluster/operations`.
+"""
+
+#: Each command and its line in `coterie --help`. Its module has the same name, with `_` for `-`.
+COMMANDS = {
+    "demo": "run a short tour of the features",
+    "member": "run one member of a cluster",
+    "status": "show the members and the leader",
+    "doctor": "say what is wrong with a cluster, and what to do",
+    "logs": "show the last records of all members",
+    "certs": "create certificates for tests",
+    "roles": "say who may read, write, lock and administer",
+    "audit": "check the files that members write with --audit",
+    "backup": "save all keys of a cluster to a file",
+    "restore": "create a member's data folder from a backup",
+    "archive": "keep a full copy of a cluster and every change since",
+    "accept-loss": "discard the damaged end of a member's journal",
+    "proxy": "balance HTTP or TCP connections over several backends",
+    "completion": "print a script that completes commands and options",
+}

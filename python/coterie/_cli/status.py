@@ -1,14 +1,16 @@
-"""The command `coterie status`."""
+"""`coterie status`: prints the members, the leader and the size of the store."""
 
 from __future__ import annotations
 
 import argparse
 import json
+import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, NamedTuple
 
+from coterie._cli._shared import add_cluster, add_trust, counted, trust
 from coterie._cluster.client.rules import ROLES_KEY
 from coterie._cluster.client.values import MemberInfo, Status
 from coterie._cluster.connect.synchronous import Client
@@ -35,21 +37,41 @@ class _Answer(NamedTuple):
     quota: int | None
 
 
-def show(chosen: argparse.Namespace, trust: dict[str, Any]) -> list[str]:
+def declare(command: argparse.ArgumentParser) -> None:
+    """Add the command's description and arguments."""
+    add_cluster(command, timeout=5.0)
+    command.add_argument(
+        "--check",
+        action="store_true",
+        help="exit with status 1 if a member or a majority does not answer",
+    )
+    add_trust(command)
+
+
+def run(args: argparse.Namespace) -> int:
+    """Print a table or JSON."""
+    complaints = _show(args)
+    if not (args.check and complaints):
+        return 0
+    print(f"coterie status: {'; '.join(complaints)}", file=sys.stderr)
+    return 1
+
+
+def _show(args: argparse.Namespace) -> list[str]:
     """Print the members of a cluster as a table or as JSON. Return what `--check` complains of.
 
     Without a majority, the exception about the missing leader is raised after that.
     """
 
     def connect(url: str, *, stays: bool = False) -> Client:
-        core = open_core(url, chosen.timeout, None, chosen.cluster, **trust, waits=False, stays=stays)
-        return Client(url, core, chosen.timeout)
+        core = open_core(url, args.timeout, None, args.cluster, **trust(args), waits=False, stays=stays)
+        return Client(url, core, args.timeout)
 
-    with connect(chosen.url) as client:
+    with connect(args.url) as client:
         # The list needs no majority, so the table is printed in an outage, too.
         members = list(client.members)
-        status, keys, trouble = _figures(client)
-    given = [] if chosen.url.startswith("memory:") else member_addresses(chosen.url)
+        status, keys, trouble = _store_status(client)
+    given = [] if args.url.startswith("memory:") else member_addresses(args.url)
     addresses = [*given, *(member.address for member in members)]
     answers = _ask_all(partial(connect, stays=True), addresses)
     # The member that answered first may be behind, or removed: then it never learns of that.
@@ -59,7 +81,7 @@ def show(chosen: argparse.Namespace, trust: dict[str, Any]) -> list[str]:
         # The addresses lead to two clusters, and the figures must be of the one in the table.
         address = next(address for address, answer in answers.items() if answer is latest)
         with connect(f"coterie://{address}", stays=True) as client:
-            status, keys, trouble = _figures(client)
+            status, keys, trouble = _store_status(client)
     # Another member may listen at a member's address by now.
     own = [answers.get(member.address) for member in members]
     logs = [
@@ -68,10 +90,10 @@ def show(chosen: argparse.Namespace, trust: dict[str, Any]) -> list[str]:
     ]
     silent = [member.name for member, log in zip(members, logs, strict=True) if log is None]
     complaints = [f"no answer from {', '.join(silent)}"] if silent else []
-    if chosen.json:
+    if args.json:
         applied = [log and log[1] for log in logs]
-        found = [_fields(member) | {"applied": each} for member, each in zip(members, applied, strict=True)]
-        print(json.dumps({"status": status and _fields(status), "members": found}))
+        rows = [_fields(member) | {"applied": each} for member, each in zip(members, applied, strict=True)]
+        print(json.dumps({"status": status and _fields(status), "members": rows}))
         if trouble is not None:
             raise trouble
         return complaints
@@ -90,7 +112,7 @@ def show(chosen: argparse.Namespace, trust: dict[str, Any]) -> list[str]:
     return complaints
 
 
-def _figures(client: Client) -> tuple[Status | None, str, UnavailableError | None]:
+def _store_status(client: Client) -> tuple[Status | None, str, UnavailableError | None]:
     """Return the status and the number of keys, or why there are none."""
     try:
         return client.status(), _keys(client), None
@@ -122,11 +144,6 @@ def _print_table(
     widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]
     for row in rows:
         print("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
-
-
-def counted(number: int, noun: str, plural: str = "") -> str:
-    """Return a number with its noun."""
-    return f"{number:,} {noun if number == 1 else plural or f'{noun}s'}"
 
 
 def _fields(value: MemberInfo | Status) -> dict[str, Any]:

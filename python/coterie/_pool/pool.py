@@ -40,9 +40,8 @@ from coterie._pool.relay import Begin, Relay
 from coterie._pool.results import AsyncResult, CallResult, Calls, IMapIterator, MapResult, batches, typed_as
 from coterie._pool.starters import ByContext, ForkedTemplate, FreshTemplate, Late, Starter, Threads
 from coterie._pool.template import Settings
-from coterie._pool.timeouts import TaskTimeoutError
 from coterie._pool.worker import Place
-from coterie.exceptions import ConfigError, StoppedError, TaskError, WorkerDiedError
+from coterie.exceptions import ConfigError, StoppedError, TaskError, TaskTimeoutError, WorkerDiedError
 
 if TYPE_CHECKING:
     from concurrent import futures

@@ -14,13 +14,16 @@ from typing import Any, Self, SupportsFloat
 from coterie import _coterie
 
 # With its hooks, no thread of a proxy holds a lock while this process forks.
-from coterie._pool import starters as _starters  # noqa: F401 - see above
-from coterie.balance import BackendStats, Balancer, LeastConnections
+from coterie._base import fork_hooks  # noqa: F401 - see above
+from coterie._base.exports import public
+from coterie.balance._balancer import BackendStats, Balancer
+from coterie.balance._policies import LeastConnections
 from coterie.exceptions import ConfigError
 
 _ADDRESS = re.compile(r"(https?://)?(\[[0-9a-fA-F:.%]+\]|[^\s:/@\[\]]+):(\d{1,5})/?")
 
 
+@public("coterie.balance")
 @dataclass(frozen=True, slots=True)
 class ProxyStats:
     """What a proxy has done so far, from :meth:`Proxy.stats`.
@@ -87,6 +90,7 @@ class _Settings:
             raise ConfigError("send_proxy_protocol: it must be 1 or 2, and needs `tcp`")
 
 
+@public("coterie.balance")
 class Proxy(_coterie.Proxy):
     """Passes requests on to the backends that a balancer chooses, over HTTP/1.1 or TCP.
 
@@ -246,8 +250,8 @@ class Proxy(_coterie.Proxy):
 
 
 def _checked(backend: Any) -> str:
-    found = _ADDRESS.fullmatch(backend) if isinstance(backend, str) else None
-    if found is None or not 0 < int(found[3]) < 1 << 16:
+    parts = _ADDRESS.fullmatch(backend) if isinstance(backend, str) else None
+    if parts is None or not 0 < int(parts[3]) < 1 << 16:
         raise ConfigError(f"backend {backend!r} is no address: it must be host:port or https://host:port")
     return str(backend)
 
@@ -259,7 +263,7 @@ def _resolved(listen: str) -> str:
         raise ConfigError(f"listen: {listen!r} must be host:port, such as 127.0.0.1:8000")
     host = host.removeprefix("[").removesuffix("]") or "0.0.0.0"  # noqa: S104 - ":8000" means everywhere, as elsewhere
     try:
-        found = socket.getaddrinfo(host, int(port), type=socket.SOCK_STREAM)[0][4][0]
+        ip = socket.getaddrinfo(host, int(port), type=socket.SOCK_STREAM)[0][4][0]
     except OSError as error:
         raise ConfigError(f"listen: the host of {listen!r} is unknown ({error.strerror})") from None
-    return f"[{found}]:{port}" if ":" in str(found) else f"{found}:{port}"
+    return f"[{ip}]:{port}" if ":" in str(ip) else f"{ip}:{port}"

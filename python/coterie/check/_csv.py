@@ -27,7 +27,7 @@ FALSE = {"false", "falsch", "faux", "falso"}
 
 def read(text: str) -> Iterator[tuple[int, Mapping[str, Any]]]:
     """Yield the records of a table with their lines. Other columns, and rows above the header, are left out."""
-    rows, places = _table(text)
+    rows, columns = _table(text)
     times = _Times()
     reads: dict[str, Callable[[str], Any]] = {
         "start": times.read,
@@ -39,8 +39,8 @@ def read(text: str) -> Iterator[tuple[int, Mapping[str, Any]]]:
         if not any(cell.strip() for cell in cells):
             continue
         record: dict[str, Any] = {}
-        for name, place in places.items():
-            cell = cells[place].strip() if place < len(cells) else ""
+        for name, column in columns.items():
+            cell = cells[column].strip() if column < len(cells) else ""
             # In a required column, such a word is a name: a process may be called None.
             if cell.casefold() in MISSING and name not in REQUIRED:
                 cell = ""

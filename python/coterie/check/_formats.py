@@ -33,13 +33,13 @@ def text_of(source: str | os.PathLike[str], *, otherwise: str | None = None) -> 
         text = source.removeprefix("\ufeff")
         if "\n" in text or "\r" in text or text.lstrip().startswith(begins) or not text:
             return text
-    found = Path(source).read_bytes()
+    content = Path(source).read_bytes()
     try:
         # Detects UTF-8, UTF-16 or UTF-32 by the byte-order mark or by the position of zero bytes.
-        return found.decode(json.detect_encoding(found)).removeprefix("\ufeff")
+        return content.decode(json.detect_encoding(content)).removeprefix("\ufeff")
     except UnicodeDecodeError as error:
         if otherwise is not None:
-            return found.decode(otherwise)
+            return content.decode(otherwise)
         raise ConfigError(f"{os.fspath(source)!r} is not UTF-8 text: {error}") from error
 
 
@@ -149,7 +149,7 @@ def ranked(times: Sequence[Any]) -> Sequence[Any]:
         return times
     read = [_time(time) for time in times]
     try:
-        order = {time: place for place, time in enumerate(sorted(set(read) - {None}))}
+        order = {time: rank for rank, time in enumerate(sorted(set(read) - {None}))}
     except TypeError as error:
         raise ConfigError(f"the times cannot be compared with each other: {error}") from error
     return [None if time is None else order[time] for time in read]
@@ -223,8 +223,8 @@ def _from_array(text: str) -> Sequence[Mapping[str, Any]]:
     for number, record in enumerate(records):
         if not isinstance(record, dict):
             raise ConfigError(f"item {number} is not a JSON object with the fields of an operation")
-    found: list[Mapping[str, Any]] = records
-    return found
+    mappings: list[Mapping[str, Any]] = records
+    return mappings
 
 
 def _decoded(value: dict[str, Any]) -> Any:

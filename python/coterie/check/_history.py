@@ -58,15 +58,15 @@ class Operation:
 
 
 @contextmanager
-def located(places: Sequence[str]) -> Iterator[None]:
+def located(locations: Sequence[str]) -> Iterator[None]:
     """In errors about a record, name its place in the text that it came from instead of its number."""
     try:
         yield
     except ConfigError as error:
         number = re.match(r"record (\d+)", str(error))
-        if number is None or not places:
+        if number is None or not locations:
             raise
-        raise ConfigError(f"{places[int(number[1])]}{str(error)[number.end() :]}") from None
+        raise ConfigError(f"{locations[int(number[1])]}{str(error)[number.end() :]}") from None
 
 
 class History(Sequence[Operation]):
@@ -111,10 +111,10 @@ class History(Sequence[Operation]):
         self._columns: _formats.Columns
         self._table: _coterie.CheckHistory
         # Where the records stand in the text from which they were read, such as "line 7".
-        self._places: Sequence[str] = ()
+        self._locations: Sequence[str] = ()
         if isinstance(operations, History):
             self._columns, self._table = operations._columns, operations._table
-            self._places = operations._places
+            self._locations = operations._locations
             return
         is_table = isinstance(operations, Mapping) or hasattr(operations, "columns")
         # A text is iterable, and would be reported as a malformed first record.
@@ -204,11 +204,11 @@ class History(Sequence[Operation]):
     @classmethod
     def _of_lines(cls, records: Iterable[tuple[int, Any]], unit: str) -> Self:
         """Create a history whose errors name the line of a record, or another `unit` of a text."""
-        found = list(records)
-        places = [f"{unit} {number}" for number, _ in found]
-        with located(places):
-            history = cls([record for _, record in found])
-        history._places = places
+        numbered = list(records)
+        locations = [f"{unit} {number}" for number, _ in numbered]
+        with located(locations):
+            history = cls([record for _, record in numbered])
+        history._locations = locations
         return history
 
     @classmethod
@@ -285,7 +285,7 @@ class History(Sequence[Operation]):
     def __getitem__(self, index: slice) -> list[Operation]: ...
     def __getitem__(self, index: SupportsIndex | slice) -> Operation | list[Operation]:
         if isinstance(index, slice):
-            return [self[place] for place in range(*index.indices(len(self)))]
+            return [self[position] for position in range(*index.indices(len(self)))]
         return Operation(*(column[index] for column in self._columns.values()))
 
     def __iter__(self) -> Iterator[Operation]:

@@ -141,20 +141,20 @@ def _events(text: str) -> Iterator[Event]:
     # The log of a logger also contains other messages and stack traces, so lines that do not match are
     # skipped there.
     is_log = _LOGGED.search(text) is not None
-    found = False
+    has_events = False
     for number, line in lines_of(text):
         match = _LINE.fullmatch(line.strip())
         if match is not None:
-            found = True
+            has_events = True
             yield _of_line(number, match)
         elif not is_log:
             raise ConfigError(f"line {number} is not a Jepsen event: {line.strip()[:60]!r}")
-    if is_log and not found:
+    if is_log and not has_events:
         raise ConfigError("no line of this log is an event of Jepsen, such as `PROCESS :invoke :read nil`")
 
 
 def _of_map(line: int, event: Any) -> Event:
-    if isinstance(event, _Lined):
+    if isinstance(event, _MapWithLine):
         line = event.line
     try:
         kind, operation = (str(event[name]).lstrip(":") for name in ("type", "f"))
@@ -199,7 +199,7 @@ _INTEGER, _DECIMAL = re.compile(r"[+-]?\d+N?"), re.compile(r"[+-]?\d+(?:\.\d*)?(
 _RATIO = re.compile(r"[+-]?\d+/\d+")
 
 
-class _Lined(dict[str, Any]):
+class _MapWithLine(dict[str, Any]):
     """A map with the number of the line on which it begins."""
 
     line = 0
@@ -268,15 +268,15 @@ class _values:  # noqa: N801 - it is called like a generator
         (opened[-1] if opened else whole).items.append(value)
 
 
-def _closed(found: _Open) -> Any:
-    items = found.items
-    if found.token == "{":  # noqa: S105 - a bracket
+def _closed(collection: _Open) -> Any:
+    items = collection.items
+    if collection.token == "{":  # noqa: S105 - a bracket
         if len(items) % 2:
-            raise ConfigError(f"line {found.line}: a map must have a value for each key")
-        value = _Lined(zip((str(name).lstrip(":") for name in items[::2]), items[1::2], strict=True))
-        value.line = found.line
+            raise ConfigError(f"line {collection.line}: a map must have a value for each key")
+        value = _MapWithLine(zip((str(name).lstrip(":") for name in items[::2]), items[1::2], strict=True))
+        value.line = collection.line
         return value
-    if found.token == "#{":  # noqa: S105 - a bracket
+    if collection.token == "#{":  # noqa: S105 - a bracket
         try:
             return frozenset(items)
         except TypeError:  # a map in it

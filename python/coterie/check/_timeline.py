@@ -52,7 +52,7 @@ def bars(
     """Assign lanes and columns to operations, which are sorted by their starts. ``times`` are numbers."""
     # At equal times a start comes before an end, because such operations overlap.
     marks = sorted({(start, 0) for start, _ in times} | {(end, 1) for _, end in times if end is not None})
-    column = {mark: place for place, mark in enumerate(marks)}
+    column = {mark: index for index, mark in enumerate(marks)}
     made = []
     # By process: the column up to which each of its lanes is taken.
     taken: dict[Any, list[int]] = {operation.process: [] for operation in operations}
@@ -189,11 +189,11 @@ def text(made: Sequence[Bar]) -> str:
         lacks = len(_label(bar)) + 6 - sum(widths[bar.first : last])
         if lacks > 0:
             widths[bar.first] += lacks
-    places = [sum(widths[:column]) for column in range(columns + 1)]
-    rows = [[" "] * (places[-1] + 2) for _ in range(lanes)]
+    offsets = [sum(widths[:column]) for column in range(columns + 1)]
+    rows = [[" "] * (offsets[-1] + 2) for _ in range(lanes)]
     for bar in made:
-        start = places[bar.first]
-        end = places[-1] if bar.last is None else places[bar.last]
+        start = offsets[bar.first]
+        end = offsets[-1] if bar.last is None else offsets[bar.last]
         words = f" {_label(bar)} "
         fill = "┄" if bar.role == "perhaps" else "─"
         drawn = f"├{fill}{words}".ljust(end - start, fill) + ("┄" if bar.last is None else "┤")

@@ -73,6 +73,7 @@ class Verdict:
         self._history, self._chosen, self._limits = history, chosen, limits
         self.outcome, reason, self._part = heard
         self.reason = reason or ""
+        # The conflict, once it is computed.
         self._found: tuple[list[int], list[Role], bool] | None = None
 
     def __bool__(self) -> bool:
@@ -119,8 +120,8 @@ class Verdict:
         # On first use, because reducing the conflict takes further searches.
         if self._found is None:
             kind, settings, _ = self._chosen
-            found = self._history._table._conflict(self._part, kind, settings, *self._limits)
-            records, roles, smallest = found
+            conflict = self._history._table._conflict(self._part, kind, settings, *self._limits)
+            records, roles, smallest = conflict
             self._found = list(records), cast("list[Role]", list(roles)), smallest
         return self._found
 
@@ -225,15 +226,13 @@ def _words(verdict: Verdict, name: str, count: int) -> str:
         lines.append(
             f"  {number}. {operation.process}: {_timeline.describe(operation)}, from {operation.start} {until}{note}"
         )
-    told = [place for place, role in enumerate(roles, start=1) if role == "answered"]
+    answered = [position for position, role in enumerate(roles, start=1) if role == "answered"]
     order = "" if is_long else _order(operations, roles)
-    if told and is_long:
+    if answered and is_long:
         rest = f"Some order explains all other results, but no order also explains that of {last}."
-    elif told:
-        results = "result" if len(told) == 1 else "results"
-        rest = (
-            f"Some order explains the {results} of {_and(told)}, but no order also explains that of {last}."
-        )
+    elif answered:
+        results = "result" if len(answered) == 1 else "results"
+        rest = f"Some order explains the {results} of {_and(answered)}, but no order also explains that of {last}."
     else:
         rest = f"No order explains the result of {last}."
     if not verdict._conflict()[2]:
@@ -246,7 +245,7 @@ def _order(operations: Sequence[Operation], roles: Sequence[Role]) -> str:
     """Describe which operations ended before others began, without the pairs that follow from other pairs."""
     times = _formats.ranked([time for it in operations for time in (it.start, it.end)])
     starts, ends = times[::2], times[1::2]
-    places = range(len(operations))
+    indexes = range(len(operations))
 
     def precedes(one: int, two: int) -> bool:
         # Such an operation may take effect at any later time, so its end orders nothing.
@@ -254,17 +253,17 @@ def _order(operations: Sequence[Operation], roles: Sequence[Role]) -> str:
 
     pairs = [
         (one + 1, two + 1)
-        for one in places
-        for two in places
-        if precedes(one, two) and not any(precedes(one, other) and precedes(other, two) for other in places)
+        for one in indexes
+        for two in indexes
+        if precedes(one, two) and not any(precedes(one, other) and precedes(other, two) for other in indexes)
     ]
     if not pairs:
         return ""
-    told = [
-        f"{one} had ended before {two} began" if not place else f"{one} before {two}"
-        for place, (one, two) in enumerate(pairs)
+    clauses = [
+        f"{one} had ended before {two} began" if not index else f"{one} before {two}"
+        for index, (one, two) in enumerate(pairs)
     ]
-    return f"{', and '.join([', '.join(told[:-1]), told[-1]] if len(told) > 1 else told)}. "
+    return f"{', and '.join([', '.join(clauses[:-1]), clauses[-1]] if len(clauses) > 1 else clauses)}. "
 
 
 def _and(numbers: Sequence[int]) -> str:
@@ -361,6 +360,6 @@ def linearizable(
     keys = None
     if chosen.kind == "python" and (partition := getattr(chosen.settings[0], "partition", None)) is not None:
         keys = [partition(operation) for operation in history]
-    with located(history._places):
+    with located(history._locations):
         heard = history._table._judge(chosen.kind, chosen.settings, keys, timeout, memory_limit)
     return Verdict(history, chosen, (timeout, memory_limit), heard)

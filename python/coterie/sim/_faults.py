@@ -415,7 +415,7 @@ class Faults(Sequence[Fault]):
                 )
         # Set the keys now, so that the other faults draw the same numbers after one fault was removed.
         self._faults = tuple(
-            fault if fault.key else replace(fault, key=place) for place, fault in enumerate(planned, 1)
+            fault if fault.key else replace(fault, key=position) for position, fault in enumerate(planned, 1)
         )
 
     @staticmethod
@@ -441,8 +441,8 @@ class Faults(Sequence[Fault]):
     def __len__(self) -> int:
         return len(self._faults)
 
-    def __getitem__(self, place: Any) -> Any:
-        return Faults(self._faults[place]) if isinstance(place, slice) else self._faults[place]
+    def __getitem__(self, index: Any) -> Any:
+        return Faults(self._faults[index]) if isinstance(index, slice) else self._faults[index]
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Faults) and self._faults == other._faults

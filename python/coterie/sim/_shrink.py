@@ -14,9 +14,11 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from coterie import _coterie
 from coterie.exceptions import InvariantViolated
+from coterie.sim._clients import Clients
+from coterie.sim._faults import Fault, Faults, Links
 
 if TYPE_CHECKING:
-    from coterie.sim import Fault, Faults, World
+    from coterie.sim._world import World
 
 # Why a world is not the same when it runs again.
 OUTSIDE = "the program uses a clock, random numbers or other state from outside of the simulation"
@@ -89,14 +91,14 @@ class Shrunk:
 def kind_of(error: BaseException) -> tuple[str, ...]:
     """Return a key that similar failures share: their type and place, or their text without numbers."""
     if not isinstance(error, InvariantViolated):
-        return (type(error).__qualname__, *_place(error))
+        return (type(error).__qualname__, *_location(error))
     cause = error.__cause__
     if cause is None:
         # Only messages of the world itself (which begin with the seed) are compared. The text of a history
         # check differs in each run.
         detail = str(error).partition(f"{error.invariant}: ")[2]
         return (error.invariant, _pattern(detail) if str(error).startswith("seed ") else "")
-    return (error.invariant, type(cause).__qualname__, *_place(cause))
+    return (error.invariant, type(cause).__qualname__, *_location(cause))
 
 
 def _pattern(text: str) -> str:
@@ -104,7 +106,7 @@ def _pattern(text: str) -> str:
     return re.sub(r"[\w.\\]*\d[\w.\\]*", "#", text)
 
 
-def _place(error: BaseException) -> tuple[str, ...]:
+def _location(error: BaseException) -> tuple[str, ...]:
     # The innermost frame is the line that has raised, such as the failed `assert`.
     frames = traceback.extract_tb(error.__traceback__)
     return (frames[-1].filename, str(frames[-1].lineno)) if frames else ()
@@ -127,8 +129,6 @@ def smallest(
 
     The first Ctrl-C ends the search, too, because the failure would be lost otherwise.
     """
-    from coterie.sim import Faults  # noqa: PLC0415 - a circular import
-
     end = monotonic() + timeout
     begun = False
 
@@ -159,11 +159,11 @@ def smallest(
             return None if is_early else world.now
         return world.now if world else None
 
-    found = _coterie.sim_shrink(tuple(faults), seconds, trial)
-    if found is None:
+    result = _coterie.sim_shrink(tuple(faults), seconds, trial)
+    if result is None:
         # After Ctrl-C in the first run, nothing shows that the failure cannot be repeated.
         return Smallest(faults, seconds, 0, exhausted=False) if end < 0 else None
-    plan, at, trials, exhausted = found
+    plan, at, trials, exhausted = result
     world = fails(plan, at)
     if world and world._failure() is None:
         # The test itself found the failure, perhaps long after its cause. End with the event that decides, because the
@@ -176,13 +176,11 @@ def smallest(
 
 def source(value: object) -> str:
     """Return Python code for a fault, a plan or a setting, to follow ``from coterie import raft, sim``."""
-    from coterie import sim  # noqa: PLC0415 - a circular import
-
-    if isinstance(value, sim.Faults):
+    if isinstance(value, Faults):
         # A key is omitted if it is the fault's position in the plan, which is its default.
-        plan = (_call(fault, {"key": place}) for place, fault in enumerate(value, 1))
+        plan = (_call(fault, {"key": position}) for position, fault in enumerate(value, 1))
         return f"[{', '.join(plan)}]"
-    if isinstance(value, sim.Fault | sim.Links | sim.Clients):
+    if isinstance(value, Fault | Links | Clients):
         return _call(value, {})
     if callable(value):
         name = getattr(value, "__qualname__", type(value).__qualname__)

@@ -158,15 +158,15 @@ class Trace(Sequence[Row]):
         """
         columns = self._columns
         kept = [
-            place
-            for place in range(len(self))
-            if (node is None or node in {columns["node"][place], columns["peer"][place]})
-            and (verb is None or columns["verb"][place] == verb)
-            and start <= columns["at"][place] < end
-            and text in columns["text"][place]
+            index
+            for index in range(len(self))
+            if (node is None or node in {columns["node"][index], columns["peer"][index]})
+            and (verb is None or columns["verb"][index] == verb)
+            and start <= columns["at"][index] < end
+            and text in columns["text"][index]
         ]
         violation = self._violation if self._violation is not None and self._violation[1] < end else None
-        table = {name: [values[place] for place in kept] for name, values in columns.items()}
+        table = {name: [values[index] for index in kept] for name, values in columns.items()}
         return Trace(table, before=self._before, violation=violation)
 
     def plot(
@@ -244,12 +244,12 @@ class Trace(Sequence[Row]):
     def __len__(self) -> int:
         return len(self._columns["at"])
 
-    def __getitem__(self, place: Any) -> Any:
-        if isinstance(place, slice):
-            first, _, step = place.indices(len(self))
-            table = {name: values[place] for name, values in self._columns.items()}
+    def __getitem__(self, index: Any) -> Any:
+        if isinstance(index, slice):
+            first, _, step = index.indices(len(self))
+            table = {name: values[index] for name, values in self._columns.items()}
             # A violation belongs to the last row.
-            is_end = len(self) - 1 in range(len(self))[place]
+            is_end = len(self) - 1 in range(len(self))[index]
             part = Trace(table, before=self._before, violation=self._violation if is_end else None)
             # Earlier rows that describe a lasting state still apply at the beginning of the part.
             verbs = self._columns["verb"][:first] if step > 0 else []
@@ -257,7 +257,7 @@ class Trace(Sequence[Row]):
             for name, values in self._columns.items():
                 part._before[name].extend(values[number] for number in lasting)
             return part
-        return Row(*[values[place] for values in self._columns.values()])
+        return Row(*[values[index] for values in self._columns.values()])
 
     def __iter__(self) -> Iterator[Row]:
         return (Row(*values) for values in self._rows())

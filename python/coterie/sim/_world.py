@@ -1,10 +1,10 @@
-"""The simulated world, and its clients."""
+"""The simulated world."""
 
 from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from html import escape
@@ -17,78 +17,12 @@ from coterie._base.types import check_int
 from coterie.exceptions import ConfigError, InvariantViolated, StoppedError, UnknownNodeError
 from coterie.protocol import Answer
 from coterie.raft import Membership, Node, Run, requests
+from coterie.sim._clients import Clients
 from coterie.sim._diagram import Diagram
 from coterie.sim._faults import Crash, Fault, Faults, Swarm, healed_at, plan_of, seed_of
 from coterie.sim._processes import Process
 from coterie.sim._shrink import OUTSIDE, Shrunk, TimeIsUp, kind_of, seconds_above, smallest, source
 from coterie.sim._trace import Trace
-
-_OPERATIONS = frozenset(
-    {"put", "get", "lease_get", "stale_get", "compare_and_swap", "append", "delete", "session"}
-)
-
-
-@dataclass(frozen=True, slots=True)
-class Clients:
-    """Clients of a replicated store, whose answers are checked.
-
-    The members run the store of a real :class:`coterie.Cluster`. Client sessions make most commands exactly-once,
-    even if a client retries them. The world checks that no acknowledged write is lost or applied twice, that reads
-    are linearizable, that refused operations have no effect, and all invariants of Raft.
-
-    Attributes
-    ----------
-    count : int, default 3
-        The number of clients. Each has one operation in progress.
-    rate : float, default 100.0
-        The number of operations that all clients together begin per second, if operations take no time.
-    operations : collection of str, default ("put", "get")
-        The kinds of operations, which are equally frequent: "put", "get", "lease_get", "stale_get",
-        "compare_and_swap", "append" (reads the value, and then sets a longer one if it has not changed), "delete",
-        "session" (clients open and close sessions, and send most commands within them). Two more kinds are the work of an operator, during the first 50 seconds:
-        "transfer" moves the leadership, and "change" demotes, removes and promotes members.
-    keys : int, default 10
-        The number of keys.
-    timeout : float, default 0.5
-        The deadline of each request, in seconds. After it the outcome of the operation is unknown.
-
-    Examples
-    --------
-    >>> from coterie import raft, sim
-    >>> world = sim.World(raft.Node, members=3, seed=7, clients=sim.Clients(count=2, rate=50))
-    >>> world.run(seconds=10)
-    >>> world.check()
-    >>> world.statistics["answers"] > 300
-    True
-    """
-
-    count: int = 3
-    rate: float = 100.0
-    operations: Collection[str] = ("put", "get")
-    keys: int = 10
-    timeout: float = 0.5
-
-    def __post_init__(self) -> None:
-        if isinstance(self.operations, str) or not all(isinstance(name, str) for name in self.operations):
-            raise ConfigError("operations must be a collection of names, such as {'put', 'get'}")
-        if unknown := set(self.operations) - _OPERATIONS - {"transfer", "change"}:
-            raise ConfigError(f"operations: there is no {min(unknown)!r}; there are {sorted(_OPERATIONS)}")
-        if not _OPERATIONS & set(self.operations):
-            raise ConfigError("operations: there must be at least one that clients send, such as put or get")
-        for name, most in (("count", 10_000), ("keys", 1 << 32)):
-            check_int(name, getattr(self, name), 1, most)
-        for name in ("rate", "timeout"):
-            number = getattr(self, name)
-            if not (isinstance(number, float | int) and 0 < number <= 1e6):
-                raise ConfigError(f"{name} is {number!r}; it must be a positive number up to a million")
-
-    def _arguments(self) -> tuple[int, float, list[str], int, float, tuple[bool, bool]]:
-        does = set(self.operations)
-        orders = ("transfer" in does, "change" in does)
-        # Sorted, because the order of a set of strings differs between processes, and the run would differ
-        # with it.
-        return self.count, self.rate, sorted(does & _OPERATIONS), self.keys, self.timeout, orders
-
 
 # The number of events in the diagram that a notebook shows for a world.
 _COMPACT = 60
@@ -458,17 +392,17 @@ class World(_coterie.SimWorld):
             world = self._again(faults, record=False)
             return world, world._replay_calls(self._calls, seconds)
 
-        found = smallest(attempt, self.faults, self.now, kind_of(failure), timeout)
-        if found is None:
+        minimal = smallest(attempt, self.faults, self.now, kind_of(failure), timeout)
+        if minimal is None:
             raise ConfigError(
                 f"the failure could not be repeated: {OUTSIDE}; coterie.sim.replay finds the place"
             )
         # Recording is slow, so only the smallest run is recorded.
-        world = self._again(found.faults, record=True)
-        again = world._replay_calls(self._calls, found.seconds)
-        line = self._line(found.faults, found.seconds)
+        world = self._again(minimal.faults, record=True)
+        again = world._replay_calls(self._calls, minimal.seconds)
+        line = self._line(minimal.faults, minimal.seconds)
         return Shrunk(
-            found.faults, found.seconds, again or failure, world, found.trials, found.exhausted, line
+            minimal.faults, minimal.seconds, again or failure, world, minimal.trials, minimal.exhausted, line
         )
 
     def _failure(self) -> InvariantViolated | None:
@@ -603,8 +537,8 @@ class World(_coterie.SimWorld):
         coterie.protocol.Answer or None
             The answer, with a value or an error.
         """
-        found = self._answer(id)
-        return None if found is None else Answer(id, *found)
+        reply = self._answer(id)
+        return None if reply is None else Answer(id, *reply)
 
     def clock(self, node: int) -> float:
         """Return the time on the clock of a process, in seconds. Deadlines of requests use this clock."""

@@ -122,7 +122,7 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
     """In a worker of pytest-xdist, send what the summary needs to the process that writes it."""
     output = getattr(session.config, "workeroutput", None)
     if output is not None:
-        output["coterie"] = [str(folder) for folder in _options.current.saved], _options.current.remarks
+        output["coterie"] = [str(directory) for directory in _options.current.saved], _options.current.remarks
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -137,8 +137,8 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
     """List the folders in which failed worlds were saved, and the tests whose worlds had too few faults."""
     if _options.current.saved:
         terminalreporter.section("worlds that failed")
-        for folder in _options.current.saved:
-            terminalreporter.write_line(_options.shown(folder))
+        for directory in _options.current.saved:
+            terminalreporter.write_line(_options.shown(directory))
     if _options.current.remarks:
         terminalreporter.section("worlds without faults")
         for remark in _options.current.remarks:

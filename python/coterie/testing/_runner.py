@@ -224,7 +224,7 @@ def replay(
 
             # Pytest warns that Coterie was imported before it.
             known = "ignore::pytest.PytestAssertRewriteWarning"
-            status = int(pytest.main([test, "-q", "-W", known], plugins=[_Alone()]))
+            status = int(pytest.main([test, "-q", "-W", known], plugins=[_SingleTest()]))
     finally:
         _options.current = before
     # Pytest catches the test's exception, so it comes back through the options.
@@ -241,7 +241,7 @@ def replay(
         )
 
 
-class _Alone:
+class _SingleTest:
     """A pytest plugin that runs one test in this process, whatever the project's `addopts` select."""
 
     # The options of pytest and pytest-xdist that choose tests, or run them in other processes.
@@ -320,9 +320,9 @@ class _Test:
 
     def remark(self, text: str) -> None:
         """Say what a test that has passed does not prove: in pytest's summary, and in the log."""
-        told = f"{_options.shown(_options.current.test) or self.name}: {text}"
-        _options.current.remarks.append(told)
-        logging.getLogger("coterie.testing").warning("%s", told)
+        remark = f"{_options.shown(_options.current.test) or self.name}: {text}"
+        _options.current.remarks.append(remark)
+        logging.getLogger("coterie.testing").warning("%s", remark)
 
     def replay(self, wanted: _options.Replay) -> None:
         _, raised = self.attempt(wanted.seed, wanted.faults, wanted.seconds, record=True)
@@ -379,45 +379,45 @@ class _Test:
         """Shrink a failure, save it, and raise it with a note that explains it."""
         timeout = self.shrink if _options.current.shrink is None else _options.current.shrink
         plan, length, kind = world._planned, world.now, kind_of(raised)
-        found = None
+        minimal = None
         if timeout > 0:
-            found = smallest(functools.partial(self.attempt, seed), plan, length, kind, timeout)
-            if found is None:
+            minimal = smallest(functools.partial(self.attempt, seed), plan, length, kind, timeout)
+            if minimal is None:
                 raised.add_note(
                     f"seed {seed}: this failure did not occur again in the same world, because {OUTSIDE};"
                     " coterie.sim.replay finds the place"
                 )
                 raise raised
-        least = found.faults if found else plan
-        until = found.seconds if found else length
+        least = minimal.faults if minimal else plan
+        until = minimal.seconds if minimal else length
         # Recording is slow, so only the smallest run is recorded.
         small, again = self.attempt(seed, least, until, record=True)
         # The smallest run's exception fits the events in the report, but only the same kind may replace the
         # first.
         failure = raised if again is None or kind_of(again) != kind else again
-        story = _Story(small)
+        story = _Report(small)
         counts = small.statistics
-        told = [f"seed {seed}, {whole}, step {small.steps}"]
-        if found:
-            told.append(
+        lines = [f"seed {seed}, {whole}, step {small.steps}"]
+        if minimal:
+            lines.append(
                 f"shrunk from {len(plan)} faults and {length:.3f} s to {len(least)} and {until:.6g} s"
-                f" in {found.trials} runs{'' if found.exhausted else ', until it was stopped'}"
+                f" in {minimal.trials} runs{'' if minimal.exhausted else ', until it was stopped'}"
             )
         if counts["sent"]:
-            told.append(f"{counts['disturbed']} of {counts['sent']} messages met a fault")
-        told += story.events()
+            lines.append(f"{counts['disturbed']} of {counts['sent']} messages met a fault")
+        lines += story.events()
         rest = f"seed={seed}, faults={source(least)}"
         # Only a failure of the world itself has a time. For one of the test, an early end could be the cause.
         if small._failure() is not None:
             rest += f", seconds={seconds_above(until)!r}"
         here = _options.shown(_options.current.test)
         line = f"coterie.testing.replay({repr(here) if here else self.name}, {rest})"
-        told += ["replay, after `import coterie.testing; from coterie import sim`:", f"  {line}"]
+        lines += ["replay, after `import coterie.testing; from coterie import sim`:", f"  {line}"]
         if here:
-            told.append(f"the whole world: pytest {shlex.quote(here)} --coterie-seed {seed}")
+            lines.append(f"the whole world: pytest {shlex.quote(here)} --coterie-seed {seed}")
         # The saved script starts in pytest's root folder, and the printed line in the current one.
-        told += story.save("\n".join(told), f"coterie.testing.replay({_from_root()!r}, {rest})")
-        failure.add_note("\n".join(told))
+        lines += story.save("\n".join(lines), f"coterie.testing.replay({_from_root()!r}, {rest})")
+        failure.add_note("\n".join(lines))
         raise failure
 
 
@@ -434,7 +434,7 @@ def _is_timeout(raised: BaseException) -> bool:
 
 
 @dataclass
-class _Story:
+class _Report:
     """The report of a failed world."""
 
     world: World
@@ -443,16 +443,16 @@ class _Story:
         rows = [row for row in self.world.trace if row.verb not in MINOR]
         last = rows[-EVENTS:]
         before = [row for row in rows[:-EVENTS] if row.verb in {"lost", "crash"}][-EVENTS:]
-        told = (
+        earlier = (
             ["the last lost messages and crashes before:", *(f"  {row}" for row in before)] if before else []
         )
-        return [*told, f"the last {len(last)} events:", *(f"  {row}" for row in last), *self.undone()]
+        return [*earlier, f"the last {len(last)} events:", *(f"  {row}" for row in last), *self.undone()]
 
     def undone(self) -> list[str]:
         """Describe the last effect of a process in Python that a crash may have made untrue."""
         unsaved: set[int | None] = set()
         early: dict[int | None, Row] = {}
-        found = []
+        lines = []
         for row in self.world.trace:
             if row.verb in {"persist", "checkpoint"}:
                 unsaved.add(row.node)
@@ -462,44 +462,44 @@ class _Story:
             elif row.verb in {"answer", "send"} and row.node in unsaved:
                 early[row.node] = row
             elif row.verb == "crash" and row.node in early:
-                found = [
+                lines = [
                     "this left before the records of its process were on the disk, and then the process crashed:"
                 ]
-                found += [f"  {early.pop(row.node)}", "  `out.promise` waits for the records"]
+                lines += [f"  {early.pop(row.node)}", "  `out.promise` waits for the records"]
         # Raft's own members send only what a crash cannot make untrue.
-        return found if any(isinstance(node, Process) for node in self.world.nodes.values()) else []
+        return lines if any(isinstance(node, Process) for node in self.world.nodes.values()) else []
 
     def save(self, story: str, line: str) -> list[str]:
         """Save the report, the trace and a picture in the folder for artefacts; return a line about that."""
         root = _options.current.artefacts
         if root is None or not _options.current.test:
             return []
-        folder = root / _folder_name(_from_root())
+        directory = root / _directory_name(_from_root())
         try:
-            folder.mkdir(parents=True, exist_ok=True)
+            directory.mkdir(parents=True, exist_ok=True)
             _ignore(root)
-            (folder / "story.txt").write_text(f"{story}\n", encoding="utf-8")
-            (folder / "replay.py").write_text(_script(line, folder), encoding="utf-8")
-            (folder / "trace.jsonl").write_text(self.world.trace.to_json(), encoding="utf-8")
-            self.world.plot().save(folder / "picture.svg")
+            (directory / "story.txt").write_text(f"{story}\n", encoding="utf-8")
+            (directory / "replay.py").write_text(_script(line, directory), encoding="utf-8")
+            (directory / "trace.jsonl").write_text(self.world.trace.to_json(), encoding="utf-8")
+            self.world.plot().save(directory / "picture.svg")
         except Exception as error:  # noqa: BLE001 - whatever it is, the failure itself must be told
             return [f"not all files could be saved: {type(error).__name__}: {error}"]
-        _options.current.saved.append(folder)
-        return [f"saved: {_options.shown(folder)}"]
+        _options.current.saved.append(directory)
+        return [f"saved: {_options.shown(directory)}"]
 
 
-def _folder_name(name: str) -> str:
+def _directory_name(name: str) -> str:
     """Return a folder's name for pytest's id of a test, which differs for different tests."""
-    folder = re.sub(r"[^\w.]+", "-", name).strip("-.")
-    if len(folder) <= 100 and re.fullmatch(r"\w[\w./:]*(\[[\w.]+\])?", name):
-        return folder
+    directory = re.sub(r"[^\w.]+", "-", name).strip("-.")
+    if len(directory) <= 100 and re.fullmatch(r"\w[\w./:]*(\[[\w.]+\])?", name):
+        return directory
     # Other characters have become "-", so tests with similar parameters need a distinction.
-    return f"{folder[:100]}-{hashlib.sha256(name.encode(errors='surrogatepass')).hexdigest()[:8]}"
+    return f"{directory[:100]}-{hashlib.sha256(name.encode(errors='surrogatepass')).hexdigest()[:8]}"
 
 
-def _script(line: str, folder: Path) -> str:
+def _script(line: str, directory: Path) -> str:
     """Return a program that replays a failure from any folder."""
-    root = os.path.relpath(_options.current.root or Path.cwd(), folder)
+    root = os.path.relpath(_options.current.root or Path.cwd(), directory)
     return f"""import os
 from pathlib import Path
 
@@ -525,11 +525,11 @@ def _story_of(world: World) -> str | None:
         return None
     timeout = SHRINK if _options.current.shrink is None else _options.current.shrink
     if timeout == 0:
-        story, line, told = _Story(world), world._line(world.faults, world.now), [str(failure)]
+        story, line, lines = _Report(world), world._line(world.faults, world.now), [str(failure)]
     else:
         shrunk = world.shrink(timeout=timeout)
-        story, line, told = _Story(shrunk.world), shrunk.line, [repr(shrunk), str(shrunk.failure)]
-    told += story.events()
-    told += ["replay, after `from coterie import raft, sim`:", f"  {line}"]
-    told += story.save("\n".join(told), line)
-    return "\n".join(told)
+        story, line, lines = _Report(shrunk.world), shrunk.line, [repr(shrunk), str(shrunk.failure)]
+    lines += story.events()
+    lines += ["replay, after `from coterie import raft, sim`:", f"  {line}"]
+    lines += story.save("\n".join(lines), line)
+    return "\n".join(lines)

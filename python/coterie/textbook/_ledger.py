@@ -21,7 +21,7 @@ from coterie.exceptions import (
     UnknownOutcomeError,
 )
 from coterie.sim import Diagram, Trace
-from coterie.textbook._told import Group, place_of
+from coterie.textbook._group import Group, index_of
 
 __all__ = ["Ledger", "LedgerBlock", "LedgerProof", "picture", "verify_ledger"]
 
@@ -164,12 +164,12 @@ class Ledger(Group):
         UnknownOutcomeError
             Fewer than two thirds of the nodes run and are honest. The entry is written once enough of them are.
         """
-        place = self._honest()[0]
+        index = self._honest()[0]
         # The number keeps equal entries apart.
         self._count += 1
-        height = self._members.append(place + 1, self._count, entry)
+        height = self._members.append(index + 1, self._count, entry)
         # Comparing the last blocks is cheap, and the whole chains are compared only if those differ.
-        if len({self._members.last(place + 1) for place in self._honest()}) > 1:
+        if len({self._members.last(index + 1) for index in self._honest()}) > 1:
             _ = self.blocks  # raises unless some nodes are only late
         if height is None:
             raise UnknownOutcomeError(
@@ -190,7 +190,7 @@ class Ledger(Group):
         UnavailableError
             No honest node is running.
         """
-        chains = [(self._names[place], self._chain(place)) for place in self._honest()]
+        chains = [(self._names[index], self._chain(index)) for index in self._honest()]
         longest, most = max(chains, key=lambda chain: len(chain[1]))
         for name, chain in chains:
             # A shorter chain is no conflict, as long as it is the beginning of the longest.
@@ -224,12 +224,12 @@ class Ledger(Group):
         >>> textbook.Ledger(["a", "b", "c", "d"]).blocks_of("b")
         []
         """
-        place = place_of(node, self.nodes)
-        if place in self._away:
-            lies = place in self._liars
+        index = index_of(node, self.nodes)
+        if index in self._away:
+            lies = index in self._liars
             why = "lies, so it has no one ledger; ask" if lies else "is down; restart it, or ask"
-            raise RequestError(f"{self._names[place]} {why} another node")
-        return self._chain(place)
+            raise RequestError(f"{self._names[index]} {why} another node")
+        return self._chain(index)
 
     def proof(self, entry: str) -> LedgerProof:
         """Return a proof that an entry is in the ledger.
@@ -244,11 +244,11 @@ class Ledger(Group):
         RequestError
             There is no such entry in a final block.
         """
-        for place in self._honest():
-            rows, _ = self._rows(place)
+        for index in self._honest():
+            rows, _ = self._rows(index)
             for height, _, _, entries, _ in rows:
                 for number, text in entries:
-                    if text == entry and (data := self._members.proof(place + 1, number, text)) is not None:
+                    if text == entry and (data := self._members.proof(index + 1, number, text)) is not None:
                         return LedgerProof(entry, height, bytes(data))
         raise RequestError(f"{entry!r} is not in a final block")
 
@@ -287,9 +287,9 @@ class Ledger(Group):
         UnknownNodeError
             `node` is not in :attr:`nodes`.
         """
-        place = place_of(node, self.nodes)
-        self._liars.add(place)
-        self._members.lie(place + 1)
+        index = index_of(node, self.nodes)
+        self._liars.add(index)
+        self._members.lie(index + 1)
 
     def save(self, path: str | PathLike[str]) -> Path:
         """Write the ledger to a text file, which :func:`verify_ledger` reads: a line for each block.
@@ -327,22 +327,22 @@ class Ledger(Group):
         return self._crashed | self._liars
 
     def _honest(self) -> list[int]:
-        honest = [place for place in range(len(self.nodes)) if place not in self._away]
+        honest = [index for index in range(len(self.nodes)) if index not in self._away]
         if not honest:
             raise UnavailableError("no honest node is running")
         return honest
 
-    def _rows(self, place: int) -> Any:
-        return self._members.blocks(place + 1) or ([], [])
+    def _rows(self, index: int) -> Any:
+        return self._members.blocks(index + 1) or ([], [])
 
-    def _chain(self, place: int) -> list[LedgerBlock]:
+    def _chain(self, index: int) -> list[LedgerBlock]:
         names = dict(enumerate(self._names, 1))
-        return [_block(row, names) for row in self._rows(place)[0]]
+        return [_block(row, names) for row in self._rows(index)[0]]
 
     def _repr_svg_(self) -> str:
         """Draw the chain of each honest node. Equal blocks have equal colours."""
         chains = {
-            name: self._chain(place) for place, name in enumerate(self._names) if place not in self._away
+            name: self._chain(index) for index, name in enumerate(self._names) if index not in self._away
         }
         heights = sorted({block.height for chain in chains.values() for block in chain})
         left, wide, high = 90, 150, 64
@@ -418,8 +418,8 @@ def verify_ledger(path: str | PathLike[str]) -> list[LedgerBlock]:
     lines = path.read_bytes().splitlines(keepends=True)
 
     def damaged(at: int, what: str) -> StorageError:
-        place = f"block {at}" if at else "the first line"
-        return StorageError(f"{path}: {place} {what}", path=str(path), offset=sum(map(len, lines[:at])))
+        where = f"block {at}" if at else "the first line"
+        return StorageError(f"{path}: {where} {what}", path=str(path), offset=sum(map(len, lines[:at])))
 
     try:
         checksum, *first = _read(lines[0], _FIRST)

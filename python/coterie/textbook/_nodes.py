@@ -12,8 +12,8 @@ from typing import Any
 from coterie import balance
 from coterie._coterie import TextbookElection, TextbookGossip, TextbookReplication
 from coterie.exceptions import UnavailableError
+from coterie.textbook._group import listed
 from coterie.textbook._paxos import Paxos
-from coterie.textbook._told import listed
 
 __all__ = ["DistributedSystem", "Node"]
 
@@ -79,6 +79,7 @@ class Node:
         self.voted = False
         self.requests: list[Any] = []
         self.running = True
+        # The data that this node has last spread. Pickles of earlier releases have this name.
         self._told: Any = _NOTHING
         self._known: list[Node] = [self]
         self._core = TextbookGossip(next(_numbers))
@@ -216,9 +217,9 @@ def _elect(nodes: Sequence[Node]) -> Node | None:
     # The core gets ranks, so that any comparable weights work.
     order = sorted({node.weight for node in nodes})
     core = TextbookElection([order.index(node.weight) for node in nodes], 0)
-    for place, node in enumerate(nodes, 1):
+    for member, node in enumerate(nodes, 1):
         if not node.running:
-            core.crash(place)
+            core.crash(member)
     elected = core.elect()
     # Each election runs in a new core, whose terms begin anew.
     before = max(node.term for node in nodes)
@@ -352,9 +353,9 @@ class DistributedSystem:
         most = Counter(map(repr, votes)).most_common(1)[0][0]
         winner = next(vote for vote in votes if repr(vote) == most)
         group = Paxos(range(len(self.nodes)))
-        for place, node in enumerate(self.nodes):
+        for index, node in enumerate(self.nodes):
             if not node.running:
-                group.crash(place)
+                group.crash(index)
         # Counting has chosen the value, and Paxos makes a majority agree on it.
         decided = group.propose(winner)
         for node in running:
@@ -467,19 +468,19 @@ class _Copies:
     def _enter(self) -> None:
         """Make the running nodes the view. The primary comes from the previous view, so it has the data."""
         nodes = self._system.nodes
-        view = [place for place, node in enumerate(nodes, 1) if node.running]
+        view = [member for member, node in enumerate(nodes, 1) if node.running]
         # A node that was stopped may have missed writes. Before the first view, there were none.
-        able = [place for place in self._view or view if place in view]
+        able = [member for member in self._view or view if member in view]
         if not able:
             raise UnavailableError("no node that is running has the data")
-        view = [able[0], *(place for place in view if place != able[0])]
+        view = [able[0], *(member for member in view if member != able[0])]
         if view == self._view:
             return
-        for place in range(1, len(nodes) + 1):
-            if place in view and place not in self._view:
-                self._core.restart(place)
-            elif place not in view:
-                self._core.crash(place)
+        for member in range(1, len(nodes) + 1):
+            if member in view and member not in self._view:
+                self._core.restart(member)
+            elif member not in view:
+                self._core.crash(member)
         self._epoch += 1
         if not self._core.begin(self._epoch, view[0], view[1:]):
             raise UnavailableError("the primary's data could not be copied to all backups")
@@ -489,12 +490,12 @@ class _Copies:
 
     def _copy(self) -> None:
         """Copy the replicated value to the nodes that do not have it yet."""
-        for place in self._view:
-            number = self._core.value(place)
+        for member in self._view:
+            number = self._core.value(member)
             if number is None:
                 continue
-            node, value = self._system.nodes[place - 1], self._values[number]
-            if place == self._view[0]:
+            node, value = self._system.nodes[member - 1], self._values[number]
+            if member == self._view[0]:
                 if node.data is not value:
                     node.set_data(value)
             elif node.backup is not value:

@@ -8,7 +8,7 @@ from typing import Any
 
 from coterie._coterie import TextbookPaxos
 from coterie.exceptions import UnavailableError
-from coterie.textbook._told import Group, listed, place_of, tell
+from coterie.textbook._group import Group, call_if_defined, index_of, listed
 
 __all__ = ["Acceptor", "Paxos", "PaxosAcceptor", "PaxosProposer", "Proposer", "paxos"]
 
@@ -73,8 +73,8 @@ class Paxos(Group):
         UnknownNodeError
             `node` is not in :attr:`nodes`.
         """
-        place = self._running() if node is None else place_of(node, self.nodes)
-        return self.propose_all([(place, value)])
+        index = self._running() if node is None else index_of(node, self.nodes)
+        return self.propose_all([(index, value)])
 
     def decide(self, value: Any) -> Any:
         """Announce the chosen value to all nodes. If none was chosen yet, it is `value`.
@@ -98,7 +98,7 @@ class Paxos(Group):
 
     def _running(self) -> int:
         """Return the index of the first running node; 0 if none is running."""
-        return next((place for place in range(len(self.nodes)) if place not in self._crashed), 0)
+        return next((index for index in range(len(self.nodes)) if index not in self._crashed), 0)
 
     def propose_all(self, proposals: Sequence[tuple[int, Any]]) -> Any:
         """Let several nodes propose values at the same time.
@@ -125,19 +125,19 @@ class Paxos(Group):
         True
         """
         numbered = []
-        for place, value in proposals:
+        for index, value in proposals:
             # The core agrees on the number of a value, so that values may be any objects.
             self._values.append(value)
             number = len(self._values)
-            numbered.append((place + 1, number))
+            numbered.append((index + 1, number))
             for node in self.nodes:
-                tell(node, "receive_proposal", value, number)
+                call_if_defined(node, "receive_proposal", value, number)
         chosen = self._members.propose(numbered)
         if chosen is None:
             raise UnavailableError("no value was chosen: fewer than a majority of the nodes are running")
         self.value = self._values[chosen - 1]
         for node in self.nodes:
-            tell(node, "receive_decision", self.value)
+            call_if_defined(node, "receive_decision", self.value)
         return self.value
 
     def __repr__(self) -> str:
@@ -257,7 +257,7 @@ class PaxosProposer:
         """
         for chosen in itertools.islice(response, 1):
             for node in self.nodes:
-                tell(node, "respond" if hasattr(node, "respond") else "receive_decision", chosen)
+                call_if_defined(node, "respond" if hasattr(node, "respond") else "receive_decision", chosen)
 
 
 class PaxosAcceptor:
@@ -314,7 +314,7 @@ class PaxosAcceptor:
         """
         values = enumerate(request)
         # Each value is proposed by one of the members, and there may be more values than members.
-        chosen = self._group.propose_all([(place % len(self.nodes), value) for place, value in values])
+        chosen = self._group.propose_all([(index % len(self.nodes), value) for index, value in values])
         self._accepted = [chosen for node in self.nodes if _accepts(node, chosen)]
         if 2 * len(self._accepted) <= len(self.nodes):
             raise UnavailableError(
@@ -374,7 +374,7 @@ def _accepts(node: Any, value: Any) -> bool:
             node.process(value)
             node.response()
         else:
-            tell(node, "receive_decision", value)
+            call_if_defined(node, "receive_decision", value)
     except Exception:  # noqa: BLE001 - whatever it is, this acceptor has not accepted the value
         return False
     return True

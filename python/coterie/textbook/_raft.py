@@ -8,7 +8,7 @@ from typing import Any
 from coterie import sim
 from coterie.exceptions import ConfigError, UnavailableError, UnknownOutcomeError
 from coterie.raft import Membership, Node, answers, errors, requests
-from coterie.textbook._told import Group, place_of, tell
+from coterie.textbook._group import Group, call_if_defined, index_of
 
 __all__ = ["Follower", "Leader", "Observer", "Raft", "raft"]
 
@@ -157,7 +157,7 @@ class Raft(Group):
             :attr:`world` are down.
         """
         for node in self.nodes:
-            tell(node, "receive_start")
+            call_if_defined(node, "receive_start")
         before = (self._world.leader, self.current_term)
         if not self._world.run_until(lambda world: world.leader is not None, TIMEOUT):
             raise UnavailableError(f"no leader was elected within {TIMEOUT:.0f} simulated seconds")
@@ -244,10 +244,10 @@ class Raft(Group):
     def _announce(self) -> None:
         elected = self.leader
         for node in self.nodes:
-            tell(node, "receive_vote", elected)
+            call_if_defined(node, "receive_vote", elected)
 
     def _id(self, node: Any) -> int:
-        return place_of(node, self.nodes) + 1
+        return index_of(node, self.nodes) + 1
 
     def __repr__(self) -> str:
         return (
@@ -303,7 +303,7 @@ def raft(nodes: Sequence[Any], value: Any = None, *, seed: int = 0) -> Any:
     for node in nodes:
         if _role(node) not in OBSERVERS and hasattr(node, "role"):
             node.role = "leader" if node is cluster.leader else "follower"
-        tell(node, "receive_log", cluster.log_of(node))
+        call_if_defined(node, "receive_log", cluster.log_of(node))
     return cluster.leader
 
 

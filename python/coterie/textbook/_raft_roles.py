@@ -9,7 +9,7 @@ from typing import Any
 from coterie import protocol
 from coterie.exceptions import ConfigError
 from coterie.raft import Membership, Node, events, messages, requests
-from coterie.textbook._told import listed, tell
+from coterie.textbook._group import call_if_defined, listed
 
 __all__ = ["RaftFollower", "RaftLeader"]
 
@@ -31,7 +31,7 @@ def _decoded(value: bytes) -> Any:
 class _Machines:
     """The Raft state machines of some of the nodes. Their records count as written to disk at once."""
 
-    def __init__(self, nodes: Iterable[Any], places: slice) -> None:
+    def __init__(self, nodes: Iterable[Any], selection: slice) -> None:
         self.nodes = listed(nodes)
         if len(self.nodes) < 2:
             raise ConfigError("Raft by hand needs at least two nodes: a leader and a follower")
@@ -39,11 +39,11 @@ class _Machines:
         self._now = 0.0
         self._alarms: dict[str, float] = {}
         self._sent: list[Sent] = []
-        self._logs: dict[int, list[Any]] = {place: [] for place in everybody[places]}
+        self._logs: dict[int, list[Any]] = {member: [] for member in everybody[selection]}
         # Without pre-votes, the first message is RequestVote, as in the Raft paper.
-        self._machines = {place: Node(place, pre_vote=False) for place in self._logs}
-        for place, machine in self._machines.items():
-            self._act(machine, machine.start(self._now, seed=place))
+        self._machines = {member: Node(member, pre_vote=False) for member in self._logs}
+        for member, machine in self._machines.items():
+            self._act(machine, machine.start(self._now, seed=member))
             self._act(machine, machine.request(self._now, 0, requests.Bootstrap(Membership.of(everybody))))
 
     def _act(self, machine: Node, effects: list[protocol.Effect]) -> None:
@@ -62,7 +62,7 @@ class _Machines:
                 case protocol.Notify(events.Committed(runs)):
                     commands = [run.payload for run in runs if isinstance(run.payload, tuple)]
                     self._logs[machine.id] += [_decoded(value) for command in commands for value in command]
-                    tell(self.nodes[machine.id], "receive_log", self._logs[machine.id])
+                    call_if_defined(self.nodes[machine.id], "receive_log", self._logs[machine.id])
                 case _:
                     pass
 
@@ -141,7 +141,7 @@ class RaftLeader(_Machines):
         self._receive(response)
         if self.is_elected and not was_elected:
             for node in self.nodes:
-                tell(node, "receive_vote", self.nodes[0])
+                call_if_defined(node, "receive_vote", self.nodes[0])
             if self._value is not None:
                 propose = requests.Propose((_encoded(self._value),))
                 # Proposed once, even if this node is elected again.

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 import coterie
-from coterie._cluster.operations.archive_files import Place
+from coterie._cluster.operations.archive_files import Location
 
 FULL = 51
 
@@ -28,7 +28,7 @@ def macos(monkeypatch: pytest.MonkeyPatch) -> Mock:
 
 
 def test_a_file_of_an_archive_and_its_new_directory_are_fully_synced(macos: Mock, tmp_path: Path) -> None:
-    Place(str(tmp_path / "new")).write("file", b"content")
+    Location(str(tmp_path / "new")).write("file", b"content")
     assert macos.inodes == [(tmp_path / name).stat().st_ino for name in ("", "new/file", "new")]
     macos.fsync.assert_not_called()
 
@@ -45,10 +45,10 @@ def test_each_token_and_the_name_of_a_new_lock_are_fully_synced(macos: Mock, tmp
 def test_a_file_system_without_it_gets_fsync_and_a_failure_is_raised(macos: Mock, tmp_path: Path) -> None:
     macos.fcntl.side_effect = OSError(errno.EIO, "the disk has failed")
     with pytest.raises(coterie.StorageError, match="the disk has failed"):
-        Place(str(tmp_path)).write("file", b"content")
+        Location(str(tmp_path)).write("file", b"content")
     assert not list(tmp_path.iterdir())
     macos.fcntl.side_effect = OSError(errno.ENOTSUP, "not supported")
-    Place(str(tmp_path)).write("file", b"content")
+    Location(str(tmp_path)).write("file", b"content")
     assert macos.fsync.call_count == 2
 
 

@@ -12,7 +12,7 @@ import pytest
 
 import coterie
 from coterie.__main__ import main
-from coterie._cli import demo as _demo
+from coterie._cli import _tour
 
 
 def run(*arguments: str) -> subprocess.CompletedProcess[str]:
@@ -40,7 +40,7 @@ def test_the_tour_has_all_chapters_and_ends_with_what_to_type_next() -> None:
     done = run("demo")
     assert done.returncode == 0, done.stderr
     told = " ".join(done.stdout.split())  # undoes the wrapping of long lines
-    for number, chapter in enumerate(_demo.CHAPTERS, 1):
+    for number, chapter in enumerate(_tour.CHAPTERS, 1):
         assert f"{number}. {chapter.__doc__}" in told
     last = done.stdout.splitlines()[-1]
     assert last.startswith("Next: ")
@@ -50,10 +50,10 @@ def test_the_tour_has_all_chapters_and_ends_with_what_to_type_next() -> None:
 
 
 def test_the_act_with_members_finds_every_acknowledged_write_after_the_kill() -> None:
-    *_, table, about_the_lock = _demo.members()
+    *_, table, about_the_lock = _tour.members()
     assert isinstance(table, list)
     rows = {row[0]: row[1:] for row in table}
-    assert all(isinstance(count, int) and count >= _demo.ENOUGH // 2 for count in rows["acknowledged"])
+    assert all(isinstance(count, int) and count >= _tour.ENOUGH // 2 for count in rows["acknowledged"])
     assert rows["acknowledged, but lost"][-1] == 0
     assert "token" in str(about_the_lock)
 
@@ -62,14 +62,14 @@ def test_the_act_with_members_finds_every_acknowledged_write_after_the_kill() ->
 def test_titles_are_bold_on_a_terminal_unless_the_tour_is_plain(
     *, plain: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(_demo, "CHAPTERS", [_demo.consensus])
+    monkeypatch.setattr(_tour, "CHAPTERS", [_tour.consensus])
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
-    _demo.run(plain=plain)
+    _tour.run(plain=plain)
     assert ("\x1b[1m1. Consensus" in capsys.readouterr().out) is not plain
 
 
 def test_tables_stand_in_columns() -> None:
-    assert _demo.aligned([["node", "keys"], ["a", 12345], ["long name", "–"]]) == [
+    assert _tour.aligned([["node", "keys"], ["a", 12345], ["long name", "–"]]) == [
         "  node         keys",
         "  a          12,345",
         "  long name       –",
@@ -150,7 +150,7 @@ def test_the_tour_fits_a_narrow_terminal(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
-    _demo.run(plain=True)
+    _tour.run(plain=True)
     lines = capsys.readouterr().out.splitlines()
     assert len(lines) > 50
     assert [line for line in lines if len(line) > 80 and not line.startswith("Next: ")] == []

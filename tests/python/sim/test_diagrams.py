@@ -769,7 +769,7 @@ def test_time_goes_from_left_to_right_and_ticks_do_not_touch(
     times: list[int], linear: bool, width: int
 ) -> None:
     axis = Axis([time / 1e9 for time in times], 40, width - 20, linear=linear)
-    places = [axis.place(time) for time in sorted(axis.times)]
+    places = [axis.position(time) for time in sorted(axis.times)]
     assert all(one <= two for one, two in pairwise(places))
     assert (places[0], places[-1]) == (pytest.approx(40), pytest.approx(width - 20))
     if not linear:
@@ -779,7 +779,7 @@ def test_time_goes_from_left_to_right_and_ticks_do_not_touch(
             assert axis.time(place) == pytest.approx(time, abs=1 + 1e-6 * max(axis.times))
     found = axis.ticks(60)
     assert found == sorted(set(found))
-    assert all(axis.place(two) - axis.place(one) > 59 for one, two in pairwise(found))
+    assert all(axis.position(two) - axis.position(one) > 59 for one, two in pairwise(found))
     base, labels = axis.labels(found)
     assert len(labels) == len(set(labels)) or base == ""
 

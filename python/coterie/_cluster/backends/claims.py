@@ -10,7 +10,7 @@ from math import inf
 from typing import Any
 
 from coterie._cluster.backends.core import STOP_EVERY, key_bytes, now, should_stop, value_bytes
-from coterie._cluster.backends.renewals import Chores, Renewals, RenewedHold
+from coterie._cluster.backends.renewals import Cleanups, Renewals, RenewedHold
 from coterie._cluster.backends.server import Server
 from coterie.exceptions import CoterieError, UnavailableError
 
@@ -39,7 +39,7 @@ class Claims(Server):
 
     def __init__(self, hosts: str, timeout: float, files: Sequence[str] = ()) -> None:
         super().__init__(hosts, timeout, files)
-        self.renewals, self.chores = Renewals(self._renew), Chores()
+        self.renewals, self.cleanups = Renewals(self._renew), Cleanups()
 
     @abstractmethod
     def _renew(self, hold: Any, timeout: float) -> None:
@@ -86,7 +86,7 @@ class Claims(Server):
                     break
         except BaseException:
             # An interrupted caller must not wait for a server that may not answer.
-            self.chores.add(claim.withdraw)
+            self.cleanups.add(claim.withdraw)
             raise
         # If the server answers, leave at once, so that the claim does not block others after this call has
         # returned.
@@ -94,7 +94,7 @@ class Claims(Server):
             with contextlib.suppress(CoterieError):
                 claim.withdraw(_LEAVE_TIMEOUT)
                 return None
-        self.chores.add(claim.withdraw)
+        self.cleanups.add(claim.withdraw)
         return None
 
     def close(self) -> None:

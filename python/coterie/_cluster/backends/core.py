@@ -13,14 +13,14 @@ from coterie._cluster.client.threads import PRESENT
 from coterie.exceptions import RequestError, UnavailableError
 
 #: An entry, as `coterie._coterie` returns it: key, value, creating and latest revision, version, and lease.
-Found = tuple[bytes, bytes, int, int, int, int]
-#: What a watch tells: whether a key was set, its entry, and its entry before.
-Event = tuple[bool, Found, Found | None]
+RawEntry = tuple[bytes, bytes, int, int, int, int]
+#: An event of a watch: whether a key was set, its entry, and its entry before.
+Event = tuple[bool, RawEntry, RawEntry | None]
 
 #: Seconds after which a caller that waits for a lock checks whether it was told to stop.
 STOP_EVERY = 0.5
 # Seconds between two polls for the leader of a watched election.
-_LOOK_EVERY = 0.1
+_POLL_INTERVAL = 0.1
 
 
 def now() -> float:
@@ -101,14 +101,14 @@ class Hold:
         return self.is_lost()
 
 
-class Engine:
+class Backend:
     """The base class of engines, with the interface of `coterie._coterie.ClientCore`.
 
     Methods that an engine does not support raise `RequestError` with the reason.
     """
 
-    #: The engine's name and its features, for messages.
-    engine, serves = "", "locks and elections"
+    #: The backend's name and its features, for messages.
+    product, serves = "", "locks and elections"
 
     def trouble(self) -> str | None:
         """Return why the service does not answer; None if it does."""
@@ -118,7 +118,7 @@ class Engine:
         """Return whether the client was closed."""
         raise NotImplementedError
 
-    def holder(self, name: str | bytes, timeout: float) -> Found | None:
+    def holder(self, name: str | bytes, timeout: float) -> RawEntry | None:
         """Return the entry of the key that an election's leader holds; None if there is no leader."""
         raise NotImplementedError
 
@@ -126,7 +126,7 @@ class Engine:
         """Return a watch of an election's leader."""
         return LeaderWatch(self, name)
 
-    def range(self, *question: Any) -> tuple[list[Found], bool, int, int]:
+    def range(self, *question: Any) -> tuple[list[RawEntry], bool, int, int]:
         """Answer only the request for the present revision, with 0: an engine without keys has none."""
         if question[:-1] != PRESENT:
             self.refuse("range")
@@ -143,7 +143,7 @@ class Engine:
     def refuse(self, what: str) -> NoReturn:
         """Raise an exception that names an unsupported feature."""
         raise RequestError(
-            f"{self.engine} supports {self.serves}, but not {what}: for that, start members with `coterie member`, and connect to coterie://"
+            f"{self.product} supports {self.serves}, but not {what}: for that, start members with `coterie member`, and connect to coterie://"
         )
 
     def __getattr__(self, name: str) -> Any:
@@ -159,30 +159,30 @@ class LeaderWatch:
     next_revision = None
     _timeout = 5.0
 
-    def __init__(self, engine: Engine, name: str | bytes) -> None:
-        self._engine, self._name, self._closed = engine, name, False
-        self._seen = engine.holder(name, self._timeout)
+    def __init__(self, backend: Backend, name: str | bytes) -> None:
+        self._backend, self._name, self._closed = backend, name, False
+        self._seen = backend.holder(name, self._timeout)
 
     def begun(self) -> None:
         """Return at once: the watch begins when it is created."""
 
-    def next(self, timeout: float | None) -> list[tuple[bool, Found, None]] | None:
+    def next(self, timeout: float | None) -> list[tuple[bool, RawEntry, None]] | None:
         """Wait for a change of the leader, and return it as an event.
 
         Returns an empty list after `timeout` seconds, and None when the watch or the client was closed.
         """
         until = inf if timeout is None else now() + timeout
-        while not self._closed and not self._engine.is_closed():
+        while not self._closed and not self._backend.is_closed():
             try:
-                found = self._engine.holder(self._name, self._timeout)
+                holder = self._backend.holder(self._name, self._timeout)
             except UnavailableError:  # the engine reports an outage in the log
-                found = self._seen
-            if found != self._seen:
-                self._seen = found
-                return [(found is not None, found or (key_bytes(self._name), b"", 0, 0, 0, 0), None)]
+                holder = self._seen
+            if holder != self._seen:
+                self._seen = holder
+                return [(holder is not None, holder or (key_bytes(self._name), b"", 0, 0, 0, 0), None)]
             if now() >= until:
                 return []
-            time.sleep(min(_LOOK_EVERY, max(0.0, until - now())))
+            time.sleep(min(_POLL_INTERVAL, max(0.0, until - now())))
         return None
 
     def close(self) -> None:

@@ -20,7 +20,7 @@ from typing import Any
 from urllib.parse import quote, unquote, urlsplit
 
 from coterie._base.durable import make_directories, sync, sync_directory
-from coterie._cluster.backends.core import Engine, Found, Hold, key_bytes, now, should_stop, value_bytes
+from coterie._cluster.backends.core import Backend, Hold, RawEntry, key_bytes, now, should_stop, value_bytes
 from coterie._coterie import Bell
 from coterie.exceptions import ConfigError, StoppedError, StorageError, UnavailableError
 
@@ -36,7 +36,7 @@ _HEAD = 8
 # The folder for files in shared memory on Linux.
 _SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - the name is the point
 # Seconds between checks whether a lock's file still exists, while a caller waits for the lock's loss.
-_LOOK_EVERY = 0.5
+_POLL_INTERVAL = 0.5
 # File systems allow names of 255 bytes. This leaves room for the ending.
 _NAME_MAX = 200
 
@@ -138,7 +138,7 @@ class _FileHold(Hold):
     def wait_lost(self, timeout: float | None) -> bool:
         end = inf if timeout is None else now() + timeout
         while not self.is_lost() and (left := end - now()) > 0:
-            super().wait_lost(min(left, _LOOK_EVERY))
+            super().wait_lost(min(left, _POLL_INTERVAL))
         return self.is_lost()
 
     def release(self, _timeout: float) -> bool | None:
@@ -172,20 +172,20 @@ def _close_in_child() -> None:
 os.register_at_fork(after_in_child=_close_in_child)
 
 
-class FilesCore(Engine):
+class FilesCore(Backend):
     """The core of a client whose locks are files in a folder."""
 
     def __init__(self, url: str, _timeout: float, _tls: None) -> None:
         parts = urlsplit(url)
-        self.engine = f"{parts.scheme}://"
+        self.product = f"{parts.scheme}://"
         if parts.query or parts.fragment:
             raise ConfigError(f"{url!r}: write ? as %3F and # as %23 in the name of a folder")
         if parts.scheme == "shm":
             if not parts.netloc or parts.path.strip("/") or not _SHARED_MEMORY.is_dir():
                 raise ConfigError(f"{url!r} must have the form shm://name, which works only on Linux")
-            self._folder = _SHARED_MEMORY / f"coterie-{parts.netloc}"
+            self._directory = _SHARED_MEMORY / f"coterie-{parts.netloc}"
         elif parts.netloc in ("", "localhost") and parts.path.startswith("/"):
-            self._folder = Path(unquote(parts.path))
+            self._directory = Path(unquote(parts.path))
         else:
             raise ConfigError(f"{url!r} must name a folder on this machine, such as file:///run/lock/app")
         self._closed = False
@@ -206,10 +206,10 @@ class FilesCore(Engine):
     ) -> Any:
         """Acquire a lock; return None if it was held elsewhere for `wait` seconds, or if `stop` was set."""
         elects = self.elects(purpose)
-        path, said = self._folder / _file_name(name, elects=elects), value_bytes(value)
+        path, said = self._directory / _file_name(name, elects=elects), value_bytes(value)
         until = inf if wait is None else now() + wait
         try:
-            make_directories(self._folder)
+            make_directories(self._directory)
             hold = self._wait(path, said, until, stop, timeout if elects else None)
         except UnavailableError:  # which is an OSError, too
             raise
@@ -257,9 +257,9 @@ class FilesCore(Engine):
             )
         return None
 
-    def holder(self, name: str | bytes, _timeout: float) -> Found | None:
+    def holder(self, name: str | bytes, _timeout: float) -> RawEntry | None:
         """Return an election's leader as an entry with the file's path as its key; None without a leader."""
-        path = self._folder / _file_name(name, elects=True)
+        path = self._directory / _file_name(name, elects=True)
         try:
             with path.open("rb") as file:
                 # A probe keeps candidates out for a moment, and those of earlier releases then give up. Each new leader

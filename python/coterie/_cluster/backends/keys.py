@@ -6,7 +6,7 @@ from abc import abstractmethod
 from collections.abc import Sequence
 from typing import Any
 
-from coterie._cluster.backends.core import Engine, Found, key_bytes, key_range, value_bytes
+from coterie._cluster.backends.core import Backend, RawEntry, key_bytes, key_range, value_bytes
 from coterie._cluster.backends.records import STEPS_MAX, Compare, Step
 from coterie.exceptions import RequestError
 
@@ -15,7 +15,7 @@ class TooLargeError(RequestError):
     """A change is larger than the server accepts; nothing changed."""
 
 
-class Keys(Engine):
+class Keys(Backend):
     """An engine with a key-value store."""
 
     serves = "keys, watches, locks and elections"
@@ -23,7 +23,7 @@ class Keys(Engine):
     puts_at_once, bytes_at_once = STEPS_MAX, 500_000
 
     @abstractmethod
-    def entry(self, key: str | bytes, revision: int | None, timeout: float) -> Found | None:
+    def entry(self, key: str | bytes, revision: int | None, timeout: float) -> RawEntry | None:
         """Return the entry of a key; None if the key does not exist."""
 
     @abstractmethod

@@ -6,8 +6,9 @@ from abc import abstractmethod
 from typing import Any
 
 from coterie._cluster.backends.claims import Claim, Claims
-from coterie._cluster.backends.core import Found, key_bytes
+from coterie._cluster.backends.core import key_bytes
 from coterie._cluster.backends.renewals import RenewedHold
+from coterie._cluster.client.values import Entry
 
 
 class Ticket(Claim):
@@ -16,11 +17,11 @@ class Ticket(Claim):
     def __init__(self, core: Queues, queue: bytes, value: bytes, ttl: float) -> None:
         self.core, self.queue, self.value, self.ttl = core, queue, value, ttl
         #: The place, whether it holds the lock or not.
-        self.place: RenewedHold | None = None
-        self._before: Found | None = None
+        self.waiter: RenewedHold | None = None
+        self._before: Entry | None = None
 
     @abstractmethod
-    def take(self, timeout: float) -> tuple[RenewedHold, list[Found] | None]:
+    def take(self, timeout: float) -> tuple[RenewedHold, list[Entry] | None]:
         """Take the last place in the queue, and return it with all places, in order; None: they are not known.
 
         If an earlier request got no answer, this returns the place that it may have taken.
@@ -32,31 +33,31 @@ class Ticket(Claim):
 
     def attempt(self, timeout: float) -> RenewedHold | None:
         while True:
-            places = None
-            if self.place is None:
-                self.place, places = self.take(timeout)
-            if places is None:
-                places = self.core.places(self.queue, timeout)
-            keys = [other[0] for other in places]
-            if not self.place.is_lost() and self.place.key in keys:
+            waiters = None
+            if self.waiter is None:
+                self.waiter, waiters = self.take(timeout)
+            if waiters is None:
+                waiters = self.core.waiters(self.queue, timeout)
+            keys = [other.key for other in waiters]
+            if not self.waiter.is_lost() and self.waiter.key in keys:
                 break
             # The place has expired, or an operator has deleted it.
-            self.place.release(timeout)
-            self.place = None
-        earlier = places[: keys.index(self.place.key)]
+            self.waiter.release(timeout)
+            self.waiter = None
+        earlier = waiters[: keys.index(self.waiter.key)]
         # Wait only for the place just before this one, so that a release wakes one client and not all.
         self._before = earlier[-1] if earlier else None
-        return None if earlier else self.place
+        return None if earlier else self.waiter
 
     def wait(self, until: float) -> None:
         if self._before is not None:
             self.core.await_change(self._before, until)
 
     def withdraw(self, timeout: float) -> None:
-        if self.place is None:
+        if self.waiter is None:
             self.drop(timeout)
         else:
-            self.place.release(timeout)
+            self.waiter.release(timeout)
 
 
 class Queues(Claims):
@@ -67,13 +68,13 @@ class Queues(Claims):
         return name
 
     @abstractmethod
-    def places(self, queue: bytes, timeout: float) -> list[Found]:
+    def waiters(self, queue: bytes, timeout: float) -> list[Entry]:
         """Return all places in a queue, in order."""
 
     @abstractmethod
-    def await_change(self, place: Found, until: float) -> None:
+    def await_change(self, waiter: Entry, until: float) -> None:
         """Wait until a place is given up, or until `until`."""
 
     def holder(self, name: str | bytes, timeout: float) -> Any:
         """Return the entry of the key that an election's leader holds; None if there is no leader."""
-        return next(iter(self.places(self._queue_of(key_bytes(name), elects=True), timeout)), None)
+        return next(iter(self.waiters(self._queue_of(key_bytes(name), elects=True), timeout)), None)

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from math import inf
 from typing import Any, Protocol
 
-from coterie._cluster.backends.core import Event, Found, covered, is_within, key_bytes, now, value_bytes
+from coterie._cluster.backends.core import Event, RawEntry, covered, is_within, key_bytes, now, value_bytes
 from coterie.exceptions import CompactedError, ConfigError, RequestError
 
 #: A key with its record after the change and before the change. A missing record is empty.
@@ -27,7 +27,7 @@ Step = tuple[str, Any, Any]
 STEPS_MAX = 128
 
 
-def found(key: bytes, record: bytes) -> Found:
+def decode_record(key: bytes, record: bytes) -> RawEntry:
     """Return the entry for a key and its record, which is ``created modified version value``."""
     created, modified, version, value = record.split(b" ", 3)
     return key, value, int(created), int(modified), int(version), 0
@@ -110,8 +110,8 @@ class RecordWatch:
     def _events(self, revision: int, changes: bytes) -> Iterable[Event]:
         for key, after, before in _unpacked(changes):
             if is_within(key, self._low, self._high):
-                entry = found(key, after) if after else (key, b"", 0, revision, 0, 0)
-                yield bool(after), entry, found(key, before) if before and self._previous else None
+                entry = decode_record(key, after) if after else (key, b"", 0, revision, 0, 0)
+                yield bool(after), entry, decode_record(key, before) if before and self._previous else None
 
     def close(self) -> None:
         """End the watch."""

@@ -54,7 +54,7 @@ class RenewedHold(Hold):
 
     def free_later(self) -> None:
         """Free the lock on the server in the background, as soon as the server answers."""
-        self.core.chores.add(self.free)
+        self.core.cleanups.add(self.free)
 
     def release(self, timeout: float) -> bool | None:
         """Release the lock, and return whether it was held until then; None if it was released already."""
@@ -225,7 +225,7 @@ class Renewals(Background):
             )
 
 
-class Chores(Background):
+class Cleanups(Background):
     """Does what an outage has prevented, again and again until the server answers."""
 
     def _begin(self) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from math import inf
 from typing import Any, TypeVar
 
-from coterie._cluster.backends.core import Engine, now
+from coterie._cluster.backends.core import Backend, now
 from coterie._cluster.backends.tls import hidden_refusal
 from coterie.exceptions import AuthError, StoppedError, UnavailableError, UnknownOutcomeError
 
@@ -20,7 +20,7 @@ PAUSE = 0.05
 #: A request of more bytes than this may take long on a slow line.
 LARGE = 100_000
 # A request gets at least this time, in seconds, even if its caller has less left.
-_LEAST = 0.05
+_TIMEOUT_MIN = 0.05
 # The log says after this time, in seconds, that no server answers.
 _REPORTED_AFTER = 2.0
 
@@ -35,7 +35,7 @@ class NoAnswer(Exception):  # noqa: N818 - never leaves the engines
         self.sent = sent
 
 
-class Server(Engine):
+class Server(Backend):
     """The base class of engines with a server."""
 
     #: Whether a forked child process may go on to use the client.
@@ -79,7 +79,7 @@ class Server(Engine):
         while True:
             self._check_open()
             try:
-                answer = call(max(_LEAST, min(limit, until - now())))
+                answer = call(max(_TIMEOUT_MIN, min(limit, until - now())))
             except NoAnswer as error:
                 self._failed(error)
                 # A refused certificate can look like an outage, which no repetition would end.
@@ -109,7 +109,7 @@ class Server(Engine):
         """Raise `AuthError` if a server refuses this client's certificate."""
         hosts = self._shown.split(",") if self._is_doubtful else []
         for host in hosts:
-            if why := hidden_refusal(host, self.files, max(_LEAST, limit / len(hosts))):
+            if why := hidden_refusal(host, self.files, max(_TIMEOUT_MIN, limit / len(hosts))):
                 raise self.refused(why)
 
     def refused(self, why: object) -> AuthError:

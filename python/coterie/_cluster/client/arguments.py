@@ -35,12 +35,12 @@ def seconds(name: str, value: SupportsFloat, *, or_zero: bool = False) -> float:
 def duration(name: str, value: SupportsFloat) -> timedelta:
     """Return a positive number of seconds as the compiled code of members expects it."""
     try:
-        found = timedelta(seconds=seconds(name, value))
+        span = timedelta(seconds=seconds(name, value))
     except OverflowError:
-        found = timedelta()
+        span = timedelta()
     # A duration under half a microsecond is rounded to zero, and is refused like one that is too long.
-    if found:
-        return found
+    if span:
+        return span
     raise refused(name, value, "a positive number of seconds, from a microsecond to a billion days")
 
 
@@ -117,7 +117,7 @@ def checked_name(name: Key, kind: str = "name") -> Key:
     raise TypeError(f"a {kind} must be str or bytes, not {type(name).__name__}")  # as the compiled code says
 
 
-def folder(name: str, value: str | os.PathLike[str]) -> str:
+def directory_path(name: str, value: str | os.PathLike[str]) -> str:
     """Return the path of a folder, which need not exist."""
     if not isinstance(value, (str, os.PathLike)):
         raise refused(name, value, "the path of a folder")

@@ -32,12 +32,12 @@ class _Waiting:
         self._inner, self._threads = inner, threads
 
     def __getattr__(self, name: str) -> Any:
-        found = getattr(self._inner, name)
-        if not callable(found):
-            return found
+        attribute = getattr(self._inner, name)
+        if not callable(attribute):
+            return attribute
 
         def call(*args: Any, **named: Any) -> Any:
-            result, error = self._threads.apply(_outcome, (found, args, named))
+            result, error = self._threads.apply(_outcome, (attribute, args, named))
             if error is not None:
                 raise error
             # Locks and watches have methods that block, too.

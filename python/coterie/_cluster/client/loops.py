@@ -46,15 +46,15 @@ _CHANGES = ("put", "put_many", "delete", "compare_and_swap", "transaction")
 class LoopCore:
     """An engine with the interface of `coterie._cluster.client.tasks.ClientCore`: its methods return futures."""
 
-    def __init__(self, engine: Any, timeout: float) -> None:
-        self._engine, self._timeout = engine, timeout
+    def __init__(self, backend: Any, timeout: float) -> None:
+        self._backend, self._timeout = backend, timeout
         # These do not wait, so they must not go through `__getattr__`.
-        self.trouble, self.is_closed = engine.trouble, engine.is_closed
+        self.trouble, self.is_closed = backend.trouble, backend.is_closed
         # Changes that go on in their threads though their tasks were cancelled.
         self._abandoned: set[asyncio.Future[Any]] = set()
 
     def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
-        method = getattr(self._engine, name)
+        method = getattr(self._backend, name)
         if name in _CHANGES:
             return lambda *arguments: self._change(method, *arguments)
         return lambda *arguments: _in_thread(method, *arguments)
@@ -93,7 +93,7 @@ class LoopCore:
         stop = threading.Event()
 
         def acquire() -> Any:
-            hold = self._engine.acquire(name, value, ttl, wait, timeout, purpose=purpose, stop=stop)
+            hold = self._backend.acquire(name, value, ttl, wait, timeout, purpose=purpose, stop=stop)
             if hold is not None and stop.is_set():
                 hold.release(timeout)  # the lock was granted just before the cancellation
                 return None
@@ -117,14 +117,14 @@ class LoopCore:
         """Return a watch of keys."""
 
         def begin() -> Any:
-            first = threads.first_revision(self._engine, start, self._timeout)
-            return self._engine.watch(key, is_prefix, first, previous)
+            first = threads.first_revision(self._backend, start, self._timeout)
+            return self._backend.watch(key, is_prefix, first, previous)
 
         return _LoopWatch(begin, start)
 
     def watch_queue(self, name: Key, start: int | None) -> _LoopWatch:
         """Return a watch of an election's leader."""
-        return _LoopWatch(lambda: self._engine.watch_queue(name, start), start)
+        return _LoopWatch(lambda: self._backend.watch_queue(name, start), start)
 
 
 class _LoopHold:

@@ -81,12 +81,12 @@ class Rules:
 
     def by_user(self) -> dict[str, Rights]:
         """Return the rights of each user."""
-        found: dict[str, dict[str, tuple[bytes, ...]]] = {}
+        prefixes: dict[str, dict[str, tuple[bytes, ...]]] = {}
         for user, right, prefix in sorted(self.rules):
-            found.setdefault(user, dict.fromkeys(_RIGHTS.values(), ()))[right] += (prefix,)
+            prefixes.setdefault(user, dict.fromkeys(_RIGHTS.values(), ()))[right] += (prefix,)
         return {
             user: Rights(each["read"], each["write"], each["lock"], bool(each["administer"]))
-            for user, each in found.items()
+            for user, each in prefixes.items()
         }
 
     def remove(self, user: str, rules: set[Rule] | None) -> None:

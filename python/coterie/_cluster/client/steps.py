@@ -111,8 +111,8 @@ class Conditional(Steps):
     def _arguments(self) -> tuple[Any, Any, Any]:
         return self._compares, self._steps, self._otherwise._steps
 
-    def _result(self, told: tuple[bool, list[Any], int]) -> TransactionResult:
-        succeeded, results, revision = told
+    def _result(self, reply: tuple[bool, list[Any], int]) -> TransactionResult:
+        succeeded, results, revision = reply
         steps = self._steps if succeeded else self._otherwise._steps
         shown: list[Entry | int | None] = []
         for (kind, _, _), result in zip(steps, results, strict=True):

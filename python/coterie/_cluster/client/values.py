@@ -284,9 +284,10 @@ def events_of(batch: list[tuple[bool, tuple[bytes, bytes, int, int, int, int], o
     ]
 
 
-def leader_of(found: tuple[bytes, bytes, int, int, int, int] | None) -> Leader | None:
+def leader_of(holder: tuple[bytes, bytes, int, int, int, int] | None) -> Leader | None:
     """Return the holder of an election's oldest key as a `Leader`; None if there is none."""
-    return None if found is None else Leader(found[1], found[2], found[0])
+    entry = holder and Entry(*holder)
+    return entry and Leader(entry.value, entry.create_revision, entry.key)
 
 
 def status_of(member: tuple, store: tuple) -> Status:  # type: ignore[type-arg]
@@ -299,7 +300,7 @@ def status_of(member: tuple, store: tuple) -> Status:  # type: ignore[type-arg]
     )  # fmt: skip
 
 
-def members_of(found: tuple) -> list[MemberInfo]:  # type: ignore[type-arg]
+def members_of(reply: tuple) -> list[MemberInfo]:  # type: ignore[type-arg]
     """Return the members from one member's report as `MemberInfo` objects."""
-    _term, leader, members = found
+    _term, leader, members = reply
     return [MemberInfo(id, name, address, vote, id == leader) for id, name, address, vote in members]

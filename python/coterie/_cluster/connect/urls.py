@@ -13,7 +13,7 @@ from coterie.exceptions import ConfigError
 
 _FORM = "coterie://host:port,host:port"
 # Modules and classes for other services, by scheme. They are imported on first use.
-_ENGINES = {
+_BACKENDS = {
     "etcd": ("coterie._cluster.backends.etcd.locks", "EtcdCore"),
     "etcds": ("coterie._cluster.backends.etcd.locks", "EtcdCore"),
     "file": ("coterie._cluster.backends.files", "FilesCore"),
@@ -58,7 +58,7 @@ def open_core(
     grace = None if grace is None else seconds("grace", grace, or_zero=True)
     cluster, secret, tls = text("cluster", cluster), secret_source(secret), certificates(tls)
     scheme, colon, rest = str(url).partition(":")
-    if rest.startswith("//") and scheme in _ENGINES:
+    if rest.startswith("//") and scheme in _BACKENDS:
         # Ignoring these would let the user believe that they protect the connection.
         if secret is not None or cluster != "coterie":
             raise ConfigError(
@@ -68,7 +68,7 @@ def open_core(
             raise ConfigError(
                 f"{scheme}:// goes without TLS: tls= can be used only with {', '.join(_ENCRYPTED)}"
             )
-        module, name = _ENGINES[scheme]
+        module, name = _BACKENDS[scheme]
         # The class implements the methods that the service supports, and refuses the others.
         kind = getattr(import_module(module), name)
         copyreg.pickle(kind, _refuse_pickling)

@@ -22,8 +22,8 @@ from typing import Any, Self, TypeAlias
 from coterie import exceptions
 from coterie._base.exports import public
 from coterie._base.ports import free_ports
-from coterie._cluster.client.arguments import folder, seconds, whole_number
-from coterie._cluster.client.changes import MemberName
+from coterie._cluster.client.arguments import directory_path, seconds, whole_number
+from coterie._cluster.client.membership import MemberName
 from coterie._cluster.client.values import MemberInfo
 from coterie._cluster.connect.synchronous import Client, connect
 from coterie._cluster.member.member import Member
@@ -102,20 +102,22 @@ class Cluster:
                 raise ConfigError(
                     f"{own}= cannot be set for a Cluster, which chooses it for each member; start a coterie.Member instead"
                 )
-        self._folder = Path(
-            tempfile.mkdtemp(prefix="coterie-") if data_dir is None else folder("data_dir", data_dir)
+        self._directory = Path(
+            tempfile.mkdtemp(prefix="coterie-") if data_dir is None else directory_path("data_dir", data_dir)
         )
         # Only this user may enter the folder, because it contains the members' secret.
-        self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self.secret = _keep_secret(self._folder)
+        self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self.secret = _keep_secret(self._directory)
         self._settings = settings
         self.names = tuple(f"n{number}" for number in range(members))
-        self._addresses = _keep_addresses(self._folder, self.names)
+        self._addresses = _keep_addresses(self._directory, self.names)
         self._host: type[_Host] = _Child if processes else _Thread
         self._members: list[_Host | None] = [None] * members
         self._paused: set[int] = set()
         # Also ends the members if the cluster is dropped without `close`, or at the end of the program.
-        self._end = weakref.finalize(self, _end, self._members, self._folder, data_dir is None, os.getpid())
+        self._end = weakref.finalize(
+            self, _end, self._members, self._directory, data_dir is None, os.getpid()
+        )
         try:
             for number in range(members):
                 self._members[number] = self._start(number)
@@ -129,11 +131,11 @@ class Cluster:
         own = {
             "listen": self._addresses[number],
             "peers": dict(zip(self.names, self._addresses, strict=True)),
-            "data_dir": self._folder / name,
+            "data_dir": self._directory / name,
             "secret": self.secret,
         }
         if self._settings.get("audit") is not None:
-            files = Path(folder("audit", self._settings["audit"]))
+            files = Path(directory_path("audit", self._settings["audit"]))
             files.mkdir(mode=0o700, parents=True, exist_ok=True)
             own["audit"] = files / f"{name}.jsonl"
         return self._host(name, self._settings | own)
@@ -150,9 +152,9 @@ class Cluster:
         """The number of the leader; None while there is none."""
         # A leader that is cut off may not know yet that it was replaced, so the latest term decides.
         terms = {
-            told["term"]: number
-            for number, told in enumerate(self._statuses())
-            if told is not None and told["role"] == "leader"
+            status["term"]: number
+            for number, status in enumerate(self._statuses())
+            if status is not None and status["role"] == "leader"
         }
         return terms[max(terms)] if terms else None
 
@@ -303,7 +305,7 @@ class Cluster:
         # cluster. If the leader were killed then, no other member could be elected until it is back.
         until = time.monotonic() + timeout
         self.wait_for_leader(timeout)
-        while any(told is None or told["role"] == "waiting" for told in self._statuses()):
+        while any(status is None or status["role"] == "waiting" for status in self._statuses()):
             if time.monotonic() > until:
                 raise UnavailableError(
                     f"not all members have joined the cluster after {timeout:g} s: {self!r}"
@@ -342,14 +344,14 @@ class Cluster:
 
     def _rows(self) -> list[tuple[str, str, str, str]]:
         rows = []
-        for number, told in enumerate(self._statuses()):
+        for number, status in enumerate(self._statuses()):
             if self._members[number] is None:
                 state = "stopped"
             elif number in self._paused:
                 state = "paused"
             else:
-                state = "starting" if told is None else told["role"]
-            term = "" if told is None else f"term {told['term']}"
+                state = "starting" if status is None else status["role"]
+            term = "" if status is None else f"term {status['term']}"
             rows.append((str(number), self._addresses[number], state, term))
         return rows
 
@@ -470,12 +472,14 @@ class _Child:
         if not answer:
             self.check()
             raise UnavailableError(f"a member's process gave no answer within {_ANSWER_TIMEOUT:g} s")
-        told: dict[str, Any] | None = json.loads(answer)
-        if told is not None and "error" in told:
+        reply: dict[str, Any] | None = json.loads(answer)
+        if reply is not None and "error" in reply:
             # The same exception as a member in this process would raise.
-            kind = getattr(exceptions, told["error"], None) or getattr(builtins, told["error"], CoterieError)
-            raise kind(told["complaint"])
-        return told
+            kind = getattr(exceptions, reply["error"], None) or getattr(
+                builtins, reply["error"], CoterieError
+            )
+            raise kind(reply["complaint"])
+        return reply
 
 
 #: A running member. Both classes have the same methods.
@@ -491,9 +495,9 @@ def _plain(value: object) -> Any:
     raise TypeError(f"{value!r} cannot be passed to a member's process")
 
 
-def _keep_secret(folder: Path) -> bytes:
+def _keep_secret(directory: Path) -> bytes:
     """Return the cluster's secret from a file that only this user can read, creating it if it is missing."""
-    file = folder / "secret"
+    file = directory / "secret"
     # A cluster that is started again in the same folder keeps its secret.
     with contextlib.suppress(FileExistsError):
         descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
@@ -502,14 +506,14 @@ def _keep_secret(folder: Path) -> bytes:
     return file.read_bytes()
 
 
-def _keep_addresses(folder: Path, names: tuple[str, ...]) -> list[str]:
+def _keep_addresses(directory: Path, names: tuple[str, ...]) -> list[str]:
     """Return the members' addresses. A file keeps them, so that a restarted cluster has the same ports."""
-    file = folder / "addresses.json"
+    file = directory / "addresses.json"
     if file.exists():
         known: dict[str, str] = json.loads(file.read_text())
         if list(known) != list(names):
             raise ConfigError(
-                f"{folder} has a cluster of {len(known)} members; start it with members={len(known)}"
+                f"{directory} has a cluster of {len(known)} members; start it with members={len(known)}"
             )
         return list(known.values())
     addresses = [f"127.0.0.1:{port}" for port in free_ports(len(names))]
@@ -517,7 +521,7 @@ def _keep_addresses(folder: Path, names: tuple[str, ...]) -> list[str]:
     return addresses
 
 
-def _end(members: list[_Host | None], folder: Path, temporary: bool, owner: int) -> None:
+def _end(members: list[_Host | None], directory: Path, temporary: bool, owner: int) -> None:
     """Close all members, and delete a temporary folder. A forked child process does nothing here."""
     if os.getpid() != owner:
         return
@@ -528,4 +532,4 @@ def _end(members: list[_Host | None], folder: Path, temporary: bool, owner: int)
                 member.close()
             members[number] = None
     if temporary:
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)

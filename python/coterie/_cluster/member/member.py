@@ -14,8 +14,8 @@ from coterie._cluster.client.arguments import (
     File,
     address,
     certificates,
+    directory_path,
     duration,
-    folder,
     peer_addresses,
     refused,
     seconds,
@@ -201,7 +201,7 @@ class Member(Client):
         self._member = MemberCore(
             {
                 "name": text("name", name),
-                "data_dir": folder("data_dir", data_dir),
+                "data_dir": directory_path("data_dir", data_dir),
                 "audit": audit,
                 "listen": address("listen", listen),
                 "advertise": advertise if advertise is None else address("advertise", advertise),
@@ -242,8 +242,8 @@ class Member(Client):
     @property
     def role(self) -> str:
         """``"leader"``, ``"follower"``, ``"candidate"``, ``"observer"``, or ``"waiting"`` for its peers."""
-        told: str = self._status()["role"]
-        return told
+        role: str = self._status()["role"]
+        return role
 
     def wait_for_leader(self, timeout: float = 10.0) -> str:
         """Wait until this member knows of a leader, and return the leader's name.
@@ -260,9 +260,9 @@ class Member(Client):
         """
         until = time.monotonic() + seconds("timeout", timeout, or_zero=True)
         while True:
-            told = self._status()
-            for each in told["members"]:
-                if each["id"] == told["leader"]:
+            status = self._status()
+            for each in status["members"]:
+                if each["id"] == status["leader"]:
                     leader: str = each["name"]
                     return leader
             if time.monotonic() > until:
@@ -360,8 +360,8 @@ class Member(Client):
     def __repr__(self) -> str:
         if self._member.has_ended():
             return f"<Member {self.name!r}: closed>"
-        told = self._member.status()
-        return f"<Member {self.name!r} at {self.address}: {told['role']} in term {told['term']}>"
+        status = self._member.status()
+        return f"<Member {self.name!r} at {self.address}: {status['role']} in term {status['term']}>"
 
 
 class _Members(Members):

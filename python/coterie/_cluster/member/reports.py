@@ -21,24 +21,36 @@ ARCHIVE = "coterie/archive/"
 class ArchiveState(NamedTuple):
     """What `coterie archive` has noted in the cluster."""
 
-    place: str
+    location: str
     runs: bool
     #: The changes that the archive lacks, in words; empty if there are none.
     gap: str
+
+
+class StoreStatus(NamedTuple):
+    """The state of the store, which a majority has confirmed. `ClientCore.store_status` returns these fields."""
+
+    revision: int
+    compacted: int
+    keys: int
+    leases: int
+    size: int
+    alarm: bool
+    digest: int
 
 
 def report(core: ClientCore, timeout: float, first_record: int = NO_RECORDS) -> Report | None:
     """Return the report of the member to which a client is connected; None if its release has none."""
     asked = time.time()
     try:
-        told: Report = json.loads(core.report(first_record, timeout))
+        fields: Report = json.loads(core.report(first_record, timeout))
     except RequestError as error:
         if NO_REPORT in str(error):
             return None
         raise
     # The member has read its clock at some time between the question and the answer.
-    told["ahead"] = told["time"] - min(max(told["time"], asked), time.time())
-    return told
+    fields["ahead"] = fields["time"] - min(max(fields["time"], asked), time.time())
+    return fields
 
 
 def is_full(size: int, quota: int | None, *, alarm: bool) -> bool:

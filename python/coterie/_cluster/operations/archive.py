@@ -18,20 +18,20 @@ from typing import Any, NoReturn
 from coterie._cluster.client.rules import ROLES_KEY
 from coterie._cluster.client.values import Event
 from coterie._cluster.connect.synchronous import Client, Lock, Watch, connect
-from coterie._cluster.member.reports import ARCHIVE
+from coterie._cluster.member.reports import ARCHIVE, StoreStatus
 from coterie._cluster.operations.archive_files import (
     GAP_KEY,
     IDENTITY_KEY,
-    PLACE_KEY,
+    LOCATION_KEY,
     Change,
     Identity,
+    Location,
     Piece,
-    Place,
     Reading,
     decode_state,
     milliseconds,
 )
-from coterie._cluster.operations.restoring import state_at
+from coterie._cluster.operations.archive_reader import state_at
 from coterie.exceptions import (
     CompactedError,
     ConfigError,
@@ -58,7 +58,7 @@ _READINGS_MAX = 100_000
 # Seconds between two notes of how far an idle archive goes.
 _NOTING = 30.0
 # Seconds after which a place that does not answer counts as away, and the same after SIGTERM or Ctrl-C.
-_SILENCE, _SILENCE_FINISHING = 20.0, 10.0
+_LOCATION_TIMEOUT, _LOCATION_TIMEOUT_FINISHING = 20.0, 10.0
 # How many of the latest writes, and of the latest deletions, are compared with the cluster's history.
 _SAMPLES = 4
 # How many files are read for them, at most.
@@ -87,12 +87,12 @@ def follow(url: str, address: str, every: float, keep: float | None, **trust: An
     **trust
         As for `connect`.
     """
-    place = Place(address)
-    place.timeout = _SILENCE
+    location = Location(address)
+    location.timeout = _LOCATION_TIMEOUT
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that both end it in order
     with contextlib.suppress(KeyboardInterrupt), connect(url, timeout=_TIMEOUT, **trust) as client:
         _check_rights(client)
-        Archiver(client, place, every, keep).run()
+        Archiver(client, location, every, keep).run()
 
 
 def _check_rights(client: Client) -> None:
@@ -126,7 +126,7 @@ class _Readings:
     def take(self, timeout: float) -> int:
         """Take a reading now, and return the revision."""
         asked = milliseconds()
-        revision: int = self._client._core.store_status(timeout)[0]
+        revision = StoreStatus(*self._client._core.store_status(timeout)).revision
         with self._mutex:
             # Of the readings of one revision, the first and the last say all.
             if [reading.revision for reading in self._unwritten[-2:]] == [revision, revision]:
@@ -208,15 +208,15 @@ class _Samples:
         self._deletions: list[tuple[int, Change]] = []
 
     @classmethod
-    def of(cls, place: Place, pieces: list[Piece]) -> _Samples:
+    def of(cls, location: Location, pieces: list[Piece]) -> _Samples:
         """Return the samples of the latest files."""
         samples = cls()
         for piece in sorted(pieces, key=lambda piece: -piece.revision)[:_SAMPLED_FILES]:
             with contextlib.suppress(ConfigError):  # damage is for `verify` to report
                 if piece.kind == "full":
-                    samples.add(place.read_copy(piece).values(), piece.revision)
+                    samples.add(location.read_copy(piece).values(), piece.revision)
                 else:
-                    samples.add(place.read_changes(piece)[0])
+                    samples.add(location.read_changes(piece)[0])
             # Deletions alone say little: another history may lack these keys, too.
             if samples._writes:
                 break
@@ -254,8 +254,8 @@ class _Samples:
 class Archiver:
     """Follows the changes of a cluster, and adds a full copy from time to time."""
 
-    def __init__(self, client: Client, place: Place, every: float, keep: float | None) -> None:
-        self._client, self._place, self._every, self._keep = client, place, every, keep
+    def __init__(self, client: Client, location: Location, every: float, keep: float | None) -> None:
+        self._client, self._location, self._every, self._keep = client, location, every, keep
         self._readings, self._samples = _Readings(client), _Samples()
         # What the file `identity` says. The revision is 0 until there is a full copy.
         self._noted = Identity("", 0, 0)
@@ -280,7 +280,7 @@ class Archiver:
                     # The lock is released by now, so the doctor and the metrics show that nothing is archived.
                     is_silent = isinstance(outage.__cause__, TimeoutError)
                     if not (self._noted.revision or is_silent) and (
-                        self._place.is_local or _is_refusal(outage)
+                        self._location.is_local or _is_refusal(outage)
                     ):
                         raise  # at the start, this is a wrong argument
                     if not self._pause:
@@ -319,7 +319,7 @@ class Archiver:
         """Wait for the turn while the cluster is too full to store a lock. Return False if it has room first."""
         has_waited = False
         # An object store has no locks. Two processes then write the same changes twice, which restoring allows for.
-        while self._is_locked() or not self._place.claim(held):
+        while self._is_locked() or not self._location.claim(held):
             if not has_waited:
                 _log.info("waits for another process, which archives")
             has_waited = True
@@ -334,7 +334,7 @@ class Archiver:
 
     def _identify(self) -> str:
         """Return the identity of the cluster, which must be that of the archive."""
-        kv, noted = self._client.kv, self._place.find_identity()
+        kv, noted = self._client.kv, self._location.find_identity()
         stored = kv.get(IDENTITY_KEY)
         if noted is None:
             if stored is None:
@@ -346,7 +346,7 @@ class Archiver:
             return stored.decode()
         if not (self._had_identity(noted) if stored is None else stored.decode() == noted.cluster):
             raise ConfigError(
-                f"{self._place.address} has the archive of another cluster, or of this one before it was restored: use a new place"
+                f"{self._location.address} has the archive of another cluster, or of this one before it was restored: use a new place"
             )
         return noted.cluster
 
@@ -361,15 +361,15 @@ class Archiver:
 
     def _resume(self, cluster: str) -> None:
         """Learn how far the archive goes: another process may have written it until now."""
-        self._check_place()
-        noted, (copies, changes) = self._place.find_identity(), self._place.pieces()
+        self._check_location()
+        noted, (copies, changes) = self._location.find_identity(), self._location.pieces()
         made = max((copy.time / 1000 for copy in copies), default=-math.inf)
         self._copied = time.monotonic() - (time.time() - made)
         if noted is not None:
-            was_refused = self._place.read(_DIVERGED) == b"%d" % noted.revision
+            was_refused = self._location.read(_DIVERGED) == b"%d" % noted.revision
             if was_refused and self._client.status().compacted > noted.revision:
                 self._refuse()
-            self._samples = _Samples.of(self._place, [*changes, *copies])
+            self._samples = _Samples.of(self._location, [*changes, *copies])
             # A process that was killed may have written a file, and not noted it.
             self._check_history(max([noted.revision, *(piece.revision for piece in [*changes, *copies])]))
             self._noted = noted
@@ -378,12 +378,12 @@ class Archiver:
             self._noted = Identity(cluster, 0, 0)
         else:
             # A process that was killed between its first copy and its first note has left that copy.
-            stored = None if changes else self._place.read_copy(copies[0]).get(IDENTITY_KEY)
+            stored = None if changes else self._location.read_copy(copies[0]).get(IDENTITY_KEY)
             if stored is None or stored.value != cluster.encode():
                 raise ConfigError(
-                    f"{self._place.address} has files of an archive, but not its file `identity`: bring that back, or use a new place"
+                    f"{self._location.address} has files of an archive, but not its file `identity`: bring that back, or use a new place"
                 )
-            self._samples = _Samples.of(self._place, copies)
+            self._samples = _Samples.of(self._location, copies)
             self._check_history(copies[-1].revision)
             self._noted = Identity(cluster, 0, 0, (copies[0].revision,))
             self._note(copies[0].revision)
@@ -396,7 +396,7 @@ class Archiver:
     def _check_copy(self, content: bytes) -> None:
         """Refuse a full copy after a gap, unless the archive has those of its keys that were last changed before the gap."""
         try:
-            archived = state_at(self._place, self._noted.revision)
+            archived = state_at(self._location, self._noted.revision)
         except ConfigError:
             return  # damage is for `verify` to report, and a new copy is needed all the more
         for key, change in decode_state(content)[1].items():
@@ -406,9 +406,9 @@ class Archiver:
 
     def _refuse(self) -> NoReturn:
         with contextlib.suppress(StorageError, ConfigError):
-            self._place.write(_DIVERGED, b"%d" % self._place.identity().revision)
+            self._location.write(_DIVERGED, b"%d" % self._location.identity().revision)
         raise ConfigError(
-            f"{self._place.address} has writes that the cluster has lost, by `coterie accept-loss` or because older copies "
+            f"{self._location.address} has writes that the cluster has lost, by `coterie accept-loss` or because older copies "
             "of its folders were put back. Keep that archive, from which they can be restored, and use a new place"
         )
 
@@ -438,7 +438,7 @@ class Archiver:
 
     def _announce(self) -> None:
         """Set the keys by which the doctor knows of the archive, and the archive its cluster."""
-        self._store({PLACE_KEY: self._place.address, IDENTITY_KEY: self._noted.cluster})
+        self._store({LOCATION_KEY: self._location.address, IDENTITY_KEY: self._noted.cluster})
 
     def _store(self, keys: dict[bytes, str]) -> None:
         """Set keys now or, if the cluster is full, together with the next ones."""
@@ -472,7 +472,7 @@ class Archiver:
                 if events:
                     self._add(events, roles)
                     # Somebody may have deleted all keys.
-                    if any(it.value is None and it.key in (IDENTITY_KEY, PLACE_KEY) for it in events):
+                    if any(it.value is None and it.key in (IDENTITY_KEY, LOCATION_KEY) for it in events):
                         self._announce()
                 elif is_due and self._readings.take(_TIMEOUT) == self._noted.revision:
                     self._note(self._noted.revision)  # there was nothing to archive until now
@@ -501,26 +501,26 @@ class Archiver:
 
     def _finish(self) -> None:
         """Archive what has happened until now, if the cluster and the place answer."""
-        if self._place.timeout is not None:
-            self._place.timeout = _SILENCE_FINISHING
+        if self._location.timeout is not None:
+            self._location.timeout = _LOCATION_TIMEOUT_FINISHING
         try:
             # The interruption may have come while a note was being synced.
-            noted = self._place.find_identity()
+            noted = self._location.find_identity()
             if noted is not None and noted.revision > self._noted.revision:
                 self._noted = noted
             if self._noted.revision:  # without a full copy, changes restore nothing
                 self._catch_up()
         except CoterieError as error:
             _log.warning("the last changes are not archived before the next start: %s", error)
-        _log.info("%s ends with revision %d", self._place.address, self._noted.revision)
+        _log.info("%s ends with revision %d", self._location.address, self._noted.revision)
 
     def _catch_up(self) -> None:
         events: list[Event] = []
         with self._watches() as (watch, roles):
             with contextlib.suppress(QuotaError):
                 # With the place, in case the interruption came before it was announced.
-                place = self._place.address.encode(errors="replace")
-                keys = {PLACE_KEY: place, IDENTITY_KEY: self._noted.cluster.encode()}
+                location = self._location.address.encode(errors="replace")
+                keys = {LOCATION_KEY: location, IDENTITY_KEY: self._noted.cluster.encode()}
                 self._client.kv.put_many(keys, timeout=_FINISHING)
             # When the event of that write has come, all earlier ones have.
             last = self._readings.take(_FINISHING)
@@ -539,16 +539,16 @@ class Archiver:
         # Each time, because a watch continues unnoticed in a cluster that has passed its revision again.
         self._check_history(revision)
         readings = self._readings.unwritten()
-        self._check_place()
+        self._check_location()
         # The file comes before the note, so that the note never promises more than is there.
-        self._place.add_changes(self._noted.revision, revision, changes, readings)
+        self._location.add_changes(self._noted.revision, revision, changes, readings)
         self._samples.add(changes)
         self._readings.forget(readings)
         self._note(revision, is_checked=True)
 
     def _copy(self, *, follows_gap: bool = False) -> int:
         """Add a full copy, and return its revision."""
-        self._check_place()
+        self._check_location()
         with tempfile.TemporaryDirectory() as directory:
             file = Path(directory, "copy")
             revision: int = self._client._core.backup(str(file), _TIMEOUT)[0]
@@ -556,18 +556,18 @@ class Archiver:
         self._check_history(self._noted.revision)
         if follows_gap:
             self._check_copy(content)
-        self._place.add_copy(revision, content)
+        self._location.add_copy(revision, content)
         self._copied = time.monotonic()
         self._noted = self._noted._replace(copies=(*self._noted.copies, revision))
         _log.info(
-            "%s has a full copy of revision %d, of %d bytes", self._place.address, revision, len(content)
+            "%s has a full copy of revision %d, of %d bytes", self._location.address, revision, len(content)
         )
         return revision
 
     def _note(self, revision: int, *, is_checked: bool = False) -> None:
         """Write down how far the archive goes."""
         if not is_checked:
-            self._check_place()
+            self._check_location()
         is_known = self._noted.revision and IDENTITY_KEY not in self._unstored
         noted = self._noted._replace(
             revision=revision,
@@ -575,17 +575,17 @@ class Archiver:
             readings=self._readings.unwritten(),
             members=() if is_known else tuple(member.id for member in self._client.members),
         )
-        self._place.write_identity(noted)
+        self._location.write_identity(noted)
         self._noted = noted
         if self._pause:
-            _log.info("%s works again, and has revision %d", self._place.address, revision)
+            _log.info("%s works again, and has revision %d", self._location.address, revision)
             self._pause = 0.0
 
-    def _check_place(self) -> None:
+    def _check_location(self) -> None:
         """Refuse to go on if the archive has vanished: changes alone restore nothing."""
-        if self._noted.revision and self._place.read("identity") is None:
+        if self._noted.revision and self._location.read("identity") is None:
             raise ConfigError(
-                f"the archive at {self._place.address} is gone: bring it back, or start this command again to begin a new one"
+                f"the archive at {self._location.address} is gone: bring it back, or start this command again to begin a new one"
             )
 
     def _discard(self) -> None:
@@ -593,10 +593,10 @@ class Archiver:
         if self._keep is None:
             return
         limit = (time.time() - self._keep) * 1000
-        copies, changes = self._place.pieces()
+        copies, changes = self._location.pieces()
         copies = [piece for piece in copies if piece.time <= limit]
         # The newest intact copy before the limit stays, because the states just after the limit follow from it.
-        while len(copies) > 1 and not self._place.is_intact(copies[-1]):
+        while len(copies) > 1 and not self._location.is_intact(copies[-1]):
             copies.pop()
         oldest_kept = copies[-1].revision if copies else 0
         kept = tuple(revision for revision in self._noted.copies if revision >= oldest_kept)
@@ -605,7 +605,7 @@ class Archiver:
         self._note(self._noted.revision)
         for piece in [*copies[:-1], *changes]:
             if piece.revision <= oldest_kept:
-                self._place.delete(piece.name)
+                self._location.delete(piece.name)
 
 
 def _change(event: Event) -> Change:

@@ -1,4 +1,4 @@
-"""The files of an archive, in a directory or an object store. `archive` writes them, and `restoring` reads them.
+"""The files of an archive, in a directory or an object store. `archive` writes them, and `archive_reader` reads them.
 
 ::
 
@@ -41,9 +41,9 @@ from coterie.exceptions import ConfigError, CoterieError, StorageError
 #: The key by which an archive knows its cluster.
 IDENTITY_KEY = b"coterie/archive"
 #: The keys by which the doctor knows of the archive and of a gap in it.
-PLACE_KEY, GAP_KEY = f"{ARCHIVE}place".encode(), f"{ARCHIVE}gap".encode()
+LOCATION_KEY, GAP_KEY = f"{ARCHIVE}place".encode(), f"{ARCHIVE}gap".encode()
 #: A restored cluster does not have these: it is another cluster, and needs another archive.
-OWN_KEYS = (IDENTITY_KEY, PLACE_KEY, GAP_KEY)
+OWN_KEYS = (IDENTITY_KEY, LOCATION_KEY, GAP_KEY)
 
 _NAME = re.compile(r"(full|changes)-([0-9]{16,20})-([0-9]{16,20})-([0-9]{14})-([0-9a-f]{64})")
 _REMEDY = "copy it from another copy of the archive"
@@ -114,7 +114,7 @@ def milliseconds() -> int:
     return int(time.time() * 1000)
 
 
-class Place:
+class Location:
     """The directory or the object store of an archive. A file is there as a whole, or not at all.
 
     What the disk or the store refuses raises `StorageError`, and content that is missing or damaged `ConfigError`.

@@ -59,19 +59,19 @@ class Verdict:
 def verify(paths: list[str]) -> Verdict:
     """Check files of one cluster. They are read side by side, so memory does not grow with their size."""
     verdict, files = Verdict(), [_File(path) for path in dict.fromkeys(paths)]
-    lines = heapq.merge(*(_read(file, verdict) for file in files), key=lambda found: found[0].line)
+    lines = heapq.merge(*(_read(file, verdict) for file in files), key=lambda row: row[0].line)
     last, count = _BEGINNING, 0
     parted: set[tuple[str, str]] = set()
-    for number, group in itertools.groupby(lines, lambda found: found[0].line):
-        found = list(group)
-        head, file, _ = found[0]
-        for other_head, other, _ in found:
+    for number, group in itertools.groupby(lines, lambda row: row[0].line):
+        rows = list(group)
+        head, file, _ = rows[0]
+        for other_head, other, _ in rows:
             # Behind a difference, all hashes differ.
             if other_head != head and (file.path, other.path) not in parted:
                 parted.add((file.path, other.path))
                 verdict.complain(f"{file.path} and {other.path} differ in line {number} of the trail")
         # One file with the line is enough, even if the others have a gap there.
-        is_there = any(is_line for *_, is_line in found)
+        is_there = any(is_line for *_, is_line in rows)
         if number - last.line > is_there:
             verdict.notes.append(f"no file has the lines {last.line + 1} to {number - is_there} of the trail")
         last, count = head, count + is_there
@@ -99,29 +99,29 @@ def verify(paths: list[str]) -> Verdict:
 def _read(file: _File, verdict: Verdict) -> Iterator[tuple[_Head, _File, bool]]:
     """Check the chain of a file. Yield the head after each line that advances it, and whether that is a line of the trail."""
     for row, text in enumerate(_rows(file.path, verdict), 1):
-        place, before = f"{file.path}:{row}", file.head
+        where, before = f"{file.path}:{row}", file.head
         head, previous = _parse(text)
         is_gap = previous is None
         if head is None:
-            verdict.complain(f"{place} is no line of an audit trail")
+            verdict.complain(f"{where} is no line of an audit trail")
             continue
         if not text.endswith(b"\n"):
-            verdict.complain(f"{place} is incomplete")
+            verdict.complain(f"{where} is incomplete")
         if head.line <= before.line:
             verdict.complain(
-                f"{place} was added or moved: it is line {head.line} of the trail, after line {before.line}"
+                f"{where} was added or moved: it is line {head.line} of the trail, after line {before.line}"
             )
             continue
         if is_gap:
-            _check_gap(place, text, before, head, verdict)
+            _check_gap(where, text, before, head, verdict)
             file.begins_after = file.begins_after if row > 1 else head.line
         elif head.line > before.line + 1:
             verdict.complain(
-                f"{place}: the lines {before.line + 1} to {head.line - 1} of the trail are missing before it"
+                f"{where}: the lines {before.line + 1} to {head.line - 1} of the trail are missing before it"
             )
         elif previous != before.hash:
             verdict.complain(
-                f"{place} does not have the hash of the line before it: one of the two was changed"
+                f"{where} does not have the hash of the line before it: one of the two was changed"
             )
         file.head = head
         yield head, file, not is_gap
@@ -130,18 +130,18 @@ def _read(file: _File, verdict: Verdict) -> Iterator[tuple[_Head, _File, bool]]:
 def _parse(text: bytes) -> tuple[_Head | None, str | None]:
     """Return the head after a line, or None if it is no line; and the hash of the line before, or None for a gap."""
     try:
-        told = json.loads(text)
-        previous = None if "missing_lines" in told else str(told["previous"])
+        fields = json.loads(text)
+        previous = None if "missing_lines" in fields else str(fields["previous"])
         # Of the bytes as they are in the file, so that any change shows, even one that gives the same JSON.
-        hash = told["hash"] if previous is None else hashlib.sha256(text.removesuffix(b"\n")).hexdigest()
-        head = _Head(told["line"], told["revision"], hash)
+        hash = fields["hash"] if previous is None else hashlib.sha256(text.removesuffix(b"\n")).hexdigest()
+        head = _Head(fields["line"], fields["revision"], hash)
     except (ValueError, KeyError, TypeError, RecursionError):
         return None, None
     # Other types would make the comparisons of lines raise an exception.
     return head if [type(part) for part in head] == [int, int, str] else None, previous
 
 
-def _check_gap(place: str, text: bytes, before: _Head, head: _Head, verdict: Verdict) -> None:
+def _check_gap(where: str, text: bytes, before: _Head, head: _Head, verdict: Verdict) -> None:
     """No hash covers such a line, but all of it follows from the lines around it."""
     lines, revisions = [before.line + 1, head.line], [before.revision + 1, head.revision]
     expected = (
@@ -150,11 +150,11 @@ def _check_gap(place: str, text: bytes, before: _Head, head: _Head, verdict: Ver
     )
     if text.removesuffix(b"\n") != expected.encode(errors="replace"):
         verdict.complain(
-            f"{place} was changed, or lines before it are missing: the one before is line {before.line}"
+            f"{where} was changed, or lines before it are missing: the one before is line {before.line}"
         )
     else:
         verdict.notes.append(
-            f"{place} stands for the lines {lines[0]} to {lines[1]}, up to revision {head.revision}: the member has caught up "
+            f"{where} stands for the lines {lines[0]} to {lines[1]}, up to revision {head.revision}: the member has caught up "
             "by a snapshot, or has begun this file later"
         )
 

@@ -11,11 +11,11 @@ from coterie import _coterie
 from coterie.exceptions import ConfigError
 
 #: The hosts of a certificate for which no hosts are given.
-HERE = ("localhost", "127.0.0.1", "::1")
+LOOPBACK = ("localhost", "127.0.0.1", "::1")
 _AUTHORITY = "authority"
 
 
-def issue(folder: Path, name: str, hosts: Sequence[str] = HERE) -> tuple[Path, Path, Path]:
+def issue(directory: Path, name: str, hosts: Sequence[str] = LOOPBACK) -> tuple[Path, Path, Path]:
     """Create a certificate for `name`, signed by the folder's authority, which is created if there is none.
 
     Parameters
@@ -43,17 +43,17 @@ def issue(folder: Path, name: str, hosts: Sequence[str] = HERE) -> tuple[Path, P
         raise ConfigError(
             f"{name!r} cannot name a certificate: use at most 64 letters, digits and '_', after the first also '.' and '-', and not {_AUTHORITY!r}"
         )
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    authority, signs = _kept_authority(folder)
-    certificate, key = folder / f"{name}.pem", folder / f"{name}-key.pem"
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    authority, signs = _kept_authority(directory)
+    certificate, key = directory / f"{name}.pem", directory / f"{name}-key.pem"
     public, secret = _coterie.make_certificate(authority.read_text(), signs.read_text(), name, list(hosts))
     _write(key, secret, 0o600)
     _write(certificate, public, 0o644)
     return certificate, key, authority
 
 
-def _kept_authority(folder: Path) -> tuple[Path, Path]:
-    certificate, key = folder / f"{_AUTHORITY}.pem", folder / f"{_AUTHORITY}-key.pem"
+def _kept_authority(directory: Path) -> tuple[Path, Path]:
+    certificate, key = directory / f"{_AUTHORITY}.pem", directory / f"{_AUTHORITY}-key.pem"
     # A new authority would silently make all certificates of the old one useless.
     if certificate.exists() != key.exists():
         there, missing = (certificate, key) if certificate.exists() else (key, certificate)

@@ -82,11 +82,11 @@ def examine(
     """
     facts = gather(url, timeout, cluster, trust, data_dirs)
     facts.upgrade_time = upgrade_time
-    found = [finding for rule in _RULES for finding in rule(facts)]
+    findings = [finding for rule in _RULES for finding in rule(facts)]
     leader = facts.leader
     # The cluster is healthy only if a majority has proved it, even if no rule has found a cause.
-    if not found and (facts.store is None or leader is None):
-        found = [
+    if not findings and (facts.store is None or leader is None):
+        findings = [
             Finding("no majority", None, "no majority has confirmed the leader in time", "coterie status")
         ]
     known = {member.address for member in facts.members}
@@ -98,7 +98,7 @@ def examine(
             answer.name for answer in facts.answers_of(facts.members) if answer.report is None
         ],
     }
-    return found, summary
+    return findings, summary
 
 
 # Rules. Each yields what it finds; the first ones name the causes of the later ones.
@@ -211,9 +211,9 @@ def _refusals(facts: Facts) -> Iterator[Finding]:
     """Members that answer here, but do not accept each other."""
     names = {answer.id: answer.name for answer in facts.answers_of(facts.members)}
     pairs = {
-        (told["name"], names[peer["id"]]): peer["trouble"]
-        for told in facts.reports
-        for peer in told["peers"]
+        (report["name"], names[peer["id"]]): peer["trouble"]
+        for report in facts.reports
+        for peer in report["peers"]
         if peer["id"] in names and re.search("certificate|it refuses|this end refused", peer["trouble"] or "")
     }
     # Who is in most of these pairs is at fault.
@@ -355,7 +355,7 @@ def _pinned(facts: Facts) -> list[Report]:
 def _store(facts: Facts) -> Iterator[Finding]:
     if facts.store is None:
         return
-    size, alarm = facts.store[4:6]
+    size, alarm = facts.store.size, facts.store.alarm
     quota = min((report["quota"] for report in facts.reports), default=None)
     usage = f"the store has {size:,} " + (f"of the {quota:,} bytes of its quota" if quota else "bytes")
     if alarm and quota and size <= _NEARLY * quota:
@@ -383,21 +383,21 @@ def _store(facts: Facts) -> Iterator[Finding]:
 
 
 def _disk(facts: Facts) -> Iterator[Finding]:
-    for told in facts.reports:
-        name, free, needed = told["name"], told["disk_free"], told["disk_needed"]
+    for report in facts.reports:
+        name, free, needed = report["name"], report["disk_free"], report["disk_needed"]
         if free is not None and free < _SPARE * needed:
             yield Finding(
                 "disk nearly full",
                 name,
-                f"the disk of {name} is nearly full: {free >> 20:,} MiB are free for {told['folder']}, and the next "
+                f"the disk of {name} is nearly full: {free >> 20:,} MiB are free for {report['folder']}, and the next "
                 f"files need {needed >> 20:,} MiB. When they do not fit, the member stops",
-                f"{_usage(told['folder'])}  # on the machine of {name}",
+                f"{_usage(report['folder'])}  # on the machine of {name}",
             )
 
 
 def _slow_disk(facts: Facts) -> Iterator[Finding]:
-    for told in facts.reports:
-        name, running, last = told["name"], told["syncing_for"] or 0, told["sync_seconds"] or 0
+    for report in facts.reports:
+        name, running, last = report["name"], report["syncing_for"] or 0, report["sync_seconds"] or 0
         # On a disk that is always slow, a long sync is no sign that it hangs.
         if running > max(_HANGING_SYNC, 2 * last):
             fault, what = "hanging disk", f"has not finished a sync for {running:.1f} s"
@@ -408,7 +408,7 @@ def _slow_disk(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             fault,
             name,
-            f"the disk of {name} ({told['folder']}) {what}, where some milliseconds are usual. Writes wait for it unless a majority "
+            f"the disk of {name} ({report['folder']}) {what}, where some milliseconds are usual. Writes wait for it unless a majority "
             "has faster disks",
             f"iostat -x 1  # on the machine of {name}, to see whether the disk is busy or failing",
         )
@@ -416,15 +416,15 @@ def _slow_disk(facts: Facts) -> Iterator[Finding]:
 
 def _clocks(facts: Facts) -> Iterator[Finding]:
     """Members whose clock differs from that of most machines, among which this one counts."""
-    usual = _usual([0, *(told["ahead"] for told in facts.reports)])
-    for told in facts.reports:
-        if abs(ahead := told["ahead"] - usual) > _SKEW:
+    usual = _usual([0, *(report["ahead"] for report in facts.reports)])
+    for report in facts.reports:
+        if abs(ahead := report["ahead"] - usual) > _SKEW:
             yield Finding(
                 "wrong clock",
-                told["name"],
-                f"the clock of {told['name']} is {abs(ahead):,.1f} s {'ahead' if ahead > 0 else 'behind'}. Locks and elections do not "
+                report["name"],
+                f"the clock of {report['name']} is {abs(ahead):,.1f} s {'ahead' if ahead > 0 else 'behind'}. Locks and elections do not "
                 "depend on it, but certificates, the times in logs and in the audit trail, and delays of queues do",
-                f"timedatectl set-ntp true  # on the machine of {told['name']}",
+                f"timedatectl set-ntp true  # on the machine of {report['name']}",
             )
 
 
@@ -445,27 +445,27 @@ def _settings(facts: Facts) -> Iterator[Finding]:
                 f"coterie member {report['name']} … --quota {report['quota']}  # or restart the others with --quota {wanted}",
             )
     for setting in ("quota", "read_lease"):
-        usual = statistics.mode([told[setting] for told in facts.reports] or [None])
-        for told in facts.reports:
-            if told[setting] != usual:
+        usual = statistics.mode([report[setting] for report in facts.reports] or [None])
+        for report in facts.reports:
+            if report[setting] != usual:
                 option = f"--{setting.replace('_', '-')}"
                 yield Finding(
                     "different settings",
-                    told["name"],
-                    f"{told['name']} has {option} {told[setting]}, and other members have {usual}. All must have the same, or "
+                    report["name"],
+                    f"{report['name']} has {option} {report[setting]}, and other members have {usual}. All must have the same, or "
                     + ("their stores part when one is full" if setting == "quota" else "reads may be stale"),
-                    f"coterie member {told['name']} … {option} {str(usual).lower()}",
+                    f"coterie member {report['name']} … {option} {str(usual).lower()}",
                 )
 
 
 def _versions(facts: Facts) -> Iterator[Finding]:
     """Members that have used an earlier format than others for longer than an upgrade takes."""
     earlier = {
-        peer["id"]: (peer["format"], told["format"], peer["format_for"])
-        for told in facts.reports
-        for peer in told["peers"]
+        peer["id"]: (peer["format"], report["format"], peer["format_for"])
+        for report in facts.reports
+        for peer in report["peers"]
         if peer["format"] is not None
-        and peer["format"] < told["format"]
+        and peer["format"] < report["format"]
         and peer["format_for"] > facts.upgrade_time
     }
     for member in (member for member in facts.members if member.id in earlier):
@@ -482,35 +482,35 @@ def _versions(facts: Facts) -> Iterator[Finding]:
 def _archive(facts: Facts) -> Iterator[Finding]:
     if facts.archive is None:
         return
-    place, runs, gap = facts.archive
+    location, runs, gap = facts.archive
     if not runs:
         yield Finding(
             "archive stopped",
             None,
-            f"nothing is archived to {place}: the archiver has ended, or waits for that place to work again, as its log then says. "
+            f"nothing is archived to {location}: the archiver has ended, or waits for that place to work again, as its log then says. "
             "Changes are lost for the archive when the cluster discards its history. If the archive is no longer wanted, delete "
             f"the key {ARCHIVE}place",
-            f"coterie archive URL {shlex.quote(place)}  # unless it runs",
+            f"coterie archive URL {shlex.quote(location)}  # unless it runs",
         )
     if gap:
         yield Finding(
             "archive gap",
             None,
-            f"the archive at {place} lacks the changes {gap}: these states cannot be restored, but later ones can",
+            f"the archive at {location} lacks the changes {gap}: these states cannot be restored, but later ones can",
             f"python -c \"import coterie; coterie.connect(URL).kv.delete('{ARCHIVE}gap')\"  # to accept that",
         )
 
 
 def _files(facts: Facts) -> Iterator[Finding]:
-    for told in facts.reports:
-        name, files, limit = told["name"], told["files"], told["files_max"]
+    for report in facts.reports:
+        name, files, limit = report["name"], report["files"], report["files_max"]
         if files and limit and files > _NEARLY * limit:
             yield Finding(
                 "few file descriptors",
                 name,
                 f"{name} has {files:,} open files and connections, and its process may have {limit:,}: "
                 "soon it refuses clients. LimitNOFILE= of systemd or `ulimit -n` set this for the next start",
-                f"prlimit --pid {told['process']} --nofile={max(16384, 2 * limit)}  # on the machine of {name}",
+                f"prlimit --pid {report['process']} --nofile={max(16384, 2 * limit)}  # on the machine of {name}",
             )
 
 

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 
 from coterie._cluster.client.values import MemberInfo, members_of
 from coterie._cluster.connect.urls import member_addresses, open_core
-from coterie._cluster.member.reports import ArchiveState, Report, archive_state, report
+from coterie._cluster.member.reports import ArchiveState, Report, StoreStatus, archive_state, report
 from coterie._cluster.operations.chains import Certificate, certificates_in, chain_at
 from coterie.exceptions import AuthError, CoterieError
 
@@ -90,7 +90,7 @@ class Facts:
     chain: list[Certificate] = field(default_factory=list)
     authorities: list[Certificate] = field(default_factory=list)
     # What the leader says about the store, once a majority has confirmed that it leads.
-    store: tuple[Any, ...] | None = None
+    store: StoreStatus | None = None
     archive: ArchiveState | None = None
     # Who has not reached whom whenever they were asked, by id.
     broken: set[tuple[int, int]] | None = None
@@ -148,21 +148,21 @@ class Facts:
     @property
     def reports(self) -> list[Report]:
         """The reports of the members, in the order of their names."""
-        found = {answer.name: answer.report for answer in self.answers_of(self.members) if answer.report}
-        return [found[name] for name in sorted(found)]
+        by_name = {answer.name: answer.report for answer in self.answers_of(self.members) if answer.report}
+        return [by_name[name] for name in sorted(by_name)]
 
     def note_links(self) -> None:
         """Note which members that answer here do not reach each other now."""
         answering, broken = {answer.id for answer in self.answers.values()}, set()
-        for told in self.reports:
-            leads = self.leader is not None and self.leader.id == told["id"]
+        for member_report in self.reports:
+            leads = self.leader is not None and self.leader.id == member_report["id"]
             # Followers answer each heartbeat of their leader. Otherwise, members ping each other every five seconds.
-            limit = max(1.0, 3 * told["election_timeout"]) if leads else 12.0
-            for peer in (peer for peer in told["peers"] if peer["id"] in answering):
+            limit = max(1.0, 3 * member_report["election_timeout"]) if leads else 12.0
+            for peer in (peer for peer in member_report["peers"] if peer["id"] in answering):
                 if peer["silent_for"] > limit:
-                    broken.add((peer["id"], told["id"]))
+                    broken.add((peer["id"], member_report["id"]))
                 if not peer["connected"]:
-                    broken.add((told["id"], peer["id"]))
+                    broken.add((member_report["id"], peer["id"]))
         # Only what was broken at every look counts, so that a moment of reconnecting is no finding.
         self.broken = broken if self.broken is None else self.broken & broken
 
@@ -210,13 +210,13 @@ def _ask_all(facts: Facts, addresses: list[str], ask: Callable[[str], _Answer | 
         asked = {threads.submit(ask, address): address for address in dict.fromkeys(addresses)}
         while asked:
             for done in wait(asked, return_when=FIRST_COMPLETED).done:
-                address, told = asked.pop(done), done.result()
+                address, answer = asked.pop(done), done.result()
                 facts.answers.pop(address, None)
-                if isinstance(told, Silence):
-                    facts.silences[address] = told
+                if isinstance(answer, Silence):
+                    facts.silences[address] = answer
                     continue
-                facts.answers[address] = told
-                more = {member.address for member in told.members if member.address} - known
+                facts.answers[address] = answer
+                more = {member.address for member in answer.members if member.address} - known
                 known |= more
                 asked.update({threads.submit(ask, other): other for other in more})
 
@@ -228,7 +228,7 @@ def _ask(address: str, timeout: float, cluster: str, trust: dict[str, Any]) -> _
         core = open_core(f"coterie://{address}", timeout, None, cluster, **trust, waits=False, stays=True)
         try:
             _, id, name, _, term, leader, (_, committed, applied, _) = core.member_status(timeout)
-            members, told = members_of(core.members(timeout)), report(core, timeout)
+            members, member_report = members_of(core.members(timeout)), report(core, timeout)
         except AuthError as refusal:
             why = str(refusal)
             return Silence(next(fault for fault, (word, _) in REFUSALS.items() if word in why), why)
@@ -239,7 +239,7 @@ def _ask(address: str, timeout: float, cluster: str, trust: dict[str, Any]) -> _
                 return silence
         else:
             chain = chain_at(address, trust["tls"], timeout) if trust["tls"] else []
-            return _Answer(id, name, term, leader, committed, applied, members, chain, told)
+            return _Answer(id, name, term, leader, committed, applied, members, chain, member_report)
         finally:
             core.close()
 
@@ -248,7 +248,7 @@ def _read_store(facts: Facts, address: str, timeout: float, cluster: str, trust:
     """Note the status of the store, which needs a majority as a write does, and that of the archive."""
     core = open_core(f"coterie://{address}", timeout, None, cluster, **trust, waits=False)
     with contextlib.closing(core), contextlib.suppress(CoterieError):
-        facts.store, facts.archive = core.store_status(timeout), archive_state(core, timeout)
+        facts.store, facts.archive = StoreStatus(*core.store_status(timeout)), archive_state(core, timeout)
 
 
 def _explain(address: str, trouble: str) -> Silence:
@@ -289,10 +289,10 @@ def _is_closed(connection: socket.socket) -> bool:
 
 def _find_local(ids: set[int], data_dirs: Iterable[str]) -> dict[int, _Local]:
     """Return what this machine says about these members, by id, as far as this user may see their processes."""
-    found = {}
-    for held in (Path(folder, "LOCK").resolve() for folder in data_dirs):
+    by_id = {}
+    for held in (Path(directory, "LOCK").resolve() for directory in data_dirs):
         with contextlib.suppress(OSError, ValueError, KeyError):
-            found[_member_id(held.parent)] = _measure(held.parent, held.parent, None)
+            by_id[_member_id(held.parent)] = _measure(held.parent, held.parent, None)
     # A running member holds a lock on the file LOCK in its folder.
     for file in _locked_files():
         # The process may end meanwhile, or be no member.
@@ -300,9 +300,9 @@ def _find_local(ids: set[int], data_dirs: Iterable[str]) -> dict[int, _Local]:
             held = file.readlink()
             if held.name == "LOCK":
                 # Through the process, because a container has its own file system.
-                folder = file.parents[1] / "root" / held.parent.relative_to("/")
-                found[_member_id(folder)] = _measure(folder, held.parent, int(file.parts[2]))
-    return {id: local for id, local in found.items() if id in ids}
+                directory = file.parents[1] / "root" / held.parent.relative_to("/")
+                by_id[_member_id(directory)] = _measure(directory, held.parent, int(file.parts[2]))
+    return {id: local for id, local in by_id.items() if id in ids}
 
 
 def _locked_files() -> Iterator[Path]:
@@ -314,15 +314,15 @@ def _locked_files() -> Iterator[Path]:
                 yield from Path("/proc", process, "fd").iterdir()
 
 
-def _member_id(folder: Path) -> int:
-    return int(json.loads((folder / "member.json").read_text())["member_id"], 16)
+def _member_id(directory: Path) -> int:
+    return int(json.loads((directory / "member.json").read_text())["member_id"], 16)
 
 
-def _measure(folder: Path, path: Path, process: int | None) -> _Local:
+def _measure(directory: Path, path: Path, process: int | None) -> _Local:
     """Return how much space a member's disk has and needs for its next files, and how its process is."""
-    disk = os.statvfs(folder)
+    disk = os.statvfs(directory)
     free = disk.f_bavail * disk.f_frsize
-    sizes = [[file.stat().st_size for file in (folder / part).iterdir()] for part in ("wal", "snap")]
+    sizes = [[file.stat().st_size for file in (directory / part).iterdir()] for part in ("wal", "snap")]
     # The next file of the journal and the next snapshot will be about as large as the largest ones.
     needed = sum(max(each, default=0) for each in sizes)
     is_suspended = process is not None and "State:\tT" in Path("/proc", str(process), "status").read_text()

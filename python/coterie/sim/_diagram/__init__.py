@@ -98,16 +98,16 @@ class Diagram:
             check_int("width", width, 200, 100_000)
         if scale not in ("events", "time"):
             raise ConfigError(f'scale is {scale!r}; it must be "events" or "time"')
-        told = story.read(trace)
-        shown = told.nodes if nodes is None else list(dict.fromkeys(node.__index__() for node in nodes))
+        contents = story.read(trace)
+        shown = contents.nodes if nodes is None else list(dict.fromkeys(node.__index__() for node in nodes))
         for node in shown:
-            if node not in told.nodes:
+            if node not in contents.nodes:
                 raise UnknownNodeError(f"there is no process {node} in this trace", node=node)
-        start = told.start if start is None else float(start)
+        start = contents.start if start is None else float(start)
         mark = trace._violation
         if end is None:
             # Some invariants are checked only at intervals, so a violation can be later than the last row.
-            end = told.end if mark is None else max(told.end, mark[1])
+            end = contents.end if mark is None else max(contents.end, mark[1])
         end = float(end)
         # Written this way round, it also refuses NaN.
         if not start <= end:
@@ -115,7 +115,7 @@ class Diagram:
         if step is not None:
             row = next((row for row in trace if row.step >= step), None)
             mark = None if row is None else (step, row.at, row.node or 0, f"step {step}")
-        self._choice = choose(told, shown, start, end, events, mark)
+        self._choice = choose(contents, shown, start, end, events, mark)
         self._width, self._linear = width, scale == "time"
 
     @property

@@ -35,29 +35,29 @@ class Axis:
         # The constant keeps even the closest events apart.
         widths = [float(gap) if linear else 0.7 + log1p(gap / typical) for gap in gaps]
         scale = (right - left) / sum(widths) if widths else 0.0
-        self.places = list(accumulate((width * scale for width in widths), initial=left))
+        self.positions = list(accumulate((width * scale for width in widths), initial=left))
         paces = [gap / width for gap, width in zip(gaps, widths, strict=True)]
         self.is_stretched = not linear and bool(paces) and max(paces) > 3 * min(paces)
 
     def x(self, time: float) -> float:
         """Return the position of a time in seconds."""
-        return self.place(time / NANOSECOND)
+        return self.position(time / NANOSECOND)
 
-    def place(self, at: float) -> float:
+    def position(self, at: float) -> float:
         """Return the position of a time in nanoseconds."""
         if len(self.times) < 2:
             return (self.left + self.right) / 2
         number = min(max(bisect_right(self.times, at), 1), len(self.times) - 1)
         before, after = self.times[number - 1], self.times[number]
         share = min(max((at - before) / (after - before), 0.0), 1.0)
-        return self.places[number - 1] + share * (self.places[number] - self.places[number - 1])
+        return self.positions[number - 1] + share * (self.positions[number] - self.positions[number - 1])
 
     def time(self, x: float) -> float:
         """Return the time at a position, in nanoseconds."""
         if len(self.times) < 2:
             return float(self.times[0])
-        number = min(max(bisect_right(self.places, x), 1), len(self.places) - 1)
-        before, after = self.places[number - 1], self.places[number]
+        number = min(max(bisect_right(self.positions, x), 1), len(self.positions) - 1)
+        before, after = self.positions[number - 1], self.positions[number]
         share = min(max((x - before) / (after - before), 0.0), 1.0) if after > before else 0.0
         return self.times[number - 1] + share * (self.times[number] - self.times[number - 1])
 
@@ -69,7 +69,7 @@ class Axis:
         """
         if len(self.times) < 2:
             return list(self.times)
-        found: list[int] = []
+        ticks: list[int] = []
         # A label is centred on its tick, so it needs room on both sides.
         spaces = [(self.left - distance, self.right + distance * 0.6)]
         while spaces:
@@ -79,13 +79,13 @@ class Axis:
             tick = roundest(
                 self.time(left + distance), self.time(right - distance), self.time((left + right) / 2)
             )
-            place = self.place(tick)
+            position = self.position(tick)
             # If a nanosecond is wider than two labels, there may be no whole nanosecond in this gap.
-            if not left + distance - 1 <= place <= right - distance + 1:
+            if not left + distance - 1 <= position <= right - distance + 1:
                 continue
-            found.append(tick)
-            spaces += [(left, place), (place, right)]
-        return sorted(found)
+            ticks.append(tick)
+            spaces += [(left, position), (position, right)]
+        return sorted(ticks)
 
     def labels(self, ticks: list[int]) -> tuple[str, list[str]]:
         """Return the labels of the ticks, after a base time to add to all of them, or an empty text."""

@@ -59,9 +59,9 @@ def choose(
         if band.nodes & shown and band.start <= end and (band.end > start or band.start >= start)
     ]
     mark = mark if mark is not None and start <= mark[1] <= end else None
-    chosen = telling(items, turns(story, start, end), mark, events)
-    drawn = [item for place, item in enumerate(items) if place in chosen]
-    left_out = [item for place, item in enumerate(items) if place not in chosen]
+    chosen = most_informative(items, turns(story, start, end), mark, events)
+    drawn = [item for index, item in enumerate(items) if index in chosen]
+    left_out = [item for index, item in enumerate(items) if index not in chosen]
     return Choice(nodes, start, end, drawn, left_out, moments, lives, parts, bands, mark)
 
 
@@ -83,7 +83,7 @@ def turns(story: Story, start: float, end: float) -> list[float]:
     return sorted(time for time in times if start <= time <= end)
 
 
-def telling(
+def most_informative(
     items: list[Message | Mark], times: list[float], mark: MarkedStep | None, events: int
 ) -> set[int]:
     """Return the indexes of the most informative items."""
@@ -97,19 +97,19 @@ def telling(
     turning = [bisect(moments, time) for time in times]
     marked = None if mark is None else bisect(moments, mark[1])
 
-    def weight(place: int) -> float:
-        item = items[place]
+    def weight(index: int) -> float:
+        item = items[index]
         value = 5.0 if isinstance(item, Message) else 3.0
         if isinstance(item, Message) and item.fate == "lost":
             value += 10.0  # a lost message may be the cause of a failure
-        value += 10.0 * (1.0 - log(counts[shapes[place]]) / most)
-        after = bisect(turning, place)
-        near = [abs(place - turning[other]) for other in (after - 1, after) if 0 <= other < len(turning)]
+        value += 10.0 * (1.0 - log(counts[shapes[index]]) / most)
+        after = bisect(turning, index)
+        near = [abs(index - turning[other]) for other in (after - 1, after) if 0 <= other < len(turning)]
         value += 10.0 * max((1.0 - distance / NEAR for distance in near if distance < NEAR), default=0.0)
         if marked is not None:
-            value += 20.0 * max(0.0, 1.0 - abs(marked - place) / (2 * NEAR))
+            value += 20.0 * max(0.0, 1.0 - abs(marked - index) / (2 * NEAR))
         # The last digits of a logarithm may differ between platforms, and must not change the picture.
         return round(value, 6)
 
     # Of equally informative events, take the last ones: they are neighbours, and so show a whole exchange.
-    return set(sorted(range(len(items)), key=lambda place: (-weight(place), -place))[:events])
+    return set(sorted(range(len(items)), key=lambda index: (-weight(index), -index))[:events])

@@ -86,7 +86,7 @@ class Drawing:
         wanted = LEFT + RIGHT + 13 * len(set(times))
         self.width = width or min(max(wanted, WIDTH_MIN), WIDTH_MAX)
         self.axis = Axis(times, LEFT + 8, self.width - RIGHT, linear=linear)
-        self.y = {node: TOP + HALF + place * ROW for place, node in enumerate(choice.nodes)}
+        self.y = {node: TOP + HALF + lane * ROW for lane, node in enumerate(choice.nodes)}
         self.bottom = TOP + HALF + max(len(choice.nodes) - 1, 0) * ROW + HALF + 4
         self.boxes: list[tuple[float, float, float, float]] = []
         self.legend: dict[str, str] = {}
@@ -154,7 +154,7 @@ class Drawing:
         if not self.choice.nodes:
             yield text(LEFT, TOP + 8, "no process and nothing that happened", "q")
         for tick, label in zip(ticks, labels, strict=True):
-            x = self.axis.place(tick)
+            x = self.axis.position(tick)
             yield f'<path class="g" d="M{x:.1f} {TOP - 2}V{y:.1f}"/>'
             yield text(x, y + 12, label, "q", anchor="middle")
         yield text(4, y + 12, base, "q") if base else ""
@@ -184,16 +184,18 @@ class Drawing:
             yield titled("", title, path)
 
     def label_parts(self) -> Iterator[str]:
-        told: dict[int, int] = {}
+        last_term: dict[int, int] = {}
         # Leaders come first, so that their labels get the room.
         for part in sorted(self.choice.parts, key=lambda part: (not part.leads, part.start)):
             leads, stands = part.leads, "andidate" in part.role
             words = f"leads term {part.term}" if leads else f"term {part.term}"
             if stands:
                 words = f"{'pre-' if part.role.startswith('Pre') else ''}candidate, term {part.term}"
-            elif not leads and (part.role != "Follower" or told.get(part.node) == part.term or not part.term):
+            elif not leads and (
+                part.role != "Follower" or last_term.get(part.node) == part.term or not part.term
+            ):
                 words = f"{part.role}, term {part.term}" if part.role != "Follower" else ""
-            told[part.node] = part.term
+            last_term[part.node] = part.term
             room = self.x(part.end) - self.x(part.start)
             if words and (leads or stands or room > measure(words)):
                 yield self.put(self.x(part.start) + 2, self.y[part.node] - 7, words)
@@ -225,10 +227,10 @@ class Drawing:
 
     def runs(self, band: Band) -> list[list[int]]:
         """Return the vertical positions of the processes that a fault affects, grouped by neighbours."""
-        places = sorted(place for place, node in enumerate(self.choice.nodes) if node in band.nodes)
+        lanes = sorted(lane for lane, node in enumerate(self.choice.nodes) if node in band.nodes)
         # Within a run of neighbours, a place and its index differ by the same number.
-        runs = groupby(enumerate(places), key=lambda pair: pair[1] - pair[0])
-        return [[self.y[self.choice.nodes[place]] for _, place in run] for _, run in runs]
+        runs = groupby(enumerate(lanes), key=lambda pair: pair[1] - pair[0])
+        return [[self.y[self.choice.nodes[lane]] for _, lane in run] for _, run in runs]
 
     def label_bands(self) -> Iterator[str]:
         for band in self.choice.bands:
@@ -248,11 +250,11 @@ class Drawing:
         x, y = self.x(moment.at), self.y[moment.node]
         if moment.kind == "start":
             self.legend["start"] = "starts again"
-            title = f"n{moment.node} starts again at {told(moment.at)} {moment.words}"
+            title = f"n{moment.node} starts again at {format_time(moment.at)} {moment.words}"
             return titled("", title, f'<circle class="r" cx="{x:.1f}" cy="{y}" r="4.5"/>')
         self.legend["crash"] = "crash"
         verb = "crashes" if moment.kind == "crash" else "stays down"
-        title = f"n{moment.node} {verb} at {told(moment.at)} {moment.words}"
+        title = f"n{moment.node} {verb} at {format_time(moment.at)} {moment.words}"
         path = f'<path class="e {moment.kind.split()[0]}" d="{crossed(x, y, 6)}"/>'
         return titled("", title, path)
 
@@ -264,7 +266,7 @@ class Drawing:
         # The text runs towards the middle, so that it stays inside the picture.
         anchor = "end" if x > self.width / 2 else "start"
         yield "<g>"
-        yield f"<title>{clean(f'step {step}, {told(at)}: {words}')}</title>"
+        yield f"<title>{clean(f'step {step}, {format_time(at)}: {words}')}</title>"
         yield f'<path class="j" d="M{x:.1f} 16V{self.bottom}"/>'
         yield text(
             x + (-4 if anchor == "end" else 4), 14, short(words, int(self.width / 7)), "b1", anchor=anchor
@@ -323,15 +325,15 @@ class Drawing:
         """Return where the arrow of a message ends that the network lost: short of the receiver's line."""
         y, down = self.y[message.sender], self.y[message.receiver]
         rows = abs(down - y) / ROW
-        place = self.x(self.clip(message.sent)) + 5 + 2 * rows
-        return min(place, self.width - 6), y + (down - y) * (rows - 0.36) / rows
+        x = self.x(self.clip(message.sent)) + 5 + 2 * rows
+        return min(x, self.width - 6), y + (down - y) * (rows - 0.36) / rows
 
     @staticmethod
     def title(message: Message) -> str:
         ends = f"n{message.sender} → n{message.receiver}"
-        sent = f"sent {told(message.sent)}"
+        sent = f"sent {format_time(message.sent)}"
         if message.promised is not None:
-            sent = f"promised {told(message.promised)}, {sent}"
+            sent = f"promised {format_time(message.promised)}, {sent}"
         after = f", {lasted(message.arrived - message.sent)} later"
         if message.fate == "received":
             sent += f"{after} received{' again' if message.again else ''}"
@@ -344,7 +346,7 @@ class Drawing:
     def own(self, message: Message) -> str:
         self.legend["own"] = "promise to itself"
         x, y = self.x(self.clip(message.arrived)), self.y[message.receiver]
-        title = f"n{message.receiver} to itself: {message.words}\nat {told(message.arrived)}"
+        title = f"n{message.receiver} to itself: {message.words}\nat {format_time(message.arrived)}"
         path = f'<path d="M{x - 3:.1f} {y}c-6 -13 12 -13 6 0" style="fill:none"/>'
         return titled("m o1" + (" b" if shape_of(message) in self.beats else ""), title, path)
 
@@ -359,7 +361,7 @@ class Drawing:
         }[mark.kind]
         words = {"request": "asked", "answer": "answers", "notify": "tells", "expire": "alarm"}[mark.kind]
         self.legend[mark.kind] = {"notify": "event", "expire": "alarm"}.get(mark.kind, mark.kind)
-        title = f"n{mark.node} {words}: {mark.words}\nat {told(mark.at)}"
+        title = f"n{mark.node} {words}: {mark.words}\nat {format_time(mark.at)}"
         return titled(f"a {'i' if mark.kind in {'request', 'answer'} else ''}", title, f'<path d="{path}"/>')
 
     def stacked(self, node: int, x: float) -> int:
@@ -393,8 +395,8 @@ class Drawing:
         for part in sorted(range(parts), key=lambda part: abs(part + 0.5 - parts / 2)):
             share = (part + 0.5) / parts
             at, level = x + (to - x) * share, y + (down - y) * share + 4
-            if found := self.put(at + 4, level, name) or self.put(at - 4 - measure(name), level, name):
-                return found
+            if element := self.put(at + 4, level, name) or self.put(at - 4 - measure(name), level, name):
+                return element
         return ""
 
     # --- Below the lines ---
@@ -408,9 +410,9 @@ class Drawing:
         base = self.bottom + 46
         size = max((self.axis.right - self.axis.left) / 120, 6.0)
         bars = Counter(int((self.x(self.clip(item.at)) - self.axis.left) / size) for item in left_out)
-        for place, count in sorted(bars.items()):
+        for offset, count in sorted(bars.items()):
             # By the square root, so that a single event shows beside a hundred.
-            x, height = self.axis.left + place * size, min(2 + 2.5 * sqrt(count), 22)
+            x, height = self.axis.left + offset * size, min(2 + 2.5 * sqrt(count), 22)
             bar = f'<rect class="bar" x="{x:.1f}" y="{base - height:.1f}" width="{size - 1:.1f}" height="{height:.1f}" data-count="{count}"/>'
             yield titled("", f"{count} more here", bar)
         kinds = Counter(kind_of(item) for item in left_out).most_common(5)
@@ -526,7 +528,7 @@ def pointed(x: float, y: float, to: float, down: float) -> str:
     return f'<path class="s" d="M{to:.1f} {down:.1f}L{left[0]:.1f} {left[1]:.1f} {right[0]:.1f} {right[1]:.1f}z"/>'
 
 
-def told(at: float) -> str:
+def format_time(at: float) -> str:
     return f"{at:.9f}".rstrip("0").rstrip(".") + " s"
 
 
@@ -538,4 +540,4 @@ def lasted(seconds: float) -> str:
 
 
 def spanned(start: float, end: float) -> str:
-    return f"{told(start)} to {told(end)}"
+    return f"{format_time(start)} to {format_time(end)}"

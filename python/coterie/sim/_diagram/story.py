@@ -29,7 +29,7 @@ class Message:
     #: "received", "lost" or "under way".
     fate: str
     words: str
-    #: The index of its row in the trace.
+    #: The index of its row in the trace. Pickles of earlier releases have this name, also in the classes below.
     place: int
     #: For a promise: when it was made. It was sent later, when the disk had synced.
     promised: float | None = None
@@ -123,7 +123,7 @@ class Story:
 MARKS = frozenset({"request", "answer", "notify", "expire"})
 ROLE = re.compile(r"Role\b")
 #: The kinds of rows that are never drawn.
-UNTOLD = frozenset({"synced", "persist", "checkpoint", "set", "cancel", "link"})
+NEVER_DRAWN = frozenset({"synced", "persist", "checkpoint", "set", "cancel", "link"})
 
 
 def read(trace: Trace) -> Story:
@@ -138,9 +138,9 @@ def read(trace: Trace) -> Story:
     for row in before:
         reader.state(row)
     # Most rows are never drawn. For speed, check the verb before a `Row` object is created.
-    for place, verb in enumerate(columns["verb"]):
-        if verb not in UNTOLD:
-            reader.row(trace[place], place)
+    for index, verb in enumerate(columns["verb"]):
+        if verb not in NEVER_DRAWN:
+            reader.row(trace[index], index)
     return reader.finish()
 
 
@@ -149,7 +149,7 @@ class Reader:
 
     def __init__(self, nodes: list[int]) -> None:
         self.story = Story(nodes)
-        self.place = 0
+        self.row_index = 0
         self.up: dict[int, float] = {}
         #: By process: the number of its latest start, counted from 1.
         self.life: dict[int, int] = {}
@@ -161,34 +161,36 @@ class Reader:
         self.sent: defaultdict[tuple[int, int, str], deque[tuple[float, bool, int]]] = defaultdict(deque)
         self.arrived: set[tuple[int, int, float, str]] = set()
 
-    def row(self, row: Row, place: int) -> None:
+    def row(self, row: Row, index: int) -> None:
         """Read the row with this index."""
-        self.place = place
+        self.row_index = index
         verb = row.verb
         if verb == "receive":
             self.receive(row)
         elif verb == "lost":
             self.lose(row)
         elif verb in {"send", "promise"} and row.node is not None and row.peer is not None:
-            self.sent[row.node, row.peer, row.text].append((row.at, verb == "promise", self.place))
+            self.sent[row.node, row.peer, row.text].append((row.at, verb == "promise", self.row_index))
         elif verb in MARKS and row.node is not None:
             # Requests of a process's own application have a peer, the process itself. They are left out.
             if row.peer is None and not (verb == "notify" and ROLE.match(row.text)):
-                self.story.marks.append(Mark(verb, row.node, row.at, row.text, self.place, row.fingerprint))
+                self.story.marks.append(
+                    Mark(verb, row.node, row.at, row.text, self.row_index, row.fingerprint)
+                )
         else:
-            self.state(row, told=True)
+            self.state(row, is_shown=True)
 
-    def state(self, row: Row, *, told: bool = False) -> None:
+    def state(self, row: Row, *, is_shown: bool = False) -> None:
         """Read a row that changes a lasting state. `told` is false for earlier rows, which are not drawn."""
         # A state from before the trace is drawn from its beginning on.
         node, at = row.node, max(row.at, self.story.start)
         if row.verb == "become" and node is not None:
             self.ends(node, at)
-            self.part[node] = Part(node, at, row.role or "", row.term or 0, self.place)
+            self.part[node] = Part(node, at, row.role or "", row.term or 0, self.row_index)
         elif row.verb == "start" and node is not None:
-            self.start(row, node, at, told=told)
+            self.start(row, node, at, is_shown=is_shown)
         elif row.verb == "crash" and node is not None:
-            self.crash(row, node, at, told=told)
+            self.crash(row, node, at, is_shown=is_shown)
         elif row.verb == "begin":
             self.begin(row, at)
         elif row.verb == "end":
@@ -197,7 +199,7 @@ class Reader:
             if open_ is not None:
                 self.close(open_, at)
 
-    def start(self, row: Row, node: int, at: float, *, told: bool) -> None:
+    def start(self, row: Row, node: int, at: float, *, is_shown: bool) -> None:
         # For starts and crashes, the fingerprint is the number of the process's start.
         life = int(row.fingerprint, 16)
         # A process that cannot read its journal stays down, and the number of its starts does not increase.
@@ -205,21 +207,21 @@ class Reader:
         self.life[node] = life
         if begins:
             self.up[node] = at
-        if told and (life > 1 or not begins):
+        if is_shown and (life > 1 or not begins):
             kind = "start" if begins else "stays down"
-            self.story.moments.append(Moment(kind, node, row.at, row.text, self.place))
+            self.story.moments.append(Moment(kind, node, row.at, row.text, self.row_index))
 
-    def crash(self, row: Row, node: int, at: float, *, told: bool) -> None:
+    def crash(self, row: Row, node: int, at: float, *, is_shown: bool) -> None:
         self.ends(node, at)
         lives = self.story.lives
         # If its start is not in the trace, the process was up from the beginning.
         since = self.up.pop(node, self.story.start if node not in lives else None)
         self.life[node] = int(row.fingerprint, 16)
         lives.setdefault(node, [])
-        if told:
+        if is_shown:
             if since is not None:
                 lives[node].append((since, at))
-            self.story.moments.append(Moment("crash", node, row.at, row.text, self.place))
+            self.story.moments.append(Moment("crash", node, row.at, row.text, self.row_index))
 
     def ends(self, node: int, at: float) -> None:
         if (part := self.part.pop(node, None)) is not None:
@@ -231,12 +233,12 @@ class Reader:
         if node is None or peer is None:
             return
         sent = row.at if row.sent is None else row.sent
-        message = Message(peer, node, sent, row.at, "received", row.text, self.place)
-        found, message.promised = self.left(peer, node, row.text, sent)
+        message = Message(peer, node, sent, row.at, "received", row.text, self.row_index)
+        departure, message.promised = self.left(peer, node, row.text, sent)
         # A world that does not record has no texts, only fingerprints.
         key = (peer, node, sent, row.text or row.fingerprint)
         # A process may send equal messages twice. A message with a recorded send is no duplicate.
-        message.again = node != peer and key in self.arrived and not found
+        message.again = node != peer and key in self.arrived and not departure
         self.arrived.add(key)
         self.story.messages.append(message)
 
@@ -249,7 +251,7 @@ class Reader:
         # Without the reason for the loss, the text is that of the row in which the message was sent.
         said = re.sub(r"^(damaged|receiver down): ", "", row.text)
         _, promised = self.left(sender, receiver, said, sent)
-        message = Message(sender, receiver, sent, row.at, "lost", row.text, self.place, promised)
+        message = Message(sender, receiver, sent, row.at, "lost", row.text, self.row_index, promised)
         message.again = (sender, receiver, sent, said) in self.arrived
         self.story.messages.append(message)
 
@@ -261,18 +263,18 @@ class Reader:
         waiting = self.sent[sender, receiver, words]
         # A promise leaves only after the disk has synced, so it was made before it was sent.
         fitting = (
-            place for place, (at, promise, _) in enumerate(waiting) if at == sent or (promise and at < sent)
+            index for index, (at, promise, _) in enumerate(waiting) if at == sent or (promise and at < sent)
         )
-        place = next(fitting, None)
-        if place is None:
+        index = next(fitting, None)
+        if index is None:
             return False, None
-        at, promise, _ = waiting[place]
-        del waiting[place]
+        at, promise, _ = waiting[index]
+        del waiting[index]
         return True, at if promise else None
 
     def begin(self, row: Row, at: float) -> None:
         band = fault(row.text, self.story.nodes)
-        band.start, band.place = at, self.place
+        band.start, band.place = at, self.row_index
         if band.kind == "Heal":
             self.heal(band.nodes, at)
             self.story.bands.append(band)
@@ -298,7 +300,7 @@ class Reader:
 
     def close(self, band: Band, at: float) -> None:
         self.bands.remove(band)
-        band.end, band.last = at, self.place
+        band.end, band.last = at, self.row_index
         self.story.bands.append(band)
 
     def finish(self) -> Story:

@@ -54,17 +54,17 @@ Event = Message | Mark | Moment | Part | Band | Ended | Marked
 
 def events(choice: Choice) -> list[tuple[float, Event]]:
     """Return all events with their times, in order."""
-    told: list[tuple[float, float, Event]] = [(item.at, item.place, item) for item in choice.drawn]
-    told += [(moment.at, moment.place, moment) for moment in choice.moments]
-    told += [(part.start, part.place, part) for part in choice.parts if part.start > choice.start]
-    told += [(band.start, band.place, band) for band in choice.bands]
+    timed: list[tuple[float, float, Event]] = [(item.at, item.place, item) for item in choice.drawn]
+    timed += [(moment.at, moment.place, moment) for moment in choice.moments]
+    timed += [(part.start, part.place, part) for part in choice.parts if part.start > choice.start]
+    timed += [(band.start, band.place, band) for band in choice.bands]
     ended = [band for band in choice.bands if band.end < choice.end and band.kind != "Heal"]
-    told += [(band.end, band.last, Ended(band)) for band in ended]
+    timed += [(band.end, band.last, Ended(band)) for band in ended]
     if choice.mark is not None:
         _, at, _, words = choice.mark
-        told.append((at, inf, Marked(words)))
-    told.sort(key=lambda one: one[:2])
-    return [(at, event) for at, _, event in told]
+        timed.append((at, inf, Marked(words)))
+    timed.sort(key=lambda one: one[:2])
+    return [(at, event) for at, _, event in timed]
 
 
 class Words:
@@ -102,24 +102,24 @@ class Words:
 
     def said(self, event: Event) -> str:
         """Return the description of an event."""
-        told: str
+        text: str
         match event:
             case Message(sender=sender, receiver=receiver, fate=fate, words=words):
-                told = f"n{sender} {self.signs['line']}{self.signs['right']} n{receiver} {words}".rstrip()
-                told += "" if fate == "received" else f" ({fate})"
+                text = f"n{sender} {self.signs['line']}{self.signs['right']} n{receiver} {words}".rstrip()
+                text += "" if fate == "received" else f" ({fate})"
             case Mark(kind=kind, node=node, words=words):
-                told = f"n{node} {MARKS.get(kind, kind)} {words}"
+                text = f"n{node} {MARKS.get(kind, kind)} {words}"
             case Moment(kind=kind, node=node, words=words):
-                told = f"n{node} {VERBS[kind]} {words}"
+                text = f"n{node} {VERBS[kind]} {words}"
             case Part(node=node, role=role, term=term):
-                told = f"n{node} {role} {term}"
+                text = f"n{node} {role} {term}"
             case Band(label=label):
-                told = label
+                text = label
             case Ended(band):
-                told = f"{band.label}: over"
+                text = f"{band.label}: over"
             case Marked(words=words):
-                told = f"{self.signs['violated'] * 2} {words}"
-        return told
+                text = f"{self.signs['violated'] * 2} {words}"
+        return text
 
 
 class Lanes(Words):
@@ -128,7 +128,9 @@ class Lanes(Words):
     def __init__(self, choice: Choice, column: int, width: int, *, in_ascii: bool) -> None:
         super().__init__(choice, width, in_ascii=in_ascii)
         self.column = column
-        self.place = {node: TIME + number * column + column // 2 for number, node in enumerate(choice.nodes)}
+        self.offsets = {
+            node: TIME + number * column + column // 2 for number, node in enumerate(choice.nodes)
+        }
         self.length = TIME + column * len(choice.nodes)
 
     def all(self) -> Iterator[str]:
@@ -153,7 +155,7 @@ class Lanes(Words):
                     row, node, words if kind == "notify" and words else f"{MARKS.get(kind, kind)} {words}"
                 )
             case Moment(kind=kind, node=node):
-                row[self.place[node]] = self.signs["start" if kind == "start" else "crash"]
+                row[self.offsets[node]] = self.signs["start" if kind == "start" else "crash"]
                 self.beside(row, node, VERBS[kind])
             case Part(node=node, role=role, term=term):
                 self.beside(row, node, f"{role} {term}")
@@ -168,8 +170,8 @@ class Lanes(Words):
     def lanes(self, at: float) -> list[str]:
         """Return a line with only the processes' vertical lines at a time."""
         row = [" "] * self.length
-        for node, place in self.place.items():
-            row[place] = self.signs[self.state(node, at)]
+        for node, offset in self.offsets.items():
+            row[offset] = self.signs[self.state(node, at)]
         return row
 
     def state(self, node: int, at: float) -> str:
@@ -185,7 +187,7 @@ class Lanes(Words):
 
     def arrow(self, row: list[str], message: Message) -> None:
         """Draw a message as an arrow between two columns."""
-        tail, head = self.place[message.sender], self.place[message.receiver]
+        tail, head = self.offsets[message.sender], self.offsets[message.receiver]
         right, lost = head > tail, message.fate == "lost"
         first, last = (tail + 1, head - 1) if right else (head + 1, tail - 1)
         length = last + 1 - first
@@ -197,13 +199,13 @@ class Lanes(Words):
 
     def beside(self, row: list[str], node: int, words: str) -> None:
         """Write text to the right of a process's line, up to the next line or the end of the row."""
-        first = self.place[node] + 2
-        others = [place for place in self.place.values() if place > first]
+        first = self.offsets[node] + 2
+        others = [offset for offset in self.offsets.values() if offset > first]
         room = min(others) - first - 1 if others else self.width - first
         words = self.cut(self.plain(words), room)
         row[first : first + len(words)] = words
 
     def rule(self, row: list[str], sign: str, words: str) -> None:
         """Write text in a rule across all columns."""
-        told = f"{self.signs[sign] * 2} {self.plain(words)} "
-        row[TIME:] = told + self.signs[sign] * max(self.length - TIME - len(told), 0)
+        label = f"{self.signs[sign] * 2} {self.plain(words)} "
+        row[TIME:] = label + self.signs[sign] * max(self.length - TIME - len(label), 0)

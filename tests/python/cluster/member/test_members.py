@@ -461,7 +461,7 @@ def test_the_status_without_a_majority_says_who_answers() -> None:
             cluster.kill(number)
         cluster.restart(0)  # it waits for a leader before it applies its log
         command = [sys.executable, "-m", "coterie", "status", cluster.url, "--timeout", "1"]
-        secret = ["--secret-file", str(cluster._folder / "secret")]
+        secret = ["--secret-file", str(cluster._directory / "secret")]
         told = subprocess.run(
             [*command, *secret], capture_output=True, text=True, check=False, timeout=PATIENCE
         )
@@ -477,7 +477,7 @@ def test_the_status_says_how_far_each_member_is() -> None:
     with Cluster(3) as cluster:
         cluster.member(leader_of(cluster)).kv["x"] = "1"
         command = [sys.executable, "-m", "coterie", "status", cluster.url]
-        command += ["--secret-file", str(cluster._folder / "secret")]
+        command += ["--secret-file", str(cluster._directory / "secret")]
 
         def progress() -> list[str]:
             told = subprocess.run(command, capture_output=True, text=True, check=True, timeout=PATIENCE)

@@ -15,7 +15,7 @@ from waiting import TIMEOUT, eventually
 import coterie
 from coterie.__main__ import main
 from coterie._base.ports import free_ports
-from coterie._cluster.member import figures
+from coterie._cluster.member import measurements
 
 SECRET = b"s" * 32
 
@@ -219,7 +219,7 @@ def test_a_restore_above_the_quota_is_reported_until_the_store_has_room_and_is_d
         return next(it["command"] for it in findings if it["fault"] == "store full")
 
     with restores.start("a") as member:
-        eventually(lambda: "quota" in figures.complaint(member))
+        eventually(lambda: "quota" in measurements.complaint(member))
         assert "--quota" in advice()
         for refused in (member.disarm, lambda: member.kv.put("x", "1")):
             with pytest.raises(coterie.QuotaError):

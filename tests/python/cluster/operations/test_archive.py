@@ -23,8 +23,8 @@ import pytest
 import coterie
 from coterie import _coterie
 from coterie.__main__ import main
-from coterie._cluster.operations import archive, restoring
-from coterie._cluster.operations.archive_files import Identity, Place
+from coterie._cluster.operations import archive, archive_reader
+from coterie._cluster.operations.archive_files import Identity, Location
 
 PATIENCE = 60.0
 SECRET = b"s" * 32
@@ -46,12 +46,12 @@ class Archive:
 
     def __init__(self, folder: Path, member: coterie.Member) -> None:
         self.member, self._secret, self._log = member, folder / "secret", folder / "log"
-        self.place: Path | str = folder / "archive"
+        self.location: Path | str = folder / "archive"
         self._secret.write_bytes(SECRET)
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self, *options: str) -> None:
-        words = ["archive", self.member.url, str(self.place), "--secret-file", self._secret, *options]
+        words = ["archive", self.member.url, str(self.location), "--secret-file", self._secret, *options]
         with self._log.open("ab") as log:
             self._process = subprocess.Popen([sys.executable, "-m", "coterie", *words], stderr=log)
 
@@ -66,8 +66,8 @@ class Archive:
         """Wait until the archive has a revision, and return it."""
 
         def has_it() -> bool:
-            place = Place(str(self.place))
-            return "identity" in place.names() and place.identity().revision >= revision
+            location = Location(str(self.location))
+            return "identity" in location.names() and location.identity().revision >= revision
 
         eventually(has_it)
         return revision
@@ -95,7 +95,7 @@ class Archive:
 
     def restored(self, folder: Path, at: str | None = None) -> dict[bytes, bytes]:
         """Restore a state into a new member, and return its keys and values."""
-        words = ["restore", str(self.place), "--data-dir", str(folder), "--name", "new"]
+        words = ["restore", str(self.location), "--data-dir", str(folder), "--name", "new"]
         assert main([*words, *(["--at", at] if at else [])]) == 0
         with coterie.Member("new", listen="127.0.0.1:0", data_dir=folder, secret=SECRET) as member:
             assert member.status().revision > self.member.status().revision
@@ -117,7 +117,9 @@ def archived(tmp_path: Path) -> Iterator[Archive]:
 def test_any_revision_and_any_time_come_back(
     archived: Archive, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(restoring, "_PRECISION", 60_000)  # a busy machine may take no reading for seconds
+    monkeypatch.setattr(
+        archive_reader, "_PRECISION", 60_000
+    )  # a busy machine may take no reading for seconds
     kv = archived.member.kv
     kv["kept"] = "from the full copy"
     archived.start()
@@ -129,7 +131,7 @@ def test_any_revision_and_any_time_come_back(
         revision = archived.catch_up()
         states[revision] = {entry.key: entry.value for entry in kv.range() if b"coterie/" not in entry.key}
         if number == 1:
-            moment, then = text_of(Place(str(archived.place)).pieces()[1][-1].time), revision
+            moment, then = text_of(Location(str(archived.location)).pieces()[1][-1].time), revision
             # Killed without any warning, and started again.
             archived.stop(signal.SIGKILL)
             kv["meanwhile"] = "nobody archived"
@@ -144,7 +146,7 @@ def test_any_revision_and_any_time_come_back(
         assert archived.restored(tmp_path / str(revision), str(revision)) == state
     assert archived.restored(tmp_path / "moment", moment) == states[then]
     assert archived.stop() == 0
-    assert restoring.verify(str(archived.place))[0] == []
+    assert archive_reader.verify(str(archived.location))[0] == []
 
 
 def test_the_roles_of_each_moment_come_back(archived: Archive, tmp_path: Path) -> None:
@@ -155,7 +157,7 @@ def test_the_roles_of_each_moment_come_back(archived: Archive, tmp_path: Path) -
         archived.member.roles.grant(user, read="")
         revisions[user] = archived.member.status().revision
     # Without any other write.
-    eventually(lambda: Place(str(archived.place)).identity().revision >= revisions["bob"])
+    eventually(lambda: Location(str(archived.location)).identity().revision >= revisions["bob"])
     for user, revision in revisions.items():
         archived.restored(tmp_path / user, str(revision))
         with coterie.Member("new", listen="127.0.0.1:0", data_dir=tmp_path / user) as member:
@@ -163,7 +165,7 @@ def test_the_roles_of_each_moment_come_back(archived: Archive, tmp_path: Path) -
 
 
 def test_a_revision_of_more_than_64_mebibytes_is_archived_and_restored(archived: Archive) -> None:
-    kv, place = archived.member.kv, str(archived.place)
+    kv, location = archived.member.kv, str(archived.location)
     # The event of a deletion has the key, but not the value.
     keys = {b"large/%d" % number + bytes(1_000_000) for number in range(68)}
     for key in keys:
@@ -172,9 +174,9 @@ def test_a_revision_of_more_than_64_mebibytes_is_archived_and_restored(archived:
     archived.catch_up()
     assert kv.delete(prefix="large/", timeout=PATIENCE) == len(keys)
     archived.catch_up()
-    [copy], _ = Place(place).pieces()
-    assert keys <= Place(place).read_copy(copy).keys()
-    assert archived.restored(Path(f"{place} restored")).keys() == {b"marker"}
+    [copy], _ = Location(location).pieces()
+    assert keys <= Location(location).read_copy(copy).keys()
+    assert archived.restored(Path(f"{location} restored")).keys() == {b"marker"}
 
 
 def test_all_members_of_a_new_cluster_get_the_same_backup(archived: Archive, tmp_path: Path) -> None:
@@ -185,7 +187,7 @@ def test_all_members_of_a_new_cluster_get_the_same_backup(archived: Archive, tmp
     peers = "n0=127.0.0.1:1,n1=127.0.0.1:2"
     for name in ("n0", "n1"):
         words = ["--data-dir", str(tmp_path / "new" / name), "--name", name, "--peers", peers]
-        assert main(["restore", str(archived.place), *words]) == 0
+        assert main(["restore", str(archived.location), *words]) == 0
     with coterie.Cluster(2, tmp_path / "new") as cluster, cluster.connect(timeout=PATIENCE) as client:
         assert client.kv.count("key ") == 300
 
@@ -199,13 +201,13 @@ def test_whatever_is_missing_damaged_or_exchanged_is_found(
         archived.catch_up()
     # After SIGTERM it may write some changes twice, and then nothing is lost with one of the two files.
     archived.stop(signal.SIGKILL)
-    place = str(archived.place)
-    changes = sorted(Path(place).glob("changes-*"))
+    location = str(archived.location)
+    changes = sorted(Path(location).glob("changes-*"))
     assert len(changes) >= 3
 
     def is_found() -> bool:
-        status = main(["archive", "verify", place])
-        restored = main(["restore", place, "--data-dir", str(tmp_path / "new"), "--name", "new"])
+        status = main(["archive", "verify", location])
+        restored = main(["restore", location, "--data-dir", str(tmp_path / "new"), "--name", "new"])
         assert status == restored
         return status == 1 and not (tmp_path / "new").exists()
 
@@ -220,7 +222,7 @@ def test_whatever_is_missing_damaged_or_exchanged_is_found(
     changes[0].write_bytes(other)
     assert is_found()
     changes[0].write_bytes(one)
-    assert main(["archive", "verify", place]) == 0
+    assert main(["archive", "verify", location]) == 0
     capsys.readouterr()
 
 
@@ -229,14 +231,14 @@ def test_a_missing_full_copy_is_found_although_a_later_one_is_there(archived: Ar
     eventually(
         lambda: (
             archived.catch_up()
-            and len({each.revision for each in Place(str(archived.place)).pieces()[0]}) > 1
+            and len({each.revision for each in Location(str(archived.location)).pieces()[0]}) > 1
         )
     )
     archived.stop()
-    first = min(Path(archived.place).glob("full-*"))
-    for file in Path(archived.place).glob(f"{first.name[:38]}-*"):  # all of that revision
+    first = min(Path(archived.location).glob("full-*"))
+    for file in Path(archived.location).glob(f"{first.name[:38]}-*"):  # all of that revision
         file.unlink()
-    assert "the full copy of revision" in restoring.verify(str(archived.place))[0][0]
+    assert "the full copy of revision" in archive_reader.verify(str(archived.location))[0][0]
 
 
 def test_the_last_changes_are_archived_if_it_ends_right_after_its_first_copy(
@@ -249,7 +251,7 @@ def test_the_last_changes_are_archived_if_it_ends_right_after_its_first_copy(
     monkeypatch.setattr(archive.Archiver, "_announce", interrupted)
     archived.member.kv["first"] = "1"
     with pytest.raises(KeyboardInterrupt):
-        archive.Archiver(archived.member, Place(str(archived.place)), 3600, None).run()
+        archive.Archiver(archived.member, Location(str(archived.location)), 3600, None).run()
     assert "coterie/archive/place" in archived.member.kv, "so that the doctor knows that it has stopped"
     assert b"last" in archived.restored(tmp_path / "new")
 
@@ -258,20 +260,20 @@ def test_the_last_changes_are_archived_if_it_ends_right_after_its_first_copy(
 def test_an_archiver_that_ends_while_it_syncs_a_note_archives_each_change_once(
     archived: Archive, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, notes: int
 ) -> None:
-    write, count = Place.write_identity, itertools.count(1)
+    write, count = Location.write_identity, itertools.count(1)
 
-    def interrupted(place: Place, identity: Identity) -> None:
-        write(place, identity)
+    def interrupted(location: Location, identity: Identity) -> None:
+        write(location, identity)
         if next(count) == notes:
             archived.member.kv["last"] = "1"
             raise KeyboardInterrupt
 
-    monkeypatch.setattr(Place, "write_identity", interrupted)
-    place = Place(str(archived.place))
+    monkeypatch.setattr(Location, "write_identity", interrupted)
+    location = Location(str(archived.location))
     with pytest.raises(KeyboardInterrupt):
-        archive.Archiver(archived.member, place, 3600, None).run()
+        archive.Archiver(archived.member, location, 3600, None).run()
     assert b"last" in archived.restored(tmp_path / "new")
-    assert all(one.revision == other.after for one, other in itertools.pairwise(place.pieces()[1]))
+    assert all(one.revision == other.after for one, other in itertools.pairwise(location.pieces()[1]))
 
 
 def test_the_last_changes_are_archived_at_the_end(archived: Archive, tmp_path: Path) -> None:
@@ -291,7 +293,7 @@ def test_an_archive_outlasts_the_deletion_of_all_keys_and_ends_when_its_files_ar
     archived.member.kv.delete(prefix="")
     eventually(lambda: "coterie/archive/place" in archived.member.kv)
     archived.catch_up()
-    Path(archived.place).rename(f"{archived.place} moved")
+    Path(archived.location).rename(f"{archived.location} moved")
     archived.member.kv["key"] = "1"
     eventually(lambda: archived.trouble(capsys)[0] == ["archive stopped"])
     assert archived.stop(signal.SIGCONT) == 1
@@ -302,7 +304,7 @@ def test_an_archive_belongs_to_one_cluster(archived: Archive, tmp_path: Path) ->
     archived.catch_up()
     archived.stop()
     with coterie.Member("b", listen="127.0.0.1:0", data_dir=tmp_path / "b", secret=SECRET) as other:
-        words = ["archive", other.url, str(archived.place), "--secret-file", str(tmp_path / "secret")]
+        words = ["archive", other.url, str(archived.location), "--secret-file", str(tmp_path / "secret")]
         assert main(words) == 1
 
 
@@ -315,20 +317,20 @@ def test_changes_that_the_cluster_has_discarded_are_a_gap_that_is_told(
     archived.catch_up()
     archived.stop()
     assert archived.trouble(capsys) == (["archive stopped"], {"runs": 0, "has_gap": 0})
-    before = Place(str(archived.place)).identity().revision
+    before = Location(str(archived.location)).identity().revision
     archived.member.kv["key"] = "lost"
     archived.member.kv["key"] = "2"
     archived.member.compact(archived.member.status().revision)
     archived.start()
     archived.catch_up()
     assert archived.trouble(capsys) == (["archive gap"], {"runs": 1, "has_gap": 1})
-    [problem], _ = restoring.verify(str(archived.place))
+    [problem], _ = archive_reader.verify(str(archived.location))
     assert problem.startswith(f"the changes after revision {before}, up to revision ")
-    assert main(["archive", "verify", str(archived.place), "--accept-gaps"]) == 0
+    assert main(["archive", "verify", str(archived.location), "--accept-gaps"]) == 0
     assert archived.restored(tmp_path / "after")[b"key"] == b"2"
     assert f"--at {before} has them" in caplog.text
     assert archived.restored(tmp_path / "before", str(before))[b"key"] == b"1"
-    words = ["restore", str(archived.place), "--data-dir", str(tmp_path / "gap"), "--name", "new"]
+    words = ["restore", str(archived.location), "--data-dir", str(tmp_path / "gap"), "--name", "new"]
     assert main([*words, "--at", str(before + 1)]) == 1
     assert f"does not have the changes after revision {before}" in capsys.readouterr().err
 
@@ -343,28 +345,28 @@ def test_only_what_restoring_needs_is_kept(archived: Archive, tmp_path: Path) ->
         time.sleep(0.1)
     archived.catch_up()
     archived.stop()
-    assert restoring.verify(str(archived.place))[0] == []
-    oldest = min(piece.time for piece in Place(str(archived.place)).pieces()[0])
+    assert archive_reader.verify(str(archived.location))[0] == []
+    oldest = min(piece.time for piece in Location(str(archived.location)).pieces()[0])
     assert oldest / 1000 > time.time() - 60
     assert archived.restored(tmp_path / "new")[b"key"] == archived.member.kv["key"]
 
 
 def test_an_earlier_full_copy_is_kept_in_place_of_a_damaged_one(archived: Archive) -> None:
-    place = Place(str(archived.place))
-    archiver = archive.Archiver(archived.member, place, 3600, keep=-3600)  # so that all files are too old
+    location = Location(str(archived.location))
+    archiver = archive.Archiver(archived.member, location, 3600, keep=-3600)  # so that all files are too old
     archiver._note(archiver._copy())
     revisions = []
     for _ in range(2):
         archived.member.kv["key"] = "1"
         revisions.append(archiver._copy())
-    max(Path(archived.place).glob("full-*")).write_bytes(b"damage")
+    max(Path(archived.location).glob("full-*")).write_bytes(b"damage")
     archiver._discard()
-    assert [copy.revision for copy in place.pieces()[0]] == revisions
+    assert [copy.revision for copy in location.pieces()[0]] == revisions
 
 
 def test_fsspec_opens_the_place_of_an_archive(archived: Archive, tmp_path: Path) -> None:
     pytest.importorskip("fsspec")
-    archived.place = f"file://{tmp_path / 'store' / 'archive'}"
+    archived.location = f"file://{tmp_path / 'store' / 'archive'}"
     archived.start()
     archived.member.kv["key"] = "1"
     archived.catch_up()
@@ -375,7 +377,7 @@ def test_fsspec_opens_the_place_of_an_archive(archived: Archive, tmp_path: Path)
 def test_a_time_while_the_archiver_is_away_is_refused(
     archived: Archive, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(restoring, "_PRECISION", 0)  # so that the outage may be short
+    monkeypatch.setattr(archive_reader, "_PRECISION", 0)  # so that the outage may be short
     archived.start()
     archived.catch_up()
     archived.stop()
@@ -385,7 +387,7 @@ def test_a_time_while_the_archiver_is_away_is_refused(
     archived.start()
     archived.catch_up()
     with pytest.raises(coterie.ConfigError, match="is not known") as refusal:
-        restoring.extract(str(archived.place), moment)
+        archive_reader.extract(str(archived.location), moment)
     before, after = map(int, re.findall(r"revision (\d+) at", str(refusal.value)))
     assert before < paid < after
     assert archived.restored(tmp_path / "new", str(paid))[b"order"] == b"paid"
@@ -396,7 +398,7 @@ def test_a_place_that_refuses_writes_is_waited_for_and_the_doctor_says_so(
 ) -> None:
     archived.start()
     archived.catch_up()
-    obstacle = Path(archived.place, ".identity")  # the name under which `identity` is written first
+    obstacle = Path(archived.location, ".identity")  # the name under which `identity` is written first
 
     def is_blocked() -> bool:
         with contextlib.suppress(FileExistsError):  # it is being written
@@ -409,7 +411,7 @@ def test_a_place_that_refuses_writes_is_waited_for_and_the_doctor_says_so(
     obstacle.rmdir()
     archived.catch_up()
     assert archived.log().count("until the place works again") == 1
-    assert restoring.verify(str(archived.place))[0] == []
+    assert archive_reader.verify(str(archived.location))[0] == []
     assert archived.restored(tmp_path / "new")[b"key"] == b"meanwhile"
 
 
@@ -461,7 +463,7 @@ def test_a_standby_waits_and_takes_over_while_the_store_is_full(tmp_path: Path) 
         finally:
             first.stop(signal.SIGKILL)
             standby.stop(signal.SIGKILL)
-    assert restoring.verify(str(first.place))[0] == []
+    assert archive_reader.verify(str(first.location))[0] == []
 
 
 def test_an_archive_knows_its_cluster_after_all_keys_were_deleted_in_its_absence(archived: Archive) -> None:
@@ -480,14 +482,14 @@ def test_a_first_copy_without_a_note_is_taken_up_and_other_files_without_one_are
     archived.catch_up()
     archived.catch_up()
     archived.stop()
-    Path(archived.place, "identity").unlink()
+    Path(archived.location, "identity").unlink()
     with pytest.raises(coterie.ConfigError, match="but not its file `identity`"):
-        archive.Archiver(archived.member, Place(str(archived.place)), 3600, None).run()
-    for file in Path(archived.place).glob("changes-*"):
+        archive.Archiver(archived.member, Location(str(archived.location)), 3600, None).run()
+    for file in Path(archived.location).glob("changes-*"):
         file.unlink()
     archived.start()
     archived.catch_up()
-    assert restoring.verify(str(archived.place))[0] == []
+    assert archive_reader.verify(str(archived.location))[0] == []
 
 
 @pytest.mark.parametrize(
@@ -514,15 +516,15 @@ def test_an_archive_is_not_continued_by_a_cluster_that_has_lost_its_last_writes(
     journal.write_bytes(journal.read_bytes().replace(b"value 010", b"is damage"))
     assert main(["accept-loss", str(tmp_path / "a")]) == 0
     assert re.search(r"fencing tokens again.*new place", capsys.readouterr().out, re.DOTALL)
-    place = Place(str(archived.place))
-    files = place.pieces()
+    location = Location(str(archived.location))
+    files = location.pieces()
     with start() as member:
         for number in range(later_writes):
             member.kv[f"new/{number}"] = "1"
 
         def assert_refused() -> None:
             with pytest.raises(coterie.ConfigError, match="writes that the cluster has lost"):
-                archive.Archiver(member, place, 3600, None).run()
+                archive.Archiver(member, location, 3600, None).run()
 
         if evidence == "refusal":
             assert_refused()
@@ -533,8 +535,8 @@ def test_an_archive_is_not_continued_by_a_cluster_that_has_lost_its_last_writes(
         if evidence != "history":
             member.compact(member.status().revision)
         assert_refused()
-    assert place.pieces() == files
-    assert b"old/19" in restoring.extract(str(archived.place), None)[1]
+    assert location.pieces() == files
+    assert b"old/19" in archive_reader.extract(str(archived.location), None)[1]
 
 
 def test_an_archiver_that_sleeps_through_a_loss_of_writes_notices_it(tmp_path: Path) -> None:
@@ -561,7 +563,7 @@ def test_an_archiver_that_sleeps_through_a_loss_of_writes_notices_it(tmp_path: P
         archived.stop(signal.SIGKILL)
         member.close()
     assert "writes that the cluster has lost" in archived.log()
-    assert b"new/29" not in restoring.extract(str(archived.place), None)[1]
+    assert b"new/29" not in archive_reader.extract(str(archived.location), None)[1]
 
 
 def test_a_place_that_does_not_answer_is_reported_and_does_not_delay_the_end(
@@ -570,14 +572,14 @@ def test_a_place_that_does_not_answer_is_reported_and_does_not_delay_the_end(
     archived.start()
     archived.catch_up()
     archived.stop()
-    place, answers, locks = Place(str(archived.place)), threading.Event(), []
-    monkeypatch.setattr(place, "_write", lambda *_: answers.wait(PATIENCE))
-    monkeypatch.setattr(archive, "_SILENCE_FINISHING", 0.1)
-    archiver = archive.Archiver(archived.member, place, 3600, None)
+    location, answers, locks = Location(str(archived.location)), threading.Event(), []
+    monkeypatch.setattr(location, "_write", lambda *_: answers.wait(PATIENCE))
+    monkeypatch.setattr(archive, "_LOCATION_TIMEOUT_FINISHING", 0.1)
+    archiver = archive.Archiver(archived.member, location, 3600, None)
     add = archiver._add
 
     def add_in_short_time(*arguments: object) -> None:
-        place.timeout = 0.1
+        location.timeout = 0.1
         add(*arguments)
 
     def interrupted(_: float) -> None:
@@ -613,4 +615,4 @@ def test_an_archiver_that_loses_its_right_says_so_and_loses_nothing(
     roles.grant("keeper", administer=True)
     archived.start("--secret-file", str(tmp_path / "keeper"))
     archived.catch_up()
-    assert restoring.verify(str(archived.place))[0] == []
+    assert archive_reader.verify(str(archived.location))[0] == []

@@ -26,13 +26,13 @@ import coterie
 from coterie import _coterie
 from coterie.__main__ import main
 from coterie._cluster.client.rules import ROLES_KEY
-from coterie._cluster.operations import restoring
+from coterie._cluster.operations import archive_reader
 from coterie._cluster.operations.archive_files import (
     OWN_KEYS,
     Change,
     Identity,
+    Location,
     Piece,
-    Place,
     Reading,
     decode_state,
     encode_state,
@@ -141,7 +141,7 @@ def archiving(member: coterie.Member, directory: Path, *options: str) -> Iterato
             assert watch.next_batch(60)
             yield
             last, end = member.kv.put("last", ""), time.monotonic() + 60
-            while Place(str(directory / "archive")).identity().revision < last:
+            while Location(str(directory / "archive")).identity().revision < last:
                 assert time.monotonic() < end
                 time.sleep(0.05)
         finally:
@@ -157,7 +157,7 @@ def restored(source: Path, directory: Path, *options: str) -> Iterator[coterie.M
 
 def assert_equal_to_backup(archive: Path, backup: bytes) -> None:
     revision, entries = _coterie.decode_backup(backup)
-    again = _coterie.decode_backup(encode_state(*restoring.extract(str(archive), str(revision))))
+    again = _coterie.decode_backup(encode_state(*archive_reader.extract(str(archive), str(revision))))
     assert again == (revision, [entry for entry in entries if entry[0] not in OWN_KEYS])
 
 
@@ -187,7 +187,7 @@ def test_a_restore_at_a_revision_equals_the_backup_of_that_revision(tmp_path: Pa
             go_on(5)
             revision = member._core.backup(str(tmp_path / "last"), 60)[0]
             expected = recipes(member)
-    assert restoring.verify(str(tmp_path / "archive"))[0] == []
+    assert archive_reader.verify(str(tmp_path / "archive"))[0] == []
     for backup in backups:
         assert_equal_to_backup(tmp_path / "archive", backup.read_bytes())
     with (
@@ -210,7 +210,7 @@ def earlier(tmp_path: Path) -> dict[str, Any]:
 
 
 def test_an_archive_of_the_last_release_equals_its_backups(tmp_path: Path, earlier: dict[str, Any]) -> None:
-    assert restoring.verify(str(tmp_path / "archive"))[0] == []
+    assert archive_reader.verify(str(tmp_path / "archive"))[0] == []
     for backup in earlier["backups"]:
         assert_equal_to_backup(tmp_path / "archive", zlib.decompress(base64.b64decode(backup)))
     with restored(tmp_path / "archive", tmp_path / "new", "--at", str(earlier["revision"])) as member:
@@ -220,9 +220,9 @@ def test_an_archive_of_the_last_release_equals_its_backups(tmp_path: Path, earli
 def test_an_outage_in_an_archive_of_the_last_release_is_told_from_an_idle_time(
     tmp_path: Path, earlier: dict[str, Any]
 ) -> None:
-    assert restoring.extract(str(tmp_path / "archive"), earlier["idle"])[1][b"phase"].value == b"idle"
+    assert archive_reader.extract(str(tmp_path / "archive"), earlier["idle"])[1][b"phase"].value == b"idle"
     with pytest.raises(coterie.ConfigError, match=r"revision \d+ at .*, and revision \d+ at"):
-        restoring.extract(str(tmp_path / "archive"), earlier["outage"])
+        archive_reader.extract(str(tmp_path / "archive"), earlier["outage"])
 
 
 # Archives with chosen times, in seconds after the first full copy.
@@ -234,7 +234,7 @@ class Planted:
     """An archive that a test writes file by file. Revision N sets one key to N."""
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.directory, self.place, self._monkeypatch = directory, Place(str(directory)), monkeypatch
+        self.directory, self.location, self._monkeypatch = directory, Location(str(directory)), monkeypatch
         self.identity = Identity("one", 0, 0, readings=())
         self.copy(0, 1)
 
@@ -245,25 +245,25 @@ class Planted:
 
     def note(self, **fields: Any) -> None:
         self.identity = self.identity._replace(**fields)
-        self.place.write_identity(self.identity)
+        self.location.write_identity(self.identity)
 
     def copy(self, second: float, revision: int) -> None:
         self._set_clock(second, revision)
-        self.place.add_copy(revision, encode_state(revision, {b"n": self._change(revision)}))
+        self.location.add_copy(revision, encode_state(revision, {b"n": self._change(revision)}))
         self.note(copies=(*self.identity.copies, revision))
 
     def changes(self, second: float, after: int, revision: int, readings: dict[float, int]) -> None:
         self._set_clock(second, revision)
         times = {int((START + at) * 1000): seen for at, seen in readings.items()}
         changes = map(self._change, range(after + 1, revision + 1))
-        self.place.add_changes(after, revision, changes, [Reading(at, at, it) for at, it in times.items()])
+        self.location.add_changes(after, revision, changes, [Reading(at, at, it) for at, it in times.items()])
 
     def _change(self, revision: int) -> Change:
         return Change(revision, b"n", b"%d" % revision, 1, revision)
 
     def at(self, second: float) -> int:
         moment = datetime.fromtimestamp(START + second).astimezone().isoformat()
-        revision, state = restoring.extract(str(self.directory), moment)
+        revision, state = archive_reader.extract(str(self.directory), moment)
         assert state == {b"n": self._change(revision)}
         return revision
 
@@ -300,23 +300,23 @@ def test_a_time_in_a_gap_is_refused_and_gaps_in_a_row_can_be_accepted(planted: P
     for second in (50, 150):
         with pytest.raises(coterie.ConfigError, match=r"one of these revisions$"):
             planted.at(second)
-    assert len(restoring.verify(str(planted.directory))[0]) == 2
-    assert restoring.verify(str(planted.directory), accepts_gaps=True)[0] == []
+    assert len(archive_reader.verify(str(planted.directory))[0]) == 2
+    assert archive_reader.verify(str(planted.directory), accepts_gaps=True)[0] == []
 
 
 def test_changes_that_two_files_have_are_applied_once(planted: Planted) -> None:
     for after, revision in ((1, 3), (1, 4)):
         lines = [json.dumps([each, "bg==", "MA=="]) for each in range(after + 1, revision + 1)]
-        planted.place._add("changes", after, revision, zlib.compress("\n".join(lines).encode()))
-    assert restoring.extract(str(planted.directory), None) == (4, {b"n": Change(4, b"n", b"0", 1, 4)})
+        planted.location._add("changes", after, revision, zlib.compress("\n".join(lines).encode()))
+    assert archive_reader.extract(str(planted.directory), None) == (4, {b"n": Change(4, b"n", b"0", 1, 4)})
 
 
 def test_the_latest_state_comes_back_if_only_a_copy_after_the_last_note_is_kept(planted: Planted) -> None:
     planted.copy(10, 7)
     planted.note(revision=5, copies=(7,))
     min(planted.directory.glob("full-*")).unlink()
-    assert restoring.verify(str(planted.directory))[0] == []
-    assert restoring.extract(str(planted.directory), None)[0] == 7
+    assert archive_reader.verify(str(planted.directory))[0] == []
+    assert archive_reader.extract(str(planted.directory), None)[0] == 7
 
 
 @pytest.mark.parametrize("kind", ["full", "changes"])
@@ -324,9 +324,9 @@ def test_verify_reads_what_a_restore_reads(planted: Planted, kind: str) -> None:
     content = b"with the right checksum"
     name = Piece(kind, kind == "changes", 2, 0, hashlib.sha256(content).hexdigest()).name
     (planted.directory / name).write_bytes(content)
-    [problem], _ = restoring.verify(str(planted.directory))
+    [problem], _ = archive_reader.verify(str(planted.directory))
     with pytest.raises(coterie.ConfigError) as refusal:
-        restoring.extract(str(planted.directory), None)
+        archive_reader.extract(str(planted.directory), None)
     assert name in problem
     assert str(refusal.value) == problem
 
@@ -340,11 +340,11 @@ def test_a_damaged_full_copy_is_replaced_by_an_earlier_one_if_no_change_is_missi
     planted.changes(4, 5, 6, {})
     for file in sorted(planted.directory.glob("full-*"))[1:]:
         file.write_bytes(b"damage")
-    assert restoring.extract(str(planted.directory), None) == (6, {b"n": Change(6, b"n", b"6", 1, 6)})
+    assert archive_reader.extract(str(planted.directory), None) == (6, {b"n": Change(6, b"n", b"6", 1, 6)})
     assert caplog.text.count("is damaged") == 2
     min(planted.directory.glob("changes-*")).unlink()
     with pytest.raises(coterie.ConfigError, match=r"full-.* is damaged"):
-        restoring.extract(str(planted.directory), None)
+        archive_reader.extract(str(planted.directory), None)
 
 
 def test_verify_checks_a_backup(planted: Planted, capsys: pytest.CaptureFixture[str]) -> None:
@@ -373,8 +373,8 @@ def test_stray_files_are_ignored(planted: Planted) -> None:
     real = min(planted.directory.glob("changes-*")).name
     for name in ("full-backup-of-last-week", f"{real}.bak", f".{real}", "changes-1-2-3-4", "README"):
         (planted.directory / name).write_text("stray")
-    assert restoring.verify(str(planted.directory))[0] == []
-    assert restoring.extract(str(planted.directory), None)[0] == 2
+    assert archive_reader.verify(str(planted.directory))[0] == []
+    assert archive_reader.extract(str(planted.directory), None)[0] == 2
 
 
 def test_a_fresh_volume_is_an_empty_directory(planted: Planted, tmp_path: Path) -> None:

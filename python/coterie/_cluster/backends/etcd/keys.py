@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from coterie._cluster.backends.core import Found, covered, key_bytes, key_range, now, value_bytes
+from coterie._cluster.backends.core import RawEntry, covered, key_bytes, key_range, now, value_bytes
 from coterie._cluster.backends.etcd.server import EtcdServer, text_of
-from coterie._cluster.backends.etcd.watch import EtcdWatch, found
+from coterie._cluster.backends.etcd.watch import EtcdWatch, decode_entry
 from coterie._cluster.backends.keys import Keys
 from coterie._cluster.backends.records import Compare, Step, condition
 from coterie._cluster.client.threads import PRESENT
@@ -31,11 +31,11 @@ def key_question(low: bytes, high: bytes | None) -> dict[str, str]:
 class EtcdKeys(EtcdServer, Keys):
     """The key-value store of an etcd cluster."""
 
-    def entry(self, key: str | bytes, revision: int | None, timeout: float) -> Found | None:
+    def entry(self, key: str | bytes, revision: int | None, timeout: float) -> RawEntry | None:
         """Return the entry of a key; None if the key does not exist."""
         question = {"key": text_of(key_bytes(key)), "revision": str(revision or 0)}
         entries = self.request("kv/range", question, timeout).get("kvs", [])
-        return found(entries[0]) if entries else None
+        return decode_entry(entries[0]) if entries else None
 
     def put(self, key: str | bytes, value: Any, lease: int, timeout: float) -> int:
         """Set a key, which is deleted with its lease unless that is 0, and return the revision."""
@@ -44,7 +44,7 @@ class EtcdKeys(EtcdServer, Keys):
         question = {"key": text_of(key_bytes(key)), "value": text_of(value_bytes(value)), "lease": str(lease)}
         return int(self.request("kv/put", question, timeout, changes=True)["header"]["revision"])
 
-    def range(self, *question: Any) -> tuple[list[Found], bool, int, int]:
+    def range(self, *question: Any) -> tuple[list[RawEntry], bool, int, int]:
         """Return entries, whether there are more, the number of all entries, and the revision."""
         start, end, prefix, limit, descending, keys_only, count_only, revision, timeout = question
         asked: dict[str, Any] = key_question(*key_range(start, end, prefix=prefix))
@@ -53,14 +53,19 @@ class EtcdKeys(EtcdServer, Keys):
         if descending:
             asked |= {"sort_order": "DESCEND", "sort_target": "KEY"}
         try:
-            told = self.request("kv/range", asked, timeout)
+            response = self.request("kv/range", asked, timeout)
         except AuthError:
             if question[:-1] != PRESENT:
                 raise
             # A user who may read only some keys can still learn the revision, perhaps a slightly earlier one.
-            told = self.request("kv/txn", {}, timeout)
-        entries = [found(entry) for entry in told.get("kvs", [])]
-        return entries, told.get("more", False), int(told.get("count", 0)), int(told["header"]["revision"])
+            response = self.request("kv/txn", {}, timeout)
+        entries = [decode_entry(entry) for entry in response.get("kvs", [])]
+        return (
+            entries,
+            response.get("more", False),
+            int(response.get("count", 0)),
+            int(response["header"]["revision"]),
+        )
 
     def _commit(
         self, compares: Sequence[Compare], success: Sequence[Step], failure: Sequence[Step], timeout: float
@@ -73,16 +78,16 @@ class EtcdKeys(EtcdServer, Keys):
         until = now() + timeout
         self.knock(timeout)
         # Not repeated once it was sent: etcd cannot tell a copy from a new transaction.
-        told = self.request("kv/txn", question, until - now(), changes=True, repeatable=False)
-        succeeded = told.get("succeeded", False)
+        response = self.request("kv/txn", question, until - now(), changes=True, repeatable=False)
+        succeeded = response.get("succeeded", False)
         steps, results = success if succeeded else failure, list[Any]()
-        for (kind, _, _), answer in zip(steps, told.get("responses", []), strict=True):
+        for (kind, _, _), answer in zip(steps, response.get("responses", []), strict=True):
             [result] = answer.values()
             if kind == "get":
-                results.append([found(entry) for entry in result.get("kvs", [])])
+                results.append([decode_entry(entry) for entry in result.get("kvs", [])])
             else:
                 results.append(None if kind == "put" else int(result.get("deleted", 0)))
-        return succeeded, results, int(told["header"]["revision"])
+        return succeeded, results, int(response["header"]["revision"])
 
     def compact(self, revision: int, timeout: float) -> None:
         """Discard the history before a revision."""

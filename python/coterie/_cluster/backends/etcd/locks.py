@@ -12,16 +12,17 @@ import threading
 from math import ceil
 from typing import Any
 
-from coterie._cluster.backends.core import Found, now
+from coterie._cluster.backends.core import now
 from coterie._cluster.backends.etcd.keys import EtcdKeys, key_question
 from coterie._cluster.backends.etcd.server import text_of
-from coterie._cluster.backends.etcd.watch import found
+from coterie._cluster.backends.etcd.watch import decode_entry
 from coterie._cluster.backends.queues import Queues, Ticket
 from coterie._cluster.backends.renewals import CLOSE_TIMEOUT, DRIFT, RenewedHold
+from coterie._cluster.client.values import Entry
 from coterie.exceptions import CompactedError, CoterieError, RequestError, StoppedError, UnavailableError
 
 # Seconds after which a waiting client checks the queue itself, in case the server has lost the history.
-_LOOK_EVERY = 10.0
+_POLL_INTERVAL = 10.0
 
 
 class _Lease:
@@ -60,17 +61,17 @@ class _EtcdTicket(Ticket):
         self._etcd = core
         self._lease: _Lease | None = None
 
-    def take(self, timeout: float) -> tuple[RenewedHold, list[Found] | None]:
+    def take(self, timeout: float) -> tuple[RenewedHold, list[Entry] | None]:
         until = now() + timeout
         if self._lease is not None and self._lease.until <= now():
             # Its key would block the next one until etcd notices that the lease has expired.
-            self._etcd.chores.add(functools.partial(self._etcd.revoke, self._lease))
+            self._etcd.cleanups.add(functools.partial(self._etcd.revoke, self._lease))
             self._lease = None
         while True:
             if self._lease is None:
                 self._lease = self._etcd.lend(self.ttl, max(0.0, until - now()))
             try:
-                taken = self._etcd.take_place(self.queue, self.value, self._lease, until - now())
+                taken = self._etcd.enqueue(self.queue, self.value, self._lease, until - now())
             except RequestError as error:
                 if "lease not found" not in str(error):
                     raise
@@ -106,16 +107,16 @@ class EtcdCore(EtcdKeys, Queues):
                 if lease.wanted == wanted and lease.until - asked > lease.ttl / 2:
                     self._free_leases.remove(lease)
                     return lease
-        told = self.request("lease/grant", {"TTL": str(wanted)}, timeout)
-        granted = float(told["TTL"])
+        response = self.request("lease/grant", {"TTL": str(wanted)}, timeout)
+        granted = float(response["TTL"])
         # The server may grant more than was asked for. The time counts from the request, which is no later
         # than the server's own start.
-        return _Lease(int(told["ID"]), wanted, granted, asked + granted * (1 - DRIFT))
+        return _Lease(int(response["ID"]), wanted, granted, asked + granted * (1 - DRIFT))
 
     def reuse(self, lease: _Lease) -> None:
         """Keep a lease that is no longer used, for the next lock."""
         if lease.is_doubtful:
-            self.chores.add(functools.partial(self.revoke, lease), lease.until)
+            self.cleanups.add(functools.partial(self.revoke, lease), lease.until)
             return
         with self._leasing:
             self._free_leases = [*(free for free in self._free_leases if free.until > now()), lease]
@@ -128,35 +129,38 @@ class EtcdCore(EtcdKeys, Queues):
             if "lease not found" not in str(error):
                 raise
 
-    def places(self, queue: bytes, timeout: float) -> list[Found]:
-        return _places(queue, self.request("kv/range", _place_question(queue), timeout))
+    def waiters(self, queue: bytes, timeout: float) -> list[Entry]:
+        return _waiters(queue, self.request("kv/range", _queue_range(queue), timeout))
 
-    def take_place(
+    def enqueue(
         self, queue: bytes, value: bytes, lease: _Lease, timeout: float
-    ) -> tuple[_EtcdHold, list[Found]]:
+    ) -> tuple[_EtcdHold, list[Entry]]:
         """Take the last place in a queue, and return it with all places."""
         asked = now()
         key = queue + b"/%x" % lease.id
-        listing = {"request_range": _place_question(queue)}
+        listing = {"request_range": _queue_range(queue)}
         put = {"request_put": {"key": text_of(key), "value": text_of(value), "lease": str(lease.id)}}
         # If the first answer was lost, the repeated transaction finds the key that it has created.
         absent = {"key": text_of(key), "target": "CREATE", "result": "EQUAL", "create_revision": "0"}
         question = {"compare": [absent], "success": [put, listing], "failure": [listing]}
         troubles = self.troubles
         try:
-            told = self.request("kv/txn", question, timeout)
+            response = self.request("kv/txn", question, timeout)
         finally:
             # The count also rises with requests of other threads, which at worst costs a lease.
             lease.is_doubtful = lease.is_doubtful or troubles != self.troubles
-        places = _places(queue, told["responses"][-1]["response_range"])
-        token = next(entry[2] for entry in places if entry[0] == key)
-        place = _EtcdHold(self, lease, key, token, asked)
-        self.renewals.add(place)
-        return place, places
+        waiters = _waiters(queue, response["responses"][-1]["response_range"])
+        token = next(entry.create_revision for entry in waiters if entry.key == key)
+        waiter = _EtcdHold(self, lease, key, token, asked)
+        self.renewals.add(waiter)
+        return waiter, waiters
 
-    def await_change(self, place: Found, until: float) -> None:
+    def await_change(self, waiter: Entry, until: float) -> None:
         # From the revision after the one that was read, so that a deletion in between is seen.
-        watch, until = self.watch(place[0], False, place[3] + 1, False), min(until, now() + _LOOK_EVERY)
+        watch, until = (
+            self.watch(waiter.key, False, waiter.mod_revision + 1, False),
+            min(until, now() + _POLL_INTERVAL),
+        )
         try:
             while events := watch.next(max(0.0, until - now())):
                 # Only a deletion ends the wait: the owner may also have set the key again.
@@ -169,9 +173,9 @@ class EtcdCore(EtcdKeys, Queues):
 
     def _renew(self, hold: Any, timeout: float) -> None:
         asked = now()
-        told = self.request("lease/keepalive", {"ID": str(hold.lease)}, timeout)
+        response = self.request("lease/keepalive", {"ID": str(hold.lease)}, timeout)
         # Check the key as well, because an operator may have deleted it without revoking the lease.
-        held = int(told["result"].get("TTL", 0)) > 0 and self.entry(hold.key, None, timeout) is not None
+        held = int(response["result"].get("TTL", 0)) > 0 and self.entry(hold.key, None, timeout) is not None
         hold.renewed(asked, held=held)
         hold.of.until = asked + hold.ttl * (1 - DRIFT)
 
@@ -196,16 +200,16 @@ class EtcdCore(EtcdKeys, Queues):
         super().close()
 
 
-def _place_question(name: bytes) -> dict[str, str]:
+def _queue_range(name: bytes) -> dict[str, str]:
     # The byte "0" follows "/", so this is the range of all keys with that prefix.
     return key_question(name + b"/", name + b"0")
 
 
-def _places(name: bytes, told: dict[str, Any]) -> list[Found]:
+def _waiters(name: bytes, response: dict[str, Any]) -> list[Entry]:
     """Return the holder of a lock and the waiting clients, in order.
 
     Keys of other locks, whose names begin with this name and a slash, are left out.
     """
-    entries = [found(entry) for entry in told.get("kvs", [])]
-    places = [entry for entry in entries if entry[5] and entry[0] == name + b"/%x" % entry[5]]
-    return sorted(places, key=lambda entry: entry[2])
+    entries = [Entry(*decode_entry(entry)) for entry in response.get("kvs", [])]
+    waiters = [entry for entry in entries if entry.lease and entry.key == name + b"/%x" % entry.lease]
+    return sorted(waiters, key=lambda entry: entry.create_revision)

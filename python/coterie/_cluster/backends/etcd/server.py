@@ -61,7 +61,7 @@ _ERRORS: dict[type[CoterieError], tuple[str, ...]] = {
 class EtcdServer(Server):
     """The connection to a cluster, by urllib3."""
 
-    engine = "etcd"
+    product = "etcd"
 
     def __init__(self, url: str, timeout: float, tls: Any) -> None:
         try:
@@ -183,7 +183,7 @@ class EtcdServer(Server):
     def answer(self, status: int, data: bytes, question: dict[str, Any]) -> Any:
         """Return the answer in `data`, or raise the exception for the error in it."""
         try:
-            told = json.loads(data)
+            response = json.loads(data)
         except ValueError:
             text = data[:300].decode(errors="replace").strip()
             if "CommonName" in text:
@@ -194,12 +194,12 @@ class EtcdServer(Server):
                 raise NoAnswer(f"the answer is not from an etcd server: {text!r}", sent=True) from None
             raise RequestError(f"{self._shown}: the answer is not from an etcd server: {text!r}") from None
         # In a stream, the gateway nests the error in an object of its own.
-        if "error" in told and isinstance(told["error"], dict):
-            told = told["error"]
-        if "code" in told or "error" in told:
-            code = told.get("code", told.get("grpc_code", _UNAVAILABLE))
-            raise self.refusal(code, str(told.get("message", told.get("error"))), question)
-        return told
+        if "error" in response and isinstance(response["error"], dict):
+            response = response["error"]
+        if "code" in response or "error" in response:
+            code = response.get("code", response.get("grpc_code", _UNAVAILABLE))
+            raise self.refusal(code, str(response.get("message", response.get("error"))), question)
+        return response
 
     def refusal(self, code: int, message: str, question: dict[str, Any]) -> Exception:
         """Return the exception for an error in an answer."""

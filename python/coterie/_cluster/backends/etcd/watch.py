@@ -13,7 +13,7 @@ from math import inf
 from typing import Any
 from urllib.parse import urlsplit
 
-from coterie._cluster.backends.core import Event, Found, now
+from coterie._cluster.backends.core import Event, RawEntry, now
 from coterie._cluster.backends.etcd.server import EtcdServer, OldLoginError
 from coterie._cluster.backends.server import PAUSE, NoAnswer
 from coterie._cluster.backends.tls import tls_context
@@ -22,10 +22,10 @@ from coterie.exceptions import CompactedError
 # Seconds without data after which a watch asks for a sign of life, and seconds that one may take.
 _QUIET, _SILENT = 0.5, 3.0
 # The least time for opening a connection, in seconds, even if the caller has less left.
-_OPENING = 0.5
+_CONNECT_TIMEOUT_MIN = 0.5
 
 
-def found(entry: dict[str, str]) -> Found:
+def decode_entry(entry: dict[str, str]) -> RawEntry:
     """Convert an entry from the JSON gateway, which omits fields that are zero or empty."""
     created, modified, version, lease = (
         int(entry.get(name, 0)) for name in ("create_revision", "mod_revision", "version", "lease")
@@ -123,8 +123,8 @@ class Stream:
             if not length:
                 raise NoAnswer("the member has ended the watch", sent=True)
         *lines, self._line = self._line.split(b"\n")
-        told = [self._server.answer(self._status, line, {}) for line in lines if line]
-        return [each.get("result", each) for each in told]
+        responses = [self._server.answer(self._status, line, {}) for line in lines if line]
+        return [each.get("result", each) for each in responses]
 
     def interrupt(self) -> None:
         """End the connection for a thread that waits for data."""
@@ -150,7 +150,7 @@ class EtcdWatch:
         # The latest revision up to which the member says that it has sent all events.
         self._reached, self._earlier = 0, 1
         self._stream: Stream | None = None
-        self._told: deque[Any] = deque()
+        self._responses: deque[Any] = deque()
         self._closed = False
         self._reading = threading.Lock()
 
@@ -168,10 +168,10 @@ class EtcdWatch:
         with self._reading:
             while not self._closed and not self._server.is_closed():
                 try:
-                    if not self._told:
-                        self._told.extend(self._open(until).receive(min(max(0.0, until - now()), 1.0)))
-                    while self._told:
-                        if events := self._events(self._told.popleft()):
+                    if not self._responses:
+                        self._responses.extend(self._open(until).receive(min(max(0.0, until - now()), 1.0)))
+                    while self._responses:
+                        if events := self._events(self._responses.popleft()):
                             return events
                 except (NoAnswer, OldLoginError, OSError) as error:
                     self._end_stream()
@@ -188,9 +188,9 @@ class EtcdWatch:
     def _open(self, until: float) -> Stream:
         if self._stream is None:
             # What the old connection has left unread is sent again, from `_next` on.
-            self._told.clear()
+            self._responses.clear()
             self._reached = 0
-            limit = max(_OPENING, min(self._server.timeout, until - now()))
+            limit = max(_CONNECT_TIMEOUT_MIN, min(self._server.timeout, until - now()))
             self._stream = self._server.logged_in(
                 limit, lambda member, headers: Stream(self._server, member, headers, limit)
             )
@@ -205,11 +205,11 @@ class EtcdWatch:
         if stream is not None:
             stream.close()
 
-    def _events(self, told: dict[str, Any]) -> list[Event]:
+    def _events(self, response: dict[str, Any]) -> list[Event]:
         """Return the events of an answer, and note how far the watch has come."""
-        if told.get("canceled"):
-            if "compact_revision" in told:
-                begins = int(told["compact_revision"])
+        if response.get("canceled"):
+            if "compact_revision" in response:
+                begins = int(response["compact_revision"])
                 if self._next is not None and begins <= self._next:
                     self._earlier = 0  # only the revision before the first one is missing
                     self._end_stream()
@@ -218,19 +218,21 @@ class EtcdWatch:
                     f"the requested revision was compacted; history begins at revision {begins}",
                     revision=begins,
                 )
-            raise self._server.refusal(0, told.get("cancel_reason", "etcd ended the watch"), {})
-        revision = int(told["header"]["revision"])
+            raise self._server.refusal(0, response.get("cancel_reason", "etcd ended the watch"), {})
+        revision = int(response["header"]["revision"])
         if self._next is None:
             self._next = revision + 1
-        elif told.get("created") and revision + 1 < self._next:  # or only this member is behind the others
+        elif (
+            response.get("created") and revision + 1 < self._next
+        ):  # or only this member is behind the others
             present = self._server.request("kv/range", {"key": "AA=="}, self._server.timeout)
             self._server.check_age(int(present["header"]["revision"]), self._next - 1)
         # Sort the events of a revision by key, as Coterie's members do.
-        events = [event for event in map(_event, told.get("events", [])) if event[1][3] >= self._next]
+        events = [event for event in map(_event, response.get("events", [])) if event[1][3] >= self._next]
         events.sort(key=lambda event: (event[1][3], event[1][0]))
         if events:
             self._next = max(self._next, events[-1][1][3] + 1)
-        elif told.get("watch_id") == "-1" and self._stream is not None:
+        elif response.get("watch_id") == "-1" and self._stream is not None:
             # Nothing was missed up to this revision, even if it is compacted soon. Members before 3.4.25 and
             # 3.5.8 may send this before the last events, so it counts when a second answer has come.
             if revision > self._reached:
@@ -250,5 +252,5 @@ class EtcdWatch:
 
 
 def _event(event: dict[str, Any]) -> Event:
-    previous = found(event["prev_kv"]) if "prev_kv" in event else None
-    return event.get("type") != "DELETE", found(event["kv"]), previous
+    previous = decode_entry(event["prev_kv"]) if "prev_kv" in event else None
+    return event.get("type") != "DELETE", decode_entry(event["kv"]), previous

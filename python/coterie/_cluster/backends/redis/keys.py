@@ -11,10 +11,17 @@ import secrets
 from collections.abc import Sequence
 from typing import Any
 
-from coterie._cluster.backends.core import Found, covered, key_bytes, key_range, now, value_bytes
+from coterie._cluster.backends.core import RawEntry, covered, key_bytes, key_range, now, value_bytes
 from coterie._cluster.backends.keys import Keys
-from coterie._cluster.backends.records import Compare, RecordWatch, Step, check_steps, condition, found
-from coterie._cluster.backends.redis.server import LOOK_EVERY, RedisServer
+from coterie._cluster.backends.records import (
+    Compare,
+    RecordWatch,
+    Step,
+    check_steps,
+    condition,
+    decode_record,
+)
+from coterie._cluster.backends.redis.server import BLOCK_MAX, RedisServer
 from coterie._cluster.backends.server import LARGE, NoAnswer
 from coterie.exceptions import RequestError, UnknownOutcomeError
 
@@ -233,14 +240,14 @@ class RedisKeys(RedisServer, Keys):
     # The latest revision that this client has seen.
     _revision = 1
 
-    def entry(self, key: str | bytes, revision: int | None, timeout: float) -> Found | None:
+    def entry(self, key: str | bytes, revision: int | None, timeout: float) -> RawEntry | None:
         """Return the entry of a key; None if the key does not exist."""
         self._refuse_history(revision)
         name = key_bytes(key)
         record = self.ask(lambda limit: self.run(_ENTRY, limit, [_RECORDS, name], []), timeout)
-        return None if record is None else found(name, record)
+        return None if record is None else decode_record(name, record)
 
-    def range(self, *question: Any) -> tuple[list[Found], bool, int, int]:
+    def range(self, *question: Any) -> tuple[list[RawEntry], bool, int, int]:
         """Return entries, whether there are more, the number of all entries, and the revision."""
         start, end, prefix, limit, descending, keys_only, count_only, revision, timeout = question
         self._refuse_history(revision)
@@ -250,7 +257,9 @@ class RedisKeys(RedisServer, Keys):
             lambda limit: self.run(_RANGE, limit, [_NAMES, _RECORDS, _REVISION], arguments), timeout
         )
         self._revision = max(self._revision, present)
-        entries = [found(name, record) for name, record in zip(listed[::2], listed[1::2], strict=True)]
+        entries = [
+            decode_record(name, record) for name, record in zip(listed[::2], listed[1::2], strict=True)
+        ]
         return entries, bool(limit) and count > limit, count, present
 
     def _commit(
@@ -291,7 +300,7 @@ class RedisKeys(RedisServer, Keys):
         shown: list[Any] = []
         for (kind, _, _), result in zip(success if succeeded else failure, results, strict=True):
             if kind == "get":
-                shown.append([found(*result)] if len(result) > 1 and result[1] is not None else [])
+                shown.append([decode_record(*result)] if len(result) > 1 and result[1] is not None else [])
             else:
                 shown.append(None if kind == "put" else result)
         return bool(succeeded), shown, revision
@@ -314,7 +323,7 @@ class RedisKeys(RedisServer, Keys):
 
     def changes_after(self, revision: int, seconds: float) -> list[tuple[int, bytes]]:
         """Return the revisions after `revision` with their changes; an empty list if `seconds` pass first."""
-        block = min(seconds, LOOK_EVERY)
+        block = min(seconds, BLOCK_MAX)
         # For `BLOCK`, 0 means no limit.
         question = ("XREAD", "COUNT", 100, "BLOCK", max(1, round(1000 * block)), "STREAMS", _CHANGES)
         answer = self._wait_for(block, *question, f"{revision}-0")

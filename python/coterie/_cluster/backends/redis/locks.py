@@ -11,9 +11,9 @@ import secrets
 from typing import Any
 
 from coterie._cluster.backends.claims import Claim, Claims
-from coterie._cluster.backends.core import Found, key_bytes, now
+from coterie._cluster.backends.core import RawEntry, key_bytes, now
 from coterie._cluster.backends.redis.keys import ELECTION, FREED, LOCK, RedisKeys
-from coterie._cluster.backends.redis.server import LOOK_EVERY
+from coterie._cluster.backends.redis.server import BLOCK_MAX
 from coterie._cluster.backends.renewals import RenewedHold
 from coterie._cluster.backends.server import PAUSE
 
@@ -81,7 +81,7 @@ class _RedisClaim(Claim):
 
     def wait(self, until: float) -> None:
         # Wake up from time to time: the client that was woken may have died before acquiring the lock.
-        self._core.await_release(self._key, min(max(0.0, until - now()), self._left + PAUSE, LOOK_EVERY))
+        self._core.await_release(self._key, min(max(0.0, until - now()), self._left + PAUSE, BLOCK_MAX))
 
     def withdraw(self, timeout: float) -> None:
         if self._is_unsure:
@@ -114,7 +114,7 @@ class RedisCore(RedisKeys, Claims):
         """Delete the key of a lock if `owner` holds it, and return whether it did."""
         return bool(self.ask(lambda limit: self.run(_RELEASE, limit, [key, FREED + key], [owner]), timeout))
 
-    def holder(self, name: str | bytes, timeout: float) -> Found | None:
+    def holder(self, name: str | bytes, timeout: float) -> RawEntry | None:
         """Return the entry of the key that an election's leader holds; None if there is no leader."""
         key = ELECTION + key_bytes(name)
         return self.entry(key, None, timeout)

@@ -18,14 +18,14 @@ from coterie._cluster.backends.tls import refused_certificate, tls_files
 from coterie.exceptions import AuthError, ConfigError, QuotaError, RequestError
 
 #: The longest time for which a command blocks on the server, in seconds.
-LOOK_EVERY = 1.0
+BLOCK_MAX = 1.0
 # Seconds that the first answers on a new connection may take, even if its caller has less time left.
-_GREETING = 0.5
+_HANDSHAKE_TIMEOUT = 0.5
 
 # What a server answers while it cannot serve a request, but will soon, or another server will at this address.
 # Redis-py has classes for some of these codes, and removes them from the message.
-_LATER = re.compile(r"\b(BUSY|LOADING|TRYAGAIN|NOREPLICAS|CLUSTERDOWN|max number of clients)\b")
-_ELSEWHERE = re.compile(r"\b(READONLY|UNBLOCKED|MASTERDOWN)\b")
+_TRY_LATER = re.compile(r"\b(BUSY|LOADING|TRYAGAIN|NOREPLICAS|CLUSTERDOWN|max number of clients)\b")
+_NOT_PRIMARY = re.compile(r"\b(READONLY|UNBLOCKED|MASTERDOWN)\b")
 
 
 # Redis-py itself ignores what it does not understand in a path, and some options do not fit to this client.
@@ -52,7 +52,7 @@ def _check_address(url: str) -> None:
 class RedisServer(Server):
     """The connections to a server, by redis-py."""
 
-    engine = "Redis"
+    product = "Redis"
     survives_fork = True
 
     def __init__(self, url: str, timeout: float, tls: Any) -> None:
@@ -91,12 +91,12 @@ class RedisServer(Server):
         connection.on_connect()
         connection.send_command("INFO")
         try:
-            told = connection.read_response()
+            reply = connection.read_response()
         except self._errors.NoPermissionError:
             self._warn("this user may not read INFO")
             return
-        told = told.encode() if isinstance(told, str) else told
-        about = dict(line.split(b":", 1) for line in told.split(b"\r\n") if b":" in line)
+        reply = reply.encode() if isinstance(reply, str) else reply
+        about = dict(line.split(b":", 1) for line in reply.split(b"\r\n") if b":" in line)
         if about.get(b"cluster_enabled") == b"1":
             raise ConfigError(
                 f"{self._shown} belongs to a Redis Cluster, where the keys of one transaction may be on several servers; use a server that is not in cluster mode"
@@ -137,7 +137,7 @@ class RedisServer(Server):
             connection.disconnect()
         connection = self._new()
         connection.socket_connect_timeout = limit
-        connection.socket_timeout = max(limit, _GREETING)
+        connection.socket_timeout = max(limit, _HANDSHAKE_TIMEOUT)
         try:
             connection.connect()
         except BaseException:
@@ -177,7 +177,7 @@ class RedisServer(Server):
     def _sorted(self, error: Exception, connection: Any) -> Exception:
         """Return the exception for an error of redis-py, and keep or end the connection on which it came."""
         errors, message = self._errors, str(error)
-        is_elsewhere = isinstance(error, errors.ReadOnlyError) or _ELSEWHERE.search(message)
+        is_elsewhere = isinstance(error, errors.ReadOnlyError) or _NOT_PRIMARY.search(message)
         # A refusal leaves the connection in step. But if its server is no longer the primary, a new
         # connection may reach the right one.
         if isinstance(error, errors.ResponseError) and connection and not is_elsewhere:
@@ -192,7 +192,7 @@ class RedisServer(Server):
         if refused_certificate(error):
             return self.refused(message)
         is_later = isinstance(error, (errors.BusyLoadingError, errors.TryAgainError, errors.ClusterDownError))
-        if is_elsewhere or is_later or _LATER.search(message):
+        if is_elsewhere or is_later or _TRY_LATER.search(message):
             # The server has refused the command, so it had no effect.
             return NoAnswer(message, sent=False)
         if isinstance(error, (errors.ConnectionError, errors.TimeoutError)):
@@ -209,7 +209,7 @@ class RedisServer(Server):
     def _wait_for(self, seconds: float, *command: Any) -> Any:
         """Return the answer to a command that waits on the server for `seconds`; None if none comes."""
         try:
-            return self._execute(seconds + _GREETING, *command)
+            return self._execute(seconds + _HANDSHAKE_TIMEOUT, *command)
         except NoAnswer as error:
             self._failed(error)
             time.sleep(min(seconds, PAUSE))

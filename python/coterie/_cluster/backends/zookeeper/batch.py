@@ -13,7 +13,7 @@ from typing import Any
 
 from coterie._cluster.backends.core import is_within, key_bytes, key_range, now, value_bytes
 from coterie._cluster.backends.keys import TooLargeError
-from coterie._cluster.backends.records import Change, Condition, Step, found, packed
+from coterie._cluster.backends.records import Change, Condition, Step, decode_record, packed
 from coterie._cluster.backends.renewals import Background
 from coterie.exceptions import RequestError, UnknownOutcomeError
 
@@ -22,7 +22,7 @@ BYTES_PER_KEY = 100
 # The greatest size of a request, in bytes. Servers accept messages of about this size.
 _BYTES_MAX = 1_000_000
 # Seconds for which a caller waits beyond its time for the reason why a commit has failed.
-_LAST_WORD = 0.2
+_ERROR_GRACE = 0.2
 _COMPARISONS: dict[str, Any] = {"==": operator.eq, "!=": operator.ne, ">": operator.gt, "<": operator.lt}
 
 
@@ -74,7 +74,7 @@ class Commits(Background):
             self._waiting.append(transaction)
             self._ensure_thread()
         try:
-            transaction.answer.exception(max(0.0, transaction.until - now()) + _LAST_WORD)
+            transaction.answer.exception(max(0.0, transaction.until - now()) + _ERROR_GRACE)
         except TimeoutError:
             return False
         finally:  # also when the caller is interrupted
@@ -127,9 +127,9 @@ class Batch:
         succeeded = all(draft.holds(*each) for each in transaction.conditions)
         results = [draft.do(*step) for step in (transaction.success if succeeded else transaction.failure)]
         changes = draft.changes()
-        told = packed(changes)
+        encoded = packed(changes)
         # Names are quoted in paths, where a byte may need three.
-        size = len(told) + sum(3 * len(key) + len(after) + BYTES_PER_KEY for key, after, _ in changes)
+        size = len(encoded) + sum(3 * len(key) + len(after) + BYTES_PER_KEY for key, after, _ in changes)
         # A transaction that is too large by itself fails. One that only does not fit waits for the next
         # batch.
         check_size(size)
@@ -138,7 +138,7 @@ class Batch:
         self.size += size
         if draft.after:
             self.revision += 1
-            self.history.append(told)
+            self.history.append(encoded)
             # A new dict, because `_old` is the same object at first and must stay as it is.
             self._new = self._new | draft.after
         self.answers.append((transaction, (succeeded, results, self.revision)))
@@ -173,7 +173,7 @@ class _Draft:
         record = self._before.get(key, b"")
         if what == "value" and not record:
             return False
-        _, value, created, modified, version, _ = found(key, record or b"0 0 0 ")
+        _, value, created, modified, version, _ = decode_record(key, record or b"0 0 0 ")
         present = {"value": value, "version": version, "create_revision": created, "mod_revision": modified}
         return bool(_COMPARISONS[comparison](present[what], expected))
 
@@ -182,11 +182,11 @@ class _Draft:
         name = key_bytes(key)
         record = self._record(name)
         if kind == "get":
-            return [found(name, record)] if record else []
+            return [decode_record(name, record)] if record else []
         if kind == "put":
             if name in self._locks:
                 raise RequestError(f"{key!r} is the key of a lock or an election, and cannot be set")
-            _, _, created, _, version, _ = found(name, record or b"%d 0 0 " % self._next)
+            _, _, created, _, version, _ = decode_record(name, record or b"%d 0 0 " % self._next)
             self.after[name] = b"%d %d %d " % (created, self._next, version + 1) + value_bytes(more)
             return None
         names = [name]

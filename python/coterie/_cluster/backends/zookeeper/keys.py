@@ -18,9 +18,16 @@ from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from coterie._cluster.backends.core import Found, covered, is_within, key_bytes, key_range, now
+from coterie._cluster.backends.core import RawEntry, covered, is_within, key_bytes, key_range, now
 from coterie._cluster.backends.keys import Keys, TooLargeError
-from coterie._cluster.backends.records import Compare, RecordWatch, Step, check_steps, condition, found
+from coterie._cluster.backends.records import (
+    Compare,
+    RecordWatch,
+    Step,
+    check_steps,
+    condition,
+    decode_record,
+)
 from coterie._cluster.backends.server import NoAnswer
 from coterie._cluster.backends.zookeeper.batch import BYTES_PER_KEY, Batch, Commits, Transaction, check_size
 from coterie._cluster.backends.zookeeper.server import ZookeeperServer, name_of, node_of
@@ -36,25 +43,25 @@ if TYPE_CHECKING:
 #: The number of past revisions that a watch can still read.
 HISTORY = 1_000
 # The number of nodes that are read at a time.
-_AT_ONCE = 100
+_READ_BATCH = 100
 # The longest random wait before a read is retried because of a change meanwhile, in seconds.
 _PAUSE = 0.01
 # Seconds after a conflict for which a client takes turns with others.
-_CROWDED = 5.0
+_CONTENTION_TIME = 5.0
 # Seconds after which a watch checks for changes itself.
-_LOOK_EVERY = 1.0
+_POLL_INTERVAL = 1.0
 # The size of the random id at the beginning of each change, in bytes.
 _ID_SIZE = 12
 
 
-class _Present(NamedTuple):
+class _Latest(NamedTuple):
     """The latest revision, and the version of its node."""
 
     revision: int
     version: int
 
 
-class _News:
+class _Notifications:
     """The changes of nodes that the servers report.
 
     Kazoo keeps the function of each watch until the node changes, but the same function only once. So all watches
@@ -67,7 +74,7 @@ class _News:
         self.deleted = ""
         self._changed = threading.Condition()
 
-    def tell(self, event: Any) -> None:
+    def notify(self, event: Any) -> None:
         """Wake up all threads that wait for a change."""
         with self._changed:
             self.count += 1
@@ -91,7 +98,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
         self._keys, self._revision, self._changes = (
             f"{self.root}/{name}" for name in ("keys", "revision", "changes")
         )
-        self.news = _News()
+        self.notifications = _Notifications()
         self._commits = Commits(self._commit_some)
         # Until when to wait for a turn before a change, because other clients change the store, too.
         self._crowded_until = 0.0
@@ -104,30 +111,30 @@ class ZookeeperKeys(ZookeeperServer, Keys):
         """Return the path of a key's node. The key of a lock is its path."""
         return key.decode(errors="replace") if self.is_lock(key) else f"{self._keys}/{node_of(key)}"
 
-    def entry(self, key: str | bytes, revision: int | None, timeout: float) -> Found | None:
+    def entry(self, key: str | bytes, revision: int | None, timeout: float) -> RawEntry | None:
         """Return the entry of a key; None if the key does not exist."""
         self._refuse_history(revision)
         name = key_bytes(key)
         record = self._records([name], timeout)[name]
-        return found(name, record) if record else None
+        return decode_record(name, record) if record else None
 
-    def range(self, *question: Any) -> tuple[list[Found], bool, int, int]:
+    def range(self, *question: Any) -> tuple[list[RawEntry], bool, int, int]:
         """Return entries, whether there are more, the number of all entries, and the revision."""
         start, end, prefix, limit, descending, keys_only, count_only, revision, timeout = question
         self._refuse_history(revision)
         # Each request has the time-out, because many records may come slowly.
         until = now() + timeout
         while True:
-            present = self._present(timeout)
+            present = self._latest(timeout)
             names = self._names(*key_range(start, end, prefix=prefix), timeout)
             chosen = sorted(names, reverse=descending)[: limit or None]
             records = dict[bytes, bytes]()
-            for at in range(0, 0 if count_only else len(chosen), _AT_ONCE):
-                records |= self._records(chosen[at : at + _AT_ONCE], timeout)
+            for at in range(0, 0 if count_only else len(chosen), _READ_BATCH):
+                records |= self._records(chosen[at : at + _READ_BATCH], timeout)
             # ZooKeeper reads no consistent set of nodes. But each change sets the revision's node, so if that
             # is as before, nothing has changed in between.
-            if self._present(timeout) == present:
-                entries = [found(name, record) for name, record in records.items()]
+            if self._latest(timeout) == present:
+                entries = [decode_record(name, record) for name, record in records.items()]
                 if keys_only:
                     entries = [(entry[0], b"", *entry[2:]) for entry in entries]
                 return entries, bool(limit) and len(names) > limit, len(names), present.revision
@@ -141,7 +148,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
         """Delete a key, or all keys with a prefix, and return their number. Many keys take several transactions."""
         if prefix:
             names = self._names(*key_range(key, None, prefix=True), timeout)
-            if len(names) > _AT_ONCE:
+            if len(names) > _READ_BATCH:
                 return self._delete_each(names, timeout)
         return super().delete(key, prefix, timeout)
 
@@ -185,7 +192,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
     def _commit_batch(self, waiting: Sequence[Transaction], until: float, turn: RenewedHold | None) -> None:
         # Names with a prefix must be read after the revision, too.
         has_prefixes = any(is_prefix for each in waiting for _, is_prefix in each.touched())
-        earlier = self._present(until - now()) if has_prefixes else None
+        earlier = self._latest(until - now()) if has_prefixes else None
         names, some = set[bytes](), list[Transaction]()
         for each in waiting:
             try:
@@ -210,13 +217,13 @@ class ZookeeperKeys(ZookeeperServer, Keys):
             else:
                 # Nothing of the batch took effect, so `Commits` may try it again, on new records.
                 each.is_sent, each.was_late = False, True
-                self._crowded_until = now() + _CROWDED
+                self._crowded_until = now() + _CONTENTION_TIME
 
-    def _is_made(self, present: _Present, batch: Batch, until: float, turn: RenewedHold | None) -> bool:
+    def _is_made(self, present: _Latest, batch: Batch, until: float, turn: RenewedHold | None) -> bool:
         """Commit a batch; return False if another client has changed the store first."""
         # Nothing is written, but the results hold only if all records are of one revision.
         if not batch.history:
-            return not batch.answers or self._present(until - now()) == present
+            return not batch.answers or self._latest(until - now()) == present
         id, may_be_done = secrets.token_bytes(_ID_SIZE), False
 
         def commit(limit: float) -> Any:
@@ -242,7 +249,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
                 self.session().client.delete_async(f"{self._changes}/{number - HISTORY}")
         return True
 
-    def _sent(self, client: Any, present: _Present, id: bytes, batch: Batch, turn: RenewedHold | None) -> Any:
+    def _sent(self, client: Any, present: _Latest, id: bytes, batch: Batch, turn: RenewedHold | None) -> Any:
         """Send the request that makes the next revisions, and ends this client's turn."""
         transaction = client.transaction()
         transaction.set_data(self._revision, b"%d" % batch.revision, present.version)
@@ -269,21 +276,21 @@ class ZookeeperKeys(ZookeeperServer, Keys):
     def _has_made(self, revision: int, id: bytes) -> bool:
         """Return whether this client's own request, which has this id, has made a revision."""
         try:
-            told, _ = self.request(
+            change, _ = self.request(
                 lambda client: client.get_async(f"{self._changes}/{revision}"), self.timeout
             )
         except (UnavailableError, self.errors.NoNodeError) as error:
             raise UnknownOutcomeError(
                 f"an answer of {self._shown} was lost, and reading whether the change was made failed: {error!r}"
             ) from error
-        return bool(told.startswith(id))
+        return bool(change.startswith(id))
 
-    def _present(self, timeout: float) -> _Present:
+    def _latest(self, timeout: float) -> _Latest:
         until = now() + timeout
         while True:
             try:
                 revision, stat = self.read(lambda client: client.get_async(self._revision), until - now())
-                return _Present(int(revision), stat.version)
+                return _Latest(int(revision), stat.version)
             except self.errors.NoNodeError:
                 for path in (self._keys, self._changes):
                     self.make(path, until - now())
@@ -297,25 +304,25 @@ class ZookeeperKeys(ZookeeperServer, Keys):
     def _records(self, names: Sequence[bytes], timeout: float) -> dict[bytes, bytes]:
         """Return the present records of keys. The record of a missing key is empty."""
         until, records = now() + timeout, dict[bytes, bytes]()
-        for at in range(0, len(names), _AT_ONCE):
-            some = names[at : at + _AT_ONCE]
+        for at in range(0, len(names), _READ_BATCH):
+            some = names[at : at + _READ_BATCH]
             records |= self._decoded(some, self._nodes(map(self._path_of, some), until - now()))
         return records
 
-    def _present_records(self, names: Sequence[bytes], timeout: float) -> tuple[_Present, dict[bytes, bytes]]:
+    def _present_records(self, names: Sequence[bytes], timeout: float) -> tuple[_Latest, dict[bytes, bytes]]:
         """Return the latest revision, and the records of keys, which are at least as new."""
-        until, some = now() + timeout, names[:_AT_ONCE]
+        until, some = now() + timeout, names[:_READ_BATCH]
         while True:
             # Servers answer a client's requests in order.
             revision, *nodes = self._nodes([self._revision, *map(self._path_of, some)], until - now())
             if revision is not None:
-                records = self._decoded(some, nodes) | self._records(names[_AT_ONCE:], until - now())
-                return _Present(int(revision[0]), revision[1].version), records
-            self._present(until - now())  # this creates the node
+                records = self._decoded(some, nodes) | self._records(names[_READ_BATCH:], until - now())
+                return _Latest(int(revision[0]), revision[1].version), records
+            self._latest(until - now())  # this creates the node
 
     def _nodes(self, paths: Iterable[str], timeout: float) -> list[_Node | None]:
         listed = list(paths)
-        nodes: list[_Node | None] = self.read(lambda client: _Together(self, client, listed), timeout)
+        nodes: list[_Node | None] = self.read(lambda client: _ParallelRead(self, client, listed), timeout)
         return nodes
 
     def _decoded(self, names: Sequence[bytes], nodes: Sequence[_Node | None]) -> dict[bytes, bytes]:
@@ -343,41 +350,41 @@ class ZookeeperKeys(ZookeeperServer, Keys):
 
     def watch(self, key: str | bytes, prefix: bool, start: int | None, previous: bool) -> RecordWatch:
         """Return a watch of keys, from a revision or from now on."""
-        start = self._present(self.timeout).revision + 1 if start is None else start
+        start = self._latest(self.timeout).revision + 1 if start is None else start
         return RecordWatch(self, *covered(key, prefix=prefix), start, previous=previous)
 
     def changes_after(self, revision: int, seconds: float) -> list[tuple[int, bytes]]:
         """Return the revisions after `revision` with their changes; an empty list if `seconds` pass first."""
         try:
             # The same request reads the revision and sets a watch, so that no change is missed.
-            count = self.news.count
-            told, _ = self.request(
-                lambda client: client.get_async(self._revision, self.news.tell), self.timeout
+            count = self.notifications.count
+            latest, _ = self.request(
+                lambda client: client.get_async(self._revision, self.notifications.notify), self.timeout
             )
-            last = int(told)
+            last = int(latest)
             if last < revision:  # or only this server is behind the others
-                last = self._present(self.timeout).revision
+                last = self._latest(self.timeout).revision
             if last <= revision:
                 self.check_age(last, revision)
-                self.news.wait(count, min(seconds, _LOOK_EVERY))
+                self.notifications.wait(count, min(seconds, _POLL_INTERVAL))
                 return []
-            numbers = range(revision + 1, min(last, revision + _AT_ONCE) + 1)
+            numbers = range(revision + 1, min(last, revision + _READ_BATCH) + 1)
             if last - revision > HISTORY:
                 # Older changes were deleted already. The watch notices the gap, and raises `CompactedError`.
                 numbers = range(last - HISTORY + 1, last + 1)
             paths = [f"{self._changes}/{number}" for number in numbers]
-            found = self.request(lambda client: _Together(self, client, paths), self.timeout)
+            nodes = self.request(lambda client: _ParallelRead(self, client, paths), self.timeout)
         except (UnavailableError, self.errors.NoNodeError):
             time.sleep(min(seconds, _PAUSE))
             return []
         return [
             (number, node[0][_ID_SIZE:])
-            for number, node in zip(numbers, found, strict=True)
+            for number, node in zip(numbers, nodes, strict=True)
             if node is not None
         ]
 
 
-class _Together:
+class _ParallelRead:
     """The contents and properties of many nodes, requested in parallel; None for a missing node."""
 
     def __init__(self, keys: ZookeeperKeys, client: Any, paths: list[str]) -> None:

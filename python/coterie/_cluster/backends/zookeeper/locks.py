@@ -11,12 +11,13 @@ import secrets
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from coterie._cluster.backends.core import Found, key_bytes, now
+from coterie._cluster.backends.core import RawEntry, key_bytes, now
 from coterie._cluster.backends.queues import Queues, Ticket
 from coterie._cluster.backends.renewals import CLOSE_TIMEOUT, RenewedHold
 from coterie._cluster.backends.server import NoAnswer
 from coterie._cluster.backends.zookeeper.keys import ZookeeperKeys
 from coterie._cluster.backends.zookeeper.server import SESSION_TTL, node_of
+from coterie._cluster.client.values import Entry
 from coterie.exceptions import CoterieError
 
 if TYPE_CHECKING:
@@ -26,12 +27,12 @@ if TYPE_CHECKING:
 # Separates the id of an acquisition from its sequence number, as in kazoo.
 _MARK = "__lock__"
 # Seconds after which a waiting client checks the queue itself, in case a notification was lost.
-_LOOK_EVERY = 1.0
+_POLL_INTERVAL = 1.0
 # The lock by which clients take turns to change keys.
 _TURNS = b"\0changes"
 
 
-class _Place(RenewedHold):
+class _Waiter(RenewedHold):
     """A place in a queue, which exists as long as its session."""
 
     def __init__(self, core: ZookeeperCore, session: Session, path: str, token: int, asked: float) -> None:
@@ -55,22 +56,22 @@ class _Ticket(Ticket):
         # Whether a request without an answer may have created the node, and when the last one was sent.
         self._is_unsure, self._asked = False, 0.0
 
-    def take(self, timeout: float) -> tuple[RenewedHold, list[Found] | None]:
+    def take(self, timeout: float) -> tuple[RenewedHold, list[Entry] | None]:
         core = self._zookeeper
         session = core.session(self.ttl)
         path, stat = core.ask(lambda limit: self._create(session, limit), timeout)
-        place = _Place(core, session, path, stat.czxid, self._asked)
-        core.renewals.add(place)
+        waiter = _Waiter(core, session, path, stat.czxid, self._asked)
+        core.renewals.add(waiter)
         # If this place is lost, the next one needs another id, or `_find` could return the old node.
         self._begin()
-        return place, None
+        return waiter, None
 
     def _create(self, session: Session, limit: float) -> tuple[str, Any]:
         core, until = self._zookeeper, now() + limit
         # Creating a sequential node is not idempotent: a second one would block the queue until the session
         # ends.
-        if self._is_unsure and (found := self._find(session, limit)) is not None:
-            return found
+        if self._is_unsure and (node := self._find(session, limit)) is not None:
+            return node
         path = f"{self._above}/{self._mine}"
         named = {"ephemeral": True, "sequence": True, "include_data": True}
         while True:
@@ -110,9 +111,9 @@ class _Ticket(Ticket):
     def drop(self, timeout: float) -> None:
         if self._is_unsure:
             session = self._zookeeper.session(self.ttl)
-            found = self._find(session, timeout)
-            if found is not None:
-                self._zookeeper.free(found[0], session, timeout)
+            node = self._find(session, timeout)
+            if node is not None:
+                self._zookeeper.free(node[0], session, timeout)
 
 
 class ZookeeperCore(ZookeeperKeys, Queues):
@@ -131,7 +132,7 @@ class ZookeeperCore(ZookeeperKeys, Queues):
         self._queues.add(queue.decode())
         return _Ticket(self, queue, value, ttl)
 
-    def places(self, queue: bytes, timeout: float) -> list[Found]:
+    def waiters(self, queue: bytes, timeout: float) -> list[Entry]:
         above = queue.decode()
         try:
             nodes = self.read(lambda client: client.get_children_async(above), timeout)
@@ -139,17 +140,20 @@ class ZookeeperCore(ZookeeperKeys, Queues):
             return []
         # By sequence number, because the names begin with random ids.
         numbered = sorted((int(node.rpartition(_MARK)[2]), node) for node in nodes if _MARK in node)
-        return [(f"{above}/{node}".encode(), b"", number, number, 1, 0) for number, node in numbered]
+        return [Entry(f"{above}/{node}".encode(), b"", number, number, 1, 0) for number, node in numbered]
 
-    def await_change(self, place: Found, until: float) -> None:
-        path = place[0].decode()
+    def await_change(self, waiter: Entry, until: float) -> None:
+        path = waiter.key.decode()
         while (left := until - now()) > 0 and not self.is_closed():
             # The count is read before the watch is set, so that the wait below cannot miss its notification.
-            count, timeout = self.news.count, min(left, self.timeout)
-            if self.request(lambda client: client.exists_async(path, self.news.tell), timeout) is None:
+            count, timeout = self.notifications.count, min(left, self.timeout)
+            if (
+                self.request(lambda client: client.exists_async(path, self.notifications.notify), timeout)
+                is None
+            ):
                 return
-            self.news.wait(count, min(_LOOK_EVERY, left))
-            if self.news.deleted == path:
+            self.notifications.wait(count, min(_POLL_INTERVAL, left))
+            if self.notifications.deleted == path:
                 return
 
     @contextlib.contextmanager
@@ -161,12 +165,12 @@ class ZookeeperCore(ZookeeperKeys, Queues):
             with contextlib.suppress(CoterieError):
                 if ticket.attempt(timeout) is None:
                     ticket.wait(until)
-            yield ticket.place
+            yield ticket.waiter
         finally:
             try:
                 ticket.withdraw(CLOSE_TIMEOUT)
             except CoterieError:
-                self.chores.add(ticket.withdraw)
+                self.cleanups.add(ticket.withdraw)
 
     def _renew(self, hold: Any, timeout: float) -> None:
         asked = 0.0
@@ -194,10 +198,10 @@ class ZookeeperCore(ZookeeperKeys, Queues):
             return False
         return True
 
-    def holder(self, name: str | bytes, timeout: float) -> Found | None:
+    def holder(self, name: str | bytes, timeout: float) -> RawEntry | None:
         queue = self._queue_of(key_bytes(name), elects=True)
-        for place in self.places(queue, timeout):
-            if (entry := self.entry(place[0], None, timeout)) is not None:  # else it was given up meanwhile
+        for waiter in self.waiters(queue, timeout):
+            if (entry := self.entry(waiter.key, None, timeout)) is not None:  # else it was given up meanwhile
                 return entry
         return None
 

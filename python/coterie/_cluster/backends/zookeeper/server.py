@@ -41,7 +41,7 @@ def name_of(node: str) -> bytes:
 class ZookeeperServer(Server):
     """The connection to an ensemble, by kazoo."""
 
-    engine = "ZooKeeper"
+    product = "ZooKeeper"
 
     def __init__(self, url: str, timeout: float, tls: Any) -> None:
         try:

@@ -20,9 +20,9 @@ from coterie._cluster.backends.tls import is_refusal
 _END_TIMEOUT = 2.0
 # The part of a session's time that is relied on. Servers report active sessions to their leader every half tick, and
 # a session lasts at least two ticks, so the leader may know of a request up to a quarter of that time late.
-_RELIED = 0.74
+_RELIABLE_SHARE = 0.74
 # The longest session that the protocol can ask for, in seconds. Servers limit it to much less.
-_LONGEST = 2_000_000.0
+_TTL_MAX = 2_000_000.0
 # Seconds without any answer after which a connection may have gone silent.
 _SILENT = 0.3
 
@@ -89,7 +89,7 @@ class Session(logging.LoggerAdapter[logging.Logger]):
             ttl / (2 * len(settings["hosts"].split(","))), self._forget_history, self._hears
         )
         self.client: Any = KazooClient(
-            timeout=min(ttl / _RELIED, _LONGEST), logger=self, handler=self._handler, **settings
+            timeout=min(ttl / _RELIABLE_SHARE, _TTL_MAX), logger=self, handler=self._handler, **settings
         )
         self.client.add_listener(self._hear)
         self.client.start_async()
@@ -98,7 +98,7 @@ class Session(logging.LoggerAdapter[logging.Logger]):
         """Take what kazoo tells only here, and log the message."""
         if str(msg).startswith("Session created") and isinstance(args[2], int):
             # The granted time is in milliseconds.
-            self.ttl = _RELIED * args[2] / 1000
+            self.ttl = _RELIABLE_SHARE * args[2] / 1000
         elif str(msg).startswith("Connection dropped") and is_refusal(str(args)):
             self.refused = str(args[0])
             self._settled.set()
@@ -111,7 +111,7 @@ class Session(logging.LoggerAdapter[logging.Logger]):
         Servers refuse such a client, which must look for one that is not behind. But after the end of the
         session, all servers may have lost their data. A read begins with a `sync`, so it still sees everything.
         """
-        if not self._settled.is_set() and now() - self._connected_at > self.ttl / _RELIED:
+        if not self._settled.is_set() and now() - self._connected_at > self.ttl / _RELIABLE_SHARE:
             self.client.last_zxid = 0
 
     def _hear(self, state: str) -> None:

@@ -109,19 +109,19 @@ class Roles:
         """Allow everything to all clients again. The rules are kept."""
         await self._change(lambda present: setattr(present, "is_on", False))
 
-    def _check_engine(self) -> None:
+    def _check_backend(self) -> None:
         if self._scheme not in ("coterie", "member", "memory"):
             raise RequestError(
                 f"roles exist only in Coterie's members: with {self._scheme}://, use the access control of that service"
             )
 
     async def _read(self) -> Rules:
-        self._check_engine()
+        self._check_backend()
         return Rules.of(await self._kv.get(ROLES_KEY, b"off"))
 
     async def _change(self, change: Callable[[Rules], None]) -> None:
         """Change the rules, and begin again if somebody else has changed them meanwhile."""
-        self._check_engine()
+        self._check_backend()
         while True:
             before = await self._kv.entry(ROLES_KEY)
             rules = Rules.of(before.value if before else b"off")

@@ -101,5 +101,5 @@ class Watch:
         self.close()
 
     def __repr__(self) -> str:
-        place = "now on" if self.next_revision is None else f"revision {self.next_revision} on"
-        return f"<{type(self).__name__} from {place}>"
+        start = "now on" if self.next_revision is None else f"revision {self.next_revision} on"
+        return f"<{type(self).__name__} from {start}>"

@@ -78,8 +78,8 @@ class KeyValue:
         """
         if revision is not None:
             revision = whole_number("revision", revision)
-        found = self._core.entry(key, revision, self._wait(timeout))
-        return None if found is None else Entry(*found)
+        fields = self._core.entry(key, revision, self._wait(timeout))
+        return None if fields is None else Entry(*fields)
 
     def range(
         self,
@@ -121,20 +121,20 @@ class KeyValue:
             limit = whole_number("limit", limit)
         if revision is not None:
             revision = whole_number("revision", revision)
-        found = Entries()
+        entries = Entries()
         begin, stop, is_prefix = range_arguments(prefix, start, end)
         while True:
             # In a request, the limit 0 means no limit. So for a caller's 0, the request only counts the keys.
-            left = 0 if limit is None else limit - len(found)
+            left = 0 if limit is None else limit - len(entries)
             part, more, _, seen = self._core.range(
                 begin, stop, is_prefix, left, descending, keys_only, limit == 0, revision, self._wait(timeout)
             )
-            found += [Entry(*entry) for entry in part]
+            entries += [Entry(*entry) for entry in part]
             # Later parts are read as of the same revision, so that concurrent writes do not mix into the
             # result.
-            revision = found.revision = seen if revision is None else revision
-            if not more or not part or len(found) == limit:
-                return found
+            revision = entries.revision = seen if revision is None else revision
+            if not more or not part or len(entries) == limit:
+                return entries
             begin, stop, is_prefix = keys_after(
                 part[-1][0], begin, stop, is_prefix=is_prefix, descending=descending
             )

@@ -7,7 +7,7 @@ from typing import Any
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import address as checked_address, request_timeout, text
-from coterie._cluster.client.changes import RETRY_INTERVAL, MemberName, Retries, id_among
+from coterie._cluster.client.membership import RETRY_INTERVAL, MemberName, Retries, id_among
 from coterie._cluster.client.threads import ClientCore, sleep
 from coterie._cluster.client.values import MemberInfo, members_of
 from coterie.exceptions import ConfigError, RequestError

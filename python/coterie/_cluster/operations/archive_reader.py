@@ -7,7 +7,7 @@ import logging
 from collections.abc import Iterator
 from datetime import datetime
 
-from coterie._cluster.operations.archive_files import OWN_KEYS, PLACE_KEY, Change, Piece, Place, Reading
+from coterie._cluster.operations.archive_files import LOCATION_KEY, OWN_KEYS, Change, Location, Piece, Reading
 from coterie.exceptions import ConfigError
 
 _log = logging.getLogger("coterie.archive")
@@ -20,7 +20,7 @@ _CATCHING_UP = 60_000
 
 def extract(address: str, at: str | None) -> tuple[int, dict[bytes, Change]]:
     """Return the revision for a time or a revision (None: the latest), and the last change of each key that exists then."""
-    archive = _Archive(Place(address))
+    archive = _Archive(Location(address))
     if at is None:
         revision = archive.end
         for after, _ in archive.identity.gaps[-1:]:
@@ -28,7 +28,7 @@ def extract(address: str, at: str | None) -> tuple[int, dict[bytes, Change]]:
                 _log.warning(
                     "%s has a gap after revision %d. If the cluster lost writes then, as by `coterie accept-loss`, the latest "
                     "state lacks them, and --at %d has them",
-                    archive.place.address,
+                    archive.location.address,
                     after,
                     after,
                 )
@@ -37,18 +37,18 @@ def extract(address: str, at: str | None) -> tuple[int, dict[bytes, Change]]:
     return revision, archive.state(revision)
 
 
-def state_at(place: Place, revision: int) -> dict[bytes, Change]:
+def state_at(location: Location, revision: int) -> dict[bytes, Change]:
     """Return the last change of each key that exists at a revision."""
-    return _Archive(place).state(revision)
+    return _Archive(location).state(revision)
 
 
 def verify(address: str, *, accepts_gaps: bool = False) -> tuple[list[str], str]:
     """Read all files of an archive as a restore does. Return what is missing or damaged, and what can be restored."""
-    archive = _Archive(Place(address))
-    place, copies, problems = archive.place, archive.copies, []
+    archive = _Archive(Location(address))
+    location, copies, problems = archive.location, archive.copies, []
     for piece in [*copies, *archive.changes]:
         try:
-            (place.read_copy if piece.kind == "full" else place.read_changes)(piece)
+            (location.read_copy if piece.kind == "full" else location.read_changes)(piece)
         except ConfigError as damage:
             problems.append(str(damage))
     lost = sorted({*archive.identity.copies} - {copy.revision for copy in copies})
@@ -73,17 +73,20 @@ def verify(address: str, *, accepts_gaps: bool = False) -> tuple[list[str], str]
     ) < archive.end:
         accepted += f", but not yet between {reached} and {archive.end}"
     first = f"revision {copies[0].revision} ({_date(copies[0].time)})"
-    return problems, f"{place.address}: {first} to {archive.end} ({_date(archive.identity.time)}){accepted}"
+    return (
+        problems,
+        f"{location.address}: {first} to {archive.end} ({_date(archive.identity.time)}){accepted}",
+    )
 
 
 class _Archive:
     """The files that an archive has at one moment."""
 
-    def __init__(self, place: Place) -> None:
-        self.place = place
+    def __init__(self, location: Location) -> None:
+        self.location = location
         # Before the listing, because a running archiver writes a file before `identity` promises it.
-        self.identity = self.place.identity()
-        self.copies, self.changes = self.place.pieces()
+        self.identity = self.location.identity()
+        self.copies, self.changes = self.location.pieces()
         # An archiver that was killed may have written a file, and not noted it.
         self.end = max([self.identity.revision, *(it.revision for it in [*self.copies, *self.changes])])
 
@@ -120,11 +123,11 @@ class _Archive:
         if not copies:
             first = f": the first one is of revision {self.copies[0].revision}" if self.copies else ""
             raise ConfigError(
-                f"{self.place.address} has no full copy of revision {revision} or before{first}"
+                f"{self.location.address} has no full copy of revision {revision} or before{first}"
             )
         for copy, earlier in itertools.pairwise(copies):
             try:
-                return copy.revision, self.place.read_copy(copy)
+                return copy.revision, self.location.read_copy(copy)
             except ConfigError as damage:
                 if not self._has_changes(earlier.revision, revision):
                     raise
@@ -133,20 +136,20 @@ class _Archive:
                     damage,
                     earlier.revision,
                 )
-        return copies[-1].revision, self.place.read_copy(copies[-1])
+        return copies[-1].revision, self.location.read_copy(copies[-1])
 
     def _changes_between(self, reached: int, revision: int) -> Iterator[Change]:
         """Yield each change after one revision, up to another one, once."""
         for piece in self.changes:
             # Files may overlap: a process that is killed before its note writes the same changes again.
             if piece.after <= reached < min(piece.revision, revision):
-                changes = self.place.read_changes(piece)[0]
+                changes = self.location.read_changes(piece)[0]
                 yield from (change for change in changes if reached < change.revision <= revision)
                 reached = piece.revision
         if reached < revision:
             later = next((copy.revision for copy in self.copies if copy.revision > revision), None)
             raise ConfigError(
-                f"{self.place.address} does not have the changes after revision {reached}: restore that one"
+                f"{self.location.address} does not have the changes after revision {reached}: restore that one"
                 + (f", or revision {later}" if later else "")
             )
 
@@ -181,7 +184,7 @@ class _Archive:
         first = max(0, sum(piece.time < moment - _PRECISION for piece in pieces) - 1)
         readings = list(self.identity.readings or ())
         for piece in pieces[first:]:
-            own = self.place.read_changes(piece)[1]
+            own = self.location.read_changes(piece)[1]
             readings += own or ()
             if piece.time > moment and (own is None or any(it.asked > moment for it in own)):
                 break
@@ -193,7 +196,7 @@ class _Archive:
         None: the files that were written until then have them.
         """
         following = sorted((it for it in self.changes if it.time > moment), key=lambda piece: piece.time)
-        has_readings = self.place.read_changes(following[0])[1] if following else self.identity.readings
+        has_readings = self.location.read_changes(following[0])[1] if following else self.identity.readings
         if has_readings is None:
             return self._end_of_outage(moment, following)
         recent = [(it.revision, it.answered) for it in readings if it.asked >= moment - _PRECISION]
@@ -213,7 +216,7 @@ class _Archive:
         for before, piece in itertools.pairwise([*following[:1], *following]):
             if piece.time - before.time > _PRECISION or piece.time - following[0].time > _CATCHING_UP:
                 break
-            values = [it.value for it in self.place.read_changes(piece)[0] if it.key == PLACE_KEY]
+            values = [it.value for it in self.location.read_changes(piece)[0] if it.key == LOCATION_KEY]
             # A running archiver sets the key, too, after it has archived the key's deletion.
             if any(values) and not is_deleted:
                 return piece.revision, piece.time

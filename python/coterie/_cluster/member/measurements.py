@@ -1,4 +1,4 @@
-"""The figures of a member of this process, for `coterie.metrics`."""
+"""The measurements of a member of this process, for `coterie.metrics`."""
 
 from __future__ import annotations
 
@@ -20,26 +20,26 @@ def read(member: Member) -> dict[str, Any] | None:
     ``store`` is None if no majority confirms the leader.
     """
     try:
-        told = member._status()
+        values = member._status()
         report = reports.report(member._core, _TIMEOUT) or {}
     except CoterieError:
         return None
-    told |= {name: report.get(name) for name in _REPORTED}
-    told |= {"store": None, "archive": None}
-    # These need a majority. Without one, the member's own figures are needed all the more.
+    values |= {name: report.get(name) for name in _REPORTED}
+    values |= {"store": None, "archive": None}
+    # These need a majority. Without one, the member's own measurements are needed all the more.
     with contextlib.suppress(CoterieError):
-        told["store"] = member._core.store_status(_TIMEOUT)
-        told["archive"] = reports.archive_state(member._core, _TIMEOUT)
-    return told
+        values["store"] = reports.StoreStatus(*member._core.store_status(_TIMEOUT))
+        values["archive"] = reports.archive_state(member._core, _TIMEOUT)
+    return values
 
 
 def complaint(member: Member) -> str:
     """Return why a member cannot carry out a write now; an empty text if it can."""
     try:
         member._raise_if_failed()
-        size, alarm = member._core.store_status(_TIMEOUT)[4:6]
+        store = reports.StoreStatus(*member._core.store_status(_TIMEOUT))
         report = reports.report(member._core, _TIMEOUT) or {}
     except CoterieError as error:
         return f"{member.name}: {error}"
-    is_full = reports.is_full(size, report.get("quota"), alarm=alarm)
+    is_full = reports.is_full(store.size, report.get("quota"), alarm=store.alarm)
     return f"{member.name}: the store has reached its quota" if is_full else ""

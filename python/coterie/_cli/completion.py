@@ -1,59 +1,31 @@
-"""The options of each command, for messages that name them and for completion in shells."""
+"""`coterie completion`: prints a script that completes commands and options in a shell."""
 
 from __future__ import annotations
 
 import argparse
-import re
 from collections.abc import Mapping
 from typing import Any
 
-SHELLS = ("bash", "fish", "zsh")
-
-# Parameters of Python that are not named like their options.
-_OTHER_NAMES = {
-    "secret": "--secret-file",
-    "snapshot_log_entries": "--snapshot-entries",
-    "tls": "--tls-certificate, --tls-key and --tls-authority",
-}
-# A parameter stands at the beginning, in backticks, or has an underscore.
-_PARAMETER = re.compile(r"^(?P<first>\w+): |`(?P<quoted>\w+)`|\b(?P<long>[a-z]+(?:_[a-z]+)+)\b")
+from coterie._cli import COMMANDS
 
 
-def with_options(message: str, command: argparse.ArgumentParser) -> str:
-    """Return an error message of `Member` or `connect` with the command's options in place of parameters."""
-    arguments = {action.dest: action for action in command._actions}
-    names = {name: action.option_strings[-1] for name, action in arguments.items() if action.option_strings}
-    # Only if this command has such an option.
-    names |= {name: option for name, option in _OTHER_NAMES.items() if option.split(",")[0] in names.values()}
-
-    def option(found: re.Match[str]) -> str:
-        name = found[found.lastgroup or 0]
-        if name in names:
-            return names[name] + (": " if found["first"] else "")
-        # The message repeats the value of an argument that has no option, so it needs no name.
-        return "" if found["first"] and name in arguments else found[0]
-
-    return _PARAMETER.sub(option, message)
+def declare(command: argparse.ArgumentParser) -> None:
+    """Add the command's description and arguments."""
+    command.description = (
+        'Prints a script for a shell. Load it when the shell starts: eval "$(coterie completion bash)" in ~/.bashrc, the '
+        "same with zsh in ~/.zshrc, and `coterie completion fish | source` in ~/.config/fish/config.fish."
+    )
+    command.add_argument("shell", choices=("bash", "fish", "zsh"))
 
 
-def completion(shell: str, commands: Any) -> str:
-    """Return the script that completes commands and options in a shell.
-
-    Parameters
-    ----------
-    shell : {"bash", "fish", "zsh"}
-        The shell.
-    commands : object
-        What `ArgumentParser.add_subparsers` has returned.
-    """
-    parsers: dict[str, argparse.ArgumentParser] = commands.choices
-    if shell == "fish":
-        return _fish(parsers, {action.dest: action.help for action in commands._choices_actions})
-    script = _bash(parsers)
-    if shell == "bash":
-        return script
-    # zsh has bash's functions for completion, once its own completion is loaded.
-    return f"(( $+functions[compdef] )) || {{ autoload -Uz compinit && compinit }}\nautoload -Uz bashcompinit && bashcompinit\n{script}"
+def run(args: argparse.Namespace) -> int:
+    """Print the script for all commands."""
+    if args.shell == "zsh":
+        # zsh has bash's functions for completion, once its own completion is loaded.
+        print("(( $+functions[compdef] )) || { autoload -Uz compinit && compinit }")
+        print("autoload -Uz bashcompinit && bashcompinit")
+    print((_fish if args.shell == "fish" else _bash)(args.commands), end="")
+    return 0
 
 
 def _options(command: argparse.ArgumentParser) -> list[argparse.Action]:
@@ -100,13 +72,13 @@ complete -o default -F _coterie coterie
 """
 
 
-def _fish(commands: Mapping[str, argparse.ArgumentParser], helps: Mapping[str, str]) -> str:
+def _fish(commands: Mapping[str, argparse.ArgumentParser]) -> str:
     def quoted(text: str) -> str:
         return "'" + text.replace("\\", "\\\\").replace("'", "\\'") + "'"
 
     lines = []
     for name, command in commands.items():
-        lines.append(f"complete -c coterie -n __fish_use_subcommand -f -a {name} -d {quoted(helps[name])}")
+        lines.append(f"complete -c coterie -n __fish_use_subcommand -f -a {name} -d {quoted(COMMANDS[name])}")
         seen = f"complete -c coterie -n '__fish_seen_subcommand_from {name}'"
         positional = [str(choice) for choice in _positional_choices(command)]
         if positional:

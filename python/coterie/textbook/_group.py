@@ -8,32 +8,32 @@ from typing import Any
 from coterie.exceptions import ConfigError, UnknownNodeError
 
 
-def tell(node: Any, method: str, *arguments: Any) -> None:
+def call_if_defined(node: Any, method: str, *arguments: Any) -> None:
     """Call a method of a node, if the node has it."""
-    told = getattr(node, method, None)
-    if callable(told):
-        told(*arguments)
+    callback = getattr(node, method, None)
+    if callable(callback):
+        callback(*arguments)
 
 
 def listed(nodes: Iterable[Any], kind: str = "node") -> list[Any]:
     """Return the given nodes as a list, which must not be empty."""
-    found = list(nodes)
-    if not found:
+    members = list(nodes)
+    if not members:
         raise ConfigError(f"there must be at least one {kind}; the list is empty")
-    return found
+    return members
 
 
-def place_of(node: Any, nodes: Sequence[Any]) -> int:
+def index_of(node: Any, nodes: Sequence[Any]) -> int:
     """Return the index of a node in a sequence: by identity if possible, otherwise by equality.
 
     Nodes may be equal to each other, or have no `__eq__` of their own.
     """
-    for place, known in enumerate(nodes):
+    for index, known in enumerate(nodes):
         if known is node:
-            return place
-    for place, known in enumerate(nodes):
+            return index
+    for index, known in enumerate(nodes):
         if known == node:
-            return place
+            return index
     raise UnknownNodeError(f"there is no node {node!r}", node=node)
 
 
@@ -60,12 +60,12 @@ class Group:
         UnknownNodeError
             `node` is not in :attr:`nodes`.
         """
-        place = place_of(node, self.nodes)
-        self._crashed.add(place)
-        self._members.crash(place + 1)
+        index = index_of(node, self.nodes)
+        self._crashed.add(index)
+        self._members.crash(index + 1)
 
     def restart(self, node: Any) -> None:
         """Restart a crashed node; see :meth:`crash`."""
-        place = place_of(node, self.nodes)
-        self._crashed.discard(place)
-        self._members.restart(place + 1)
+        index = index_of(node, self.nodes)
+        self._crashed.discard(index)
+        self._members.restart(index + 1)

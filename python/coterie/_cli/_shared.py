@@ -1,0 +1,150 @@
+"""What several commands share: common options, their types, and the wording of output."""
+
+from __future__ import annotations
+
+import argparse
+import inspect
+import logging
+import math
+import re
+from typing import Any
+
+from coterie.exceptions import ConfigError
+
+DEFAULT_URL = "coterie://127.0.0.1:7433"
+
+# Parameters of Python that are not named like their options.
+_OTHER_NAMES = {
+    "secret": "--secret-file",
+    "snapshot_log_entries": "--snapshot-entries",
+    "tls": "--tls-certificate, --tls-key and --tls-authority",
+}
+# A parameter stands at the beginning, in backticks, or has an underscore.
+_PARAMETER = re.compile(r"^(?P<first>\w+): |`(?P<quoted>\w+)`|\b(?P<long>[a-z]+(?:_[a-z]+)+)\b")
+
+
+def add_cluster(command: argparse.ArgumentParser, *, timeout: float) -> None:
+    """Add what `status`, `doctor` and `logs` have in common: the cluster to ask, how long to wait, and JSON."""
+    command.add_argument(
+        "url",
+        nargs="?",
+        default=DEFAULT_URL,
+        help="the address of any members: coterie://host:port,… (default %(default)s)",
+    )
+    command.add_argument("--cluster", default="coterie", help="the cluster's name (default %(default)s)")
+    text = "seconds that each member has to answer (default %(default)s)"
+    command.add_argument("--timeout", type=positive, default=timeout, help=text)
+    command.add_argument("--json", action="store_true", help="print JSON")
+
+
+def add_settings(command: argparse.ArgumentParser, described: type, *, without: tuple[str, ...]) -> None:
+    """Add an option for each setting of a class, with the setting's type, default and documentation."""
+    # Annotations are text here, because they are not evaluated.
+    types = {"float": positive, "float | None": _seconds, "int": whole_number, "int | None": whole_number}
+    # In numpydoc, a parameter is a line "name : type", and indented lines of text.
+    # Python 3.13 removes the common indentation of docstrings by itself, and earlier versions do not.
+    rows = re.findall(r"^(\w+) : .*\n((?: {4}.*\n)+)", f"{inspect.getdoc(described)}\n", re.MULTILINE)
+    first_sentences = {name: re.split(r"\.\s", text.replace("``", ""))[0] for name, text in rows}
+    for name, parameter in inspect.signature(described).parameters.items():
+        if name in without:
+            continue
+        kind, default = parameter.annotation, parameter.default
+        summary = re.sub(r"`(\w+)`", _option, " ".join(first_sentences.get(name, "").split()))
+        summary = summary if summary[1:2].isupper() else summary[:1].lower() + summary[1:]  # PEM stays PEM
+        options: dict[str, Any] = {"type": types.get(kind), "choices": re.findall(r"'(\w+)'", kind) or None}
+        if kind == "bool":
+            options = {"action": "store_true"}
+        elif kind.startswith("Mapping"):
+            options["metavar"] = "NAME=HOST:PORT,…"
+        elif default is parameter.empty:
+            summary += " (required)"
+        elif default is not None:
+            options["default"], summary = default, f"{summary} (default %(default)s)"
+        command.add_argument(_option(name), help=summary, **options)
+
+
+def _option(name: str | re.Match[str]) -> str:
+    return "--" + (name if isinstance(name, str) else name[1]).replace("_", "-")
+
+
+def add_trust(parser: argparse.ArgumentParser) -> None:
+    """Add the options for authentication: secret and certificates."""
+    parser.add_argument("--secret-file", help="file with the secret that members and clients share")
+    parser.add_argument("--tls-certificate", help="PEM file; with --tls-key and --tls-authority")
+    parser.add_argument("--tls-key", help="PEM file")
+    parser.add_argument("--tls-authority", help="PEM file of the authority that signed all certificates")
+
+
+def trust(args: argparse.Namespace) -> dict[str, Any]:
+    """Return the values of the options of `add_trust`, as keyword arguments of `connect` and `Member`."""
+    files = (args.tls_certificate, args.tls_key, args.tls_authority)
+    if any(files) and not all(files):
+        raise ConfigError("--tls-certificate, --tls-key and --tls-authority must be given together")
+    return {"secret": args.secret_file, "tls": files if all(files) else None}
+
+
+def positive(text: str, unit: str = "seconds") -> float:
+    """Return a positive number, for an option."""
+    try:
+        value = float(text)
+    except ValueError:
+        value = 0.0
+    # Written this way round, it also refuses NaN.
+    if not 0 < value < math.inf:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a positive number of {unit}")
+    return value
+
+
+def _seconds(text: str) -> float | None:
+    try:
+        return None if text.lower() == "none" else positive(text)
+    except argparse.ArgumentTypeError:
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is neither a positive number of seconds nor none"
+        ) from None
+
+
+def whole_number(text: str) -> int:
+    """Return a positive whole number, for an option."""
+    if not (text.isascii() and text.isdigit() and 0 < int(text) < 1 << 64):
+        raise argparse.ArgumentTypeError(f"{text!r} is not a positive whole number")
+    return int(text)
+
+
+def peers_of(text: str) -> dict[str, str]:
+    """Return names and addresses from the value of `--peers`."""
+    return dict(_pair(peer.strip()) for peer in text.split(",") if peer.strip())
+
+
+def _pair(peer: str) -> tuple[str, str]:
+    name, separator, address = peer.partition("=")
+    if not separator:
+        raise ConfigError(f"--peers has {peer!r}, which is not name=host:port")
+    return name, address
+
+
+def with_options(message: str, command: argparse.ArgumentParser) -> str:
+    """Return an error message of `Member` or `connect` with the command's options in place of parameters."""
+    arguments = {action.dest: action for action in command._actions}
+    names = {name: action.option_strings[-1] for name, action in arguments.items() if action.option_strings}
+    # Only if this command has such an option.
+    names |= {name: option for name, option in _OTHER_NAMES.items() if option.split(",")[0] in names.values()}
+
+    def option(match: re.Match[str]) -> str:
+        name = match[match.lastgroup or 0]
+        if name in names:
+            return names[name] + (": " if match["first"] else "")
+        # The message repeats the value of an argument that has no option, so it needs no name.
+        return "" if match["first"] and name in arguments else match[0]
+
+    return _PARAMETER.sub(option, message)
+
+
+def counted(number: int, noun: str, plural: str = "") -> str:
+    """Return a number with its noun."""
+    return f"{number:,} {noun if number == 1 else plural or f'{noun}s'}"
+
+
+def log_to_stderr() -> None:
+    """Print the log of a command that keeps running."""
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")

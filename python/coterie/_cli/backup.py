@@ -1,0 +1,101 @@
+"""`coterie backup`: saves all keys of a running cluster or a stopped member to a file."""
+
+from __future__ import annotations
+
+import argparse
+from functools import partial
+from pathlib import Path
+
+from coterie import _coterie
+from coterie._cli._shared import add_trust, counted, positive, trust, whole_number
+from coterie._cluster.operations import backups
+from coterie.exceptions import ConfigError
+
+
+def declare(command: argparse.ArgumentParser) -> None:
+    """Add the command's description and arguments."""
+    command.description = (
+        "Writes all keys, as of one revision, to a file. The cluster may be running: it keeps serving. If a majority of its "
+        "members is lost for good, name the data folder of a member that is left, and create a new cluster with `coterie restore`. "
+        "The backup has no locks, no leases, and no keys that are bound to a lease."
+    )
+    # Errors call a folder `data_dir`, which is left out of the message for an argument of this name.
+    command.add_argument(
+        "data_dir", metavar="source", help="coterie://host:port,… or the data folder of a stopped member"
+    )
+    command.add_argument(
+        "file", help="the file to write; an existing file is replaced once the backup is complete"
+    )
+    command.add_argument(
+        "--accept-loss",
+        action="store_true",
+        help="back up a folder although it may lack the latest writes of the other members",
+    )
+    command.add_argument(
+        "--since",
+        metavar="FILE",
+        help="write only what differs from this full backup; restoring needs both files",
+    )
+    command.add_argument(
+        "--quota",
+        type=whole_number,
+        help="for a folder of an earlier release: the --quota with which its member ran",
+    )
+    command.add_argument("--cluster", help="the cluster's name (default coterie)")
+    command.add_argument("--timeout", type=positive, help="seconds for each step (default 30)")
+    add_trust(command)
+
+
+def run(args: argparse.Namespace) -> int:
+    """Write all keys as of one revision into a file."""
+    if args.since is None:
+        revision, keys, size = _back_up(args, args.file)
+    else:
+        revision, keys, size = backups.back_up_difference(
+            Path(args.file), args.since, partial(_back_up, args)
+        )
+    since = "" if args.since is None else f" that differ from {args.since}"
+    print(f"{args.file}: {counted(keys, 'key')} of revision {revision}, {size:,} bytes{since}")
+    return 0
+
+
+def _back_up(args: argparse.Namespace, file: str) -> tuple[int, int, int]:
+    """Write a full backup. Return its revision, and the number of keys and bytes."""
+    if Path(args.data_dir).is_dir():
+        return _back_up_directory(args, file)
+    if ":" not in args.data_dir:
+        raise ConfigError(
+            f"{args.data_dir!r} is neither a folder nor an address, which begins with coterie://"
+        )
+    if args.accept_loss:
+        raise ConfigError("--accept-loss is for a backup from a folder: a running cluster loses nothing")
+    if args.quota is not None:
+        raise ConfigError("--quota is for a backup from a folder: a running cluster knows its quota")
+    return backups.back_up(args.data_dir, file, args.timeout or 30.0, args.cluster or "coterie", trust(args))
+
+
+def _back_up_directory(args: argparse.Namespace, file: str) -> tuple[int, int, int]:
+    """Back up the folder of a stopped member, and say first what may be lost."""
+    unused = ("cluster", "timeout", "secret_file", "tls_certificate", "tls_key", "tls_authority")
+    # An option that has no effect shows that the user may have meant a running cluster.
+    for name in unused:
+        if getattr(args, name) is not None:
+            option = "--" + name.replace("_", "-")
+            raise ConfigError(f"{option} is for a running cluster, and {args.data_dir} is a folder")
+    member = _coterie.StoppedMember(args.data_dir, args.quota)
+    name, is_complete, term, index, revision = member.describe()
+    print(f"{args.data_dir}: member {name!r}, revision {revision}, log up to entry {index} of term {term}")
+    if not member.knows_quota() and args.quota is None:
+        print(
+            "An earlier release wrote this folder without its quota, so 2 GiB is assumed. If the member ran with another "
+            "--quota, give that here, or the backup may have refused writes or lack acknowledged ones."
+        )
+    if not is_complete:
+        print(
+            f"Writes that the other members acknowledged and {name!r} never received are not in this folder. If a majority of the "
+            "members can still be started, start them instead: then nothing is lost. If several folders are left, use the one "
+            "whose log ends with the greatest term and, in that term, the greatest entry."
+        )
+        if not args.accept_loss:
+            raise ConfigError("no backup was written: to accept the loss, add --accept-loss")
+    return member.backup(file)

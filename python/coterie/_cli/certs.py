@@ -1,0 +1,36 @@
+"""`coterie certs`: creates certificates for tests."""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import Path
+
+from coterie._cluster.client.arguments import directory_path
+from coterie._cluster.operations.certificates import LOOPBACK, issue
+
+
+def declare(command: argparse.ArgumentParser) -> None:
+    """Add the command's description and arguments."""
+    command.description = (
+        "Creates a certificate and a key for each name, signed by the certificate authority in the folder. The "
+        "authority is created if the folder has none. Members and clients may share a certificate, but separate ones are safer."
+    )
+    command.add_argument("folder", help="folder for the certificates; keep authority-key.pem secret")
+    command.add_argument(
+        "names",
+        nargs="+",
+        metavar="NAME[=HOST,HOST]",
+        help="names of members and of users, each member with its hosts: name=host,address (default localhost,127.0.0.1,::1)",
+    )
+
+
+def run(args: argparse.Namespace) -> int:
+    """Create certificates, and print the options that pass them to a member."""
+    directory = Path(directory_path("folder", args.folder))
+    for each in args.names:
+        name, _, listed = each.partition("=")
+        hosts = tuple(listed.split(",")) if listed else LOOPBACK
+        certificate, key, authority = issue(directory, name, hosts)
+        print(f"{name}, at {', '.join(hosts)}:")
+        print(f"  --tls-certificate {certificate} --tls-key {key} --tls-authority {authority}")
+    return 0

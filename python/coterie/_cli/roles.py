@@ -1,0 +1,111 @@
+"""`coterie roles`: shows and changes the rights of users."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+from typing import Any
+
+from coterie import _coterie
+from coterie._cli._shared import DEFAULT_URL, add_trust, positive, trust
+from coterie._cluster.client.rules import user_name
+from coterie._cluster.connect.synchronous import Client
+from coterie._cluster.connect.urls import open_core
+from coterie._cluster.member.reports import report
+from coterie.exceptions import ConfigError
+
+# With the number of names that each takes.
+_ACTIONS = {"list": 0, "grant": 1, "revoke": 1, "enable": 0, "disable": 0, "secret": 1, "whoami": 0}
+_RIGHTS = {
+    "read": "keys to read and watch",
+    "write": "keys to set and delete",
+    "lock": "names of locks, semaphores and elections",
+}
+
+
+def declare(command: argparse.ArgumentParser) -> None:
+    """Add the command's description and arguments."""
+    command.usage = (
+        "%(prog)s [URL] {list | grant NAME | revoke NAME | enable | disable | secret NAME | whoami} [options]"
+    )
+    command.description = (
+        "A user is the name in a client's certificate or in its named secret, which `secret NAME` prints. `grant` adds "
+        "rights, `revoke` takes them back (without options: all), and `enable` puts them in force. Members, and clients with a "
+        "member's certificate or with the cluster's own secret, may always do everything."
+    )
+    command.add_argument(
+        "words", nargs="*", metavar="[URL] ACTION [NAME]", help=f"by default {DEFAULT_URL}, and list"
+    )
+    for right, what in _RIGHTS.items():
+        text = f"{what}; '' stands for all; may be given several times"
+        command.add_argument(f"--{right}", action="append", metavar="PREFIX", help=text)
+    command.add_argument("--administer", action="store_true", default=None, help="everything")
+    command.add_argument("--cluster", default="coterie", help="the cluster's name (default %(default)s)")
+    command.add_argument("--json", action="store_true", help="print the rights as JSON")
+    command.add_argument("--timeout", type=positive, default=5.0, help="seconds (default %(default)s)")
+    add_trust(command)
+
+
+def run(args: argparse.Namespace) -> int:
+    """Change the roles if asked to, and print them."""
+    # The URL is optional and comes before the action, which argparse cannot tell apart by position.
+    url = next((word for word in args.words if "://" in word), DEFAULT_URL)
+    action, *names = [word for word in args.words if word != url] or ["list"]
+    if _ACTIONS.get(action) != len(names):
+        forms = ", ".join(name + " NAME" * count for name, count in _ACTIONS.items())
+        raise ConfigError(f"{' '.join([action, *names])!r} is none of: {forms}. A URL begins with coterie://")
+    rights = {right: getattr(args, right) for right in (*_RIGHTS, "administer")}
+    if any(rights.values()) and action not in ("grant", "revoke"):
+        raise ConfigError("--read, --write, --lock and --administer are for grant and revoke")
+    if action == "secret":
+        if not user_name(names[0]).strip() or args.json:
+            raise ConfigError("a named secret needs a name, and is printed as it is")
+        # Named secrets are derived from the cluster's own, so no member is asked.
+        print(_coterie.named_secret(names[0], args.cluster, args.secret_file))
+        return 0
+    core = open_core(url, args.timeout, None, args.cluster, **trust(args), waits=False)
+    with Client(url, core, args.timeout) as client:
+        if action == "whoami":
+            _show_caller(core, args)
+            return 0
+        if action != "list":
+            getattr(client.roles, action)(*names, **rights if names else {})
+        _show(client, as_json=args.json)
+    return 0
+
+
+def _show_caller(core: _coterie.ClientCore, args: argparse.Namespace) -> None:
+    fields = report(core, args.timeout)
+    if fields is None:
+        raise ConfigError("the member runs a release, or with a --format-version, that has no roles")
+    name, is_trusted = fields["caller"], fields["caller_is_trusted"]
+    if args.json:
+        print(json.dumps({"user": name, "is_trusted": is_trusted}))
+        return
+    who = f"the client {name!r}" if name else "a client without a name"
+    if is_trusted:
+        print(f"{who}, which authenticates as members do: roles never limit it")
+    else:
+        print(f"{who}, to which roles apply")
+
+
+def _show(client: Client, *, as_json: bool) -> None:
+    is_on = client.roles.is_enabled()
+    users: dict[str, dict[str, Any]] = {
+        user: {right: [os.fsdecode(each) for each in getattr(rights, right)] for right in _RIGHTS}
+        | {"administer": rights.administer}
+        for user, rights in client.roles.rights().items()
+    }
+    if as_json:
+        print(json.dumps({"enabled": is_on, "users": users}))
+        return
+    if is_on:
+        print("roles are on")
+    else:
+        print("roles are off: all clients may do everything until `coterie roles enable`")
+    for user, rights in users.items():
+        parts = [f"{right} {' '.join(map(repr, rights[right]))}" for right in _RIGHTS if rights[right]]
+        print(
+            f"{user or 'clients without a name'}: {', '.join(['administer'] * rights['administer'] + parts)}"
+        )

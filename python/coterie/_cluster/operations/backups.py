@@ -1,0 +1,141 @@
+"""Writes backups of a cluster, and creates the data directories of members from them."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from coterie import _coterie
+from coterie._base.durable import write_durably
+from coterie._cluster.client.values import members_of
+from coterie._cluster.connect.urls import member_addresses, open_core
+from coterie._cluster.operations.archive_files import IDENTITY_KEY, Location, decode_state, encode_state
+from coterie._coterie import ClientCore
+from coterie.exceptions import AuthError, ConfigError, StorageError, UnavailableError
+
+# What a restore adds to the revision: `RESTORED_BY` in `src/cluster/store/backup.rs`.
+_RESTORED_BY = 10**12
+
+
+def back_up(url: str, file: str, timeout: float, cluster: str, trust: dict[str, Any]) -> tuple[int, int, int]:
+    """Write a full backup of a running cluster. Return its revision, and the number of keys and bytes."""
+
+    def connect(target: str, *, stays: bool = True) -> contextlib.closing[ClientCore]:
+        return contextlib.closing(
+            open_core(target, timeout, None, cluster, **trust, waits=False, stays=stays)
+        )
+
+    def members_at(target: str) -> set[int]:
+        with connect(target) as core:
+            return {member.id for member in members_of(core.members(timeout))}
+
+    with connect(url, stays=False) as core:
+        if url.startswith("coterie:"):
+            core.store_status(timeout)  # after which the client is with a cluster that has a majority
+            _check_cluster(url, {it.id for it in members_of(core.members(timeout))}, members_at)
+        return core.backup(file, timeout)
+
+
+def _check_cluster(url: str, serving: set[int], members_at: Callable[[str], set[int]]) -> None:
+    """Refuse a cluster to which none of the addresses belongs.
+
+    A client leaves a member without a leader for that member's peers, at whose addresses a restored cluster may run by now.
+    """
+    addresses, has_stranger = member_addresses(url), False
+    # A member that has lost its folder and was started without peers is a new, empty cluster.
+    for address in addresses if len(serving) == 1 < len(addresses) else ():
+        try:
+            members = members_at(f"coterie://{address}")
+        except (AuthError, UnavailableError):
+            continue
+        if len(members) > 1 and members.isdisjoint(serving):
+            raise ConfigError(
+                f"no backup was written: {url} names two clusters. Leave out the stray member, which `coterie doctor` names"
+            )
+    # All addresses at once come first, so that a silent member costs no time-out.
+    for each in (url, *(f"coterie://{address}" for address in addresses)):
+        with contextlib.suppress(UnavailableError):
+            members = members_at(each)
+            if members & serving:
+                return
+            has_stranger |= bool(members)
+    if has_stranger:
+        raise ConfigError(
+            f"no backup was written: {url} has no majority, and another cluster answers at the addresses of its peers. To save "
+            "this member's keys, stop it, and name its folder in place of the address"
+        )
+
+
+def back_up_difference(
+    file: Path, since: str, write_full: Callable[[str], tuple[int, int, int]]
+) -> tuple[int, int, int]:
+    """Write what differs from the full backup `since`. `write_full` writes the present keys to a path, like `back_up`."""
+    if Path(since).resolve(strict=True) == file.resolve():
+        raise ConfigError(f"{file} would replace the full backup that it needs: choose another name")
+    # Beside the file, because the directory for temporary files may be small.
+    with tempfile.TemporaryDirectory(prefix=".coterie-", dir=file.parent) as directory:
+        revision, keys, _ = write_full(str(Path(directory, "full")))
+        content = _coterie.compare_backups(since, Path(directory, "full"), combines=False)
+    write_durably(file, content)
+    return revision, keys, len(content)
+
+
+def verify(file: str) -> tuple[int, int]:
+    """Read a full backup as a restore does. Return its revision and the number of its keys."""
+    try:
+        revision, entries = _coterie.decode_backup(Path(file).read_bytes())
+    except ConfigError as error:
+        remedy = " to `coterie restore`, which checks both" if "--base" in str(error) else ""
+        raise ConfigError(f"{file}: {error}{remedy}") from None
+    return revision, len(entries)
+
+
+def state_to_restore(file: str, base: str | None, above: int | None) -> bytes | str:
+    """Return the full backup that a restore of `file` uses: its content, or the path itself if that needs no change."""
+    if base is not None:
+        content = _coterie.compare_backups(base, file, combines=True)
+    else:
+        content = Path(file).read_bytes()
+    # Decoding takes several times the file's size in memory, so it is done only if something changes.
+    if above is None and IDENTITY_KEY not in content:
+        # A pipe can be read only once.
+        return file if base is None and Path(file).is_file() else content
+    try:
+        revision, state = decode_state(content)
+    except ConfigError as error:
+        raise ConfigError(f"{file}: {error}") from None
+    return encode_state(max(revision, above or 0), state)
+
+
+def restore(
+    backup: bytes | str, data_dir: str, cluster: str, name: str, peers: dict[str, str], quota: int
+) -> tuple[int, int]:
+    """Create a member's data directory from a full backup. Return its first revision, and the backup's size in bytes."""
+    with tempfile.TemporaryDirectory(prefix="coterie-") as directory:
+        file = backup if isinstance(backup, str) else Path(directory, "full")
+        if isinstance(backup, bytes):
+            Path(file).write_bytes(backup)
+        return _coterie.restore(file, data_dir, cluster, name, peers, quota), Path(file).stat().st_size
+
+
+def note_restore(source: str, member: str, revision: int, *, is_archive: bool) -> int | None:
+    """Note a restore beside its backup or archive. Return the revision of an earlier one that began at about the same.
+
+    A restore cannot go above that by itself: the members are restored one by one, and must all begin at the same revision.
+    """
+    file = Path(source).resolve()
+    location = Location(source if is_archive else str(file.parent))
+    name = ".restores" if is_archive else f".{file.name}.restores"
+    earlier: list[int] = []
+    # Backups may be read-only. Without the note, the general warning remains.
+    with contextlib.suppress(StorageError, ConfigError, ValueError, TypeError):
+        noted = [(str(other), int(start)) for other, start in json.loads(location.read(name) or "[]")]
+        # Another member with the same start belongs to the same new cluster.
+        earlier = [start for other, start in noted if other == member or start != revision]
+        if is_archive or file.is_file():
+            location.write(name, json.dumps(sorted({*noted, (member, revision)})).encode())
+    return max(earlier) if earlier and max(earlier) > revision - _RESTORED_BY // 2 else None

@@ -1,0 +1,150 @@
+"""Reads the last log records of all members, merged by time."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Generator
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from typing import Any, NamedTuple
+
+from coterie._cluster.client.values import members_of
+from coterie._cluster.connect.urls import member_addresses, open_core
+from coterie._cluster.member.reports import report
+from coterie._coterie import ClientCore
+from coterie.exceptions import AuthError, CoterieError, RequestError, UnavailableError
+
+#: The levels of log records, the least urgent first.
+LEVELS = ("debug", "info", "warning", "error")
+# Seconds between two requests for new records.
+_POLL_INTERVAL = 0.25
+
+
+class Record(NamedTuple):
+    """A record of a log, with its time by the clock of this machine."""
+
+    time: float
+    member: str
+    level: str
+    text: str
+
+
+def read(
+    url: str,
+    timeout: float,
+    cluster: str,
+    trust: dict[str, Any],
+    *,
+    follow: bool,
+    warn: Callable[[str], None],
+) -> Generator[list[Record]]:
+    """Yield the records that the members have kept and, with `follow`, batches of new ones without end.
+
+    `warn` is called with a sentence when a member stops or starts to answer, or has discarded unread records.
+    """
+
+    def connect(address: str) -> _Reader:
+        core = open_core(f"coterie://{address}", timeout, None, cluster, **trust, waits=False, stays=True)
+        return _Reader(address, core, warn)
+
+    logs, silent = _Logs(url, timeout, connect), set[_Reader]()
+    try:
+        records = logs.read(waits_for_all=True)
+        troubles = [reader.trouble for reader in logs.readers.values()]
+        may_come_back = follow and all(isinstance(each, UnavailableError) for each in troubles)
+        if all(troubles) and not may_come_back:
+            # A refusal says more than a silence.
+            raise max(filter(None, troubles), key=lambda trouble: isinstance(trouble, AuthError))
+        while True:
+            yield records
+            for reader in logs.readers.values():
+                if reader.trouble and reader not in silent:
+                    is_away = isinstance(reader.trouble, UnavailableError)
+                    why = "it does not answer" if is_away else reader.trouble
+                    warn(f"the records of {reader.name} ({reader.address}) are missing: {why}")
+                elif reader in silent and not reader.trouble:
+                    warn(f"{reader.name} answers again")
+            silent = {reader for reader in logs.readers.values() if reader.trouble}
+            if not follow:
+                return
+            time.sleep(_POLL_INTERVAL)
+            records = logs.read(waits_for_all=False)
+    finally:
+        logs.close()
+
+
+class _Reader:
+    """Reads the log of one member, each record once."""
+
+    def __init__(self, address: str, core: ClientCore, warn: Callable[[str], None]) -> None:
+        self.name, self.address, self.core, self._warn = address, address, core, warn
+        # Why the member has not answered the last time.
+        self.trouble: CoterieError | None = None
+        self.others: dict[str, str] = {}
+        # Each start of a member numbers its records from 0.
+        self._start: tuple[int, int] | None = None
+        self._next = 0
+
+    def read(self, timeout: float) -> list[Record]:
+        """Return the new records."""
+        self.others = {member.address: member.name for member in members_of(self.core.members(timeout))}
+        reply = report(self.core, timeout, self._next)
+        if reply is None:
+            raise RequestError("it runs a release, or with a --format-version, that keeps no records")
+        if reply["records"] is None:
+            raise AuthError("only administrators may read the logs, because they name keys and users")
+        self.name, start = reply["name"], (reply["id"], reply["start"])
+        # The member has restarted, so the request has skipped the first records of its new log.
+        if start != self._start and self._next:
+            self._start, self._next = start, 0
+            return self.read(timeout)
+        records = reply["records"]
+        new = [Record(at - reply["ahead"], self.name, level, text) for _, at, level, text in records]
+        if records:
+            # Records are numbered without gaps. Those that were discarded before the first read are no news.
+            lost = records[-1][0] + 1 - self._next - len(records)
+            if lost and self._next:
+                self._warn(f"{self.name} has discarded {lost:,} records before they could be read")
+            self._start, self._next = start, records[-1][0] + 1
+        return new
+
+
+class _Logs:
+    """The logs of all members, as far as those that answer know them."""
+
+    def __init__(self, url: str, timeout: float, connect: Callable[[str], _Reader]) -> None:
+        self._connect, self._timeout = connect, timeout
+        self.readers = {address: connect(address) for address in member_addresses(url)}
+        self._threads = ThreadPoolExecutor(16)
+        self._asked: dict[_Reader, Future[list[Record]]] = {}
+        # A member may be reached at two addresses.
+        self._read_at: dict[str, str] = {}
+
+    def read(self, *, waits_for_all: bool) -> list[Record]:
+        """Return the new records, in order. Unless it waits for all, those of a slow member come with a later call."""
+        records, unasked = [], [reader for reader in self.readers.values() if reader not in self._asked]
+        # Each answer may name further members.
+        while unasked:
+            self._asked |= {reader: self._threads.submit(reader.read, self._timeout) for reader in unasked}
+            wait(self._asked.values(), None if waits_for_all else _POLL_INTERVAL)
+            for reader in [reader for reader, answer in self._asked.items() if answer.done()]:
+                records += self._take(reader)
+            named = {address: name for each in self.readers.values() for address, name in each.others.items()}
+            unasked = [self._connect(each) for each in named if each and each not in self.readers]
+            self.readers |= {reader.address: reader for reader in unasked}
+            for address, reader in self.readers.items():
+                reader.name = named.get(address, reader.name)
+        return sorted(records, key=lambda record: record.time)
+
+    def _take(self, reader: _Reader) -> list[Record]:
+        try:
+            records, reader.trouble = self._asked.pop(reader).result(), None
+        except CoterieError as error:
+            reader.trouble = error
+            return []
+        # Only the first address of a member counts, or its records would be printed twice.
+        return records if self._read_at.setdefault(reader.name, reader.address) == reader.address else []
+
+    def close(self) -> None:
+        for reader in self.readers.values():
+            reader.core.close()
+        self._threads.shutdown()

@@ -1,0 +1,456 @@
+"""The base class of all balancers, with its leases, statistics and checks of settings."""
+
+from __future__ import annotations
+
+import operator
+import os
+import warnings
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Generic, Literal, Self, SupportsFloat, TypeAlias, TypeVar
+
+from coterie import _coterie
+from coterie._base.types import Key, Weights, checked_weight, weighed
+from coterie.exceptions import ConfigError, RequestError
+
+if TYPE_CHECKING:
+    from types import TracebackType
+
+
+__all__ = ["BackendStats", "Balancer", "Lease", "Stats"]
+
+Backend = TypeVar("Backend", bound=Hashable)
+Clock: TypeAlias = Callable[[], float]
+Labels: TypeAlias = Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class BackendStats:
+    """The statistics of one backend, from :meth:`Balancer.stats`.
+
+    Attributes
+    ----------
+    weight : float
+        The backend's share of the requests, relative to the other backends.
+    picks, failures, in_flight : int
+        Numbers of requests that were given to the backend, that failed, and that have not ended.
+    latency : float or None
+        The latency that the policy expects of the backend, in seconds; None if the policy does not measure
+        latency.
+    state : {"active", "warming", "refused", "draining"}
+        ``refused``: a layer gives it no requests. ``warming``: it returned or was added recently, and gets
+        fewer requests. ``draining``: it was removed, and finishes its open requests.
+    reason : str
+        Why the backend is refused or draining; empty otherwise.
+
+    Examples
+    --------
+    >>> from coterie.balance import RoundRobin
+    >>> balancer = RoundRobin(["a"])
+    >>> balancer.pick()
+    'a'
+    >>> balancer.stats().backends["a"].in_flight
+    1
+    """
+
+    weight: float
+    picks: int
+    failures: int
+    in_flight: int
+    latency: float | None
+    state: Literal["active", "warming", "refused", "draining"]
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class Stats(Generic[Backend]):
+    """The statistics of a balancer at one moment.
+
+    Attributes
+    ----------
+    backends : dict
+        The :class:`BackendStats` of each backend, including draining ones.
+    panicking : bool
+        Whether a :class:`Healthy` layer ignores health, because too few backends are healthy.
+    not_ejected : int
+        How often a failing backend was kept in service because of a :class:`Healthy` layer's `ejected_max`. A
+        backend counts once, and again only after it has answered a request successfully.
+
+    Examples
+    --------
+    >>> from coterie.balance import Random
+    >>> Random(["a", "b"]).stats().in_flight
+    0
+    """
+
+    backends: dict[Backend, BackendStats]
+    panicking: bool
+    not_ejected: int
+
+    @property
+    def picks(self) -> int:
+        """Number of requests given to all backends."""
+        return sum(backend.picks for backend in self.backends.values())
+
+    @property
+    def failures(self) -> int:
+        """Number of requests that failed."""
+        return sum(backend.failures for backend in self.backends.values())
+
+    @property
+    def in_flight(self) -> int:
+        """Number of requests that have not ended."""
+        return sum(backend.in_flight for backend in self.backends.values())
+
+
+class Lease(_coterie.Lease, Generic[Backend]):
+    """An open request. Closing the lease tells the balancer how the request ended.
+
+    :meth:`Balancer.lease` creates leases. As a context manager, with ``with`` or ``async with``, a lease
+    gives the backend. An exception that leaves the block counts as a failure, unless it only ends the task
+    (``KeyboardInterrupt``, ``asyncio.CancelledError``): then the outcome of the request is unknown, and no
+    failure is counted. Put a time-out *inside* the block, where its ``TimeoutError`` counts, or call
+    ``close(ok=False)``. A lease that is never closed ends when it is garbage-collected, with a
+    `ResourceWarning`, or when its time-out has passed.
+
+    Examples
+    --------
+    >>> from coterie.balance import RoundRobin
+    >>> balancer = RoundRobin(["a"])
+    >>> lease = balancer.lease()
+    >>> lease.backend
+    'a'
+    >>> lease.close(), lease.close()
+    (True, False)
+    """
+
+    _closed: bool
+
+    if TYPE_CHECKING:
+
+        @property
+        def backend(self) -> Backend:
+            """The backend that serves the request."""
+
+    def __new__(
+        cls,
+        balancer: Balancer[Backend],
+        key: Key | None,
+        exclude: Iterable[Backend] | None,
+        timeout: float | None,
+    ) -> Self:
+        lease = super().__new__(cls, balancer, key, exclude, timeout)
+        lease._closed = False
+        return lease
+
+    def close(self, ok: bool | None = True) -> bool:
+        """End the lease.
+
+        Parameters
+        ----------
+        ok : bool or None, default True
+            Whether the request succeeded; ``None`` if that is unknown.
+
+        Returns
+        -------
+        bool
+            True if this call ended the lease; False if it had ended before, by an earlier call or by its
+            time-out.
+        """
+        self._closed = True
+        return self._finish(ok)
+
+    def __enter__(self) -> Backend:
+        if self._closed:
+            raise RequestError(f"{self!r} has served its request; take a new lease for another one")
+        return self.backend
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if error is None:
+            self.close(ok=True)
+        else:
+            # A cancellation or Ctrl-C says nothing about the backend, so it must not count toward an
+            # ejection.
+            self.close(ok=False if isinstance(error, Exception) else None)
+
+    async def __aenter__(self) -> Backend:
+        return self.__enter__()
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.__exit__(kind, error, trace)
+
+    def __del__(self) -> None:
+        # `_closed` is missing if `__new__` has raised because no backend was available.
+        if not getattr(self, "_closed", True):
+            # The text is taken first, because afterwards it would say "closed".
+            forgotten = repr(self)
+            self.close(ok=None)
+            warnings.warn(f"{forgotten} was never closed", ResourceWarning, stacklevel=2, source=self)
+
+    def __repr__(self) -> str:
+        return f"Lease({self.backend!r}{', closed' if self._closed else ''})"
+
+
+class Balancer(_coterie.Balancer, Generic[Backend]):
+    """The base class of all balancers. Use one of its subclasses.
+
+    Parameters
+    ----------
+    backends : iterable of hashable, or mapping from backend to weight
+        The backends, in the order in which they take turns. The balancer follows a
+        :class:`coterie.client.Service`: it adds and removes backends as their processes begin and end.
+    weights : sequence or mapping, optional
+        The weights in the order of the backends, or by backend; 1 for backends that a mapping lacks. Not all
+        policies have weights.
+    seed : int, optional
+        The seed of random choices, for policies that make them: the same seed gives the same sequence on
+        every platform. Random by default.
+    clock : callable, optional
+        The clock that times leases: returns seconds as a float, and never goes backwards. The machine's
+        monotonic clock by default.
+
+    Examples
+    --------
+    >>> from coterie.balance import Balancer, RoundRobin
+    >>> isinstance(RoundRobin(["a"]), Balancer)
+    True
+    """
+
+    _weighted = True
+    # What keeps the backends current, if anything does.
+    _source: Any = None
+
+    if TYPE_CHECKING:
+        # Both are implemented and documented in the compiled base class.
+        def pick(self, key: Key | None = None, *, exclude: Iterable[Backend] | None = None) -> Backend: ...
+        def done(self, backend: Backend, latency: float, ok: bool = True) -> None: ...
+
+    def __new__(
+        cls,
+        backends: Iterable[Backend] = (),
+        *,
+        weights: Weights[Backend] | None = None,
+        clock: Clock | None = None,
+    ) -> Self:
+        return cls._of(backends, weights, clock=clock)
+
+    @classmethod
+    def _build(cls, *, clock: Clock | None = None, **settings: Any) -> Self:
+        # The compiled class knows a policy by the name of its public class.
+        policy = next(base.__name__ for base in cls.__mro__ if base.__module__ == "coterie.balance")
+        if policy == "Balancer":
+            raise TypeError(f"{cls.__name__} is a base class; build one of its subclasses")
+        if clock is not None and not callable(clock):
+            raise ConfigError(f"clock is {clock!r}; it must be a function that returns seconds")
+        return _coterie.Balancer.__new__(cls, policy, clock=clock, **settings)
+
+    def lease(
+        self,
+        key: Key | None = None,
+        *,
+        exclude: Iterable[Backend] | None = None,
+        timeout: float | None = 3600.0,
+    ) -> Lease[Backend]:
+        """Pick a backend for a ``with`` block, and report the block's duration and outcome at its end.
+
+        This replaces calls of :meth:`pick` and :meth:`done`.
+
+        Parameters
+        ----------
+        key : str, bytes or int, optional
+            The key of the request, such as a user's name. Only :class:`Hashed` uses it.
+        exclude : iterable, optional
+            Backends that must not get the request, such as those that have failed it before.
+        timeout : float or None, default 3600.0
+            Seconds after which the request no longer counts as open, in case the lease is never closed.
+            ``None`` sets no limit.
+
+        Returns
+        -------
+        Lease
+            A context manager, for ``with`` and for ``async with``, that gives the backend.
+
+        Raises
+        ------
+        NoBackendError
+            No backend can take the request. The counters are unchanged.
+        """
+        if timeout is not None:
+            check_positive(timeout=timeout)
+        return Lease(self, key, exclude, timeout)
+
+    def add(self, backend: Backend, weight: SupportsFloat = 1, *, labels: Labels | None = None) -> None:
+        """Add a backend while serving, or return a draining backend to service.
+
+        Parameters
+        ----------
+        backend : hashable
+            Any object; equal objects are the same backend.
+        weight : float, default 1
+            The backend's share of the requests, relative to the other backends. Must be positive.
+        labels : mapping, optional
+            The labels that a :class:`Trusted` layer checks.
+
+        Raises
+        ------
+        ConfigError
+            The balancer has this backend already, the weight is not positive, the policy has no weights, or
+            there are labels but no :class:`Trusted` layer. The balancer is unchanged.
+        """
+        if labels is not None:
+            raise ConfigError("labels have no effect here: only a Trusted balancer uses them")
+        self._insert(backend, self._checked_weight(backend, weight), False)
+
+    def set_weight(self, backend: Backend, weight: SupportsFloat) -> None:
+        """Change the weight of a backend while serving.
+
+        Raises
+        ------
+        UnknownNodeError
+            The balancer does not have this backend.
+        ConfigError
+            The weight is not positive, or the policy has no weights.
+        """
+        self._weigh(backend, self._checked_weight(backend, weight))
+
+    def remove(self, backend: Backend, *, drain: bool = True) -> None:
+        """Take a backend out of service.
+
+        Parameters
+        ----------
+        backend : hashable
+            The backend.
+        drain : bool, default True
+            Whether to wait for open requests: the backend gets no new ones, and is removed when its last
+            request has ended. With False it is removed at once.
+
+        Raises
+        ------
+        UnknownNodeError
+            The balancer does not have this backend.
+
+        Examples
+        --------
+        >>> from coterie.balance import RoundRobin
+        >>> balancer = RoundRobin(["a", "b"])
+        >>> busy = balancer.pick()
+        >>> balancer.remove(busy)
+        >>> balancer.stats().backends[busy].state
+        'draining'
+        >>> balancer.done(busy, 0.5)
+        >>> busy in balancer.stats().backends
+        False
+        """
+        self._discard(backend, drain)
+
+    def label(self, backend: Backend, labels: Labels) -> None:
+        """Replace the labels of a backend, and check them in all :class:`Trusted` layers of this balancer.
+
+        Parameters
+        ----------
+        backend : hashable
+            The backend.
+        labels : mapping
+            All labels of the backend; they replace the earlier ones.
+
+        Raises
+        ------
+        UnknownNodeError
+            The balancer does not have this backend.
+        ConfigError
+            The balancer has no :class:`Trusted` layer.
+        """
+        raise ConfigError(
+            f"the labels {sorted(labels)} of {backend!r} would have no effect: no layer of this balancer is a Trusted"
+        )
+
+    def stats(self) -> Stats[Backend]:
+        """Return the counters and the state of each backend."""
+        panicking, not_ejected = self._health()
+        backends = {state[0]: _backend_stats(*state[1:]) for state in self._states()}
+        return Stats(backends, panicking, not_ejected)
+
+    @property
+    def backends(self) -> list[Backend]:
+        """The backends in service, in the order in which they were added, without draining ones."""
+        return [backend for backend, *_, draining, _refusal, _warmth in self._states() if not draining]
+
+    def __len__(self) -> int:
+        return len(self.backends)
+
+    def __iter__(self) -> Iterator[Backend]:
+        return iter(self.backends)
+
+    def __contains__(self, backend: object) -> bool:
+        return backend in self.backends
+
+    def __repr__(self) -> str:
+        count = len(self)
+        return f"{type(self).__name__}({count} backend{'' if count == 1 else 's'})"
+
+    def _checked_weight(self, backend: Backend, weight: SupportsFloat) -> float:
+        number = checked_weight(backend, weight)
+        if not self._weighted and number != 1:
+            raise ConfigError(
+                f"{type(self).__name__} has no weights, so {backend!r} cannot have the weight {weight!r}"
+            )
+        return number
+
+    @classmethod
+    def _of(cls, backends: Iterable[Backend], weights: Weights[Backend] | None, **settings: Any) -> Self:
+        self = cls._build(**settings)
+        for backend, weight in weighed(backends, weights, "backend"):
+            self._insert(backend, self._checked_weight(backend, weight), True)
+        self._publish()
+        self._follow(backends)
+        return self
+
+    def _follow(self, source: Any) -> None:
+        """Take each change of the backends from a service, and keep it alive."""
+        if hasattr(source, "feed"):
+            self._source = source
+            source.feed(self)
+
+
+def _backend_stats(
+    weight: float,
+    picks: int,
+    failures: int,
+    in_flight: int,
+    latency: float | None,
+    draining: bool,
+    refusal: str | None,
+    warmth: float | None,
+) -> BackendStats:
+    state: Literal["active", "warming", "refused", "draining"] = "active"
+    if draining:
+        state = "draining"
+    elif refusal is not None:
+        state = "refused"
+    elif warmth is not None:
+        state = "warming"
+    return BackendStats(weight, picks, failures, in_flight, latency, state, refusal or "")
+
+
+def checked_seed(seed: int | None) -> int:
+    if seed is None:
+        return int.from_bytes(os.urandom(8), "big")
+    # Any integer is a seed, as for `random.seed`; the generator takes its low 64 bits.
+    return checked_whole("seed", seed) & (2**64 - 1)
+
+
+def checked_whole(setting: str, value: int) -> int:
+    try:
+        return operator.index(value)
+    except TypeError:
+        raise ConfigError(f"{setting} is {value!r}; it must be a whole number") from None
+
+
+def check_positive(**spans: float) -> None:
+    for name, span in spans.items():
+        if not (isinstance(span, (int, float)) and span > 0):
+            raise ConfigError(f"{name} is {span!r}; it must be a positive number of seconds")

@@ -1,0 +1,256 @@
+"""The layers, which wrap a balancer and narrow its candidates."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from math import inf
+from typing import Any, Self, SupportsFloat
+
+from coterie.balance._balancer import (
+    Backend,
+    Balancer,
+    Clock,
+    Labels,
+    check_positive,
+    checked_seed,
+    checked_whole,
+)
+from coterie.exceptions import ConfigError
+
+__all__ = ["Healthy", "Trusted"]
+
+
+class _Layer(Balancer[Backend]):
+    """A layer over another balancer. Both stay usable, and share their backends and counters."""
+
+    _below: Balancer[Backend]
+
+    @property
+    def below(self) -> Balancer[Backend]:
+        """The balancer that this one wraps."""
+        return self._below
+
+    def add(self, backend: Backend, weight: SupportsFloat = 1, *, labels: Labels | None = None) -> None:
+        self._below.add(backend, weight, labels=labels)
+
+    def label(self, backend: Backend, labels: Labels) -> None:
+        self._below.label(backend, labels)
+
+    def set_weight(self, backend: Backend, weight: SupportsFloat) -> None:
+        self._below.set_weight(backend, weight)
+
+    def remove(self, backend: Backend, *, drain: bool = True) -> None:
+        self._below.remove(backend, drain=drain)
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self._below!r})"
+
+
+class Healthy(_Layer[Backend]):
+    """Ejects failing backends for a while: balancing by availability.
+
+    Parameters
+    ----------
+    below : Balancer
+        The balancer to wrap. It stays usable by itself, but only the outcomes of requests through this layer
+        count here.
+    consecutive_failures : int, default 5
+        Number of failures in a row that eject a backend; 0 turns this rule off.
+    success_rate_min : float, default 0.5
+        A backend is ejected if a smaller share than this of its requests in the window succeeded; 0 turns
+        this rule off.
+    window : float, default 30.0
+        Length in seconds of the sliding window over which the success rate is measured.
+    window_requests_min : int, default 20
+        Minimum number of requests in the window for the success rate to apply.
+    ejection_time : float, default 10.0
+        Length of a first ejection in seconds. If the backend fails again soon after its return, the next
+        ejections last twice, three times … as long.
+    ejection_time_max : float, default 300.0
+        Maximum length of an ejection in seconds.
+    ejected_max : float, default 1.0
+        Maximum share of backends that may be ejected at once; one backend always may. Backends that this
+        limit keeps in service are counted (``stats().not_ejected``) and logged. With a limit above
+        ``1 - panic_threshold`` the layer panics before the limit is reached.
+    panic_threshold : float, default 0.5
+        If a smaller share than this of the backends is healthy, the layer panics: it ignores health and uses
+        all backends. Ejected backends are better than none, and when most backends fail, the cause is seldom
+        in them. A panic is shown as ``stats().panicking`` and logged. With 0 the layer never panics, and a
+        pick without healthy backends raises :class:`~coterie.NoBackendError`.
+    slow_start : float, default 0.0
+        Seconds over which a backend that returned, or was added later, warms up to its full share of
+        requests. Works with every policy.
+    seed : int, optional
+        The seed for choosing the requests that a warming backend gets. Random by default.
+    clock : callable, optional
+        The clock: returns seconds as a float, and never goes backwards. By default the clock of the balancer
+        below.
+
+    Notes
+    -----
+    A request with an unknown outcome (a cancelled task, a lease that was never closed) does not count as a
+    failure.
+
+    The rules are those of Envoy's outlier detection, without its pitfalls: a limit below one backend does not
+    disable ejection (envoyproxy/envoy#12076), and both the limit and the panic are reported (#2671, #40697).
+
+    Examples
+    --------
+    >>> from coterie.balance import Healthy, RoundRobin
+    >>> balancer = Healthy(RoundRobin(["a", "b", "c"]), consecutive_failures=2)
+    >>> for _ in range(6):
+    ...     backend = balancer.pick()
+    ...     balancer.done(backend, 0.01, ok=backend != "b")
+    >>> "".join(balancer.pick() for _ in range(4))
+    'acac'
+    >>> balancer.stats().backends["b"].state
+    'refused'
+    """
+
+    def __new__(
+        cls,
+        below: Balancer[Backend],
+        *,
+        consecutive_failures: int = 5,
+        success_rate_min: float = 0.5,
+        window: float = 30.0,
+        window_requests_min: int = 20,
+        ejection_time: float = 10.0,
+        ejection_time_max: float = 300.0,
+        ejected_max: float = 1.0,
+        panic_threshold: float = 0.5,
+        slow_start: float = 0.0,
+        seed: int | None = None,
+        clock: Clock | None = None,
+    ) -> Self:
+        spans = {"window": window, "ejection_time": ejection_time, "ejection_time_max": ejection_time_max}
+        shares = {
+            "success_rate_min": success_rate_min,
+            "ejected_max": ejected_max,
+            "panic_threshold": panic_threshold,
+        }
+        counts = {"consecutive_failures": consecutive_failures, "window_requests_min": window_requests_min}
+        check_positive(**spans)
+        _check_shares(**shares)
+        counts = {name: checked_whole(name, count) for name, count in counts.items()}
+        if not all(0 <= count < 2**32 for count in counts.values()):
+            raise ConfigError(
+                "consecutive_failures and window_requests_min must be 0 or more, and fit in 32 bits"
+            )
+        if not (isinstance(slow_start, (int, float)) and 0 <= slow_start < inf):
+            raise ConfigError(f"slow_start is {slow_start!r}; it must be a number of seconds, 0 or more")
+        health = {**spans, **shares, **counts, "slow_start": slow_start}
+        self = cls._build(below=below, health=health, seed=checked_seed(seed), clock=clock)
+        self._below = below
+        self._follow(below._source)  # noqa: SLF001 - a balancer, too
+        return self
+
+
+class Trusted(_Layer[Backend]):
+    """Admits only backends whose labels satisfy a policy: balancing by security.
+
+    Parameters
+    ----------
+    below : Balancer
+        The balancer to wrap.
+    require : mapping
+        The requirement for each label: a value, a collection of permitted values (set, frozenset, list or
+        tuple), or a function that returns whether a value is permitted. A backend without the label is
+        refused.
+    labels : mapping or callable
+        The labels of each backend: a mapping from backend to labels, or a function of the backend. A backend
+        without labels is refused.
+
+    Notes
+    -----
+    Labels are checked when a backend is added or labelled, not at each pick. Trust comes before health
+    wherever this layer is in the stack: a panicking :class:`Healthy` layer never sends a request to a backend
+    that is not trusted.
+
+    Examples
+    --------
+    >>> from coterie.balance import RoundRobin, Trusted
+    >>> labels = {"a": {"tls": True, "zone": "eu-1"}, "b": {"tls": False, "zone": "eu-1"}}
+    >>> balancer = Trusted(
+    ...     RoundRobin(["a", "b"]), require={"tls": True, "zone": {"eu-1", "eu-2"}}, labels=labels
+    ... )
+    >>> balancer.pick(), balancer.pick()
+    ('a', 'a')
+    >>> balancer.label("b", {"tls": True, "zone": "eu-2"})
+    >>> sorted({balancer.pick(), balancer.pick()})
+    ['a', 'b']
+    """
+
+    _require: dict[str, Any]
+    _labels: Callable[[Backend], Labels | None]
+
+    def __new__(
+        cls,
+        below: Balancer[Backend],
+        *,
+        require: Mapping[str, Any],
+        labels: Mapping[Backend, Labels] | Callable[[Backend], Labels | None] | None = None,
+    ) -> Self:
+        if not isinstance(require, Mapping):
+            raise ConfigError(
+                f"require is {require!r}; it must be a mapping from labels to their required values"
+            )
+        labels = {} if labels is None else labels
+        find = labels.get if isinstance(labels, Mapping) else labels
+        # All labels are checked before the layer is built: a rule may raise, and a layer cannot be taken off
+        # the shared balancer again.
+        refusals = [(backend, _refusal(require, find(backend))) for backend in below.backends]
+        self = cls._build(below=below)
+        self._below, self._require, self._labels = below, dict(require), find
+        for backend, refusal in refusals:
+            self._judge(backend, refusal)
+        self._follow(below._source)  # noqa: SLF001 - a balancer, too
+        return self
+
+    def add(self, backend: Backend, weight: SupportsFloat = 1, *, labels: Labels | None = None) -> None:
+        # A rule may raise, so it runs before the backend is added.
+        refusal = _refusal(self._require, self._labels(backend) if labels is None else labels)
+        # The layer refuses the new backend until `_judge` has run, so no request can reach it before its
+        # labels are checked.
+        with self._changes:
+            self._below.add(backend, weight, labels=labels if self._trusted_below else None)
+            self._judge(backend, refusal)
+
+    @property
+    def _trusted_below(self) -> bool:
+        below = self._below
+        while isinstance(below, _Layer) and not isinstance(below, Trusted):
+            below = below.below
+        return isinstance(below, Trusted)
+
+    def label(self, backend: Backend, labels: Labels) -> None:
+        refusal = _refusal(self._require, labels)
+        if self._trusted_below:
+            self._below.label(backend, labels)
+        self._judge(backend, refusal)
+
+
+def _refusal(require: Mapping[str, Any], labels: Labels | None) -> str | None:
+    """Return the reason why `labels` do not satisfy `require`; None if they do."""
+    if labels is None:
+        return "it has no labels"
+    for name, wanted in require.items():
+        if name not in labels:
+            return f"label {name!r} is missing"
+        value = labels[name]
+        if callable(wanted):
+            if not wanted(value):
+                return f"label {name!r} is {value!r}, which its rule refuses"
+        # A text is a collection too, but `in` would accept any part of it.
+        elif isinstance(wanted, Collection) and not isinstance(wanted, (str, bytes, Mapping)):
+            if value not in wanted:
+                return f"label {name!r} is {value!r}, not one of {sorted(map(repr, wanted))}"
+        elif value != wanted:
+            return f"label {name!r} is {value!r}, not {wanted!r}"
+    return None
+
+
+def _check_shares(**shares: float) -> None:
+    for name, share in shares.items():
+        if not (isinstance(share, (int, float)) and 0 <= share <= 1):
+            raise ConfigError(f"{name} is {share!r}; it must lie between 0 and 1")

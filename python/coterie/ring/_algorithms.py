@@ -1,0 +1,387 @@
+"""The kinds of rings: one class for each algorithm."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Iterable, Mapping
+from typing import Literal, Self, TypeVar
+
+from coterie._base.types import Key, Weights
+from coterie.exceptions import ConfigError
+from coterie.ring._ring import Laws, Node, Ring
+
+Choice = TypeVar("Choice", bound=str)
+
+_SIZE_MAX = 1 << 26
+_HASHES = ("md5", "xxh3")
+
+
+class ConsistentHash(Ring[Node]):
+    """Consistent hashing with virtual nodes.
+
+    Each node is placed on a circle of hashes as `replicas` points. A key belongs to the first point at or
+    after its own hash. When a node is removed, only its keys move, and they spread over all other nodes.
+
+    Parameters
+    ----------
+    nodes, weights, name
+        As in `Ring`. A node has ``round(replicas * weight)`` points, and at least one.
+    replicas : int, default 128
+        Number of points (virtual nodes) of a node of weight 1. The load imbalance shrinks as
+        1/sqrt(replicas): with 128, the largest of 100 nodes has some 25 % more keys than the average.
+    hash : {"md5", "xxh3"}, default "md5"
+        The hash function. "md5" is common in other implementations; "xxh3" is several times faster.
+
+    Notes
+    -----
+    Point ``i`` of a node is the hash of ``name(node) + str(i)``: 128 bits of MD5 in big-endian order, or 64
+    bits of XXH3. Of two equal points, the one of the smaller name counts. Names that differ only in a number
+    at their end share many points (``n1`` + ``10`` equals ``n11`` + ``0``): among ``n1`` to ``n20``, ``n11``
+    gets a fifth less than its share. Names of equal length, such as ``n01``, or with text after the number,
+    such as a port, share no points.
+
+    A lookup takes O(1) expected time. A change takes O(points) time, and hashes only the points of a new
+    node.
+
+    References
+    ----------
+    .. [1] D. Karger et al., "Consistent hashing and random trees", STOC 1997.
+
+    Examples
+    --------
+    >>> from coterie import ConsistentHash
+    >>> ring = ConsistentHash(["red", "green", "blue"])
+    >>> ring
+    ConsistentHash(3 nodes, replicas=128, hash='md5')
+    >>> before = ring.copy()
+    >>> ring.add_node("black")
+    >>> 0.15 < ring.moved(before) < 0.35
+    True
+    """
+
+    __slots__ = ()
+
+    laws = Laws(weights=True, removes="any", movement="minimal", ordered=False, balance=1.4)
+
+    def __new__(
+        cls,
+        nodes: Iterable[Node] | Mapping[Node, float],
+        *,
+        replicas: int = 128,
+        hash: Literal["md5", "xxh3"] = "md5",
+        weights: Weights[Node] | None = None,
+        name: Callable[[Node], str] = str,
+    ) -> Self:
+        replicas, hash = _whole("replicas", replicas), _choice("hash", hash, _HASHES)
+        return cls._build(nodes, weights, name, replicas=replicas, hash=hash)
+
+
+class Ketama(Ring[Node]):
+    """Consistent hashing that places keys exactly as libmemcached, for caches shared with other clients.
+
+    Parameters
+    ----------
+    nodes, weights, name
+        As in `Ring`. Servers are named ``host:port``; the default port is memcached's own, 11211.
+    variant : {"ketama", "ketama_weighted", "spy"}, default "ketama"
+        How points are placed. "ketama_weighted": 160 points for a server of average weight. "ketama": 100
+        points for each server while all weights are 1, otherwise like "ketama_weighted". "spy": like
+        "ketama_weighted", with the server names of SpyMemcached.
+
+    Notes
+    -----
+    The number of a server's points depends on its weight relative to the sum of all weights, in single
+    precision as in libmemcached. So a change of one server may change the number of points of other servers,
+    and move a few keys between them. Each change places all points again.
+
+    Keys and points are hashed by MD5. libmemcached does that under ``MEMCACHED_BEHAVIOR_KETAMA_WEIGHTED``, and otherwise
+    only when ``MEMCACHED_BEHAVIOR_HASH`` and ``MEMCACHED_BEHAVIOR_KETAMA_HASH`` are set to ``MEMCACHED_HASH_MD5``.
+
+    References
+    ----------
+    .. [1] R. Jones, "libketama: consistent hashing library for memcached clients", 2007.
+    .. [2] libmemcached, ``libmemcached/hosts.cc``, ``update_continuum``.
+
+    Examples
+    --------
+    >>> from coterie.ring import Ketama
+    >>> servers = Ketama(["10.0.1.1:11211", "10.0.1.2:11211", "10.0.1.3:11211"])
+    >>> servers.get_many(["key0", "key1", "key2", "key3"])
+    ['10.0.1.2:11211', '10.0.1.2:11211', '10.0.1.3:11211', '10.0.1.1:11211']
+    """
+
+    __slots__ = ()
+
+    laws = Laws(weights=True, removes="any", movement="near minimal", ordered=False, balance=1.45)
+
+    def __new__(
+        cls,
+        nodes: Iterable[Node] | Mapping[Node, float],
+        *,
+        weights: Weights[Node] | None = None,
+        variant: Literal["ketama", "ketama_weighted", "spy"] = "ketama",
+        name: Callable[[Node], str] = str,
+    ) -> Self:
+        variant = _choice("variant", variant, ("ketama", "ketama_weighted", "spy"))
+        return cls._build(nodes, weights, name, variant=variant)
+
+
+class Jump(Ring[Node]):
+    """Jump consistent hash: no memory and perfect balance, but only the last node can be removed.
+
+    Parameters
+    ----------
+    nodes, weights, name
+        As in `Ring`. The placement depends on the order of the nodes, and weights are not supported.
+
+    Notes
+    -----
+    An integer key is used as a 64-bit number (modulo 2^64), as in the paper, and not as its decimal text, so
+    ``get(7)`` and ``get("7")`` may differ. A lookup takes O(log nodes).
+
+    References
+    ----------
+    .. [1] J. Lamping and E. Veach, "A fast, minimal memory, consistent hash algorithm", 2014.
+
+    Examples
+    --------
+    >>> from coterie.ring import Jump
+    >>> shards = Jump(range(1024))
+    >>> shards.get(256)
+    520
+    """
+
+    __slots__ = ()
+
+    laws = Laws(weights=False, removes="last", movement="minimal", ordered=True, balance=1.0)
+
+
+class Rendezvous(Ring[Node]):
+    """Rendezvous hashing (highest random weight): a key belongs to the node with the highest score for it.
+
+    Parameters
+    ----------
+    nodes, weights, name
+        As in `Ring`. The expected shares are exactly proportional to the weights.
+
+    Notes
+    -----
+    A lookup takes O(nodes), so this ring suits few nodes, or weights that must be kept exactly.
+
+    References
+    ----------
+    .. [1] D. Thaler and C. Ravishankar, "Using name-based mappings to increase hit rates", IEEE/ACM Transactions
+       on Networking, 1998.
+    .. [2] C. Schindelhauer and G. Schomaker, "Weighted distributed hash tables", SPAA 2005.
+
+    Examples
+    --------
+    >>> from coterie.ring import Rendezvous
+    >>> ring = Rendezvous({"large": 3, "small": 1})
+    >>> ring.distribution()
+    {'large': 0.75, 'small': 0.25}
+    """
+
+    __slots__ = ()
+
+    laws = Laws(weights=True, removes="any", movement="minimal", ordered=False, balance=1.0)
+
+
+class Maglev(Ring[Node]):
+    """Maglev hashing: one table read per lookup, nearly perfect balance, a few more moved keys than needed.
+
+    Parameters
+    ----------
+    nodes, weights, name
+        As in `Ring`.
+    table_size : int, default 65537
+        Number of slots in the table: a prime greater than the number of nodes, preferably by a factor of 100.
+
+    Notes
+    -----
+    The table is filled in the order of the nodes' names, so it does not depend on the order in which nodes
+    were added. Each change fills it again, in O(table_size) expected time.
+
+    References
+    ----------
+    .. [1] D. Eisenbud et al., "Maglev: a fast and reliable software network load balancer", NSDI 2016.
+
+    Examples
+    --------
+    >>> from coterie.ring import Maglev
+    >>> ring = Maglev(["red", "green", "blue"])
+    >>> {node: round(share, 4) for node, share in ring.distribution().items()}
+    {'red': 0.3333, 'green': 0.3333, 'blue': 0.3333}
+    """
+
+    __slots__ = ()
+
+    laws = Laws(weights=True, removes="any", movement="near minimal", ordered=False, balance=1.01)
+
+    def __new__(
+        cls,
+        nodes: Iterable[Node] | Mapping[Node, float],
+        *,
+        table_size: int = 65537,
+        weights: Weights[Node] | None = None,
+        name: Callable[[Node], str] = str,
+    ) -> Self:
+        return cls._build(nodes, weights, name, table_size=_whole("table_size", table_size))
+
+
+class Anchor(Ring[Node]):
+    """AnchorHash: perfect balance, minimal movement, and any node can be removed.
+
+    Parameters
+    ----------
+    nodes, weights, name
+        As in `Ring`. The placement depends on the order of the nodes, and on which nodes were removed before.
+        Weights are not supported.
+    capacity : int, optional
+        Maximum number of nodes; by default twice the number of `nodes`, and at least 16.
+
+    Notes
+    -----
+    A lookup takes O((1 + ln(capacity / nodes))^2) expected time, so a capacity far above the number of nodes
+    costs little. A new node takes the place of the node that was removed last.
+
+    References
+    ----------
+    .. [1] G. Mendelson et al., "AnchorHash: a scalable consistent hash", IEEE/ACM Transactions on Networking,
+       2020.
+
+    Examples
+    --------
+    >>> from coterie.ring import Anchor
+    >>> ring = Anchor(["red", "green", "blue"], capacity=100)
+    >>> before = ring.copy()
+    >>> ring.remove_node("green")
+    >>> ring.add_node("green")
+    >>> ring.moved(before)
+    0.0
+    """
+
+    __slots__ = ()
+
+    laws = Laws(weights=False, removes="any", movement="minimal", ordered=True, balance=1.0)
+
+    def __new__(
+        cls,
+        nodes: Iterable[Node] | Mapping[Node, float],
+        *,
+        capacity: int | None = None,
+        weights: Weights[Node] | None = None,
+        name: Callable[[Node], str] = str,
+    ) -> Self:
+        capacity = None if capacity is None else _whole("capacity", capacity)
+        return cls._build(nodes, weights, name, capacity=capacity)
+
+
+class BoundedLoad(Ring[Node]):
+    """Consistent hashing with bounded loads: a key whose node is full goes to the next node with room.
+
+    `acquire` places a key and adds it to the node's load; `release` subtracts a key. `acquire` never raises a
+    node's load above ``ceil((1 + epsilon) * keys * share)``, where `keys` is the sum of all loads after the
+    call and `share` is the node's share of the weights. Calls of `release` and new nodes lower this bound,
+    but do not move keys that are placed.
+
+    Parameters
+    ----------
+    nodes, weights, name, replicas, hash
+        As in `ConsistentHash`.
+    epsilon : float, default 0.25
+        How far a node's load may exceed its fair share. A smaller value evens out the load, but places more
+        keys on other nodes than their first one.
+
+    Notes
+    -----
+    `get` returns the node on which `acquire` would place the key now, so it depends on the loads. The load of
+    a removed node is removed as well: acquire its keys again. The ring only counts keys; it does not store
+    them.
+
+    References
+    ----------
+    .. [1] V. Mirrokni, M. Thorup and M. Zadimoghaddam, "Consistent hashing with bounded loads", SODA 2018.
+
+    Examples
+    --------
+    >>> from coterie.ring import BoundedLoad
+    >>> ring = BoundedLoad(["red", "green", "blue"])
+    >>> placed = [ring.acquire("one hot key") for _ in range(12)]
+    >>> sorted(ring.loads.values())
+    [2, 5, 5]
+    """
+
+    __slots__ = ()
+
+    laws = Laws(weights=True, removes="any", movement="minimal", ordered=False, balance=1.4, load=True)
+
+    def __new__(
+        cls,
+        nodes: Iterable[Node] | Mapping[Node, float],
+        *,
+        epsilon: float = 0.25,
+        replicas: int = 128,
+        hash: Literal["md5", "xxh3"] = "md5",
+        weights: Weights[Node] | None = None,
+        name: Callable[[Node], str] = str,
+    ) -> Self:
+        replicas, hash = _whole("replicas", replicas), _choice("hash", hash, _HASHES)
+        return cls._build(nodes, weights, name, epsilon=float(epsilon), replicas=replicas, hash=hash)
+
+    @property
+    def loads(self) -> dict[Node, int]:
+        """The load of each node: the number of keys placed on it."""
+        nodes, _, _, (_, _, loads) = self._state()
+        return dict(zip(nodes, loads, strict=True))
+
+    def acquire(self, key: Key) -> Node:
+        """Place a key on a node, and increase the node's load by one.
+
+        Parameters
+        ----------
+        key : str, bytes or int
+            The key, as for `get`.
+
+        Returns
+        -------
+        object
+            The first node with room at or after the key's hash on the circle.
+
+        Raises
+        ------
+        EmptyRingError
+            The ring has no nodes.
+        """
+        node: Node = self._acquire(key)
+        return node
+
+    def release(self, node: Node) -> None:
+        """Decrease a node's load by one key.
+
+        Parameters
+        ----------
+        node : hashable
+            The node that `acquire` returned.
+
+        Raises
+        ------
+        UnknownNodeError
+            The node is not on the ring (any more).
+        RequestError
+            The node's load is zero.
+        """
+        self._release(node, self._name_of_present(node))
+
+
+def _whole(setting: str, value: int, least: int = 1) -> int:
+    whole = operator.index(value)
+    if not least <= whole <= _SIZE_MAX:
+        raise ConfigError(f"{setting} is {whole}; it must be {least} to {_SIZE_MAX}")
+    return whole
+
+
+def _choice(setting: str, value: Choice, choices: tuple[str, ...]) -> Choice:
+    if value not in choices:
+        raise ConfigError(f"{setting} is {value!r}; it must be one of {', '.join(map(repr, choices))}")
+    return value

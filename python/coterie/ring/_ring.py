@@ -1,0 +1,319 @@
+"""The base class of all rings."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    ClassVar,
+    Generic,
+    Literal,
+    NamedTuple,
+    Self,
+    SupportsFloat,
+    SupportsIndex,
+    TypeAlias,
+    TypeVar,
+)
+
+from coterie import _coterie
+from coterie._base.types import Key, Weights, checked_weight, weighed
+from coterie.exceptions import ConfigError, UnknownNodeError
+
+if TYPE_CHECKING:
+    import numpy as np
+    import numpy.typing as npt
+
+
+Node = TypeVar("Node", bound=Hashable)
+Keys: TypeAlias = (
+    "Iterable[Key] | npt.NDArray[np.integer[Any]] | npt.NDArray[np.str_] | npt.NDArray[np.bytes_]"
+)
+
+
+class Laws(NamedTuple):
+    """The properties that a kind of ring guarantees. Tests check them for every kind.
+
+    Attributes
+    ----------
+    weights : bool
+        Whether nodes may differ in weight; otherwise a weight other than 1 is a `ConfigError`.
+    removes : {"any", "last"}
+        Which nodes can be removed: any, or only the last one.
+    movement : {"minimal", "near minimal"}
+        Which keys move on a change. Minimal: only keys of a removed node, or keys that a new node takes over.
+        Near minimal: a few per cent of the other keys move as well.
+    ordered : bool
+        Whether the placement depends on the order in which nodes were added and removed.
+    balance : float
+        Upper bound of the largest node's share of the keys relative to the average, for 100 nodes of equal
+        weight and default settings.
+    load : bool
+        Whether a lookup depends on the keys that were acquired before.
+
+    Examples
+    --------
+    >>> from coterie.ring import Jump
+    >>> Jump.laws.removes
+    'last'
+    """
+
+    weights: bool
+    removes: Literal["any", "last"]
+    movement: Literal["minimal", "near minimal"]
+    ordered: bool
+    balance: float
+    load: bool = False
+
+
+class Ring(_coterie.Ring, Generic[Node]):
+    """The base class of all rings. Create one of its subclasses.
+
+    A ring may be used by several threads. A lookup takes no lock (except in `BoundedLoad`, where it depends
+    on the loads), and sees the ring either before or after a change, never a mixture.
+
+    Parameters
+    ----------
+    nodes : iterable of nodes, or mapping from node to weight
+        The nodes: any hashable objects. The nodes of a set are taken in the order of their names.
+    weights : mapping from node to weight, or sequence, optional
+        The nodes' shares of the keys relative to each other; 1 for nodes that a mapping lacks. A ring whose
+        `laws` exclude weights accepts only 1.
+    name : callable, default str
+        Returns a node's name, which identifies the node and is hashed to place it. So it must be the same in
+        every process.
+
+    Attributes
+    ----------
+    laws : Laws
+        The properties that this kind of ring guarantees.
+
+    Raises
+    ------
+    ConfigError
+        A setting is wrong, or two nodes have the same name.
+
+    Examples
+    --------
+    >>> from coterie.ring import ConsistentHash, Ring
+    >>> ring = ConsistentHash(["red", "green", "blue"])
+    >>> isinstance(ring, Ring), len(ring), "red" in ring, list(ring)
+    (True, 3, True, ['red', 'green', 'blue'])
+    """
+
+    __slots__ = ("_name", "_settings")
+
+    laws: ClassVar[Laws]
+    _name: Callable[[Node], str]
+    _settings: dict[str, Any]
+
+    if TYPE_CHECKING:
+        # Inherited from the compiled class, so that a lookup passes through no Python code.
+        def get(self, key: Key) -> Node: ...
+        def get_n(self, key: Key, n: SupportsIndex) -> list[Node]: ...
+        def get_many(self, keys: Keys) -> list[Node]: ...
+        def get_many_indices(self, keys: Keys) -> npt.NDArray[np.intp]: ...
+
+    def __new__(
+        cls,
+        nodes: Iterable[Node] | Mapping[Node, float],
+        *,
+        weights: Weights[Node] | None = None,
+        name: Callable[[Node], str] = str,
+    ) -> Self:
+        return cls._build(nodes, weights, name)
+
+    @classmethod
+    def _build(
+        cls,
+        nodes: Iterable[Node] | Mapping[Node, float],
+        weights: Weights[Node] | None,
+        name: Callable[[Node], str],
+        **settings: Any,
+    ) -> Self:
+        if cls._kind() == "Ring":
+            raise TypeError(f"{cls.__name__} is a base class; build one of its subclasses")
+        if not callable(name):
+            raise TypeError(f"name must be a function from a node to its name, not {type(name).__name__}")
+        pairs = [(node, checked_weight(node, weight)) for node, weight in weighed(nodes, weights, "node")]
+        names = [_name_of(node, name) for node, _ in pairs]
+        if isinstance(nodes, (set, frozenset)):
+            # The iteration order of a set differs between processes, so sort its nodes by name.
+            order = sorted(range(len(names)), key=lambda position: names[position].encode())
+            pairs, names = [pairs[i] for i in order], [names[i] for i in order]
+        if "capacity" in settings and settings["capacity"] is None:
+            settings["capacity"] = max(16, 2 * len(names))
+        return cls._place([node for node, _ in pairs], names, [weight for _, weight in pairs], settings, name)
+
+    @classmethod
+    def _place(
+        cls,
+        nodes: list[Node],
+        names: list[str],
+        weights: list[float],
+        settings: dict[str, Any],
+        name: Callable[[Node], str],
+        memory: tuple[list[int], list[int], list[int]] | None = None,
+        origin: Ring[Node] | None = None,
+    ) -> Self:
+        kind = {"kind": cls._kind(), **settings}
+        self = _coterie.Ring.__new__(cls, nodes, names, weights, kind, memory, origin)
+        self._settings = settings
+        self._name = name
+        return self
+
+    @classmethod
+    def _kind(cls) -> str:
+        """Return the name of the algorithm: that of the nearest public base class."""
+        return next(base.__name__ for base in cls.__mro__ if base.__module__ == "coterie.ring")
+
+    @property
+    def nodes(self) -> set[Node]:
+        """The nodes on the ring, as a new set."""
+        return set(self._nodes())
+
+    @property
+    def weights(self) -> dict[Node, float]:
+        """The weight of each node."""
+        nodes, _, weights, _ = self._state()
+        return dict(zip(nodes, weights, strict=True))
+
+    def add_node(self, node: Node, weight: SupportsFloat = 1) -> None:
+        """Add a node, which takes over its share of the keys.
+
+        Parameters
+        ----------
+        node : hashable
+            The node.
+        weight : float, default 1
+            The node's share of the keys, relative to the other nodes.
+
+        Raises
+        ------
+        ConfigError
+            The ring has a node of that name already, or does not support the weight. The ring is unchanged.
+        """
+        # An unhashable node is refused before the ring changes: `nodes` and `weights` could not hold it.
+        hash(node)
+        self._add(node, _name_of(node, self._name), checked_weight(node, weight))
+
+    def remove_node(self, node: Node) -> None:
+        """Remove a node; the other nodes take over its keys.
+
+        Parameters
+        ----------
+        node : hashable
+            A node of the ring.
+
+        Raises
+        ------
+        UnknownNodeError
+            The node is not on the ring. The ring is unchanged.
+        ConfigError
+            This kind of ring cannot remove this node (see `Laws.removes`). The ring is unchanged.
+        """
+        self._remove(node, self._name_of_present(node))
+
+    def distribution(self) -> dict[Node, float]:
+        """Return the share of the key space that each node owns.
+
+        Returns
+        -------
+        dict
+            The share of each node. The shares add up to 1. For rings with points or a table they are measured
+            exactly; for `Jump`, `Anchor` and `Rendezvous` they are the nodes' weights divided by their sum.
+        """
+        nodes, shares = self._shares()
+        return dict(zip(nodes, shares, strict=True))
+
+    def moved(self, other: Ring[Any]) -> float:
+        """Return the share of the keys that belong to a node of a different name in `other`.
+
+        Parameters
+        ----------
+        other : Ring
+            The ring to compare with: a copy from before a change, or another algorithm.
+
+        Returns
+        -------
+        float
+            A number from 0 to 1. It is exact between two `ConsistentHash` with the same hash function, and
+            between two `Maglev` with the same table size. Otherwise it is measured on a fixed sample of
+            100,000 keys, with an error of at most 0.003 in 19 of 20 cases.
+        """
+        if not isinstance(other, Ring):
+            raise TypeError(f"other must be a ring, not {type(other).__name__}")
+        return float(self._moved(other))
+
+    def copy(self) -> Self:
+        """Return an independent copy of the ring, with the same placement."""
+        copied = self._place([], [], [], self._settings, self._name, origin=self)
+        # A subclass without `__slots__` may have attributes of its own.
+        if hasattr(self, "__dict__"):
+            copied.__dict__.update(self.__dict__)
+        return copied
+
+    __copy__ = copy
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # Nodes and weights alone do not define an `Anchor` or a `BoundedLoad`: their history comes along as
+        # `memory`.
+        nodes, names, weights, memory = self._state()
+        arguments = (type(self), nodes, names, weights, self._settings, self._name, memory)
+        return _restore, arguments, getattr(self, "__dict__", None) or None
+
+    def __iter__(self) -> Iterator[Node]:
+        return iter(self._nodes())
+
+    def __contains__(self, node: object) -> bool:
+        try:
+            self._name_of_present(node)  # type: ignore[arg-type]  # any object may be asked for
+        except UnknownNodeError:
+            return False
+        return True
+
+    def __repr__(self) -> str:
+        count = len(self)
+        settings = "".join(f", {name}={value!r}" for name, value in self._settings.items())
+        return f"{type(self).__name__}({count} node{'s' * (count != 1)}{settings})"
+
+    def _name_of_present(self, node: Node) -> str:
+        try:
+            name = _name_of(node, self._name)
+        except ConfigError:
+            name = None
+        present = None if name is None else self._find(name)
+        # Different objects may have the same name, such as the number 1 and the string "1", so compare the
+        # nodes too.
+        if name is None or present is None or present[0] != node:
+            raise UnknownNodeError(f"{node!r} is not on the ring", node=node)
+        return name
+
+
+def _restore(
+    cls: type[Ring[Node]],
+    nodes: list[Node],
+    names: list[str],
+    weights: list[float],
+    settings: dict[str, Any],
+    name: Callable[[Node], str],
+    memory: tuple[list[int], list[int], list[int]],
+) -> Ring[Node]:
+    # Pickles refer to this function by name, so its module, its name and its parameters have to stay.
+    return cls._place(nodes, names, weights, settings, name, memory)
+
+
+_restore.__module__ = "coterie.ring"
+
+
+def _name_of(node: Node, name: Callable[[Node], str]) -> str:
+    text = name(node)
+    if not isinstance(text, str):
+        raise ConfigError(f"name({node!r}) is {type(text).__name__}, not str")
+    if text == object.__repr__(node):
+        raise ConfigError(
+            f"{text} is object's default text, which differs from process to process; "
+            f"give {type(node).__name__} a __str__, or pass name="
+        )
+    return text
