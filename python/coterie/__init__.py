@@ -5,7 +5,7 @@
 - `coterie.check`: consistency checkers, such as for linearizability, and the histories that they check.
 - `Pool`: a pool of worker processes, a drop-in replacement for `multiprocessing.Pool`; `Executor`: the same
   for `concurrent.futures`; `coterie.aio`: the same for `await`.
-- `mapreduce`, `coterie.bag`: text, JSON lines and other objects in partitions, on all processors.
+- `mapreduce`, `coterie.bag`: text, JSON lines and other objects in partitions, on all CPUs.
 - `coterie.array`: chunked arrays with the interface of dask.array, on an engine in Rust.
 - `coterie.joblib`: runs scikit-learn, and everything else that uses joblib, on the pool.
 - `Member`, `Cluster`: members of a cluster, with a replicated store.
@@ -26,18 +26,15 @@
 # both tables, and checks every import that runs, also inside functions.
 #
 #   __main__
-#   _cli                               the commands
-#   joblib  metrics  ml  testing       adapters to joblib, Prometheus, scikit-learn and pytest
-#   aio  array  bag  client  textbook
-#   _cluster  balance  sim
-#   _pool  check  raft  ring
-#   protocol
-#   _base                              sizes, types, addresses, durable writes
-#   _coterie  exceptions               `_coterie` is the compiled module: see `src/lib.rs`
+#   _cli  ml                                                      the commands; estimators on arrays
+#   aio  array  bag  client  joblib  metrics  testing  textbook
+#   _cluster  _pool  balance  check  ring  sim
+#   _base  raft                                                   `_base`: sizes, types, addresses, durable writes
+#   _coterie  exceptions  protocol                                `_coterie`: the compiled module, see `src/lib.rs`
 #
 # Inside `_cluster`:
 #
-#   operations                         doctor, archive, audit, certificates
+#   operations                         backups, archive, doctor, logs, audit, certificates
 #   member                             `Member`, `Cluster`
 #   connect                            `connect`, `Client`
 #   backends  recipes                  etcd, Redis, ZooKeeper, files; objects, queues, services, caches
@@ -90,25 +87,17 @@ if TYPE_CHECKING:
         testing as testing,
         textbook as textbook,
     )
-    from coterie._cluster.client.fence import Fence as Fence
-    from coterie._cluster.connect.synchronous import (
-        DatabaseTransaction as DatabaseTransaction,
-        connect as connect,
-        recover as recover,
-        transaction as transaction,
-    )
-    from coterie._cluster.member.cluster import Cluster as Cluster
-    from coterie._cluster.member.member import Member as Member
-    from coterie._cluster.recipes.commit import (
-        three_phase_commit as three_phase_commit,
-        two_phase_commit as two_phase_commit,
-    )
-    from coterie._cluster.recipes.databases import RecoveredPart as RecoveredPart
-    from coterie._pool.executor import Executor as Executor, Future as Future
-    from coterie._pool.outcome import Outcome as Outcome
-    from coterie._pool.pool import Pool as Pool
-    from coterie.bag._mapreduce import mapreduce as mapreduce
-    from coterie.exceptions import TaskTimeoutError as TaskTimeoutError
+    from coterie._cluster.client.fence import Fence
+    from coterie._cluster.connect.synchronous import DatabaseTransaction, connect, recover, transaction
+    from coterie._cluster.member.cluster import Cluster
+    from coterie._cluster.member.member import Member
+    from coterie._cluster.recipes.commit import three_phase_commit, two_phase_commit
+    from coterie._cluster.recipes.databases import RecoveredPart
+    from coterie._pool.executor import Executor, Future
+    from coterie._pool.outcome import Outcome
+    from coterie._pool.pool import Pool
+    from coterie.bag._mapreduce import mapreduce
+    from coterie.exceptions import TaskTimeoutError
     from coterie.ring import ConsistentHash
 
     __version__: str

@@ -78,7 +78,7 @@ class Send(_Effect):
 
 @dataclass(frozen=True, slots=True)
 class Persist(_Effect):
-    """A record to append to the journal. No other effect but `Promise` waits until it is durable.
+    """A record to append to the write-ahead log. No other effect but `Promise` waits until it is durable.
 
     Attributes
     ----------
@@ -91,7 +91,7 @@ class Persist(_Effect):
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint(_Effect):
-    """A record that replaces all earlier records in the journal, so that the journal stays short.
+    """A record that replaces all earlier records in the write-ahead log, so that the write-ahead log stays short.
 
     Attributes
     ----------

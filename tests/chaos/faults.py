@@ -20,7 +20,7 @@ from machines import EndedError, Group, Machine
 from proxy import CLIENT, Link
 
 # How long a change of the members may take, on a machine that is busy.
-CHANGE_PATIENCE = 60.0
+CHANGE_TIMEOUT = 60.0
 # The size of the disk (a tmpfs) that one member gets if it can be mounted: enough for journal and snapshots.
 DISK_BYTES = 256 << 20
 
@@ -94,9 +94,9 @@ class Faults:
         count = self._random.randint(1, most) if most else 0
         free = [machine for machine in self._group.members if machine.name in self._free]
         self._random.shuffle(free)
-        if self._random.random() < leader and (found := self._group.leader()) in free:
-            free.remove(found)
-            free.insert(0, found)
+        if self._random.random() < leader and (current := self._group.leader()) in free:
+            free.remove(current)
+            free.insert(0, current)
         victims = free[:count]
         self._free -= {machine.name for machine in victims}
         return victims
@@ -270,7 +270,7 @@ class Faults:
             yield 0.0
             return
         self._free.discard(machine.name)
-        ballast = machine.folder / "ballast"
+        ballast = machine.directory / "ballast"
         _fill(ballast)
         try:
             # The member notices when its journal needs another file, which takes longer if it writes little.
@@ -326,7 +326,7 @@ def _change(machine: Machine, change: Callable[[], None], is_done: Callable[[], 
     A member that has not heard of a removal yet refuses a new member with the same name. The refused member
     ends, and is started again.
     """
-    until = time.monotonic() + CHANGE_PATIENCE
+    until = time.monotonic() + CHANGE_TIMEOUT
     while True:
         try:
             if not is_done():
@@ -338,7 +338,7 @@ def _change(machine: Machine, change: Callable[[], None], is_done: Callable[[], 
         else:
             return
         if machine.failed:
-            machine.wait_until_failed(CHANGE_PATIENCE)
+            machine.wait_until_failed(CHANGE_TIMEOUT)
             machine.start()
         time.sleep(0.1)
 
@@ -369,14 +369,14 @@ def _fill(ballast: Path) -> None:
 
 
 @contextlib.contextmanager
-def small_disk(folder: Path) -> Iterator[str]:
+def small_disk(directory: Path) -> Iterator[str]:
     """Mount a small disk at a folder. Yields the reason if that is impossible, and else an empty text."""
-    folder.mkdir(mode=0o700)
+    directory.mkdir(mode=0o700)
     if os.geteuid() != 0:
         yield "only root can mount a small disk"
         return
     mounted = subprocess.run(
-        ["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "none", str(folder)],
+        ["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "none", str(directory)],
         capture_output=True,
         text=True,
         check=False,
@@ -387,4 +387,4 @@ def small_disk(folder: Path) -> Iterator[str]:
     try:
         yield ""
     finally:
-        subprocess.run(["umount", "--lazy", str(folder)], check=True)
+        subprocess.run(["umount", "--lazy", str(directory)], check=True)

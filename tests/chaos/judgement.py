@@ -37,26 +37,26 @@ class Judgement:
     gaps: list[tuple[float, int]] = field(default_factory=list)
 
 
-def judge(folder: Path, kept: Kept, *, strict: bool) -> Judgement:
+def judge(directory: Path, kept: Kept, *, strict: bool) -> Judgement:
     """Judge the records in a folder.
 
     `kept` is what the cluster has below ``log/`` at the end. With `strict`, locks end by their time to live
     alone, so a client that is told that it holds a lock must really hold it.
     """
-    found = records.read(sorted(folder.iterdir()))
+    recorded = records.read(sorted(directory.iterdir()))
     judgement = Judgement()
-    judgement.operations.update(f"{row.operation} {row.outcome}" for row in found.rows)
-    judgement.problems += [f"{kind}: {what}" for kind, what in found.notes if kind == "problem"]
-    judgement.errors.update(what[3] for kind, what in found.notes if kind == "error")
-    logged = [row for row in found.rows if row.key is not None and row.key.startswith("log/")]
-    registers = [row for row in found.rows if row.operation in {"put", "get", "cas", "delete"}]
+    judgement.operations.update(f"{row.operation} {row.outcome}" for row in recorded.rows)
+    judgement.problems += [f"{kind}: {what}" for kind, what in recorded.notes if kind == "problem"]
+    judgement.errors.update(what[3] for kind, what in recorded.notes if kind == "error")
+    logged = [row for row in recorded.rows if row.key is not None and row.key.startswith("log/")]
+    registers = [row for row in recorded.rows if row.operation in {"put", "get", "cas", "delete"}]
     _judge_registers(_without_log(registers), judgement)
     _judge_log(logged, kept, judgement)
-    _judge_locks(found.rows, judgement, strict=strict)
-    _judge_fences(found.rows, judgement)
-    _judge_watches(found.notes, kept, judgement)
-    judgement.gaps = _gaps(found.rows)
-    judgement.writes = len(_acknowledged_writes(found.rows))
+    _judge_locks(recorded.rows, judgement, strict=strict)
+    _judge_fences(recorded.rows, judgement)
+    _judge_watches(recorded.notes, kept, judgement)
+    judgement.gaps = _gaps(recorded.rows)
+    judgement.writes = len(_acknowledged_writes(recorded.rows))
     return judgement
 
 
@@ -67,12 +67,12 @@ def kept_below_log(client: Client) -> Kept:
     }
 
 
-def await_watches(folder: Path, kept: Kept) -> None:
+def await_watches(directory: Path, kept: Kept) -> None:
     """Wait until all watches have heard of the last key in `kept`, for at most ten seconds."""
     last = max(revision for _, revision in kept.values())
     until = time.monotonic() + 10
     while time.monotonic() < until:
-        notes = records.read(sorted(folder.iterdir())).notes
+        notes = records.read(sorted(directory.iterdir())).notes
         heard = {what[1]: what[2] for kind, what in notes if kind == "event"}
         if all(revision >= last for revision in heard.values()):
             return
@@ -152,8 +152,8 @@ def _latest_before(rows: list[Row], token: Callable[[Row], int]) -> Callable[[in
     greatest = list(itertools.accumulate((each for _, each in ended), max))
 
     def latest(time: int) -> int:
-        place = bisect.bisect_left(times, time)
-        return greatest[place - 1] if place else 0
+        index = bisect.bisect_left(times, time)
+        return greatest[index - 1] if index else 0
 
     return latest
 
@@ -170,20 +170,20 @@ def _judge_watches(notes: list[tuple[str, list[Any]]], kept: Kept, judgement: Ju
     for name, events in heard.items():
         judgement.events += len(events)
         expected = order[bisect.bisect_left(order, events[0]) :]
-        for place, (told, there) in enumerate(itertools.zip_longest(events, expected)):
-            if told != there:
+        for index, (event, there) in enumerate(itertools.zip_longest(events, expected)):
+            if event != there:
                 judgement.problems.append(
-                    f"{name} heard {told} as event {place}, and not {there}: {len(events)} of {len(expected)}"
+                    f"{name} heard {event} as event {index}, and not {there}: {len(events)} of {len(expected)}"
                 )
                 break
 
 
 def _by_key(rows: Iterable[Row], operations: set[str]) -> dict[str, list[Row]]:
-    found: dict[str, list[Row]] = defaultdict(list)
+    grouped: dict[str, list[Row]] = defaultdict(list)
     for row in rows:
         if row.operation in operations and row.key is not None:
-            found[row.key].append(row)
-    return found
+            grouped[row.key].append(row)
+    return grouped
 
 
 def _acknowledged_writes(rows: Iterable[Row]) -> list[int]:

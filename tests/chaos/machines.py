@@ -27,7 +27,7 @@ from workload import Plan
 
 PROGRAM = Path(__file__).with_name("program.py")
 # Seconds to wait for an answer of a process, because the machine may be busy.
-PATIENCE = 30.0
+TIMEOUT = 30.0
 
 
 class EndedError(Exception):
@@ -54,16 +54,16 @@ class Machine:
         return self._process is not None
 
     @property
-    def folder(self) -> Path:
-        return self._group.folder / self.name
+    def directory(self) -> Path:
+        return self._group.directory / self.name
 
     def start(self) -> None:
         """Start the process, without waiting until it is up."""
         assert self._process is None
         self._lives += 1
-        told = self._group.told(self, f"{self.name}.{self._lives}")
-        self._failure = Path(told["failure"])
-        with (self._group.folder / f"{self.name}.errors").open("ab") as errors:
+        settings = self._group.settings_for(self, f"{self.name}.{self._lives}")
+        self._failure = Path(settings["failure"])
+        with (self._group.directory / f"{self.name}.errors").open("ab") as errors:
             self._process = subprocess.Popen(
                 [sys.executable, str(PROGRAM)],
                 stdin=subprocess.PIPE,
@@ -74,16 +74,16 @@ class Machine:
             )
         if self.is_member:
             self._group.proxy.own(self._process.pid, self.name)
-        self._say(json.dumps(told))
+        self._say(json.dumps(settings))
 
     def wait_until_up(self) -> None:
         """Wait until the member has started."""
-        self._read(PATIENCE)
+        self._read(TIMEOUT)
 
-    def ask(self, line: str, patience: float = PATIENCE) -> Any:
+    def ask(self, line: str, timeout: float = TIMEOUT) -> Any:
         """Send a line to the process, and return its answer."""
         self._say(line)
-        return self._read(patience)
+        return self._read(timeout)
 
     def kill(self) -> None:
         """Kill the process with SIGKILL."""
@@ -114,7 +114,7 @@ class Machine:
     def wipe(self) -> None:
         """Delete everything that the member has on its disk."""
         assert self._process is None
-        for path in self.folder.iterdir():
+        for path in self.directory.iterdir():
             shutil.rmtree(path) if path.is_dir() else path.unlink()
 
     def fork(self) -> None:
@@ -126,10 +126,10 @@ class Machine:
         if self._process is not None and self._process.poll() is not None:
             raise EndedError(f"{self.name} ended with {self._process.returncode}: {self._complaint()}")
 
-    def wait_until_failed(self, patience: float) -> tuple[str, str]:
+    def wait_until_failed(self, timeout: float) -> tuple[str, str]:
         """Wait until the process has ended by itself, and return the name and the text of its error."""
         assert self._process is not None
-        self._process.wait(patience)
+        self._process.wait(timeout)
         name, complaint = json.loads(self._failure.read_text())
         self._leave()
         return name, complaint
@@ -150,7 +150,7 @@ class Machine:
     def _leave(self) -> None:
         process, self._process = self._process, None
         assert process is not None
-        process.wait(PATIENCE)
+        process.wait(TIMEOUT)
         self._group.proxy.disown(process.pid)
         self._paused = False
         for pipe in (process.stdin, process.stdout):
@@ -167,10 +167,10 @@ class Machine:
         except BrokenPipeError:
             raise self._ended() from None
 
-    def _read(self, patience: float) -> Any:
+    def _read(self, timeout: float) -> Any:
         assert self._process is not None
         assert self._process.stdout is not None
-        ready, _, _ = select.select([self._process.stdout], [], [], patience)
+        ready, _, _ = select.select([self._process.stdout], [], [], timeout)
         line = self._process.stdout.readline() if ready else b""
         if not line:
             raise self._ended() if ready else TimeoutError(f"{self.name} did not answer")
@@ -178,13 +178,13 @@ class Machine:
 
     def _ended(self) -> EndedError:
         assert self._process is not None
-        status = self._process.wait(PATIENCE)
+        status = self._process.wait(TIMEOUT)
         return EndedError(f"{self.name} ended with {status}: {self._complaint()}")
 
     def _complaint(self) -> str:
         if self._failure.exists():
             return self._failure.read_text()
-        return (self._group.folder / f"{self.name}.errors").read_text()[-2000:]
+        return (self._group.directory / f"{self.name}.errors").read_text()[-2000:]
 
 
 class Group:
@@ -210,7 +210,7 @@ class Group:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         *,
         members: int,
         seed: int,
@@ -224,11 +224,11 @@ class Group:
         operations: bool = False,
         environments: Mapping[str, Mapping[str, str]] | None = None,
     ) -> None:
-        self.folder, self.seed, self.plan, self.grace = folder, seed, plan, grace
+        self.directory, self.seed, self.plan, self.grace = directory, seed, plan, grace
         self._inside, self._threads = inside, threads
         self._settings = dict(settings or {})
         self._operations = operations
-        self._tls = _certificates(folder / "certificates") if certificates else None
+        self._tls = _certificates(directory / "certificates") if certificates else None
         self.secret = secrets.token_hex(16)
         self.proxy = Proxy(seed)
         self.ports = dict(zip((f"n{number}" for number in range(members)), free_ports(members), strict=True))
@@ -237,8 +237,8 @@ class Group:
         }
         self.members = [Machine(self, name, (environments or {}).get(name)) for name in self.ports]
         self.outside = [Machine(self, f"outside{number}") for number in range(outside)]
-        (folder / "records").mkdir()
-        self.records = Records(folder / "records" / "test")
+        (directory / "records").mkdir()
+        self.records = Records(directory / "records" / "test")
 
     @property
     def machines(self) -> list[Machine]:
@@ -252,7 +252,7 @@ class Group:
         """The address of a member, which leads through the proxy."""
         return self._addresses[machine.name]
 
-    def told(self, machine: Machine, life: str) -> dict[str, Any]:
+    def settings_for(self, machine: Machine, life: str) -> dict[str, Any]:
         """The settings that a process reads from the first line of its input."""
         member = None
         if machine.is_member:
@@ -260,8 +260,8 @@ class Group:
                 "listen": f"127.0.0.1:{self.ports[machine.name]}",
                 "advertise": self._addresses[machine.name],
                 "peers": self._addresses,
-                "data_dir": str(machine.folder),
-                "audit": str(self.folder / f"{machine.name}.audit") if self._operations else None,
+                "data_dir": str(machine.directory),
+                "audit": str(self.directory / f"{machine.name}.audit") if self._operations else None,
                 **self._settings,
             }
         is_worker = self._operations and member is None
@@ -277,11 +277,11 @@ class Group:
             "watches": not machine.is_member,
             "seed": f"{self.seed}.{life}",
             "plan": dataclasses.asdict(self.plan),
-            "records": str(self.folder / "records" / life),
-            "failure": str(self.folder / f"{life}.failure"),
+            "records": str(self.directory / "records" / life),
+            "failure": str(self.directory / f"{life}.failure"),
         }
 
-    def connect(self, timeout: float = PATIENCE) -> coterie.client.Client:
+    def connect(self, timeout: float = TIMEOUT) -> coterie.client.Client:
         """A client in this process."""
         return coterie.connect(
             self.url, secret=self.secret.encode(), tls=self._tls, timeout=timeout, grace=self.grace
@@ -289,10 +289,10 @@ class Group:
 
     def trust(self) -> list[str]:
         """The options with which a command authenticates."""
-        (self.folder / "secret").write_text(self.secret)
+        (self.directory / "secret").write_text(self.secret)
         files = zip(("certificate", "key", "authority"), self._tls or (), strict=False)
         return [
-            f"--secret-file={self.folder / 'secret'}",
+            f"--secret-file={self.directory / 'secret'}",
             *(f"--tls-{option}={file}" for option, file in files),
         ]
 
@@ -317,11 +317,11 @@ class Group:
         for machine in self.members:
             if machine.runs and not machine._paused and not machine.failed:
                 try:
-                    told = machine.ask("status")
+                    status = machine.ask("status")
                 except EndedError:
                     continue  # the fault that fills the member's disk deals with this
-                if told["role"] == "leader":
-                    terms[told["term"]] = machine
+                if status["role"] == "leader":
+                    terms[status["term"]] = machine
         return terms[max(terms)] if terms else None
 
     def kill_members(self) -> None:
@@ -356,7 +356,7 @@ class Group:
         self.proxy.close()
 
 
-def _certificates(folder: Path) -> tuple[str, str, str]:
+def _certificates(directory: Path) -> tuple[str, str, str]:
     """One certificate for all members and clients, its key, and the authority."""
-    certificate, key, authority = issue(folder, "all", LOOPBACK)
+    certificate, key, authority = issue(directory, "all", LOOPBACK)
     return str(certificate), str(key), str(authority)

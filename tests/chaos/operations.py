@@ -20,10 +20,10 @@ from coterie.__main__ import main
 from coterie._cluster.operations import archive_reader, audit
 from coterie._cluster.operations.archive_files import OWN_KEYS
 from coterie.client import Client, Entry
-from machines import PATIENCE, Group
+from machines import TIMEOUT, Group
 
 # Seconds for each request of the clients here.
-TIMEOUT = 3.0
+REQUEST_TIMEOUT = 3.0
 # What the greedy client asks for at once. More would overload the proxy, which all connections of the test pass.
 QUIET_WATCHES, BUSY_WATCHES, READS, KEYS, VALUE_BYTES = 1000, 10, 16, 200, 30_000
 
@@ -31,10 +31,10 @@ QUIET_WATCHES, BUSY_WATCHES, READS, KEYS, VALUE_BYTES = 1000, 10, 16, 200, 30_00
 @contextlib.contextmanager
 def archived(group: Group) -> Iterator[None]:
     """Archive the cluster. At the end, a restore must equal it, and the audit files have each of its revisions."""
-    location = group.folder / "archive"
+    location = group.directory / "archive"
     command = [sys.executable, "-m", "coterie", "archive", group.url, str(location), *group.trust()]
     with (
-        (group.folder / "archive.errors").open("wb") as errors,
+        (group.directory / "archive.errors").open("wb") as errors,
         subprocess.Popen(command, stderr=errors) as process,
     ):
         try:
@@ -49,16 +49,17 @@ def archived(group: Group) -> Iterator[None]:
                 _await(lambda: not any(entry.lease for entry in client.kv.range("coterie/queue/")))
                 last = client.kv.put("last", "1")
                 entries, recipes = _entries(client, last), _recipes(client)
-            assert process.poll() is None, (group.folder / "archive.errors").read_text()
+            assert process.poll() is None, (group.directory / "archive.errors").read_text()
             _await(lambda: json.loads((location / "identity").read_text())["revision"] >= last)
         finally:
             process.kill()
     assert archive_reader.verify(str(location))[0] == []
-    folder = group.folder / "restored"
+    directory = group.directory / "restored"
     assert (
-        main(["restore", str(location), "--at", str(last), "--data-dir", str(folder), "--name", "new"]) == 0
+        main(["restore", str(location), "--at", str(last), "--data-dir", str(directory), "--name", "new"])
+        == 0
     )
-    with coterie.Member("new", listen="127.0.0.1:0", data_dir=folder, timeout=PATIENCE) as member:
+    with coterie.Member("new", listen="127.0.0.1:0", data_dir=directory, timeout=TIMEOUT) as member:
         assert _entries(member, None) == entries
         assert _recipes(member) == recipes
     sys.stdout.write(
@@ -74,7 +75,7 @@ def _running(group: Group, *programs: Callable[[Client, threading.Event], None])
 
     def supervise(program: Callable[[Client, threading.Event], None]) -> None:
         while not stop.wait(0.1):
-            with contextlib.suppress(*_FAULTS), group.connect(TIMEOUT) as client:
+            with contextlib.suppress(*_FAULTS), group.connect(REQUEST_TIMEOUT) as client:
                 program(client, stop)
 
     with ThreadPoolExecutor(len(programs)) as threads:
@@ -109,7 +110,7 @@ def _use_recipes(client: Client, stop: threading.Event) -> None:
         jobs.put(str(number), priority=number % 3)
         # A backlog stays for the comparison.
         if jobs.qsize() > 20:
-            jobs.get(timeout=TIMEOUT).done()
+            jobs.get(timeout=REQUEST_TIMEOUT).done()
 
 
 def _be_greedy(client: Client, stop: threading.Event) -> None:
@@ -139,14 +140,14 @@ def _recipes(client: Client) -> tuple[Any, ...]:
     """Return what a program sees of the recipes. This empties the queue."""
     jobs, values = client.queue("jobs"), []
     for _ in range(jobs.qsize()):
-        with jobs.get(timeout=PATIENCE) as job:
+        with jobs.get(timeout=TIMEOUT) as job:
             values.append(job.value)
     prices, steps = client.object("prices", dict), client.object("steps", list)
     return dict(prices), list(steps), client.counter("visits").value, values, client.roles.rights()
 
 
 def _check_audit(group: Group, last: int) -> None:
-    files = [group.folder / f"{each.name}.audit" for each in group.members]
+    files = [group.directory / f"{each.name}.audit" for each in group.members]
     # Members write their last lines a moment later.
     _await(lambda: not audit.verify(list(map(str, files))).problems)
     revisions, users = set(), set()
@@ -163,7 +164,7 @@ def _check_audit(group: Group, last: int) -> None:
 
 
 def _await(holds: Callable[[], bool]) -> None:
-    end = time.monotonic() + PATIENCE
+    end = time.monotonic() + TIMEOUT
     while not holds():
         assert time.monotonic() < end
         time.sleep(0.1)

@@ -27,17 +27,19 @@ LOOK = 0.05
 
 
 def main() -> None:
-    told = json.loads(sys.stdin.readline())
+    settings = json.loads(sys.stdin.readline())
     try:
-        client = start(told)
+        client = start(settings)
     except CoterieError as error:
-        fail(told, error)
+        fail(settings, error)
     clients = None
-    if told["clients"]:
-        records = Records(Path(told["records"]))
-        clients = Clients(client, records, told["life"], told["clients"], told["seed"], Plan(**told["plan"]))
-        if told["watches"]:
-            watch(client, records, told["life"])
+    if settings["clients"]:
+        records = Records(Path(settings["records"]))
+        clients = Clients(
+            client, records, settings["life"], settings["clients"], settings["seed"], Plan(**settings["plan"])
+        )
+        if settings["watches"]:
+            watch(client, records, settings["life"])
     say({"up": True})
     for line in sys.stdin:
         say(obey(client, clients, line.split()))
@@ -46,27 +48,29 @@ def main() -> None:
     os._exit(0)  # without an orderly shutdown, unless `end` asked for it
 
 
-def start(told: dict[str, Any]) -> coterie.client.Client:
-    secret = told["secret"].encode()
-    tls = told["tls"] and tuple(told["tls"])
-    if told["member"] is None:
-        return coterie.connect(told["url"], secret=secret, tls=tls, grace=told["grace"])
-    member = coterie.Member(told["name"], secret=secret, tls=tls, grace=told["grace"], **told["member"])
-    threading.Thread(target=look, args=(told, member), daemon=True).start()
+def start(settings: dict[str, Any]) -> coterie.client.Client:
+    secret = settings["secret"].encode()
+    tls = settings["tls"] and tuple(settings["tls"])
+    if settings["member"] is None:
+        return coterie.connect(settings["url"], secret=secret, tls=tls, grace=settings["grace"])
+    member = coterie.Member(
+        settings["name"], secret=secret, tls=tls, grace=settings["grace"], **settings["member"]
+    )
+    threading.Thread(target=look, args=(settings, member), daemon=True).start()
     return member
 
 
-def look(told: dict[str, Any], member: coterie.Member) -> None:
+def look(settings: dict[str, Any], member: coterie.Member) -> None:
     while True:
         time.sleep(LOOK)
         try:
             member._raise_if_failed()
         except CoterieError as error:
-            fail(told, error)
+            fail(settings, error)
 
 
-def fail(told: dict[str, Any], error: CoterieError) -> NoReturn:
-    Path(told["failure"]).write_text(json.dumps([type(error).__name__, str(error)]))
+def fail(settings: dict[str, Any], error: CoterieError) -> NoReturn:
+    Path(settings["failure"]).write_text(json.dumps([type(error).__name__, str(error)]))
     os._exit(FAILED)
 
 

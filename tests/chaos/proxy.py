@@ -117,10 +117,10 @@ class Proxy:
         """Reset all connections for which `which(source, target)` holds, at both ends. Returns how many."""
 
         def end() -> int:
-            found = [each for each in self._connections if which(each.source, each.target)]
-            for connection in found:
+            matching = [each for each in self._connections if which(each.source, each.target)]
+            for connection in matching:
                 self._end(connection)
-            return len(found)
+            return len(matching)
 
         return self._call(end)
 
@@ -128,10 +128,10 @@ class Proxy:
         """Let all connections for which `which(source, target)` holds go silent. New ones work. Returns how many."""
 
         def silence() -> int:
-            found = [each for each in self._connections if which(each.source, each.target)]
-            for connection in found:
+            matching = [each for each in self._connections if which(each.source, each.target)]
+            for connection in matching:
                 connection.is_silent = True
-            return len(found)
+            return len(matching)
 
         return self._call(silence)
 
@@ -268,10 +268,10 @@ def _inode(dialler: int, listener: int) -> int:
     asked = struct.pack("=BBBBI", socket.AF_INET, socket.IPPROTO_TCP, 0, 0, _ALL_STATES) + wanted
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _SOCK_DIAG) as kernel:
         kernel.send(struct.pack("=IHHII", _HEADER + len(asked), _SOCK_DIAG_BY_FAMILY, 1, 0, 0) + asked)
-        told = kernel.recv(4096)
-    kind: int = struct.unpack_from("=IH", told)[1]
-    found: int = struct.unpack_from("=I", told, _INODE_AT)[0] if kind == _SOCK_DIAG_BY_FAMILY else 0
-    return found
+        reply = kernel.recv(4096)
+    kind: int = struct.unpack_from("=IH", reply)[1]
+    inode: int = struct.unpack_from("=I", reply, _INODE_AT)[0] if kind == _SOCK_DIAG_BY_FAMILY else 0
+    return inode
 
 
 def _has(process: int, inode: str) -> bool:

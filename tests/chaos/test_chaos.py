@@ -78,17 +78,17 @@ def test_nothing_is_lost_stale_or_held_twice_whatever_happens(
 def test_what_a_failed_run_leaves_behind_is_kept_and_found(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    folder, kept = tmp_path / "run", tmp_path / "kept"
+    directory, kept = tmp_path / "run", tmp_path / "kept"
     kept.mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(kept))
-    (folder / "n0").mkdir(parents=True)
-    (folder / "n0" / "journal").write_bytes(b"what it had written")
-    with kept_on_failure(folder):
+    (directory / "n0").mkdir(parents=True)
+    (directory / "n0" / "journal").write_bytes(b"what it had written")
+    with kept_on_failure(directory):
         pass
     assert not list(kept.iterdir())
-    with pytest.raises(ZeroDivisionError) as failure, kept_on_failure(folder):
+    with pytest.raises(ZeroDivisionError) as failure, kept_on_failure(directory):
         raise ZeroDivisionError
-    shutil.rmtree(folder)
+    shutil.rmtree(directory)
     [note] = failure.value.__notes__
     [where] = kept.iterdir()
     assert str(where) in note
@@ -146,7 +146,7 @@ def test_a_large_value_arrives_over_slow_lines_and_costs_no_lock_and_no_election
 
 
 def test_a_client_that_calls_refused_writes_acknowledged_is_caught(tmp_path: Path) -> None:
-    plan = Plan(lies=True, patience=0.1)
+    plan = Plan(lies=True, timeout=0.1)
     group = Group(tmp_path, members=3, seed=1, plan=plan, outside=1, inside=0)
     try:
         group.start()
@@ -174,13 +174,13 @@ def drawn_features(seed: int) -> list[str]:
 
 
 @contextlib.contextmanager
-def kept_on_failure(folder: Path) -> Iterator[None]:
+def kept_on_failure(directory: Path) -> Iterator[None]:
     """If the context fails, copy the folder to a place that is not cleaned up, and name it in the error."""
     try:
         yield
     except BaseException as error:
         kept = tempfile.mkdtemp(prefix="coterie-chaos-")
-        shutil.copytree(folder, kept, dirs_exist_ok=True, symlinks=True)
+        shutil.copytree(directory, kept, dirs_exist_ok=True, symlinks=True)
         error.add_note(f"what the run left behind, journals and records, is kept in {kept}")
         raise
 
@@ -211,8 +211,8 @@ def end(group: Group, *, strict: bool) -> Judgement:
         for number in range(group.plan.locks):
             # The last holder is gone, or has released the lock.
             assert client.lock(f"door{number}", ttl=1.0).acquire(timeout=10), "a lock that nobody can have"
-    await_watches(group.folder / "records", kept)
-    return judge(group.folder / "records", kept, strict=strict)
+    await_watches(group.directory / "records", kept)
+    return judge(group.directory / "records", kept, strict=strict)
 
 
 def report(faults: Faults, judgement: Judgement, why_not: str) -> None:

@@ -95,19 +95,19 @@ def test_disks_that_only_say_that_they_have_synced_are_caught(tmp_path: Path) ->
     assert any("lost, though it was acknowledged" in problem for problem in judgement.problems)
 
 
-def grouped(folder: Path, *, lies: bool = False) -> Group:
+def grouped(directory: Path, *, lies: bool = False) -> Group:
     names = [f"n{number}" for number in range(3)]
     environments = {
         name: {
             "LD_PRELOAD": str(SHIM / "libpreload.so"),
-            "PRELOAD_FOLDER": str(folder / name),
-            "PRELOAD_LOG": str(folder / f"{name}.undo"),
+            "PRELOAD_FOLDER": str(directory / name),
+            "PRELOAD_LOG": str(directory / f"{name}.undo"),
             "PRELOAD_LIES": "1" if lies else "0",
         }
         for name in names
     }
     return Group(
-        folder,
+        directory,
         members=3,
         seed=SEED,
         plan=PLAN,
@@ -131,9 +131,9 @@ def fail_power(group: Group, seed: int) -> int:
 
 
 def lose(machine: Machine, seed: int) -> int:
-    log = machine.folder.with_name(f"{machine.name}.undo")
+    log = machine.directory.with_name(f"{machine.name}.undo")
     said = subprocess.run(
-        [str(SHIM / "lose-power"), str(machine.folder), str(log), str(seed)],
+        [str(SHIM / "lose-power"), str(machine.directory), str(log), str(seed)],
         capture_output=True,
         text=True,
         check=True,
@@ -147,5 +147,5 @@ def end(group: Group) -> Judgement:
         machine.ask("stop")
     with group.connect() as client:
         kept = kept_below_log(client)
-    await_watches(group.folder / "records", kept)
-    return judge(group.folder / "records", kept, strict=False)
+    await_watches(group.directory / "records", kept)
+    return judge(group.directory / "records", kept, strict=False)

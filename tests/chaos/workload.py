@@ -18,7 +18,7 @@ from records import Recording, Records
 class Plan:
     """How clients behave.
 
-    pace: seconds between two operations of one client, on average. patience: the time-out of an operation, in
+    pace: seconds between two operations of one client, on average. timeout: the limit of an operation, in
     seconds. registers: how many keys are written and read. swaps: how many keys are changed by
     compare-and-swap, too; their names change every `epoch` seconds, because histories with swaps are hard to
     judge. ttl: the time to live of locks. lies: clients record refused writes as acknowledged (a planted
@@ -26,7 +26,7 @@ class Plan:
     """
 
     pace: float = 0.015
-    patience: float = 2.0
+    timeout: float = 2.0
     registers: int = 3
     swaps: int = 2
     epoch: float = 5.0
@@ -96,7 +96,7 @@ class _Thread:
         key, value = self._any_key(), self._value()
         with self._ask("put", key, value) as recording:
             try:
-                self._client.kv.put(key, value, timeout=self._plan.patience)
+                self._client.kv.put(key, value, timeout=self._plan.timeout)
             except CoterieError:
                 if not self._plan.lies:
                     raise
@@ -107,8 +107,8 @@ class _Thread:
 
     def _read(self, key: str) -> None:
         with self._ask("get", key) as recording:
-            found = self._client.kv.get(key, timeout=self._plan.patience)
-            self._seen[key] = None if found is None else found.decode()
+            stored = self._client.kv.get(key, timeout=self._plan.timeout)
+            self._seen[key] = None if stored is None else stored.decode()
             recording.ok(self._seen[key])
 
     def _swap(self) -> None:
@@ -117,7 +117,7 @@ class _Thread:
             self._read(key)
         expected = self._seen.get(key)
         with self._ask("cas", key, [expected, value]) as recording:
-            done = self._client.kv.compare_and_swap(key, expected, value, timeout=self._plan.patience)
+            done = self._client.kv.compare_and_swap(key, expected, value, timeout=self._plan.timeout)
             recording.ok(done)
         if recording.outcome == "ok" and done:
             self._seen[key] = value
@@ -125,7 +125,7 @@ class _Thread:
     def _delete(self) -> None:
         key = self._swap_key()
         with self._ask("delete", key) as recording:
-            self._client.kv.delete(key, timeout=self._plan.patience)
+            self._client.kv.delete(key, timeout=self._plan.timeout)
             recording.ok()
 
     def _log(self) -> None:
@@ -133,7 +133,7 @@ class _Thread:
         key, self._logged = f"log/{self._name}/{self._logged:06}", self._logged + 1
         with self._ask("put", key, key) as recording:
             try:
-                self._client.kv.put(key, key, timeout=self._plan.patience)
+                self._client.kv.put(key, key, timeout=self._plan.timeout)
             except CoterieError:
                 if not self._plan.lies:
                     raise
@@ -145,7 +145,7 @@ class _Thread:
         name = f"door{self._random.randrange(self._plan.locks)}"
         lock = self._client.lock(name, ttl=self._plan.ttl)
         with self._ask("acquire", name) as recording:
-            held = lock.acquire(timeout=self._plan.patience)
+            held = lock.acquire(timeout=self._plan.timeout)
             recording.ok(lock.token if held else False)
         if recording.outcome != "ok" or not held:
             return

@@ -46,12 +46,12 @@ class Server:
 
     scheme, program = "", ""
 
-    def __init__(self, folder: Path, certificates: Path | None = None) -> None:
+    def __init__(self, directory: Path, certificates: Path | None = None) -> None:
         path = [PROGRAMS / "bin", PROGRAMS / "unpacked/usr/bin", os.environ["PATH"]]
         program = shutil.which(self.program, path=os.pathsep.join(map(str, path)))
         if program is None:
             pytest.skip(f"there is no {self.program}: `make engines` installs it")
-        self._program, self._folder, self._port = program, folder, free_port()
+        self._program, self._directory, self._port = program, directory, free_port()
         self.url = f"{self.scheme}://127.0.0.1:{self._port}"
         # With certificates, the server has a second port for TLS.
         self._certificates, self._tls_port = certificates, free_port()
@@ -89,7 +89,7 @@ class Server:
     def lose_data(self) -> None:
         """Restart the server without the data that it had, while its clients stay."""
         self.stop()
-        for each in self._folder.iterdir():
+        for each in self._directory.iterdir():
             if each.is_dir():
                 shutil.rmtree(each)
         self.start()
@@ -136,7 +136,7 @@ class Redis(Server):
 
     def _command(self) -> list[str]:
         self._client = redis.Redis(port=self._port)
-        options = {"port": self._port, "bind": "127.0.0.1", "save": "", "dir": self._folder}
+        options = {"port": self._port, "bind": "127.0.0.1", "save": "", "dir": self._directory}
         options |= {"appendonly": "yes", "appendfsync": "always"}
         if self._certificates:
             options |= {
@@ -176,7 +176,7 @@ class Etcd(Server):
         if self._certificates:
             clients += f",https://127.0.0.1:{self._tls_port}"
         options = {
-            "data-dir": self._folder / "etcd",
+            "data-dir": self._directory / "etcd",
             "listen-client-urls": clients,
             "advertise-client-urls": clients,
             "listen-peer-urls": peers,
@@ -233,12 +233,12 @@ class Zookeeper(Server):
         return {}
 
     def _command(self) -> list[str]:
-        folders = [PROGRAMS / "unpacked/usr/share/java", Path("/usr/share/java")]
-        jars = next((folder for folder in folders if (folder / "zookeeper.jar").exists()), None)
+        directories = [PROGRAMS / "unpacked/usr/share/java", Path("/usr/share/java")]
+        jars = next((directory for directory in directories if (directory / "zookeeper.jar").exists()), None)
         if jars is None:
             pytest.skip("there is no zookeeper.jar: `make engines` installs it")
         settings = {
-            "dataDir": self._folder / "zookeeper",
+            "dataDir": self._directory / "zookeeper",
             "clientPort": self._port,
             "clientPortAddress": "127.0.0.1",
             "tickTime": 250,
@@ -247,7 +247,7 @@ class Zookeeper(Server):
             **self._more_settings(),
         }
         if self._certificates:
-            pair = self._folder / "server.pem"
+            pair = self._directory / "server.pem"
             pair.write_text(
                 "".join((self._certificates / name).read_text() for name in ("server-key.pem", "server.pem"))
             )
@@ -258,7 +258,7 @@ class Zookeeper(Server):
                 "ssl.keyStore.location": pair,
                 "ssl.trustStore.location": self._certificates / "authority.pem",
             }
-        config = self._folder / "zoo.cfg"
+        config = self._directory / "zoo.cfg"
         config.write_text("".join(f"{name}={value}\n" for name, value in settings.items()))
         names = "zookeeper zookeeper-jute slf4j-api slf4j-nop netty-* commons-cli metrics-core snappy-java"
         paths = [str(path) for name in names.split() for path in jars.glob(f"{name}.jar")]
@@ -300,11 +300,11 @@ class ZookeeperPeer(Zookeeper):
 
     main = "quorum.QuorumPeerMain"
 
-    def __init__(self, folder: Path, number: int, peers: list[tuple[int, int]]) -> None:
+    def __init__(self, directory: Path, number: int, peers: list[tuple[int, int]]) -> None:
         self._number, self._peers = number, peers
-        (folder / "zookeeper").mkdir(parents=True)
-        (folder / "zookeeper/myid").write_text(str(number))
-        super().__init__(folder)
+        (directory / "zookeeper").mkdir(parents=True)
+        (directory / "zookeeper/myid").write_text(str(number))
+        super().__init__(directory)
 
     def _more_settings(self) -> dict[str, Any]:
         servers = {f"server.{n + 1}": f"127.0.0.1:{at}:{vote}" for n, (at, vote) in enumerate(self._peers)}

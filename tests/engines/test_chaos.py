@@ -29,21 +29,21 @@ SECONDS = float(os.environ.get("COTERIE_CHAOS_SECONDS", "15"))
 SEED = int(os.environ.get("COTERIE_CHAOS_SEED", time.time_ns() % 1_000_000))
 PROCESSES = 4
 # Seconds within which everybody gets the lock again after the last fault, even on a busy machine.
-PATIENCE = 120
+TIMEOUT = 120
 
 
 class Holders:
     """Processes that take the lock."""
 
-    def __init__(self, url: str, folder: Path, rng: random.Random) -> None:
-        self._url, self._folder, self._rng = url, folder, rng
+    def __init__(self, url: str, directory: Path, rng: random.Random) -> None:
+        self._url, self._directory, self._rng = url, directory, rng
         self._running: list[subprocess.Popen[bytes]] = []
         self.started = 0
         for _ in range(PROCESSES):
             self.start()
 
     def start(self) -> None:
-        program, file = Path(__file__).with_name("holder.py"), self._folder / f"{self.started}.jsonl"
+        program, file = Path(__file__).with_name("holder.py"), self._directory / f"{self.started}.jsonl"
         command = [sys.executable, str(program), self._url, str(file), str(self._rng.random())[2:]]
         self._running.append(subprocess.Popen(command))
         self.started += 1
@@ -63,20 +63,20 @@ class Holders:
         """What each process has written so far."""
         return [
             [json.loads(line) for line in file.read_text().splitlines(keepends=True) if line.endswith("\n")]
-            for file in self._folder.glob("*.jsonl")
+            for file in self._directory.glob("*.jsonl")
         ]
 
     def wait_for_all(self) -> None:
         """Wait until as many processes as there are have got the lock from now on."""
         # Read only what is new: the proxy runs in this process, and would be slow meanwhile.
-        sizes = {file: file.stat().st_size for file in self._folder.glob("*.jsonl")}
-        until = time.monotonic() + PATIENCE
+        sizes = {file: file.stat().st_size for file in self._directory.glob("*.jsonl")}
+        until = time.monotonic() + TIMEOUT
         got = set[Path]()
         while len(got) < PROCESSES:
             assert all(process.poll() is None for process in self._running), "a process has failed"
             assert time.monotonic() < until, f"only {len(got)} processes got the lock after the last fault"
             time.sleep(0.5)
-            for file in set(self._folder.glob("*.jsonl")) - got:
+            for file in set(self._directory.glob("*.jsonl")) - got:
                 with file.open("rb") as opened:
                     opened.seek(sizes.get(file, 0))
                     if b'"got"' in opened.read():
@@ -92,8 +92,8 @@ class Holders:
 
 
 @contextlib.contextmanager
-def holders(url: str, folder: Path, rng: random.Random) -> Iterator[Holders]:
-    running = Holders(url, folder, rng)
+def holders(url: str, directory: Path, rng: random.Random) -> Iterator[Holders]:
+    running = Holders(url, directory, rng)
     try:
         yield running
     finally:
@@ -102,9 +102,9 @@ def holders(url: str, folder: Path, rng: random.Random) -> Iterator[Holders]:
 
 def mistakes(records: list[Record]) -> list[str]:
     """Whoever held the lock after another had got it with a greater token, and who passed the fence too late."""
-    found = []
+    problems = []
     got = sorted((record["got"], record["at"]) for record in records if "got" in record)
-    found += [
+    problems += [
         f"token {token} was given twice" for token, count in Counter(t for t, _ in got).items() if count > 1
     ]
     last_held: dict[int, float] = {}
@@ -118,15 +118,17 @@ def mistakes(records: list[Record]) -> list[str]:
     next_got = next_admitted = float("inf")
     for token, at in reversed(got):
         if last_held.get(token, 0.0) > next_got:
-            found.append(
+            problems.append(
                 f"token {token} was held {last_held[token] - next_got:.3f} s after a greater one was got"
             )
         next_got = min(next_got, at)
     for token, began, ended in reversed(admitted):
         if began > next_admitted:
-            found.append(f"token {token} passed the fence {began - next_admitted:.3f} s after a greater one")
+            problems.append(
+                f"token {token} passed the fence {began - next_admitted:.3f} s after a greater one"
+            )
         next_admitted = min(next_admitted, ended)
-    return found
+    return problems
 
 
 def faults(server: Server, proxy: Any, holders: Holders, rng: random.Random) -> dict[str, Callable[[], None]]:
@@ -162,11 +164,11 @@ def faults(server: Server, proxy: Any, holders: Holders, rng: random.Random) -> 
 
 @pytest.mark.timeout(SECONDS + 400)
 def test_no_lock_is_held_twice_whatever_fails(mortal: Server, proxy: Any, tmp_path: Path) -> None:
-    rng, folder = random.Random(SEED), tmp_path / "records"
-    folder.mkdir()
+    rng, directory = random.Random(SEED), tmp_path / "records"
+    directory.mkdir()
     print(f"{mortal.scheme}: COTERIE_CHAOS_SEED={SEED}")  # noqa: T201 - for people
     done = Counter[str]()
-    with holders(mortal.behind(proxy), folder, rng) as running:
+    with holders(mortal.behind(proxy), directory, rng) as running:
         running.wait_for_all()
         until = time.monotonic() + SECONDS
         what = faults(mortal, proxy, running, rng)

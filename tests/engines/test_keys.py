@@ -83,12 +83,12 @@ def test_whatever_is_done_comes_out_as_with_members(client: coterie.client.Clien
 
 
 def events_of(
-    client: coterie.client.Client, watched: dict[str, Any], patience: float, count: int | None = None
+    client: coterie.client.Client, watched: dict[str, Any], timeout: float, count: int | None = None
 ) -> list[coterie.client.Event]:
     """All events so far, or the first `count` of them."""
     events: list[coterie.client.Event] = []
     with client.watch(start_revision=1, **watched) as watch:
-        while len(events) != count and (more := watch.next_batch(patience)):
+        while len(events) != count and (more := watch.next_batch(timeout)):
             events += more
     return events
 

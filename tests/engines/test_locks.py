@@ -216,10 +216,10 @@ def test_a_forked_child_must_connect_again_except_to_redis(connect: Connect, wor
     client.kv["a"] = b"1"
     child = os.fork()
     if not child:
-        found = None
+        value = None
         with contextlib.suppress(coterie.StoppedError):
-            found = client.kv.get("a")
-        os._exit(found != (b"1" if works else None))
+            value = client.kv.get("a")
+        os._exit(value != (b"1" if works else None))
     assert os.waitpid(child, 0)[1] == 0
     assert client.kv["a"] == b"1"
 

@@ -483,7 +483,7 @@ class TestZookeeper:
             revisions = [revision for each in threads.map(write, range(8)) for revision in each]
             assert len(set(revisions)) == 32
             core = clients[0]._core
-            assert core.places(core._queue_of(b"\0changes", elects=False), 30) == []
+            assert core.waiters(core._queue_of(b"\0changes", elects=False), 30) == []
 
     def test_a_change_takes_effect_though_its_turn_has_ended_with_its_session(self, server: Server) -> None:
         with coterie.connect(server.url, timeout=60) as client:

@@ -21,7 +21,7 @@ import coterie
 from coterie import metrics
 from coterie._base.ports import free_ports
 
-PATIENCE = 60.0
+TIMEOUT = 60.0
 ROOT = Path(__file__).parents[2]
 MONITORING = ROOT / "examples" / "monitoring"
 PROGRAMS = ROOT / ".venv/engines/unpacked/usr/bin"
@@ -62,7 +62,7 @@ def prometheus(tmp_path: Path) -> Iterator[Any]:
 
 def ask(url: str) -> Any:
     try:
-        with urlopen(url, timeout=PATIENCE) as answer:
+        with urlopen(url, timeout=TIMEOUT) as answer:
             return json.load(answer)["data"]
     except URLError as error:
         if isinstance(error, HTTPError):
@@ -71,7 +71,7 @@ def ask(url: str) -> Any:
 
 
 def eventually(holds: Any) -> None:
-    end = time.monotonic() + PATIENCE
+    end = time.monotonic() + TIMEOUT
     while not holds():
         assert time.monotonic() < end
         time.sleep(0.1)

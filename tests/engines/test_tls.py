@@ -20,15 +20,15 @@ pytestmark = pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")
 @pytest.fixture(scope="module")
 def certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Certificates of two authorities that no machine trusts."""
-    folder = tmp_path_factory.mktemp("certificates")
+    directory = tmp_path_factory.mktemp("certificates")
     for authority in ("ours", "theirs"):
-        command = [sys.executable, "-m", "coterie", "certs", folder / authority, "server", "client"]
+        command = [sys.executable, "-m", "coterie", "certs", directory / authority, "server", "client"]
         subprocess.run(command, check=True, capture_output=True)
-    return folder
+    return directory
 
 
-def files(folder: Path) -> tuple[Path, Path, Path]:
-    return folder / "client.pem", folder / "client-key.pem", folder / "authority.pem"
+def files(directory: Path) -> tuple[Path, Path, Path]:
+    return directory / "client.pem", directory / "client-key.pem", directory / "authority.pem"
 
 
 def test_both_sides_see_who_the_other_is(kinds: Servers, certificates: Path, tmp_path: Path) -> None:

@@ -33,16 +33,16 @@ def test_one_worker_of_a_web_server_leads_and_another_one_takes_its_place(tmp_pa
             workers[worker.pid] = (worker, worker.stdout.readline().strip())
 
         def leaders() -> list[int]:
-            told = {pid: urlopen(url, timeout=30).read().decode() for pid, (_, url) in workers.items()}
-            assert all(text.startswith(f"worker {pid}, ") for pid, text in told.items())
-            return [pid for pid, text in told.items() if text.endswith(", the leader\n")]
+            replies = {pid: urlopen(url, timeout=30).read().decode() for pid, (_, url) in workers.items()}
+            assert all(text.startswith(f"worker {pid}, ") for pid, text in replies.items())
+            return [pid for pid, text in replies.items() if text.endswith(", the leader\n")]
 
         def elected() -> int:
             until = time.monotonic() + 60
-            while not (found := leaders()):
+            while not (leading := leaders()):
                 assert time.monotonic() < until
                 time.sleep(0.05)
-            [leader] = found
+            [leader] = leading
             return leader
 
         first = elected()

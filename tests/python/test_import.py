@@ -45,3 +45,15 @@ def test_modules_are_loaded_when_they_are_named() -> None:
 def test_the_guard_sees_imports() -> None:
     seen = modules_after("import coterie, asyncio; coterie.ConsistentHash")
     assert {"coterie", "coterie._coterie", "asyncio"} <= seen
+
+
+def test_a_proxy_has_the_hooks_for_forks_without_the_pool() -> None:
+    seen = modules_after("from coterie.balance import Proxy")
+    assert "coterie._base.fork_hooks" in seen
+    assert not {"coterie._pool", "multiprocessing"} & seen
+
+
+def test_a_command_imports_no_other_command() -> None:
+    seen = modules_after("from coterie.__main__ import main; main(['audit', 'verify', '/dev/null'])")
+    commands = {name for name in seen if name.startswith("coterie._cli.")}
+    assert commands == {"coterie._cli._shared", "coterie._cli.audit"}

@@ -20,12 +20,12 @@ import coterie
 from coterie import balance, metrics
 from coterie._base.ports import free_ports
 
-PATIENCE = 60.0
+TIMEOUT = 60.0
 MONITORING = Path(__file__).parents[2] / "examples" / "monitoring"
 
 
 def read(url: str) -> dict[str, float]:
-    with urlopen(f"{url}/metrics", timeout=PATIENCE) as answer:
+    with urlopen(f"{url}/metrics", timeout=TIMEOUT) as answer:
         lines = answer.read().decode().splitlines()
     return {
         name: float(value) for name, _, value in (line.rpartition(" ") for line in lines if line[0] != "#")
@@ -34,7 +34,7 @@ def read(url: str) -> dict[str, float]:
 
 def health(url: str) -> tuple[int, dict[str, str]]:
     try:
-        with urlopen(f"{url}/health", timeout=PATIENCE) as answer:
+        with urlopen(f"{url}/health", timeout=TIMEOUT) as answer:
             return answer.status, json.load(answer)
     except HTTPError as error:
         with error:
@@ -47,14 +47,14 @@ def test_the_health_of_a_member_is_whether_it_could_write() -> None:
         metrics.MetricsServer("127.0.0.1:0", iter([cluster.member(0)])) as server,
     ):
         assert health(server.url) == (200, {"health": "true", "reason": ""})
-        found = read(server.url)
-        assert found['coterie_has_majority{member="n0"}'] == 1
-        assert found['etcd_network_active_peers{member="n0",Remote="n1"}'] == 1
+        samples = read(server.url)
+        assert samples['coterie_has_majority{member="n0"}'] == 1
+        assert samples['etcd_network_active_peers{member="n0",Remote="n1"}'] == 1
         cluster.kill(1)
         cluster.kill(2)
-        status, told = health(server.url)
-        assert (status, told["health"]) == (503, "false")
-        assert told["reason"].startswith("n0: ")
+        status, body = health(server.url)
+        assert (status, body["health"]) == (503, "false")
+        assert body["reason"].startswith("n0: ")
         assert read(server.url)['coterie_has_majority{member="n0"}'] == 0
         cluster.kill(0)
         assert health(server.url)[0] == 503
@@ -72,10 +72,10 @@ def test_a_store_that_is_full_is_not_healthy(tmp_path: Path) -> None:
             503,
             {"health": "false", "reason": "a: the store has reached its quota"},
         )
-        found = read(server.url)
-        assert found['coterie_store_alarm{member="a"}'] == 1
-        used = found['etcd_mvcc_db_total_size_in_bytes{member="a"}']
-        assert 0.5 < used / found['etcd_server_quota_backend_bytes{member="a"}'] <= 1
+        samples = read(server.url)
+        assert samples['coterie_store_alarm{member="a"}'] == 1
+        used = samples['etcd_mvcc_db_total_size_in_bytes{member="a"}']
+        assert 0.5 < used / samples['etcd_server_quota_backend_bytes{member="a"}'] <= 1
 
 
 def test_the_command_serves_metrics(tmp_path: Path) -> None:
@@ -108,10 +108,10 @@ def test_pools_and_balancers_are_measured_as_long_as_they_are_used() -> None:
         backends.done(backends.pick(), 0.1, ok=False)
     with coterie.Pool(2) as pool, metrics.serve("127.0.0.1:0", pool, backends) as server:
         pool.map(abs, range(10))
-        found = read(server.url)
-        assert found['coterie_pool_items_total{pool="Pool"}'] == 10
-        assert found['coterie_pool_workers{pool="Pool"}'] == 2
-        assert found['coterie_balancer_failures_total{balancer="RoundRobin",backend="say \\"a\\""}'] == 2
+        samples = read(server.url)
+        assert samples['coterie_pool_items_total{pool="Pool"}'] == 10
+        assert samples['coterie_pool_workers{pool="Pool"}'] == 2
+        assert samples['coterie_balancer_failures_total{balancer="RoundRobin",backend="say \\"a\\""}'] == 2
         del backends
         assert not any("balancer" in name for name in read(server.url))
 
@@ -124,10 +124,10 @@ def test_a_proxy_is_measured_with_its_balancer() -> None:
         metrics.serve("127.0.0.1:0", proxy) as server,
     ):
         assert read(f"http://{proxy.address}")["process_open_fds{}"] > 0
-        found = read(server.url)
-        assert found['coterie_proxy_requests_total{proxy="Proxy"}'] == 1
+        samples = read(server.url)
+        assert samples['coterie_proxy_requests_total{proxy="Proxy"}'] == 1
         address = backend.url.removeprefix("http://")
-        assert found[f'coterie_balancer_picks_total{{balancer="Proxy",backend="{address}"}}'] == 1
+        assert samples[f'coterie_balancer_picks_total{{balancer="Proxy",backend="{address}"}}'] == 1
 
 
 def test_what_cannot_be_measured_or_served_is_refused() -> None:
@@ -208,14 +208,14 @@ def test_a_registry_finds_series_by_name_also_those_that_appear_later(tmp_path: 
 def test_a_member_has_histograms_of_latency_its_watches_and_its_memory(tmp_path: Path) -> None:
     parser = pytest.importorskip("prometheus_client.parser")
     with (
-        coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path, timeout=PATIENCE) as member,
-        coterie.connect(member.url, timeout=PATIENCE) as client,
+        coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path, timeout=TIMEOUT) as member,
+        coterie.connect(member.url, timeout=TIMEOUT) as client,
         metrics.serve("127.0.0.1:0", member) as server,
         client.watch("key") as watch,
     ):
         for _ in range(5):
             client.kv["key"] = "value"
-        assert watch.next_batch(PATIENCE)
+        assert watch.next_batch(TIMEOUT)
         series = read(server.url)
         with urlopen(f"{server.url}/metrics") as page:
             families = {it.name: it for it in parser.text_string_to_metric_families(page.read().decode())}

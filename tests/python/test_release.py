@@ -35,14 +35,14 @@ def test_each_name_of_a_release_is_there_and_takes_what_it_took(release: str, mo
         fields = {*dir(thing), *declared(thing)}
         broken += [f"{name}.{field} is gone" for field in then.get("fields", ()) if field not in fields]
         for method, parameters in then.get("methods", {}).items():
-            found = getattr(thing, method, None)
+            attribute = getattr(thing, method, None)
             if inspect.isfunction(inspect.getattr_static(thing, method, None)):
-                found = found.__get__(thing)  # its first parameter is the object, whatever its name
-            if found is None:
+                attribute = attribute.__get__(thing)  # its first parameter is the object, whatever its name
+            if attribute is None:
                 broken.append(f"{name}.{method} is gone")
             # Only clients make objects that begin with a client's `core`; no program calls these methods.
             elif parameters is not None and parameters["positional"][:1] != ["core"]:
-                broken += missing(f"{name}.{method}", found, parameters)
+                broken += missing(f"{name}.{method}", attribute, parameters)
     assert not broken, "\n".join(broken)
 
 

@@ -17,9 +17,9 @@ SHELL = ["basename", "bash", "cut", "dirname", "env", "head", "id", "mktemp", "r
 def machine(tmp_path: Path) -> Path:
     """A folder that is the whole PATH: a Debian with all that the build needs."""
     for name in SHELL:
-        found = shutil.which(name)
-        assert found is not None
-        (tmp_path / name).symlink_to(found)
+        program = shutil.which(name)
+        assert program is not None
+        (tmp_path / name).symlink_to(program)
     for name, code in {"cargo": "echo cargo 1.99.0", "cc": "", "apt-get": "", "curl": ""}.items():
         write(tmp_path / name, code)
     write(tmp_path / "python3", f'exec {sys.executable} "$@"')

@@ -1,1 +1,1 @@
-"""What all parts of the package share: sizes, types, addresses, durable writes, and how names are exported."""
+"""What all parts of the package share: sizes, types, addresses, durable writes, hooks for forks, and how names are exported."""

@@ -63,6 +63,12 @@ def add_settings(command: argparse.ArgumentParser, described: type, *, without: 
         command.add_argument(_option(name), help=summary, **options)
 
 
+def settings_of(args: argparse.Namespace, described: type) -> dict[str, Any]:
+    """Return the values of the options of `add_settings`, as keyword arguments of the class."""
+    parameters = inspect.signature(described).parameters
+    return {name: value for name, value in vars(args).items() if name in parameters}
+
+
 def _option(name: str | re.Match[str]) -> str:
     return "--" + (name if isinstance(name, str) else name[1]).replace("_", "-")
 

@@ -18,7 +18,7 @@ def declare(command: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Truncate a damaged journal, and print where it ends now."""
+    """Truncate a damaged write-ahead log, and print where it ends now."""
     lost = _coterie.accept_loss(args.data_dir)
     if lost is None:
         print("the journal is not damaged; nothing was changed")

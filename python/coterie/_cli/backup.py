@@ -19,7 +19,7 @@ def declare(command: argparse.ArgumentParser) -> None:
         "members is lost for good, name the data folder of a member that is left, and create a new cluster with `coterie restore`. "
         "The backup has no locks, no leases, and no keys that are bound to a lease."
     )
-    # Errors call a folder `data_dir`, which is left out of the message for an argument of this name.
+    # Errors call a directory `data_dir`, which is left out of the message for an argument of this name.
     command.add_argument(
         "data_dir", metavar="source", help="coterie://host:port,… or the data folder of a stopped member"
     )
@@ -75,7 +75,7 @@ def _back_up(args: argparse.Namespace, file: str) -> tuple[int, int, int]:
 
 
 def _back_up_directory(args: argparse.Namespace, file: str) -> tuple[int, int, int]:
-    """Back up the folder of a stopped member, and say first what may be lost."""
+    """Back up the directory of a stopped member, and say first what may be lost."""
     unused = ("cluster", "timeout", "secret_file", "tls_certificate", "tls_key", "tls_authority")
     # An option that has no effect shows that the user may have meant a running cluster.
     for name in unused:

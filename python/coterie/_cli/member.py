@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import inspect
 import json
 import signal
 import sys
 import time
 from typing import Any
 
-from coterie._cli._shared import add_settings, add_trust, log_to_stderr, peers_of, trust
+from coterie._cli._shared import add_settings, add_trust, log_to_stderr, peers_of, settings_of, trust
 from coterie._cluster.member.member import Member
 from coterie.exceptions import ConfigError, CoterieError
 
@@ -36,10 +35,7 @@ def run(args: argparse.Namespace) -> int:
     if args.data_dir is None:
         raise ConfigError("--data-dir is missing: name a folder for the data of this member")
     log_to_stderr()
-    settings: dict[str, Any] = {
-        name: value for name, value in vars(args).items() if name in inspect.signature(Member).parameters
-    }
-    settings["peers"] = peers_of(args.peers or "")
+    settings = settings_of(args, Member) | {"peers": peers_of(args.peers or "")}
     with Member(**settings, **trust(args)) as member, contextlib.ExitStack() as stack:
         if args.metrics is not None:
             from coterie import metrics  # noqa: PLC0415 - slow to import, and few runs need it

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import inspect
 import re
 import signal
 import time
 
 from coterie import balance, ring
-from coterie._cli._shared import add_settings, add_trust, log_to_stderr, trust
+from coterie._cli._shared import add_settings, add_trust, log_to_stderr, settings_of, trust
 from coterie._cluster.connect.synchronous import Service, connect
 from coterie.exceptions import ConfigError
 
@@ -50,11 +49,7 @@ def run(args: argparse.Namespace) -> int:
     log_to_stderr()
     if args.listen is None:
         raise ConfigError("listen: it is missing; name the address for clients, such as 127.0.0.1:8000")
-    settings = {
-        name: value
-        for name, value in vars(args).items()
-        if name in inspect.signature(balance.Proxy).parameters
-    }
+    settings = settings_of(args, balance.Proxy)
     with contextlib.ExitStack() as stack:
         backends: Service | list[str] = [each.strip() for each in args.to.split(",") if each.strip()]
         if url := re.fullmatch(r"(coterie://[^/]+)/(.+)", args.to):

@@ -53,7 +53,7 @@ def declare(command: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Create a member's folder from a backup or an archive."""
+    """Create a member's directory from a backup or an archive."""
     if (args.above or 0) > _ABOVE_MAX:
         raise ConfigError(f"--above is {args.above}; it must be at most {_ABOVE_MAX}")
     is_archive, peers = "://" in args.file or Path(args.file).is_dir(), peers_of(args.peers)

@@ -171,7 +171,7 @@ def _ask_all(connect: Callable[[str], Client], addresses: list[str]) -> dict[str
     asked = {""}  # the address of a member that serves only its own process
     while addresses := sorted({*addresses} - asked):
         asked |= {*addresses}
-        # All at once, so that silent members cost one time-out in all.
+        # All at once, so that silent members cost one timeout in all.
         with ThreadPoolExecutor(len(addresses)) as threads:
             results = zip(addresses, threads.map(partial(_ask, connect), addresses), strict=True)
             answers |= {address: answer for address, answer in results if answer}

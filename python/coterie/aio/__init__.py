@@ -5,6 +5,7 @@
 - `transaction`: changes several databases, or none; `recover` ends what dead processes have left of that.
 """
 
+# ruff: noqa: F403, F405 - all names of the client for event loops are public here
 from __future__ import annotations
 
 import sys
@@ -13,32 +14,8 @@ from typing import TYPE_CHECKING
 from coterie._base.exports import import_on_use as _import_on_use
 
 if TYPE_CHECKING:
-    from coterie._cluster.connect.asynchronous import (
-        Client as Client,
-        ClusterBarrier as ClusterBarrier,
-        DatabaseTransaction as DatabaseTransaction,
-        Election as Election,
-        KeyLease as KeyLease,
-        KeyValue as KeyValue,
-        Lock as Lock,
-        Lost as Lost,
-        Members as Members,
-        Mirror as Mirror,
-        RLock as RLock,
-        Roles as Roles,
-        RWLock as RWLock,
-        Semaphore as Semaphore,
-        Service as Service,
-        SharedObject as SharedObject,
-        Transaction as Transaction,
-        Watch as Watch,
-        WorkItem as WorkItem,
-        WorkQueue as WorkQueue,
-        connect as connect,
-        recover as recover,
-        transaction as transaction,
-    )
-    from coterie._pool.asynchronous import Pool as Pool
+    from coterie._cluster.connect.asynchronous import *
+    from coterie._pool.asynchronous import Pool
 
 __all__ = [
     "Client",

@@ -109,9 +109,9 @@ class Lease(_coterie.Lease, Generic[Backend]):
     :meth:`Balancer.lease` creates leases. As a context manager, with ``with`` or ``async with``, a lease
     gives the backend. An exception that leaves the block counts as a failure, unless it only ends the task
     (``KeyboardInterrupt``, ``asyncio.CancelledError``): then the outcome of the request is unknown, and no
-    failure is counted. Put a time-out *inside* the block, where its ``TimeoutError`` counts, or call
+    failure is counted. Put a timeout *inside* the block, where its ``TimeoutError`` counts, or call
     ``close(ok=False)``. A lease that is never closed ends when it is garbage-collected, with a
-    `ResourceWarning`, or when its time-out has passed.
+    `ResourceWarning`, or when its timeout has passed.
 
     Examples
     --------
@@ -155,7 +155,7 @@ class Lease(_coterie.Lease, Generic[Backend]):
         -------
         bool
             True if this call ended the lease; False if it had ended before, by an earlier call or by its
-            time-out.
+            timeout.
         """
         self._closed = True
         return self._finish(ok)

@@ -36,7 +36,7 @@ class Operation:
         of unknown outcome has no end.
     outcome : {"ok", "fail", "unknown"}
         ``"ok"``: the operation returned. ``"fail"``: it did not take effect and never will. ``"unknown"``: it
-        may have taken effect, or may still do so, as after a time-out or a lost connection.
+        may have taken effect, or may still do so, as after a timeout or a lost connection.
     key : hashable, optional
         The object that the operation used. Operations on different objects are independent.
 

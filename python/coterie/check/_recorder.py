@@ -53,7 +53,7 @@ class Recording:
         self._end("fail")
 
     def unknown(self) -> None:
-        """Record that the operation may have taken effect, as after a time-out or a lost connection."""
+        """Record that the operation may have taken effect, as after a timeout or a lost connection."""
         self._end("unknown")
 
     def _end(self, outcome: Outcome, result: Any = None) -> None:

@@ -359,12 +359,12 @@ class StalledDisk(Fault):
 
 @dataclass(frozen=True, slots=True)
 class Rot(Fault):
-    """A bit flips in a journal on the disk. Has an effect only in worlds with ``fidelity="bytes"``.
+    """A bit flips in a write-ahead log on the disk. Has an effect only in worlds with ``fidelity="bytes"``.
 
     Attributes
     ----------
     node : int
-        The process whose journal is damaged.
+        The process whose write-ahead log is damaged.
     """
 
     node: int

@@ -51,7 +51,7 @@ class Process:
     """The base class of your own protocols: six methods take inputs, and ``out`` takes the effects.
 
     Write a subclass with the methods that you need. By default a request is refused, and the other methods do
-    nothing. After each crash, the world creates a new object and passes it the records from the journal. It
+    nothing. After each crash, the world creates a new object and passes it the records from the write-ahead log. It
     calls one method at a time.
 
     A process must be deterministic: it must not use a real clock, the ``random`` module or the order of a set
@@ -84,7 +84,7 @@ class Process:
     """
 
     def start(self, now: float, random: Random, records: list[Any], out: Outbox) -> None:
-        """Start the process, after a crash from the records in its journal. Called once, before other calls.
+        """Start the process, after a crash from the records in its write-ahead log. Called once, before other calls.
 
         Parameters
         ----------

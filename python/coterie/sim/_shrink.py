@@ -49,7 +49,7 @@ class Shrunk:
     trials : int
         The number of runs that were tried.
     exhausted : bool
-        Whether all smaller runs were tried; otherwise the time-out ended the search.
+        Whether all smaller runs were tried; otherwise the timeout ended the search.
     line : str
         One line of Python that reproduces the failure.
 

@@ -70,7 +70,7 @@ class World(_coterie.SimWorld):
         Whether :attr:`trace` keeps all events, with descriptions. Slow.
     fidelity : {"values", "bytes"}, default "values"
         How messages are sent and records are stored. ``"values"`` passes objects, which is fast. ``"bytes"``
-        uses the real network frames and the real journal format, so that links can damage bytes, a crash can
+        uses the real network frames and the real write-ahead log format, so that links can damage bytes, a crash can
         tear the last write, and bits can flip on the disk (:class:`Rot`). Worlds with processes in Python
         support only ``"values"``.
     membership : coterie.raft.Membership, optional
@@ -463,7 +463,7 @@ class World(_coterie.SimWorld):
         self._does("crash", node)
 
     def restart(self, node: int) -> None:
-        """Restart a crashed process from its journal."""
+        """Restart a crashed process from its write-ahead log."""
         self._does("restart", node)
 
     def pause(self, node: int) -> None:

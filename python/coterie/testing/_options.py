@@ -30,12 +30,12 @@ class Options:
     seeds: int | None = None
     shrink: float | None = None
     artefacts: Path | None = None
-    # Pytest's root folder, from which a saved failure is replayed.
+    # Pytest's root directory, from which a saved failure is replayed.
     root: Path | None = None
     # Pytest's id of the running test, with the whole path of its file; empty outside of pytest.
     test: str = ""
     replay: Replay | None = None
-    # The folders that failures were saved in, for the summary.
+    # The directories that failures were saved in, for the summary.
     saved: list[Path] = field(default_factory=list)
     # What tests that have passed do not prove, for the summary.
     remarks: list[str] = field(default_factory=list)
@@ -45,5 +45,5 @@ current = Options()
 
 
 def shown(path: str | Path) -> str:
-    """Return a path, or pytest's id of a test, relative to the current folder if it is inside, else as it is."""
+    """Return a path, or pytest's id of a test, relative to the current directory if it is inside, else as it is."""
     return str(path).removeprefix(f"{Path.cwd()}{os.sep}")

@@ -73,7 +73,7 @@ def pytest_unconfigure() -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Store the id of the test for the reports of its failures."""
-    # Pytest leaves out the path of a file that is outside of its root folder.
+    # Pytest leaves out the path of a file that is outside of its root directory.
     path = item.path if hasattr(item, "path") else item.fspath  # pytest 6
     _options.current.test = f"{path}::{item.nodeid.partition('::')[2]}"
 
@@ -134,7 +134,7 @@ def pytest_testnodedown(node: Any) -> None:
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
-    """List the folders in which failed worlds were saved, and the tests whose worlds had too few faults."""
+    """List the directories in which failed worlds were saved, and the tests whose worlds had too few faults."""
     if _options.current.saved:
         terminalreporter.section("worlds that failed")
         for directory in _options.current.saved:

@@ -187,7 +187,7 @@ def replay(
     test : str or callable
         Pytest's id of the test ("tests/test_bank.py::test_transfer"), which pytest then runs with its
         fixtures and with the project's settings; or the decorated function itself. The path is relative to the
-        current folder.
+        current directory.
     seed : int
         The seed of the world.
     faults : Faults or iterable of Fault, optional
@@ -415,14 +415,14 @@ class _Test:
         lines += ["replay, after `import coterie.testing; from coterie import sim`:", f"  {line}"]
         if here:
             lines.append(f"the whole world: pytest {shlex.quote(here)} --coterie-seed {seed}")
-        # The saved script starts in pytest's root folder, and the printed line in the current one.
+        # The saved script starts in pytest's root directory, and the printed line in the current one.
         lines += story.save("\n".join(lines), f"coterie.testing.replay({_from_root()!r}, {rest})")
         failure.add_note("\n".join(lines))
         raise failure
 
 
 def _from_root() -> str:
-    """Return the id of the running test with a path from pytest's root folder; empty outside of pytest."""
+    """Return the id of the running test with a path from pytest's root directory; empty outside of pytest."""
     path, separator, rest = _options.current.test.partition("::")
     return f"{os.path.relpath(path, _options.current.root)}{separator}{rest}" if path else ""
 
@@ -470,7 +470,7 @@ class _Report:
         return lines if any(isinstance(node, Process) for node in self.world.nodes.values()) else []
 
     def save(self, story: str, line: str) -> list[str]:
-        """Save the report, the trace and a picture in the folder for artefacts; return a line about that."""
+        """Save the report, the trace and a picture in the directory for artefacts; return a line about that."""
         root = _options.current.artefacts
         if root is None or not _options.current.test:
             return []
@@ -489,7 +489,7 @@ class _Report:
 
 
 def _directory_name(name: str) -> str:
-    """Return a folder's name for pytest's id of a test, which differs for different tests."""
+    """Return a directory's name for pytest's id of a test, which differs for different tests."""
     directory = re.sub(r"[^\w.]+", "-", name).strip("-.")
     if len(directory) <= 100 and re.fullmatch(r"\w[\w./:]*(\[[\w.]+\])?", name):
         return directory
@@ -498,7 +498,7 @@ def _directory_name(name: str) -> str:
 
 
 def _script(line: str, directory: Path) -> str:
-    """Return a program that replays a failure from any folder."""
+    """Return a program that replays a failure from any directory."""
     root = os.path.relpath(_options.current.root or Path.cwd(), directory)
     return f"""import os
 from pathlib import Path
@@ -512,7 +512,7 @@ os.chdir(Path(__file__).parent / {root!r})
 
 
 def _ignore(root: Path) -> None:
-    """Keep the folder for artefacts out of version control."""
+    """Keep the directory for artefacts out of version control."""
     marker = root / ".gitignore"
     if not marker.exists():
         marker.write_text("*\n", encoding="utf-8")

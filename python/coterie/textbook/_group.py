@@ -1,4 +1,4 @@
-"""What the groups of the user's node objects share: to call their methods, to find a node, and to crash it."""
+"""The base of the groups of the user's node objects, and helpers that find nodes and call their methods."""
 
 from __future__ import annotations
 

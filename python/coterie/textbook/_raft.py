@@ -31,7 +31,7 @@ class Raft(Group):
         called when an election begins; ``receive_vote(candidate)`` is called with the elected leader. A
         member whose attribute ``role`` is "observer" receives the log but never votes.
     seed : int, default 0
-        The seed of the random time-outs: the same seed elects the same nodes.
+        The seed of the random timeouts: the same seed elects the same nodes.
 
     Attributes
     ----------
@@ -269,7 +269,7 @@ def raft(nodes: Sequence[Any], value: Any = None, *, seed: int = 0) -> Any:
     value : object, optional
         The value to replicate; none if it is None.
     seed : int, default 0
-        The seed of the random time-outs.
+        The seed of the random timeouts.
 
     Returns
     -------

@@ -69,8 +69,8 @@ class Handler(BaseHTTPRequestHandler):
             self.rfile.readline()
         self.server.seen.append(self.path)
         self.server.may_answer.wait(TIMEOUT)
-        told = self.headers["X-Forwarded-For"] if self.path == "/who" else self.server.name
-        answer = body or str(told).encode()
+        text = self.headers["X-Forwarded-For"] if self.path == "/who" else self.server.name
+        answer = body or str(text).encode()
         self.send_response(self.server.status)
         if self.path == "/stream":
             self.send_header("Transfer-Encoding", "chunked")
@@ -364,9 +364,9 @@ def test_bytes_and_addresses_pass_over_tcp() -> None:
             twice = ask(middle, text)
             assert twice.endswith(text)
             assert b"\r\n\r\n\0\r\nQUIT\n" in twice
-            told = ask(behind, b"PROXY TCP4 10.1.2.3 10.0.0.1 4567 80\r\nhello")
-            assert told.startswith(b"PROXY TCP4 10.1.2.3 ")
-            assert told.endswith(b"\r\nhello")
+            reply = ask(behind, b"PROXY TCP4 10.1.2.3 10.0.0.1 4567 80\r\nhello")
+            assert reply.startswith(b"PROXY TCP4 10.1.2.3 ")
+            assert reply.endswith(b"\r\nhello")
 
 
 def test_connections_are_encrypted_on_both_sides(tmp_path: Path, backends: Callable[[str], Backend]) -> None:

@@ -232,10 +232,10 @@ def explained(history: list[Operation]) -> bool:
     def search(state: Any, left: list[Operation]) -> bool:
         if all(it.outcome == "unknown" for it in left):
             return True
-        for place, it in enumerate(left):
+        for index, it in enumerate(left):
             if any(other.outcome == "ok" and other.end < it.start for other in left):
                 continue
-            rest = left[:place] + left[place + 1 :]
+            rest = left[:index] + left[index + 1 :]
             result = it.result if it.outcome == "ok" else check.UNHEARD
             after = PlainRegister().step(state, it.operation, it.value, result)
             if after is not check.REFUSED and search(after, rest):
@@ -689,16 +689,20 @@ def test_a_conflict_is_a_violation_by_itself_and_all_but_its_last_answer_is_not(
     verdict = linearizable(operations(rows), "cas-register")
     if not verdict.is_violation:
         return
-    told = list(zip(verdict.conflict, verdict.roles, strict=True))
-    assert [role for _, role in told].count("last") == 1
+    with_roles = list(zip(verdict.conflict, verdict.roles, strict=True))
+    assert [role for _, role in with_roles].count("last") == 1
     forgotten = [
         Operation(it.process, it.operation, it.value, None, it.start, None, "unknown", it.key)
-        for it, _ in told
+        for it, _ in with_roles
     ]
-    alone = [it if role != "perhaps" else other for (it, role), other in zip(told, forgotten, strict=True)]
+    alone = [
+        it if role != "perhaps" else other for (it, role), other in zip(with_roles, forgotten, strict=True)
+    ]
     assert not explained(alone)
     assert linearizable(alone, "cas-register").is_violation
-    rest = [it if role == "answered" else other for (it, role), other in zip(told, forgotten, strict=True)]
+    rest = [
+        it if role == "answered" else other for (it, role), other in zip(with_roles, forgotten, strict=True)
+    ]
     assert explained(rest)
 
 

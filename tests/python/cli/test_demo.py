@@ -39,9 +39,9 @@ def test_without_a_command_it_says_what_there_is() -> None:
 def test_the_tour_has_all_chapters_and_ends_with_what_to_type_next() -> None:
     done = run("demo")
     assert done.returncode == 0, done.stderr
-    told = " ".join(done.stdout.split())  # undoes the wrapping of long lines
+    output = " ".join(done.stdout.split())  # undoes the wrapping of long lines
     for number, chapter in enumerate(_tour.CHAPTERS, 1):
-        assert f"{number}. {chapter.__doc__}" in told
+        assert f"{number}. {chapter.__doc__}" in output
     last = done.stdout.splitlines()[-1]
     assert last.startswith("Next: ")
     command = shlex.split(last.removeprefix("Next: "))
@@ -78,7 +78,7 @@ def test_tables_stand_in_columns() -> None:
 
 def test_commands_say_in_a_line_what_is_wrong(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    for arguments, told in [
+    for arguments, message in [
         (("certs", str(tmp_path / "file"), "a"), "is a file, not a folder"),
         (
             ("member", "a", "--data-dir", str(tmp_path), "--history", "forever"),
@@ -87,7 +87,7 @@ def test_commands_say_in_a_line_what_is_wrong(tmp_path: Path) -> None:
     ]:
         done = run(*arguments)
         assert done.returncode
-        assert told in done.stderr.splitlines()[-1]
+        assert message in done.stderr.splitlines()[-1]
         assert "Traceback" not in done.stderr
 
 
@@ -103,7 +103,7 @@ def test_commands_say_in_a_line_what_is_wrong(tmp_path: Path) -> None:
     ],
 )
 def test_errors_name_options_and_not_parameters(
-    options: str, told: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    options: str, message: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     command = ["member", "a", "--data-dir", str(tmp_path), "--listen", "127.0.0.1:0", *options.split()]
     try:
@@ -111,7 +111,7 @@ def test_errors_name_options_and_not_parameters(
     except SystemExit as end:
         status = int(end.code or 0)
     assert status
-    assert told in capsys.readouterr().err
+    assert message in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("closed", [">&-", "2>&-", "<&- >&- 2>&-"])
@@ -121,21 +121,21 @@ def test_commands_work_with_closed_outputs(closed: str) -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def completed(shell: str, line: str, folder: Path) -> set[str]:
+def completed(shell: str, line: str, directory: Path) -> set[str]:
     """Return what a shell offers at the end of a line."""
     program = shutil.which(shell)
     if program is None:
         pytest.skip(f"{shell} is not installed")
-    script = folder / "completion"
+    script = directory / "completion"
     script.write_text(run("completion", shell).stdout)
     if shell == "fish":
         code = f"source {script}; complete -C {shlex.quote(line)}"
     else:
         words = line.split(" ")
         code = f"source {script}; COMP_WORDS=({shlex.join(words)}); COMP_CWORD={len(words) - 1}; _coterie; printf '%s\\n' ${{COMPREPLY[@]}}"
-    done = subprocess.run([program, "-c", code], capture_output=True, text=True, check=True, cwd=folder)
+    done = subprocess.run([program, "-c", code], capture_output=True, text=True, check=True, cwd=directory)
     assert done.stderr == ""
-    return {found.split("\t")[0] for found in done.stdout.splitlines() if found}
+    return {row.split("\t")[0] for row in done.stdout.splitlines() if row}
 
 
 @pytest.mark.parametrize("shell", ["bash", "fish"])

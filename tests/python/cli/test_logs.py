@@ -17,13 +17,13 @@ import coterie
 from coterie import _coterie
 from coterie.__main__ import main
 
-PATIENCE = 30.0
+TIMEOUT = 30.0
 Logs = Callable[..., tuple[list[dict[str, Any]], str]]
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[coterie.Cluster]:
-    with coterie.Cluster(3, tmp_path, timeout=PATIENCE) as cluster:
+    with coterie.Cluster(3, tmp_path, timeout=TIMEOUT) as cluster:
         yield cluster
 
 
@@ -41,7 +41,7 @@ def logs(cluster: coterie.Cluster, tmp_path: Path, capsys: pytest.CaptureFixture
 def test_records_of_all_members_come_in_order_and_a_member_that_is_down_says_so(
     cluster: coterie.Cluster, logs: Logs
 ) -> None:
-    with cluster.connect(timeout=PATIENCE) as client:
+    with cluster.connect(timeout=TIMEOUT) as client:
         client.members.transfer("n2")
         cluster.kill(2)
         client.kv["x"] = "1"

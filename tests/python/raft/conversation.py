@@ -59,8 +59,8 @@ class Log:
         self.entries.extend(one_by_one(entries))
 
     def at(self, index: int) -> Entry | None:
-        place = index - self.base.index - 1
-        return self.entries[place] if 0 <= place < len(self.entries) else None
+        offset = index - self.base.index - 1
+        return self.entries[offset] if 0 <= offset < len(self.entries) else None
 
     @property
     def last(self) -> raft.Position:
@@ -70,8 +70,8 @@ class Log:
 def one_by_one(entries: Iterable[raft.Run]) -> Iterator[Entry]:
     for run in entries:
         if isinstance(run.payload, tuple):
-            for place, command in enumerate(run.payload):
-                yield Entry(run.first + place, run.term, (command,))
+            for position, command in enumerate(run.payload):
+                yield Entry(run.first + position, run.term, (command,))
         else:
             yield Entry(run.first, run.term, run.payload)
 
@@ -225,8 +225,8 @@ class Invariants:
             if member.machine is not None:
                 self.check_member(name, member, member.machine.status)
         logs = [(name, member.disk.log) for name, member in members.items()]
-        for place, one in enumerate(logs):
-            for other in logs[place + 1 :]:
+        for position, one in enumerate(logs):
+            for other in logs[position + 1 :]:
                 logs_match(one, other)
 
     def check_member(self, name: int, member: Member, status: raft.Status) -> None:
@@ -376,7 +376,7 @@ class Cluster:
     def answer(self, name: int, asked: int, answer: answers.Answer | errors.Error) -> None:
         if asked > OWN:
             return
-        self.say(OUTCOMES, f"{name} Answer r{asked} {told(answer)}")
+        self.say(OUTCOMES, f"{name} Answer r{asked} {describe(answer)}")
         if asked in self.answers:
             raise Broken(f"r{asked} was answered twice")
         self.answers[asked] = answer
@@ -477,7 +477,7 @@ class Cluster:
             self.said.append(line)
 
 
-def told(answer: answers.Answer | errors.Error) -> str:
+def describe(answer: answers.Answer | errors.Error) -> str:
     return f"error: {answer}" if isinstance(answer, errors.Error) else str(answer)
 
 
@@ -504,13 +504,13 @@ class Words:
                 self.plain.append(word)
         self.name = self.plain.pop(0) if self.plain else ""
 
-    def at(self, place: int) -> str:
-        if place >= len(self.plain):
+    def at(self, position: int) -> str:
+        if position >= len(self.plain):
             raise Broken(f"{self.name} needs more")
-        return self.plain[place]
+        return self.plain[position]
 
-    def integer(self, place: int) -> int:
-        return number(self.at(place))
+    def integer(self, position: int) -> int:
+        return number(self.at(position))
 
     def ids(self, first: int) -> list[int]:
         return [number(word) for word in self.plain[first:]]
@@ -666,7 +666,7 @@ def picked(cluster: Cluster, words: Words) -> list[Letter]:
     sender, to, count = words.number("from"), words.number("to"), words.number("count")
     kind = next(iter(words.list("kind")), None)
     delivers = words.name == "deliver"
-    found = cluster.pick(
+    matching = cluster.pick(
         lambda letter: (
             sender in {None, letter.sender}
             and to in {None, letter.to}
@@ -675,9 +675,9 @@ def picked(cluster: Cluster, words: Words) -> list[Letter]:
         ),
         inf if count is None else count,
     )
-    if not found:
+    if not matching:
         raise Broken("no such message is in flight")
-    return found
+    return matching
 
 
 def deliver(cluster: Cluster, words: Words) -> None:
@@ -733,10 +733,10 @@ def status(cluster: Cluster, _: Words) -> None:
 
 
 def log(cluster: Cluster, words: Words) -> None:
-    found = cluster.member(words.integer(0)).disk.log
-    if found.base.index > 0:
-        cluster.said.append(f"after {found.base}")
-    cluster.said += [str(raft.Run(entry.term, entry.index, entry.payload)) for entry in found.entries]
+    stored = cluster.member(words.integer(0)).disk.log
+    if stored.base.index > 0:
+        cluster.said.append(f"after {stored.base}")
+    cluster.said += [str(raft.Run(entry.term, entry.index, entry.payload)) for entry in stored.entries]
 
 
 def journal(cluster: Cluster, words: Words) -> None:
@@ -745,16 +745,16 @@ def journal(cluster: Cluster, words: Words) -> None:
     cluster.said += [f"{record} (not durable)" for record in disk.queued]
 
 
-def equal(what: str, found: object, expected: object) -> None:
-    if str(found) != str(expected):
-        raise Broken(f"{what} is {found}, not {expected}")
+def equal(what: str, actual: object, expected: object) -> None:
+    if str(actual) != str(expected):
+        raise Broken(f"{what} is {actual}, not {expected}")
 
 
 def expect_leader(cluster: Cluster, words: Words) -> None:
-    found, term = cluster.machine(words.integer(0)).status, words.number("term")
+    status, term = cluster.machine(words.integer(0)).status, words.number("term")
     if term is not None:
-        equal("the term", found.term, term)
-    equal("the role", found.role, "Leader")
+        equal("the term", status.term, term)
+    equal("the role", status.role, "Leader")
 
 
 def expect_no_leader(cluster: Cluster, _: Words) -> None:
@@ -785,7 +785,7 @@ def expect_answer(cluster: Cluster, words: Words) -> None:
     if not asked.startswith("r"):
         raise Broken("requests are called r1, r2, …")
     answer = cluster.answers.get(number(asked[1:]))
-    said = "none" if answer is None else told(answer)
+    said = "none" if answer is None else describe(answer)
     if words.at(1) not in said:
         raise Broken(f"the answer is {said}")
 
@@ -856,7 +856,7 @@ def replay(script: str) -> tuple[str, int]:
     cluster = Cluster()
     lines: list[str] = []
     commands, expected = 0, False
-    for place, line in enumerate(script.splitlines(), 1):
+    for line_number, line in enumerate(script.splitlines(), 1):
         if expected:
             # The old output ends at the next blank line; the new output is in `lines` already.
             expected = bool(line)
@@ -873,7 +873,7 @@ def replay(script: str) -> tuple[str, int]:
             except Broken as problem:
                 said = "\n    ".join(cluster.said)
                 raise Broken(
-                    f"line {place}: `{line}`: {problem}\n  said since the last ----:\n    {said}"
+                    f"line {line_number}: `{line}`: {problem}\n  said since the last ----:\n    {said}"
                 ) from problem
     if cluster.said:
         raise Broken(f"something was said after the last ----: {cluster.said}")

@@ -68,10 +68,10 @@ def test_it_prints_itself_truthfully() -> None:
 
 def test_the_same_inputs_give_the_same_effects() -> None:
     def effects(node: raft.Node) -> list[object]:
-        told: list[object] = [node.start(3.5, seed=4)]
-        told.append(node.request(3.5, 1, requests.Bootstrap(raft.Membership.of([1, 2, 3]))))
-        told.append(node.expire(5.0, "Election"))
-        return told
+        outputs: list[object] = [node.start(3.5, seed=4)]
+        outputs.append(node.request(3.5, 1, requests.Bootstrap(raft.Membership.of([1, 2, 3]))))
+        outputs.append(node.expire(5.0, "Election"))
+        return outputs
 
     assert effects(raft.Node(1)) == effects(raft.Node(1))
 
@@ -156,12 +156,12 @@ def test_threads_may_share_a_node() -> None:
             done = keep(node, 1.0, node.request(1.0, id, requests.Propose((b"x",))))
             answered.extend(effect.id for effect in done if isinstance(effect, protocol.Answer))
 
-    threads = [threading.Thread(target=propose, args=(1000 * place,)) for place in range(1, 5)]
+    threads = [threading.Thread(target=propose, args=(1000 * thread_id,)) for thread_id in range(1, 5)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    assert sorted(answered) == [1000 * place + more for place in range(1, 5) for more in range(100)]
+    assert sorted(answered) == [1000 * thread_id + more for thread_id in range(1, 5) for more in range(100)]
 
 
 # --- Data classes ------------------------------------------------------------------------------------------------
@@ -169,9 +169,9 @@ def test_threads_may_share_a_node() -> None:
 
 @pytest.mark.parametrize("module", FAMILIES, ids=lambda module: module.__name__)
 def test_words_are_frozen_slotted_and_have_one_base(module: ModuleType) -> None:
-    found = words(module)
-    assert len(found) >= 4
-    for kind in found:
+    classes = words(module)
+    assert len(classes) >= 4
+    for kind in classes:
         assert kind.__dataclass_params__.frozen  # type: ignore[attr-defined]
         assert "__slots__" in vars(kind)
         assert "__dict__" not in dir(kind)

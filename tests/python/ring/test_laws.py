@@ -251,8 +251,8 @@ def test_several_nodes_are_distinct(make: Callable[..., Ring[Any]]) -> None:
     ring = make(NODES)
     for key in KEYS[:200]:
         for count in (1, 2, 5, 19, 20, 1000):
-            found = ring.get_n(key, count)
-            assert len(found) == len(set(found)) == min(count, 20)
+            owners = ring.get_n(key, count)
+            assert len(owners) == len(set(owners)) == min(count, 20)
     for count in (0, -3):
         with pytest.raises(ConfigError, match="must be at least 1"):
             ring.get_n("key", count)

@@ -197,8 +197,10 @@ def test_what_is_rare_is_drawn_before_what_comes_again_and_again() -> None:
     assert len(world.trace.filter(verb="receive")) > 3000
     diagram = world.plot(events=80)
     votes = [title for title in Picture(diagram).titles("m") if re.search(r": (Request)?(Pre)?Vote ", title)]
-    told = [row for row in world.trace.filter(verb="receive") if re.match(r"(Request)?(Pre)?Vote ", row.text)]
-    assert len(votes) >= len([row for row in told if row.node != row.peer]) > 10
+    ballots = [
+        row for row in world.trace.filter(verb="receive") if re.match(r"(Request)?(Pre)?Vote ", row.text)
+    ]
+    assert len(votes) >= len([row for row in ballots if row.node != row.peer]) > 10
     assert diagram.left_out > 2900
 
 
@@ -769,18 +771,18 @@ def test_time_goes_from_left_to_right_and_ticks_do_not_touch(
     times: list[int], linear: bool, width: int
 ) -> None:
     axis = Axis([time / 1e9 for time in times], 40, width - 20, linear=linear)
-    places = [axis.position(time) for time in sorted(axis.times)]
-    assert all(one <= two for one, two in pairwise(places))
-    assert (places[0], places[-1]) == (pytest.approx(40), pytest.approx(width - 20))
+    positions = [axis.position(time) for time in sorted(axis.times)]
+    assert all(one <= two for one, two in pairwise(positions))
+    assert (positions[0], positions[-1]) == (pytest.approx(40), pytest.approx(width - 20))
     if not linear:
-        assert all(one < two for one, two in pairwise(places)), "what is later is seen to be later"
-    for time, place in zip(axis.times, places, strict=True):
+        assert all(one < two for one, two in pairwise(positions)), "what is later is seen to be later"
+    for time, position in zip(axis.times, positions, strict=True):
         if not linear:
-            assert axis.time(place) == pytest.approx(time, abs=1 + 1e-6 * max(axis.times))
-    found = axis.ticks(60)
-    assert found == sorted(set(found))
-    assert all(axis.position(two) - axis.position(one) > 59 for one, two in pairwise(found))
-    base, labels = axis.labels(found)
+            assert axis.time(position) == pytest.approx(time, abs=1 + 1e-6 * max(axis.times))
+    ticks = axis.ticks(60)
+    assert ticks == sorted(set(ticks))
+    assert all(axis.position(two) - axis.position(one) > 59 for one, two in pairwise(ticks))
+    base, labels = axis.labels(ticks)
     assert len(labels) == len(set(labels)) or base == ""
 
 

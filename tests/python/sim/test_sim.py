@@ -312,7 +312,7 @@ def test_every_kind_of_fault_arrives_and_comes_back_as_itself() -> None:
 def test_taking_a_fault_away_leaves_the_others_as_they_were() -> None:
     plan = sim.Faults(EVERY)
     assert len(plan.without(3)) == len(plan) - 1
-    assert list(plan.without(3)) == [fault for place, fault in enumerate(plan) if place != 3]
+    assert list(plan.without(3)) == [fault for index, fault in enumerate(plan) if index != 3]
 
 
 def test_a_drawn_plan_is_one_that_could_have_been_written() -> None:
@@ -705,14 +705,14 @@ def test_a_member_that_votes_twice_makes_the_world_report_election_safety() -> N
 
 
 def test_it_is_found_by_swarms_of_faults_too() -> None:
-    found = 0
+    failures = 0
     for seed in range(30):
         world = sim.World(lambda id: VotesTwice() if id == 5 else raft.Node(id), members=5, seed=seed)
         try:
             world.run(seconds=30, faults=sim.Faults.swarm(share=0.8))
         except coterie.InvariantViolated:
-            found += 1
-    assert found >= 1
+            failures += 1
+    assert failures >= 1
 
 
 class FaithfulVoter(sim.Process):

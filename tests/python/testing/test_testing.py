@@ -53,11 +53,11 @@ BANK = """
 class Project:
     """An empty project with some test files."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
 
     def write(self, name: str, text: str) -> None:
-        path = self.folder / name
+        path = self.directory / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(dedent(text), encoding="utf-8")
 
@@ -68,7 +68,7 @@ class Project:
         environment["PYTEST_ADDOPTS"] = "-p no:hypothesispytest -p no:zarr"
         return subprocess.run(
             [sys.executable, *arguments],
-            cwd=self.folder,
+            cwd=self.directory,
             env=environment,
             capture_output=True,
             text=True,
@@ -105,25 +105,25 @@ def test_a_failure_explains_itself(project: Project) -> None:
     project.write("tests/test_bank.py", BANK)
     done = project.pytest()
     assert done.returncode == 1, done.stdout
-    told = done.stdout
-    assert "assert len(numbers) == len(set(numbers))" in told, "the test's own line is shown"
-    assert "seed 6, world 7 of 50, step " in told
-    assert "shrunk from 26 faults and 20.000 s to 1 and " in told
-    assert "n1 crash" in told, "the last events are shown"
-    assert "sim.Crash(" in told
-    assert "--coterie-seed 6" in told
-    saved = project.folder / ".coterie" / "tests-test_bank.py-test_no_number_is_given_twice"
+    report = done.stdout
+    assert "assert len(numbers) == len(set(numbers))" in report, "the test's own line is shown"
+    assert "seed 6, world 7 of 50, step " in report
+    assert "shrunk from 26 faults and 20.000 s to 1 and " in report
+    assert "n1 crash" in report, "the last events are shown"
+    assert "sim.Crash(" in report
+    assert "--coterie-seed 6" in report
+    saved = project.directory / ".coterie" / "tests-test_bank.py-test_no_number_is_given_twice"
     rows = [json.loads(line) for line in (saved / "trace.jsonl").read_text().splitlines()]
     assert any(row["verb"] == "crash" for row in rows)
     assert ET.fromstring((saved / "picture.svg").read_text()).tag.endswith("svg")
     assert "replay" in (saved / "story.txt").read_text()
-    assert (project.folder / ".coterie" / ".gitignore").read_text() == "*\n"
+    assert (project.directory / ".coterie" / ".gitignore").read_text() == "*\n"
 
 
 def test_the_replay_script_fails_in_the_same_way(project: Project) -> None:
     project.write("tests/test_bank.py", BANK)
     project.pytest()
-    saved = project.folder / ".coterie" / "tests-test_bank.py-test_no_number_is_given_twice"
+    saved = project.directory / ".coterie" / "tests-test_bank.py-test_no_number_is_given_twice"
     done = project.python(str(saved / "replay.py"))
     assert done.returncode == 1
     assert re.search(r"assert \d+ == \d+", done.stdout)
@@ -193,7 +193,7 @@ def test_worlds_made_by_hand_tell_their_story_too(project: Project) -> None:
     assert "simulated world" in done.stdout
     assert "no leader: does not hold" in done.stdout
     assert "world = sim.World(raft.Node, members=3, seed=3, faults=[])" in done.stdout
-    assert (project.folder / ".coterie" / "test_hand.py-test_hand" / "picture.svg").exists()
+    assert (project.directory / ".coterie" / "test_hand.py-test_hand" / "picture.svg").exists()
 
 
 def test_the_register_of_the_guide_is_found_too_hasty_and_its_careful_form_holds(project: Project) -> None:
@@ -360,9 +360,9 @@ def test_a_test_that_runs_its_world_in_pieces_shrinks_to_a_shorter_time() -> Non
 
     with pytest.raises(AssertionError) as raised:
         test()
-    told = "".join(raised.value.__notes__)
-    assert "shrunk from 1 faults and 30.000 s to 1 and " in told
-    shorter = re.search(r"to 1 and (\S+) s in", told)
+    report = "".join(raised.value.__notes__)
+    assert "shrunk from 1 faults and 30.000 s to 1 and " in report
+    shorter = re.search(r"to 1 and (\S+) s in", report)
     assert shorter is not None
     assert float(shorter[1]) < 2.0
 
@@ -427,12 +427,12 @@ def test_a_report_shows_the_cause_and_its_replay_passes_once_that_is_mended() ->
     right()
     with pytest.raises(AssertionError) as raised:
         wrong()
-    told = raised.value.__notes__[0]
-    events = told.partition("events:")[2]
-    assert re.search(r"n1 lost n[23] \d+", events), told
+    report = raised.value.__notes__[0]
+    events = report.partition("events:")[2]
+    assert re.search(r"n1 lost n[23] \d+", events), report
     assert " set " not in events
     assert " synced " not in events
-    call = re.search(r"replay\(\S+ (seed=.*)\)", told)
+    call = re.search(r"replay\(\S+ (seed=.*)\)", report)
     assert call is not None
     settings = eval(f"dict({call[1]})")
     assert [type(fault) for fault in settings["faults"]] == [sim.Drop]
@@ -479,10 +479,10 @@ def test_a_short_run_is_repeated_with_a_fault_at_one_of_its_steps() -> None:
     coterie.testing.worlds(Forgetful, members=1, faults=sim.Faults.swarm(early=0.0))(stores)()
     with pytest.raises(AssertionError) as raised:
         coterie.testing.worlds(Forgetful, members=1)(stores)()
-    told = raised.value.__notes__[0]
-    assert "n1 crash" in told
+    report = raised.value.__notes__[0]
+    assert "n1 crash" in report
     assert re.search(
-        r"this left before the records of its process were on the disk.*\n .* n1 answer r0", told
+        r"this left before the records of its process were on the disk.*\n .* n1 answer r0", report
     )
 
 
@@ -510,7 +510,7 @@ def test_the_plugin_loads_under_old_versions_of_pytest(monkeypatch: pytest.Monke
 
 
 def test_the_protocols_of_the_recipes_hold_and_a_step_that_is_left_out_is_found(project: Project) -> None:
-    folder = Path(__file__).parents[3] / "examples" / "simulated_protocols"
+    directory = Path(__file__).parents[3] / "examples" / "simulated_protocols"
     wrong = {
         # A participant that is tired of waiting aborts by itself.
         "test_two_phase_commit.py": ('out.send(COORDINATOR, "ask")', 'self.record("aborted", out)'),
@@ -518,15 +518,15 @@ def test_the_protocols_of_the_recipes_hold_and_a_step_that_is_left_out_is_found(
         "test_paxos.py": ("if accepted == (0, 0) else value", "if True else value"),
     }
     for name, (before, after) in wrong.items():
-        source = (folder / name).read_text(encoding="utf-8")
+        source = (directory / name).read_text(encoding="utf-8")
         project.write(name, source)
         right = project.pytest(name, "--coterie-seeds", "50")
         assert right.returncode == 0, right.stdout
         assert before in source
         project.write(name, source.replace(before, after))
-        found = project.pytest(name, "--coterie-shrink", "0")
-        assert found.returncode == 1, found.stdout
-        assert " messages met a fault" in found.stdout
+        result = project.pytest(name, "--coterie-shrink", "0")
+        assert result.returncode == 1, result.stdout
+        assert " messages met a fault" in result.stdout
 
 
 ONE_SHOT = """
@@ -630,7 +630,7 @@ def test_a_failure_is_repeated_with_the_settings_of_any_project(project: Project
     project.write("tests/unit/test_text.py", FAILING)
     first = project.pytest("-m", "", "-k", "")
     assert "7 failed" in first.stdout, first.stdout + first.stderr
-    saved = sorted((project.folder / ".coterie").glob("*/replay.py"))
+    saved = sorted((project.directory / ".coterie").glob("*/replay.py"))
     assert len(saved) == 7, "each failure has a folder of its own"
     line = re.findall(r"coterie\.testing\.replay\(.*\)", first.stdout)[4]
     for program in ([str(saved[0])], ["-c", f"import coterie.testing; from coterie import sim\n{line}"]):
@@ -642,7 +642,7 @@ def test_a_failure_is_repeated_with_the_settings_of_any_project(project: Project
 def test_the_shell_command_of_a_failure_names_the_test_from_here(project: Project) -> None:
     project.write("pytest.ini", "[pytest]\nmarkers = slow\n")
     project.write("tests/unit/test_text.py", FAILING)
-    elsewhere = Project(project.folder / "tests")
+    elsewhere = Project(project.directory / "tests")
     commands = re.findall(r"the whole world: (pytest .*)", elsewhere.pytest().stdout)
     tests = [shlex.split(command)[1:-2] for command in commands]
     assert {test.partition("::")[0] for [test] in tests} == {"unit/test_text.py"}

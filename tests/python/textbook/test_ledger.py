@@ -132,17 +132,17 @@ def test_every_changed_byte_of_a_saved_ledger_is_found_in_its_block(tmp_path: Pa
     path = written().save(tmp_path / "ledger")
     assert textbook.verify_ledger(path) == written().blocks, "the same seed gives the same ledger"
     whole = path.read_bytes()
-    places = [0]
+    offsets = [0]
     for line in whole.splitlines(keepends=True):
-        places.append(places[-1] + len(line))
+        offsets.append(offsets[-1] + len(line))
     random = Random(0)
     for at in random.sample(range(len(whole)), 400):
         path.write_bytes(whole[:at] + bytes([whole[at] ^ (1 << random.randrange(7))]) + whole[at + 1 :])
-        line = max(number for number, start in enumerate(places) if start <= at)
+        line = max(number for number, start in enumerate(offsets) if start <= at)
         name = f"block {line} " if line else "the first line "
         with pytest.raises(coterie.StorageError, match=name) as error:
             textbook.verify_ledger(path)
-        assert (error.value.path, error.value.offset) == (str(path), places[line])
+        assert (error.value.path, error.value.offset) == (str(path), offsets[line])
     for at in random.sample(range(len(whole)), 100):
         path.write_bytes(whole[:at] + whole[at + 1 :])
         with pytest.raises(coterie.StorageError):

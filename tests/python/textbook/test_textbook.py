@@ -21,13 +21,13 @@ class Node:
 
     def __init__(self, name: str, role: str = "follower") -> None:
         self.name, self.role = name, role
-        self.told: list[Any] = []
+        self.received: list[Any] = []
 
     def receive_start(self) -> None:
-        self.told.append("start")
+        self.received.append("start")
 
     def receive_vote(self, candidate: Any) -> None:
-        self.told.append(candidate)
+        self.received.append(candidate)
 
     def __repr__(self) -> str:
         return self.name
@@ -45,7 +45,7 @@ def test_an_election_gives_one_leader_of_a_term_and_all_are_told() -> None:
     raft.start()
     assert raft.current_term == 1
     assert raft.voted_for in nodes
-    assert all(node.told == ["start", raft.voted_for] for node in nodes)
+    assert all(node.received == ["start", raft.voted_for] for node in nodes)
     statuses = raft.world.nodes.values()
     assert [status.role for status in statuses].count("Leader") == 1
     assert sum(status.vote == raft.world.leader for status in statuses) >= 3, "a majority has voted"
@@ -62,11 +62,11 @@ def test_a_second_start_finds_a_leader_and_changes_nothing() -> None:
 def test_a_vote_opens_a_term() -> None:
     nodes = [Node(name) for name in "abc"]
     raft = textbook.Raft(nodes)
-    for place, node in enumerate(nodes, 1):
+    for number, node in enumerate(nodes, 1):
         assert raft.vote(node)
         assert raft.voted_for is node
-        assert raft.current_term >= place
-    assert [told for told in nodes[0].told if told != "start"] == nodes
+        assert raft.current_term >= number
+    assert [message for message in nodes[0].received if message != "start"] == nodes
     assert raft.vote(nodes[2]), "who leads already"
 
 
@@ -248,7 +248,7 @@ def test_raft_by_hand_elects_and_replicates() -> None:
         leader.respond(followers.response())
         rounds += 1
     assert (leader.is_elected, leader.log, rounds) == (True, [{"x": 1}], 3)
-    assert all(node.told == [nodes[0]] for node in nodes)
+    assert all(node.received == [nodes[0]] for node in nodes)
 
 
 def test_raft_by_hand_survives_lost_and_repeated_messages() -> None:
@@ -555,11 +555,11 @@ def test_names_become_nodes_of_a_system() -> None:
 @pytest.mark.parametrize("value", ["x = 1", "", ("x", 1), b"x"])
 def test_a_message_of_raft_by_hand_shows_a_text_and_carries_any_value(value: Any) -> None:
     leader, followers = textbook.RaftLeader(["a", "b"], value), textbook.RaftFollower(["a", "b"])
-    told = []
+    received = []
     while not leader.log:
         request = leader.request()
-        told += [str(message) for _, _, message in request]
+        received += [str(message) for _, _, message in request]
         followers.process(request)
         leader.respond(followers.response())
     assert leader.log == [value]
-    assert not isinstance(value, str) or any(f'1/3 "{value}"]' in line for line in told)
+    assert not isinstance(value, str) or any(f'1/3 "{value}"]' in line for line in received)

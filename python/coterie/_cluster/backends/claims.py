@@ -35,7 +35,7 @@ class Claim(ABC):
 
 
 class Claims(Server):
-    """The base class of engines with a server that grants locks for a time."""
+    """The base class of backends with a server that grants locks for a time."""
 
     def __init__(self, hosts: str, timeout: float, files: Sequence[str] = ()) -> None:
         super().__init__(hosts, timeout, files)

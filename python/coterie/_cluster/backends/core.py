@@ -1,4 +1,4 @@
-"""The common base of the engines: cores of a client for other services than Coterie's members."""
+"""The base of the backends: cores of a client for etcd, Redis, ZooKeeper and files."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def value_bytes(value: bytes | bytearray | memoryview | str) -> bytes:
 
 
 class Hold:
-    """One acquisition of a lock, like `coterie._coterie.ClientHold`. The engine sets when it expires."""
+    """One acquisition of a lock, like `coterie._coterie.ClientHold`. The backend sets when it expires."""
 
     lease = 0
 
@@ -102,9 +102,9 @@ class Hold:
 
 
 class Backend:
-    """The base class of engines, with the interface of `coterie._coterie.ClientCore`.
+    """The base class of backends, with the interface of `coterie._coterie.ClientCore`.
 
-    Methods that an engine does not support raise `RequestError` with the reason.
+    Methods that a backend does not support raise `RequestError` with the reason.
     """
 
     #: The backend's name and its features, for messages.
@@ -127,7 +127,7 @@ class Backend:
         return LeaderWatch(self, name)
 
     def range(self, *question: Any) -> tuple[list[RawEntry], bool, int, int]:
-        """Answer only the request for the present revision, with 0: an engine without keys has none."""
+        """Answer only the request for the present revision, with 0: a backend without keys has none."""
         if question[:-1] != PRESENT:
             self.refuse("range")
         return [], False, 0, 0
@@ -175,7 +175,7 @@ class LeaderWatch:
         while not self._closed and not self._backend.is_closed():
             try:
                 holder = self._backend.holder(self._name, self._timeout)
-            except UnavailableError:  # the engine reports an outage in the log
+            except UnavailableError:  # the backend reports an outage in the log
                 holder = self._seen
             if holder != self._seen:
                 self._seen = holder

@@ -33,7 +33,7 @@ _PROBE = 0.0005
 _VACANT_MAX = 1024
 # The position of the token in the file.
 _HEAD = 8
-# The folder for files in shared memory on Linux.
+# The directory for files in shared memory on Linux.
 _SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - the name is the point
 # Seconds between checks whether a lock's file still exists, while a caller waits for the lock's loss.
 _POLL_INTERVAL = 0.5
@@ -173,7 +173,7 @@ os.register_at_fork(after_in_child=_close_in_child)
 
 
 class FilesCore(Backend):
-    """The core of a client whose locks are files in a folder."""
+    """The core of a client whose locks are files in a directory."""
 
     def __init__(self, url: str, _timeout: float, _tls: None) -> None:
         parts = urlsplit(url)

@@ -1,4 +1,4 @@
-"""The common base of the engines with a key-value store. Every change is a transaction."""
+"""The common base of the backends with a key-value store. Every change is a transaction."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class TooLargeError(RequestError):
 
 
 class Keys(Backend):
-    """An engine with a key-value store."""
+    """A backend with a key-value store."""
 
     serves = "keys, watches, locks and elections"
     #: How many keys, and how many bytes of keys and values, `put_many` sets in one transaction.

@@ -1,4 +1,4 @@
-"""Locks by queues: a client takes a place in the lock's queue, and holds the lock once it is first."""
+"""Locks by queues: a client joins the lock's queue as a waiter, and holds the lock once it is first."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ from coterie._cluster.client.values import Entry
 
 
 class Ticket(Claim):
-    """A claim to a place in a queue."""
+    """A claim to be a waiter in a queue."""
 
     def __init__(self, core: Queues, queue: bytes, value: bytes, ttl: float) -> None:
         self.core, self.queue, self.value, self.ttl = core, queue, value, ttl
-        #: The place, whether it holds the lock or not.
+        #: The waiter, whether it holds the lock or not.
         self.waiter: RenewedHold | None = None
         self._before: Entry | None = None
 
     @abstractmethod
     def take(self, timeout: float) -> tuple[RenewedHold, list[Entry] | None]:
-        """Take the last place in the queue, and return it with all places, in order; None: they are not known.
+        """Join the queue, and return the new waiter with all waiters, in order; None: they are not known.
 
-        If an earlier request got no answer, this returns the place that it may have taken.
+        If an earlier request got no answer, this returns the waiter that it may have added.
         """
 
     @abstractmethod
     def drop(self, timeout: float) -> None:
-        """Give up the place that an unanswered request may have taken."""
+        """Remove the waiter that an unanswered request may have added."""
 
     def attempt(self, timeout: float) -> RenewedHold | None:
         while True:
@@ -41,11 +41,11 @@ class Ticket(Claim):
             keys = [other.key for other in waiters]
             if not self.waiter.is_lost() and self.waiter.key in keys:
                 break
-            # The place has expired, or an operator has deleted it.
+            # The waiter has expired, or an operator has deleted it.
             self.waiter.release(timeout)
             self.waiter = None
         earlier = waiters[: keys.index(self.waiter.key)]
-        # Wait only for the place just before this one, so that a release wakes one client and not all.
+        # Wait only for the waiter just before this one, so that a release wakes one client and not all.
         self._before = earlier[-1] if earlier else None
         return None if earlier else self.waiter
 
@@ -61,19 +61,19 @@ class Ticket(Claim):
 
 
 class Queues(Claims):
-    """An engine whose locks are queues. A place in a queue is a `RenewedHold`."""
+    """A backend whose locks are queues. A waiter in a queue is a `RenewedHold`."""
 
-    def _queue_of(self, name: bytes, *, elects: bool) -> bytes:  # noqa: ARG002 - for engines that keep them apart
+    def _queue_of(self, name: bytes, *, elects: bool) -> bytes:  # noqa: ARG002 - for backends that keep them apart
         """Return the name of the queue of a lock or an election."""
         return name
 
     @abstractmethod
     def waiters(self, queue: bytes, timeout: float) -> list[Entry]:
-        """Return all places in a queue, in order."""
+        """Return all waiters in a queue, in order."""
 
     @abstractmethod
     def await_change(self, waiter: Entry, until: float) -> None:
-        """Wait until a place is given up, or until `until`."""
+        """Wait until a waiter has left, or until `until`."""
 
     def holder(self, name: str | bytes, timeout: float) -> Any:
         """Return the entry of the key that an election's leader holds; None if there is no leader."""

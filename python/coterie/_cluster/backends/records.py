@@ -66,7 +66,7 @@ def check_steps(steps: Sequence[Step]) -> None:
 
 
 class Changes(Protocol):
-    """An engine that stores the changes of the latest revisions."""
+    """A backend that stores the changes of the latest revisions."""
 
     def changes_after(self, revision: int, seconds: float) -> list[tuple[int, bytes]]:
         """Return the revisions after `revision` with their changes; an empty list if `seconds` pass first."""

@@ -226,7 +226,7 @@ class Renewals(Background):
 
 
 class Cleanups(Background):
-    """Does what an outage has prevented, again and again until the server answers."""
+    """Retries the cleanups that an outage has prevented, such as releases, until the server answers."""
 
     def _begin(self) -> None:
         super()._begin()

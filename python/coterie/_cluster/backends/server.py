@@ -27,7 +27,7 @@ _REPORTED_AFTER = 2.0
 _T = TypeVar("_T")
 
 
-class NoAnswer(Exception):  # noqa: N818 - never leaves the engines
+class NoAnswer(Exception):  # noqa: N818 - never leaves the backends
     """A request got no answer. If it was `sent`, it may have taken effect, or may still do so."""
 
     def __init__(self, why: object, *, sent: bool) -> None:
@@ -36,7 +36,7 @@ class NoAnswer(Exception):  # noqa: N818 - never leaves the engines
 
 
 class Server(Backend):
-    """The base class of engines with a server."""
+    """The base class of backends with a server."""
 
     #: Whether a forked child process may go on to use the client.
     survives_fork = False
@@ -70,7 +70,7 @@ class Server(Backend):
         The first attempt gets a third of the time, so that a connection that has gone silent is replaced while
         there is time for another attempt. A request whose `size` in bytes is large gets all the time, because it
         would take as long the second time; the caller tries the connection by a small request before it. If a
-        request `changes` something and may have been received, the outcome of a time-out is unknown. A request that
+        request `changes` something and may have been received, the outcome of a timeout is unknown. A request that
         is not `repeatable` is only repeated if it was not sent.
         """
         until, limit, sent = now() + timeout, timeout, False

@@ -1,4 +1,4 @@
-"""Engines in event loops: each blocking call runs in its own thread."""
+"""Backends in event loops: each blocking call runs in its own thread."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ _CHANGES = ("put", "put_many", "delete", "compare_and_swap", "transaction")
 
 
 class LoopCore:
-    """An engine with the interface of `coterie._cluster.client.tasks.ClientCore`: its methods return futures."""
+    """A backend with the interface of `coterie._cluster.client.tasks.ClientCore`: its methods return futures."""
 
     def __init__(self, backend: Any, timeout: float) -> None:
         self._backend, self._timeout = backend, timeout

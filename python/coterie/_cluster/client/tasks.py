@@ -49,7 +49,7 @@ def is_shutdown(error: BaseException) -> bool:
 
 
 def adapt_core(core: object, timeout: float) -> ClientCore:
-    """Return a core whose methods return futures, for a compiled client or for an engine."""
+    """Return a core whose methods return futures, for a compiled client or for a backend."""
     if not isinstance(core, _coterie.ClientCore):
         from coterie._cluster.client.loops import LoopCore  # noqa: PLC0415 - few need it
 

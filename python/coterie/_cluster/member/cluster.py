@@ -37,14 +37,14 @@ _ANSWER_TIMEOUT = 30.0
 
 @public("coterie")
 class Cluster:
-    """A cluster of several members on this machine, each with its own journal and port.
+    """A cluster of several members on this machine, each with its own write-ahead log and port.
 
     Parameters
     ----------
     members : int, default 3
         The number of members. They are named ``n0``, ``n1`` and so on.
     data_dir : path-like, optional
-        The folder that contains a folder for each member. By default a temporary folder, which `close`
+        The directory that contains a directory for each member. By default a temporary directory, which `close`
         deletes.
     processes : bool, default False
         Whether each member runs in a child process (an interpreter that runs ``coterie member``, and ends
@@ -52,7 +52,7 @@ class Cluster:
     timeout : float, default 10.0
         Seconds within which a leader must be elected.
     **settings
-        Settings of each member; see `Member`. `audit` names a folder here, which gets a file for each member.
+        Settings of each member; see `Member`. `audit` names a directory here, which gets a file for each member.
 
     Attributes
     ----------
@@ -105,7 +105,7 @@ class Cluster:
         self._directory = Path(
             tempfile.mkdtemp(prefix="coterie-") if data_dir is None else directory_path("data_dir", data_dir)
         )
-        # Only this user may enter the folder, because it contains the members' secret.
+        # Only this user may enter the directory, because it contains the members' secret.
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.secret = _keep_secret(self._directory)
         self._settings = settings
@@ -180,7 +180,7 @@ class Cluster:
         while (leader := self.leader) is None:
             for member in self._members:
                 if member is not None:
-                    # A member that has failed says why, which is better than a time-out.
+                    # A member that has failed says why, which is better than a timeout.
                     member.check()
             if time.monotonic() > until:
                 raise UnavailableError(f"there is no leader after {timeout:g} s: {self!r}")
@@ -248,7 +248,7 @@ class Cluster:
         self._paused.discard(number)
 
     def restart(self, number: MemberName) -> None:
-        """Start a killed or stopped member again, with the data in its folder."""
+        """Start a killed or stopped member again, with the data in its directory."""
         number = self._number(number)
         if self._members[number] is not None:
             raise ConfigError(f"member {number} runs; kill(), stop() or resume() it first")
@@ -292,7 +292,7 @@ class Cluster:
                 member.heal()
 
     def close(self) -> None:
-        """Shut all members down in order, and delete the folder if it is temporary."""
+        """Shut all members down in order, and delete the directory if it is temporary."""
         # A suspended process does not handle SIGTERM, and would have to be killed.
         for number in tuple(self._paused):
             self.resume(number)
@@ -466,7 +466,7 @@ class _Child:
         self._say(line)
         pipe = self._process.stdout
         assert pipe is not None  # noqa: S101 - it was asked for
-        # Reading from a pipe has no time-out of its own.
+        # Reading from a pipe has no timeout of its own.
         ready, _, _ = select.select([pipe], [], [], _ANSWER_TIMEOUT)
         answer = pipe.readline() if ready else b""
         if not answer:
@@ -498,7 +498,7 @@ def _plain(value: object) -> Any:
 def _keep_secret(directory: Path) -> bytes:
     """Return the cluster's secret from a file that only this user can read, creating it if it is missing."""
     file = directory / "secret"
-    # A cluster that is started again in the same folder keeps its secret.
+    # A cluster that is started again in the same directory keeps its secret.
     with contextlib.suppress(FileExistsError):
         descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with open(descriptor, "w") as out:  # noqa: PTH123 - a descriptor
@@ -522,7 +522,7 @@ def _keep_addresses(directory: Path, names: tuple[str, ...]) -> list[str]:
 
 
 def _end(members: list[_Host | None], directory: Path, temporary: bool, owner: int) -> None:
-    """Close all members, and delete a temporary folder. A forked child process does nothing here."""
+    """Close all members, and delete a temporary directory. A forked child process does nothing here."""
     if os.getpid() != owner:
         return
     for number, member in enumerate(members):

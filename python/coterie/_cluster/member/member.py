@@ -280,7 +280,7 @@ class Member(Client):
             The name of the new member.
         address : str
             ``host:port`` where the new member already listens. Start it first, with this cluster's members as
-            its `peers` and with an empty folder.
+            its `peers` and with an empty directory.
         timeout : float, optional
             Seconds to wait; by default this member's own `timeout`.
 
@@ -336,7 +336,7 @@ class Member(Client):
     # Failure and shutdown
 
     def _status(self) -> dict[str, Any]:
-        """Return the status of the running member. A member that has ended would tell its last one for ever."""
+        """Return the status of the running member. A member that has ended would report its last one forever."""
         self._raise_if_failed()
         if self._member.has_ended():
             raise StoppedError(f"the member {self.name!r} is closed")

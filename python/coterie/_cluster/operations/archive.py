@@ -57,13 +57,13 @@ _READING = 0.25
 _READINGS_MAX = 100_000
 # Seconds between two notes of how far an idle archive goes.
 _NOTING = 30.0
-# Seconds after which a place that does not answer counts as away, and the same after SIGTERM or Ctrl-C.
+# Seconds after which a location that does not answer counts as away, and the same after SIGTERM or Ctrl-C.
 _LOCATION_TIMEOUT, _LOCATION_TIMEOUT_FINISHING = 20.0, 10.0
 # How many of the latest writes, and of the latest deletions, are compared with the cluster's history.
 _SAMPLES = 4
 # How many files are read for them, at most.
 _SAMPLED_FILES = 20
-# Seconds until the next attempt after an outage. For the archive's place, they double up to the second figure.
+# Seconds until the next attempt after an outage. For the archive's location, they double up to the second figure.
 _PAUSE, _PAUSE_MAX = 1.0, 10.0
 # Seconds for each step of a full copy.
 _TIMEOUT = 30.0
@@ -263,11 +263,11 @@ class Archiver:
         self._copied = -math.inf
         # The keys that the cluster was too full to store.
         self._unstored: dict[bytes, str] = {}
-        # Seconds until the place is tried again; 0 while it works.
+        # Seconds until the location is tried again; 0 while it works.
         self._pause = 0.0
 
     def run(self) -> None:
-        """Archive until interrupted, through outages of the cluster and of the place."""
+        """Archive until interrupted, through outages of the cluster and of the location."""
         with self._readings.running():
             while True:
                 try:
@@ -500,7 +500,7 @@ class Archiver:
         self._note(revision)
 
     def _finish(self) -> None:
-        """Archive what has happened until now, if the cluster and the place answer."""
+        """Archive what has happened until now, if the cluster and the location answer."""
         if self._location.timeout is not None:
             self._location.timeout = _LOCATION_TIMEOUT_FINISHING
         try:
@@ -518,7 +518,7 @@ class Archiver:
         events: list[Event] = []
         with self._watches() as (watch, roles):
             with contextlib.suppress(QuotaError):
-                # With the place, in case the interruption came before it was announced.
+                # With the location, in case the interruption came before it was announced.
                 location = self._location.address.encode(errors="replace")
                 keys = {LOCATION_KEY: location, IDENTITY_KEY: self._noted.cluster.encode()}
                 self._client.kv.put_many(keys, timeout=_FINISHING)

@@ -47,7 +47,7 @@ OWN_KEYS = (IDENTITY_KEY, LOCATION_KEY, GAP_KEY)
 
 _NAME = re.compile(r"(full|changes)-([0-9]{16,20})-([0-9]{16,20})-([0-9]{14})-([0-9a-f]{64})")
 _REMEDY = "copy it from another copy of the archive"
-# Bytes a second: a file gets the time that it takes at this speed, on top of a place's timeout.
+# Bytes a second: a file gets the time that it takes at this speed, on top of a location's timeout.
 _SPEED_MIN = 100_000
 
 _T = TypeVar("_T")
@@ -123,7 +123,7 @@ class Location:
     def __init__(self, address: str) -> None:
         #: For messages and keys: without the user's name and password.
         self.address = re.sub(r"//[^/@]*@", "//", address)
-        #: Seconds after which a place that does not answer counts as away; None: as long as its library waits.
+        #: Seconds after which a location that does not answer counts as away; None: as long as its library waits.
         self.timeout: float | None = None
         # The last access, which goes on if its caller has stopped waiting.
         self._accessing: Future[Any] | None = None

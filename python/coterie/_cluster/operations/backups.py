@@ -46,7 +46,7 @@ def _check_cluster(url: str, serving: set[int], members_at: Callable[[str], set[
     A client leaves a member without a leader for that member's peers, at whose addresses a restored cluster may run by now.
     """
     addresses, has_stranger = member_addresses(url), False
-    # A member that has lost its folder and was started without peers is a new, empty cluster.
+    # A member that has lost its directory and was started without peers is a new, empty cluster.
     for address in addresses if len(serving) == 1 < len(addresses) else ():
         try:
             members = members_at(f"coterie://{address}")
@@ -56,7 +56,7 @@ def _check_cluster(url: str, serving: set[int], members_at: Callable[[str], set[
             raise ConfigError(
                 f"no backup was written: {url} names two clusters. Leave out the stray member, which `coterie doctor` names"
             )
-    # All addresses at once come first, so that a silent member costs no time-out.
+    # All addresses at once come first, so that a silent member costs no timeout.
     for each in (url, *(f"coterie://{address}" for address in addresses)):
         with contextlib.suppress(UnavailableError):
             members = members_at(each)

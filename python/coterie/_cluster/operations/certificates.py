@@ -16,12 +16,12 @@ _AUTHORITY = "authority"
 
 
 def issue(directory: Path, name: str, hosts: Sequence[str] = LOOPBACK) -> tuple[Path, Path, Path]:
-    """Create a certificate for `name`, signed by the folder's authority, which is created if there is none.
+    """Create a certificate for `name`, signed by the directory's authority, which is created if there is none.
 
     Parameters
     ----------
-    folder : path
-        The folder of all files. It is created if it does not exist.
+    directory : path
+        The directory of all files. It is created if it does not exist.
     name : str
         The name in the certificate, by which roles know its owner. The files ``NAME.pem`` and ``NAME-key.pem`` are written or replaced.
     hosts : sequence of str
@@ -36,9 +36,9 @@ def issue(directory: Path, name: str, hosts: Sequence[str] = LOOPBACK) -> tuple[
     Raises
     ------
     ConfigError
-        The name or a host is invalid, or the folder has an authority that this function did not create.
+        The name or a host is invalid, or the directory has an authority that this function did not create.
     """
-    # The name becomes that of two files, so it must not leave the folder or replace the authority's.
+    # The name becomes that of two files, so it must not leave the directory or replace the authority's.
     if not re.fullmatch(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}", name) or name == _AUTHORITY:
         raise ConfigError(
             f"{name!r} cannot name a certificate: use at most 64 letters, digits and '_', after the first also '.' and '-', and not {_AUTHORITY!r}"

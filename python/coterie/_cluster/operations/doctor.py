@@ -1,4 +1,4 @@
-"""The command `coterie doctor`: what is wrong with a cluster, the cause first, each with a command to type."""
+"""Finds what is wrong with a cluster, the cause first, each with a command to type."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Finding(NamedTuple):
     text : str
         What is wrong, and what follows from it.
     command : str
-        The command that mends it, or that shows the cause.
+        The command that fixes it, or that shows the cause.
     """
 
     fault: str
@@ -76,7 +76,7 @@ def examine(
     trust : dict
         The secret and the certificates, as arguments of `connect`.
     data_dirs : iterable of str
-        Data folders of members on this machine that do not run.
+        Data directories of members on this machine that do not run.
     upgrade_time : float
         Seconds for which members may use different formats.
     """
@@ -125,7 +125,7 @@ def _access(facts: Facts) -> Iterator[Finding]:
 
 
 def _nobody(facts: Facts) -> Iterator[Finding]:
-    """Nobody answers, so nobody has told which members there are."""
+    """No member answers, so the list of members is unknown."""
     if facts.answers:
         return
     for address, silence in facts.silences.items():
@@ -196,7 +196,7 @@ def _cut_off(facts: Facts) -> Iterator[Finding]:
     if leader is None or not facts.has_majority:
         return
     for answer in facts.answers_of(facts.members):
-        # Whom others follow was elected, although its own answer may be older.
+        # A member that others follow was elected, although its own answer may be older.
         if answer.id in (facts.deaf or ()) and answer.id != leader.id:
             yield Finding(
                 "cut off",
@@ -216,7 +216,7 @@ def _refusals(facts: Facts) -> Iterator[Finding]:
         for peer in report["peers"]
         if peer["id"] in names and re.search("certificate|it refuses|this end refused", peer["trouble"] or "")
     }
-    # Who is in most of these pairs is at fault.
+    # The member that is in most of these pairs is at fault.
     for name, _ in Counter(name for pair in pairs for name in pair).most_common(1):
         (one, other), trouble = next(each for each in pairs.items() if name in each[0])
         yield Finding(
@@ -589,7 +589,7 @@ _RULES: tuple[Callable[[Facts], Iterator[Finding]], ...] = (
 
 
 def _usage(path: Path | str) -> str:
-    """Return the command that shows what fills the disk of a folder."""
+    """Return the command that shows what fills the disk of a directory."""
     return f'du -xhd1 "$(findmnt -no TARGET -T {shlex.quote(str(path))})" | sort -h'
 
 

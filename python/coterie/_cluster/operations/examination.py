@@ -1,9 +1,9 @@
-"""Collects the facts about a cluster by which `coterie doctor` judges it.
+"""Collects the facts about a cluster that the rules of `doctor` check.
 
 ::
 
     addresses ──► ask each member ──► its status, its report, and the members that it knows ──► ask those, too
-    data folders and processes on this machine ──► why a member does not answer
+    data directories and processes on this machine ──► why a member does not answer
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _THREADS = 16
 _ELECTION = 1.5
 # Seconds for a plain connection to a member that does not answer.
 _CONNECT = 0.5
-# What a refusal says, by the kind of fault, and the option that mends it. The last one fits all others.
+# What a refusal says, by the kind of fault, and the option that fixes it. The last one fits all others.
 REFUSALS = {
     "wrong cluster": ("different clusters", "--cluster NAME"),
     "wrong secret": ("secret", "--secret-file FILE"),
@@ -66,7 +66,7 @@ class Silence(NamedTuple):
 
 
 class _Local(NamedTuple):
-    """What this machine says about a member: its folder, and its process if it runs. For members that do not answer."""
+    """What this machine says about a member: its directory, and its process if it runs. For members that do not answer."""
 
     path: Path
     free: int
@@ -92,7 +92,7 @@ class Facts:
     # What the leader says about the store, once a majority has confirmed that it leads.
     store: StoreStatus | None = None
     archive: ArchiveState | None = None
-    # Who has not reached whom whenever they were asked, by id.
+    # The ids of sender and receiver of each link that was broken whenever they were asked.
     broken: set[tuple[int, int]] | None = None
     # Seconds for which members may use different formats.
     upgrade_time: float = math.inf
@@ -141,7 +141,7 @@ class Facts:
         )
 
     def note_deaf(self) -> None:
-        """Note who follows no leader now. Somebody who follows one from time to time is not cut off."""
+        """Note the members that follow no leader now. A member that follows one from time to time is not cut off."""
         deaf = {answer.id for answer in self.answers.values() if answer.leader is None}
         self.deaf = deaf if self.deaf is None else self.deaf & deaf
 
@@ -205,7 +205,7 @@ def gather(url: str, timeout: float, cluster: str, trust: dict[str, Any], data_d
 def _ask_all(facts: Facts, addresses: list[str], ask: Callable[[str], _Answer | Silence]) -> None:
     """Ask the members at these addresses, and all other members that they name."""
     with ThreadPoolExecutor(_THREADS) as threads:
-        # A silent member is not asked again, because each attempt may take the whole time-out.
+        # A silent member is not asked again, because each attempt may take the whole timeout.
         known = {*addresses, *facts.silences}
         asked = {threads.submit(ask, address): address for address in dict.fromkeys(addresses)}
         while asked:
@@ -293,7 +293,7 @@ def _find_local(ids: set[int], data_dirs: Iterable[str]) -> dict[int, _Local]:
     for held in (Path(directory, "LOCK").resolve() for directory in data_dirs):
         with contextlib.suppress(OSError, ValueError, KeyError):
             by_id[_member_id(held.parent)] = _measure(held.parent, held.parent, None)
-    # A running member holds a lock on the file LOCK in its folder.
+    # A running member holds a lock on the file LOCK in its directory.
     for file in _locked_files():
         # The process may end meanwhile, or be no member.
         with contextlib.suppress(OSError, ValueError, KeyError):
@@ -323,7 +323,7 @@ def _measure(directory: Path, path: Path, process: int | None) -> _Local:
     disk = os.statvfs(directory)
     free = disk.f_bavail * disk.f_frsize
     sizes = [[file.stat().st_size for file in (directory / part).iterdir()] for part in ("wal", "snap")]
-    # The next file of the journal and the next snapshot will be about as large as the largest ones.
+    # The next file of the write-ahead log and the next snapshot will be about as large as the largest ones.
     needed = sum(max(each, default=0) for each in sizes)
     is_suspended = process is not None and "State:\tT" in Path("/proc", str(process), "status").read_text()
     return _Local(path, free, needed, process, is_suspended)

@@ -202,7 +202,7 @@ class Reader:
     def start(self, row: Row, node: int, at: float, *, is_shown: bool) -> None:
         # For starts and crashes, the fingerprint is the number of the process's start.
         life = int(row.fingerprint, 16)
-        # A process that cannot read its journal stays down, and the number of its starts does not increase.
+        # A process that cannot read its write-ahead log stays down, and the number of its starts does not increase.
         begins = life > self.life.get(node, 0)
         self.life[node] = life
         if begins:

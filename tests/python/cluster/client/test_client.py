@@ -163,13 +163,13 @@ def test_a_range_is_in_order_and_bounded_as_asked(client: Client, prefix: str) -
 def test_a_range_has_its_prefix_and_lies_between_its_ends(client: Client, prefix: str) -> None:
     client.kv.put_many({f"{prefix}{name}": name for name in ("a", "b", "b1", "b2", "c")})
 
-    def found(**ends: str | bytes) -> list[bytes]:
+    def keys_in(**ends: str | bytes) -> list[bytes]:
         return [entry.value for entry in client.kv.range(f"{prefix}b", **ends)]  # type: ignore[arg-type]
 
-    assert found(start=f"{prefix}a") == found(end=f"{prefix}z") == [b"b", b"b1", b"b2"]
-    assert found(start=f"{prefix}b1") == [b"b1", b"b2"]
-    assert found(start=f"{prefix}b1".encode(), end=f"{prefix}b2") == [b"b1"]
-    assert found(start=f"{prefix}c") == found(end=f"{prefix}b") == []
+    assert keys_in(start=f"{prefix}a") == keys_in(end=f"{prefix}z") == [b"b", b"b1", b"b2"]
+    assert keys_in(start=f"{prefix}b1") == [b"b1", b"b2"]
+    assert keys_in(start=f"{prefix}b1".encode(), end=f"{prefix}b2") == [b"b1"]
+    assert keys_in(start=f"{prefix}c") == keys_in(end=f"{prefix}b") == []
 
 
 def test_a_watch_from_revision_0_sees_the_whole_history() -> None:
@@ -185,9 +185,9 @@ def test_a_watch_continues_from_a_range_after_a_compaction(
     client.kv.put_many({f"{prefix}{n}": "old" for n in range(3)})
     client.kv.put(prefix[:-1] + "0", "elsewhere")
     client.compact(client.status().revision)
-    found = client.kv.range(prefix, limit=limit)
-    assert found.revision == client.status().revision
-    with client.watch(prefix, found.revision + 1) as watch:
+    entries = client.kv.range(prefix, limit=limit)
+    assert entries.revision == client.status().revision
+    with client.watch(prefix, entries.revision + 1) as watch:
         client.kv.put(prefix, "new")
         assert next(watch).value == b"new"
 
@@ -336,8 +336,8 @@ def test_a_watch_goes_on_where_another_one_stopped(client: Client, prefix: str) 
         for n in range(1, 10):
             client.kv.put(prefix, str(n))
         seen = [next(watch).value for _ in range(4)]
-        place = watch.next_revision
-    with client.watch(prefix, place) as watch:
+        revision = watch.next_revision
+    with client.watch(prefix, revision) as watch:
         seen += [next(watch).value for _ in range(6)]
     assert seen == [str(n).encode() for n in range(10)]
 

@@ -165,7 +165,7 @@ def test_a_lock_that_was_not_acquired_has_a_token_that_no_fence_admits(cluster: 
 def test_tasks_that_share_a_lock_each_have_their_own_hold(cluster: Cluster) -> None:
     async def main() -> None:
         async with coterie.aio.connect(cluster.url, secret=cluster.secret) as client:
-            shared, entered, told = client.lock("tasks"), [asyncio.Event(), asyncio.Event()], []
+            shared, entered, observed = client.lock("tasks"), [asyncio.Event(), asyncio.Event()], []
 
             async def hold(number: int) -> None:
                 try:
@@ -173,14 +173,14 @@ def test_tasks_that_share_a_lock_each_have_their_own_hold(cluster: Cluster) -> N
                         entered[number].set()
                         await asyncio.sleep(TIMEOUT if number == 0 else 0.1)
                 except LockLostError:
-                    told.append(number)
+                    observed.append(number)
 
             tasks = [asyncio.create_task(hold(0))]
             await entered[0].wait()
             tasks.append(asyncio.create_task(hold(1)))
             await client._core.ask(client._core.compiled.revoke, shared._acquired().lease, TIMEOUT)
             await asyncio.wait_for(asyncio.gather(*tasks), TIMEOUT)
-            assert told == [0]
+            assert observed == [0]
             assert await client.lock("tasks").acquire(blocking=False), "the second one has released it"
 
     asyncio.run(main())
@@ -190,11 +190,11 @@ class SlowNames(weakref.WeakValueDictionary[bytes, Any]):
     """A mapping that lets other threads run in the middle of `setdefault`, as the standard library's may."""
 
     def setdefault(self, key: bytes, default: Any = None) -> Any:
-        found = self.get(key)
+        value = self.get(key)
         time.sleep(0.01)
-        if found is None:
-            found = self[key] = default
-        return found
+        if value is None:
+            value = self[key] = default
+        return value
 
 
 def test_threads_that_ask_for_a_reentrant_lock_at_once_share_it() -> None:

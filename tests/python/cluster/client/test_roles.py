@@ -23,7 +23,7 @@ from coterie._cluster.connect.urls import open_core
 from coterie._cluster.operations.certificates import issue
 from coterie.client import Client
 
-PATIENCE = 30.0
+TIMEOUT = 30.0
 
 
 def named(cluster: coterie.Cluster, user: str) -> bytes:
@@ -32,20 +32,20 @@ def named(cluster: coterie.Cluster, user: str) -> bytes:
 
 def connect(cluster: coterie.Cluster, user: str) -> Client:
     # To the leader: a client that moves there sends its write again, and then a denial leaves the outcome unknown.
-    url = f"coterie://{cluster._addresses[cluster.wait_for_leader(PATIENCE)]}"
-    return coterie.connect(url, secret=named(cluster, user), timeout=PATIENCE)
+    url = f"coterie://{cluster._addresses[cluster.wait_for_leader(TIMEOUT)]}"
+    return coterie.connect(url, secret=named(cluster, user), timeout=TIMEOUT)
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[coterie.Cluster]:
-    with coterie.Cluster(3, timeout=PATIENCE) as cluster:
+    with coterie.Cluster(3, timeout=TIMEOUT) as cluster:
         yield cluster
 
 
 @pytest.fixture
 def admin(cluster: coterie.Cluster) -> Iterator[Client]:
     """A client with the cluster's own secret. Roles are on, and nobody has rights."""
-    with cluster.connect(timeout=PATIENCE) as client:
+    with cluster.connect(timeout=TIMEOUT) as client:
         client.kv.put(ROLES_KEY, "on")
         client.kv.delete(prefix="")
         client.kv.put_many({"a": "0", "ann/1": "1", "ann/2": "2", "bob/1": "3", "news/1": "4"})
@@ -81,7 +81,7 @@ DENIED: dict[str, Callable[[Client], Any]] = {
     'read "bob/1"': lambda ann: ann.kv.get("bob/1"),
     'read "bob/none"': lambda ann: ann.kv.get("bob/none"),
     'read "bob/"': lambda ann: ann.kv.count("bob/"),
-    'read "bob"': lambda ann: ann.watch("bob").next_batch(PATIENCE),
+    'read "bob"': lambda ann: ann.watch("bob").next_batch(TIMEOUT),
     'read "drop/1"': lambda ann: ann.kv.compare_and_swap("drop/1", None, "x"),
     'read "a"': lambda ann: ann.kv.transaction().get("a").put("ann/1", "x").commit(),
     'read "boss"': lambda ann: ann.election("boss").leader(),
@@ -115,18 +115,18 @@ def test_ranges_and_watches_show_only_what_may_be_seen(admin: Client, ann: Clien
         assert list(ann.kv.range("\0queue/")) == []
         for key in ("bob/2", "news/2"):
             admin.kv[key] = "x"
-        assert [event.key for event in watch.next_batch(PATIENCE)] == [b"news/2"]
+        assert [event.key for event in watch.next_batch(TIMEOUT)] == [b"news/2"]
         # Rights to other things leave the watch alone.
         admin.roles.grant("ann", write="more/")
         admin.kv["ann/3"] = "x"
-        assert [event.key for event in watch.next_batch(PATIENCE)] == [b"ann/3"]
+        assert [event.key for event in watch.next_batch(TIMEOUT)] == [b"ann/3"]
         admin.roles.revoke("ann", read="news/")
         with pytest.raises(coterie.CompactedError, match="may read have changed"):
-            watch.next_batch(PATIENCE)
+            watch.next_batch(TIMEOUT)
     with ann.watch("ann/") as watch:
         admin.roles.revoke("ann")
         with pytest.raises(coterie.AuthError):
-            watch.next_batch(PATIENCE)
+            watch.next_batch(TIMEOUT)
 
 
 def test_a_mirror_follows_changes_of_the_rights(admin: Client, ann: Client) -> None:
@@ -142,7 +142,7 @@ def test_a_mirror_follows_changes_of_the_rights(admin: Client, ann: Client) -> N
     start = admin.status().revision + 1
     admin.roles.disable()
     with pytest.raises(coterie.CompactedError), ann.watch(start_revision=start) as watch:
-        watch.next_batch(PATIENCE)
+        watch.next_batch(TIMEOUT)
 
 
 def test_a_lease_is_its_owners_and_a_lock_outlasts_the_right_to_it(admin: Client, ann: Client) -> None:
@@ -158,7 +158,7 @@ def test_a_lease_is_its_owners_and_a_lock_outlasts_the_right_to_it(admin: Client
             ann.kv.delete(lock.key)
     with ann.lock("ann/door"):
         admin.roles.revoke("ann")
-    assert admin.lock("ann/door").acquire(timeout=PATIENCE)
+    assert admin.lock("ann/door").acquire(timeout=TIMEOUT)
 
 
 def test_the_kit_works_with_the_prefixes_that_the_manual_names(
@@ -166,7 +166,7 @@ def test_the_kit_works_with_the_prefixes_that_the_manual_names(
 ) -> None:
     def use_queue(client: Client) -> None:
         client.queue("x").put(b"item")
-        with client.queue("x").get(timeout=PATIENCE) as item:
+        with client.queue("x").get(timeout=TIMEOUT) as item:
             assert item.value == b"item"
 
     uses: dict[str, Callable[[Client], Any]] = {
@@ -186,19 +186,19 @@ def test_the_kit_works_with_the_prefixes_that_the_manual_names(
 
 def test_roles_are_kept_by_restarts_snapshots_and_backups(tmp_path: Path) -> None:
     def check(url: str, secret: bytes) -> None:
-        with coterie.connect(url, secret=secret, timeout=PATIENCE) as ann:
+        with coterie.connect(url, secret=secret, timeout=TIMEOUT) as ann:
             ann.kv["ann/1"] = "x"
             with pytest.raises(coterie.AuthError):
                 ann.kv["bob/1"] = "x"
 
-    with coterie.Cluster(3, snapshot_entries=50) as cluster, cluster.connect(timeout=PATIENCE) as admin:
+    with coterie.Cluster(3, snapshot_entries=50) as cluster, cluster.connect(timeout=TIMEOUT) as admin:
         secret, ann = tmp_path / "secret", named(cluster, "ann")
         secret.write_bytes(cluster.secret)
         admin.roles.grant("ann", write="ann/")
         admin.roles.enable()
         for count in (0, 300):
             admin.kv.put_many({f"key {number}": "x" for number in range(count)})
-            with coterie.connect(cluster.url, secret=ann, timeout=PATIENCE) as connected:
+            with coterie.connect(cluster.url, secret=ann, timeout=TIMEOUT) as connected:
                 connected.kv["ann/1"] = "before"
                 for act in (cluster.kill, cluster.restart):
                     for number in range(3):
@@ -229,7 +229,7 @@ def test_certificates_name_users_and_only_those_of_members_make_members(tmp_path
     with contextlib.ExitStack() as stack:
         a, b = stack.enter_context(start("a", "a", first)), stack.enter_context(start("b", "host-b", first))
         ann, ops = (
-            stack.enter_context(coterie.connect(f"coterie://{a.address}", tls=tls[name], timeout=PATIENCE))
+            stack.enter_context(coterie.connect(f"coterie://{a.address}", tls=tls[name], timeout=TIMEOUT))
             for name in ("ann", "ops")
         )
         with pytest.raises(coterie.RequestError, match="would lock this client out"):
@@ -240,15 +240,15 @@ def test_certificates_name_users_and_only_those_of_members_make_members(tmp_path
             ann.kv["x"] = "1"
         # A member whose certificate has another name comes back.
         b.close()
-        stack.enter_context(start("b", "host-b", first)).kv.put("x", "1", timeout=PATIENCE)
+        stack.enter_context(start("b", "host-b", first)).kv.put("x", "1", timeout=TIMEOUT)
         stack.enter_context(start("c", "ann", peers))
-        while "not that of a member" not in a._core.report(0, PATIENCE):
+        while "not that of a member" not in a._core.report(0, TIMEOUT):
             a.kv["x"] = "2"
         with pytest.raises(coterie.RequestError, match='has the name "ann"'):
             a.members.add("c", peers["c"], timeout=2)
         # The certificate of a member that was removed is that of a user.
-        a.members.remove("b", timeout=PATIENCE)
-        a.kv.put("x", "3", timeout=PATIENCE)
+        a.members.remove("b", timeout=TIMEOUT)
+        a.kv.put("x", "3", timeout=TIMEOUT)
         with coterie.connect(a.url, tls=tls["host-b"]) as removed, pytest.raises(coterie.AuthError):
             removed.kv["x"] = "4"
 
@@ -263,15 +263,15 @@ def test_a_member_that_has_missed_a_removal_does_not_trust_that_certificate(
     with contextlib.ExitStack() as stack:
 
         def start(name: str) -> coterie.Member:
-            settings: dict[str, Any] = {"data_dir": tmp_path / name, "tls": tls[name], "timeout": PATIENCE}
+            settings: dict[str, Any] = {"data_dir": tmp_path / name, "tls": tls[name], "timeout": TIMEOUT}
             return stack.enter_context(coterie.Member(name, listen=peers[name], peers=peers, **settings))
 
         def connect_to_c(name: str) -> Any:
             core = open_core(
-                f"coterie://{peers['c']}", PATIENCE, None, "coterie", secret=None, tls=tls[name], stays=True
+                f"coterie://{peers['c']}", TIMEOUT, None, "coterie", secret=None, tls=tls[name], stays=True
             )
             stack.callback(core.close)
-            core.member_status(PATIENCE)
+            core.member_status(TIMEOUT)
             return core
 
         a, b, c, d = map(start, tls)
@@ -295,8 +295,8 @@ def test_a_member_that_has_missed_a_removal_does_not_trust_that_certificate(
         with pytest.raises(coterie.UnavailableError):
             removed.report(0, 0.2)  # the log
         with ThreadPoolExecutor() as threads:
-            denied = threads.submit(removed.put, "removed", "x", 0, PATIENCE)
-            allowed = threads.submit(kept.put, "kept", "x", 0, PATIENCE)
+            denied = threads.submit(removed.put, "removed", "x", 0, TIMEOUT)
+            allowed = threads.submit(kept.put, "kept", "x", 0, TIMEOUT)
             if absence == "stopped":
                 a = start("a")
             else:

@@ -20,18 +20,18 @@ import coterie.aio
 from coterie import Cluster, Member, OverloadedError
 from coterie.client import Client
 
-PATIENCE = 60.0
+TIMEOUT = 60.0
 SECRET = b"the secret of these tests"
 
 needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
 
 
 def report(client: Client) -> dict[str, Any]:
-    return json.loads(client._core.report(0, PATIENCE))
+    return json.loads(client._core.report(0, TIMEOUT))
 
 
 def connect(url: str) -> Client:
-    return coterie.connect(url, secret=SECRET, timeout=PATIENCE)
+    return coterie.connect(url, secret=SECRET, timeout=TIMEOUT)
 
 
 @contextlib.contextmanager
@@ -60,7 +60,7 @@ def peak_megabytes(client: Client) -> int:
 @needs_linux
 def test_a_burst_of_large_reads_is_answered_within_bounded_memory(tmp_path: Path) -> None:
     async def read_all(url: str) -> list[int]:
-        async with coterie.aio.connect(url, secret=SECRET, timeout=PATIENCE) as client:
+        async with coterie.aio.connect(url, secret=SECRET, timeout=TIMEOUT) as client:
 
             async def read(number: int) -> int:
                 return len(await client.kv.get(f"model/{number % 2}") or b"")
@@ -85,28 +85,28 @@ def test_the_watches_of_many_clients_share_a_large_event(tmp_path: Path) -> None
             client.kv.get("model")
         before, value = peak_megabytes(clients[0]), os.urandom(1_000_000)
         clients[0].kv["model"] = value
-        assert all([event.value for event in watch.next_batch(PATIENCE)] == [value] for watch in watches)
+        assert all([event.value for event in watch.next_batch(TIMEOUT)] == [value] for watch in watches)
         assert peak_megabytes(clients[0]) - before < 35
 
 
 def test_a_revision_of_more_than_64_mib_reaches_a_watch_in_one_batch() -> None:
-    with Cluster(1, timeout=PATIENCE) as cluster, cluster.connect(timeout=PATIENCE) as client:
+    with Cluster(1, timeout=TIMEOUT) as cluster, cluster.connect(timeout=TIMEOUT) as client:
         values = {b"files/%02d" % number: bytes([number]) * 1_400_000 for number in range(50)}
         for key, value in values.items():
             client.kv[key] = value
         with client.watch("files/", previous=True) as watch:
             client.kv.delete(prefix="files/")
-            events = watch.next_batch(PATIENCE)
+            events = watch.next_batch(TIMEOUT)
             assert [event.key for event in events] == list(values)
             assert all(
                 event.previous is not None and event.previous.value == values[event.key] for event in events
             )
             client.kv["files/new"] = "small"
-            assert [event.key for event in watch.next_batch(PATIENCE)] == [b"files/new"]
+            assert [event.key for event in watch.next_batch(TIMEOUT)] == [b"files/new"]
 
 
 def test_watches_that_catch_up_get_their_own_events_in_order() -> None:
-    with Cluster(1, timeout=PATIENCE) as cluster, cluster.connect(timeout=PATIENCE) as client:
+    with Cluster(1, timeout=TIMEOUT) as cluster, cluster.connect(timeout=TIMEOUT) as client:
         first = client.kv.put("first", "x") + 1
         for round_ in range(3):
             client.kv.put_many({f"devices/{number % 50}/{number}": str(round_) for number in range(300)})
@@ -114,20 +114,20 @@ def test_watches_that_catch_up_get_their_own_events_in_order() -> None:
         last = client.kv.put("last", "x")
         everything, events = client.watch("", first), []
         while not events or events[-1].revision < last:
-            events += everything.next_batch(PATIENCE)
+            events += everything.next_batch(TIMEOUT)
         watches = {b"devices/%d/" % number: client.watch(f"devices/{number}/", first) for number in range(50)}
         for prefix, watch in watches.items():
-            assert watch.next_batch(PATIENCE) == [event for event in events if event.key.startswith(prefix)]
+            assert watch.next_batch(TIMEOUT) == [event for event in events if event.key.startswith(prefix)]
 
 
 def test_a_quiet_watch_advances() -> None:
-    with Cluster(1) as cluster, cluster.connect(timeout=PATIENCE) as client, client.watch("quiet/") as watch:
-        revision, deadline = client.kv.put("other", "x"), time.monotonic() + PATIENCE
+    with Cluster(1) as cluster, cluster.connect(timeout=TIMEOUT) as client, client.watch("quiet/") as watch:
+        revision, deadline = client.kv.put("other", "x"), time.monotonic() + TIMEOUT
         while watch.next_revision != revision + 1:
             assert time.monotonic() < deadline
             assert watch.next_batch(0.05) == []
         client.kv["quiet/1"] = "x"
-        assert [event.key for event in watch.next_batch(PATIENCE)] == [b"quiet/1"]
+        assert [event.key for event in watch.next_batch(TIMEOUT)] == [b"quiet/1"]
 
 
 def test_a_member_raises_its_soft_limit_of_open_files(tmp_path: Path) -> None:
@@ -146,7 +146,7 @@ def test_clients_leave_a_member_the_files_for_its_snapshots(tmp_path: Path) -> N
 
         with pytest.raises(OverloadedError, match="limit of open files"):
             connect_many()
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + TIMEOUT
         while not any(file.suffix == ".snap" for file in (tmp_path / "data").rglob("*")):
             assert time.monotonic() < deadline
             writer.kv.put_many({f"key/{number}": "x" for number in range(100)})
@@ -157,7 +157,7 @@ def test_each_limit_of_a_client_is_named_and_concerns_no_other_client(tmp_path: 
     limits = {"clients_max": 2, "watches_max": 3, "leases_max": 3}
     with (
         Member(
-            "a", listen="127.0.0.1:0", data_dir=tmp_path, secret=SECRET, timeout=PATIENCE, **limits
+            "a", listen="127.0.0.1:0", data_dir=tmp_path, secret=SECRET, timeout=TIMEOUT, **limits
         ) as member,
         # If a refusal waited for this timeout, the test would not end.
         coterie.connect(f"coterie://{member.address}", secret=SECRET, timeout=3600) as greedy,
@@ -165,13 +165,13 @@ def test_each_limit_of_a_client_is_named_and_concerns_no_other_client(tmp_path: 
     ):
         first = other.kv.put("first", "x")
         watches = [greedy.watch("first", first) for _ in range(3)]
-        assert all(watch.next_batch(PATIENCE) for watch in watches)
+        assert all(watch.next_batch(TIMEOUT) for watch in watches)
         for revision in (first, None):
             with pytest.raises(OverloadedError, match="watches_max"):
-                greedy.watch("first", revision).next_batch(PATIENCE)
-        assert other.watch("first", first).next_batch(PATIENCE)
+                greedy.watch("first", revision).next_batch(TIMEOUT)
+        assert other.watch("first", first).next_batch(TIMEOUT)
         watches.pop().close()
-        assert greedy.watch("first", first).next_batch(PATIENCE)
+        assert greedy.watch("first", first).next_batch(TIMEOUT)
 
         # Locks with different times to live have a lease each.
         locks = [greedy.lock(f"job/{number}", ttl=100 + number) for number in range(4)]

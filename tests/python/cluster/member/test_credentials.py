@@ -21,7 +21,7 @@ from coterie.__main__ import main
 from coterie._base.ports import free_ports
 from coterie._cluster.operations.certificates import issue
 
-PATIENCE = 30.0
+TIMEOUT = 30.0
 OLD, NEW = "the old secret of this test", "the new secret of this test"
 Files = tuple[Path, Path, Path]
 
@@ -29,7 +29,7 @@ needs_openssl = pytest.mark.skipif(shutil.which("openssl") is None, reason="it n
 
 
 def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + TIMEOUT
     while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.01)
@@ -61,11 +61,11 @@ class Members(contextlib.ExitStack):
 
     def start(self, name: str, **settings: Any) -> Member:
         own = {"listen": self.peers[name], "peers": self.peers, "data_dir": self.directory / name}
-        return self.enter_context(Member(name, **own, timeout=PATIENCE, grace=None, **settings))
+        return self.enter_context(Member(name, **own, timeout=TIMEOUT, grace=None, **settings))
 
     def connect(self, name: str, **settings: Any) -> coterie.client.Client:
         url = f"coterie://{self.peers[name]}"
-        return self.enter_context(coterie.connect(url, timeout=PATIENCE, grace=None, **settings))
+        return self.enter_context(coterie.connect(url, timeout=TIMEOUT, grace=None, **settings))
 
 
 class Authority:
@@ -129,7 +129,7 @@ def test_a_member_that_starts_alone_tells_a_restricted_user_nothing_until_it_kno
         members.start("a", secret=secret)
         ann = members.connect("a", secret=_coterie.named_secret("ann", "coterie", secret).encode())
         watch = ann.watch("", 1)
-        assert members.connect("a", secret=secret).watch("", 1).next_batch(PATIENCE), "the snapshot has keys"
+        assert members.connect("a", secret=secret).watch("", 1).next_batch(TIMEOUT), "the snapshot has keys"
         assert len(ann.members.list()) == 2
         with pytest.raises(UnavailableError):
             ann._core.report(0, 0.2)
@@ -137,11 +137,11 @@ def test_a_member_that_starts_alone_tells_a_restricted_user_nothing_until_it_kno
 
         members.start("b", secret=secret)
         with pytest.raises(coterie.CompactedError, match="may read have changed") as refusal:
-            watch.next_batch(PATIENCE)
-        assert [event.key for event in ann.watch("", refusal.value.revision).next_batch(PATIENCE)] == [
+            watch.next_batch(TIMEOUT)
+        assert [event.key for event in ann.watch("", refusal.value.revision).next_batch(TIMEOUT)] == [
             b"jobs/1"
         ]
-        assert '"records":null' in ann._core.report(0, PATIENCE)
+        assert '"records":null' in ann._core.report(0, TIMEOUT)
 
 
 def test_an_open_connection_loses_its_rights_when_its_member_is_removed(tmp_path: Path) -> None:
@@ -155,7 +155,7 @@ def test_an_open_connection_loses_its_rights_when_its_member_is_removed(tmp_path
         a.members.remove("c")
         wait_until(lambda: is_refused(lambda: client.kv.get("before")))
         assert is_refused(lambda: client.roles.grant("c", administer=True))
-        wait_until(lambda: "is not that of a member" in a._core.report(0, PATIENCE))
+        wait_until(lambda: "is not that of a member" in a._core.report(0, TIMEOUT))
         c.close()
 
 
@@ -191,7 +191,7 @@ def test_a_revoked_certificate_ends_open_connections_and_opens_no_new_ones(tmp_p
         with pytest.raises(AuthError, match="is revoked"):
             members.connect("a", tls=tls["ann"]).kv.get("x")
         assert bob.kv["x"] == b"1"
-        assert "bob" not in bob._core.report(0, PATIENCE).partition("closed a connection")[2]
+        assert "bob" not in bob._core.report(0, TIMEOUT).partition("closed a connection")[2]
 
         authority.revoke("a")
         with pytest.raises(AuthError, match="other end's certificate is revoked"):
@@ -245,7 +245,7 @@ def test_a_member_reports_a_renewed_certificate_that_is_for_servers_only(tmp_pat
         running = [members.start(name, tls=tls[name]) for name in "ab"]
         running[0].kv["x"] = "1"
         authority.issue("a", extensions="subjectAltName=IP:127.0.0.1\nextendedKeyUsage=serverAuth")
-        assert "for servers only" in json.loads(running[0]._core.report(0, PATIENCE))["certificate_trouble"]
+        assert "for servers only" in json.loads(running[0]._core.report(0, TIMEOUT))["certificate_trouble"]
 
 
 def test_the_secret_changes_while_a_lock_is_held(tmp_path: Path) -> None:
@@ -260,7 +260,7 @@ def test_the_secret_changes_while_a_lock_is_held(tmp_path: Path) -> None:
     with Members(tmp_path, "ab") as members:
         running = {name: members.start(name, secret=files[name]) for name in "ab"}
         client, ann = (members.connect("a", secret=files[name]) for name in ("client", "ann"))
-        lock = client.lock("job", ttl=2 * PATIENCE)
+        lock = client.lock("job", ttl=2 * TIMEOUT)
         lock.acquire()
         ann.kv["x"] = "1"
         for step in (f"{OLD}\nalso-accept: {NEW}\n", f"{NEW}\nalso-accept: {OLD}\n", NEW):
@@ -297,7 +297,7 @@ def test_a_running_member_follows_its_secret_file_unless_that_is_unfit(tmp_path,
         replace(tmp_path / "client", NEW)
         assert main(["doctor", member.url, "--secret-file", str(tmp_path / "client")]) == 1
         assert "must begin with exactly `also-accept:`" in capsys.readouterr().out
-        assert "keeps its earlier secret" in member._core.report(0, PATIENCE)
+        assert "keeps its earlier secret" in member._core.report(0, TIMEOUT)
         # An end that has both secrets tries the second, too.
         replace(file, NEW)
         replace(tmp_path / "both", f"{OLD}\nalso-accept: {NEW}")

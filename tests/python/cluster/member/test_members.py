@@ -24,7 +24,7 @@ import coterie.aio
 from coterie import Cluster, ConfigError, Member, QuotaError, StoppedError, UnavailableError
 from coterie._base.ports import free_ports
 
-PATIENCE = 20.0
+TIMEOUT = 20.0
 
 
 @pytest.fixture(params=[False, True], ids=["threads", "processes"])
@@ -34,7 +34,7 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
 
 
 def leader_of(cluster: Cluster) -> int:
-    return cluster.wait_for_leader(PATIENCE)
+    return cluster.wait_for_leader(TIMEOUT)
 
 
 def test_what_one_client_writes_another_one_reads(cluster: Cluster) -> None:
@@ -49,12 +49,12 @@ def test_a_new_cluster_outlives_its_first_leader_at_once() -> None:
     for _ in range(5):
         with Cluster(3) as cluster:
             cluster.kill(cluster.leader)
-            with cluster.connect(timeout=PATIENCE) as client:
+            with cluster.connect(timeout=TIMEOUT) as client:
                 client.kv["x"] = "1"
 
 
 def test_nothing_that_was_acknowledged_is_lost_when_leaders_are_killed(cluster: Cluster) -> None:
-    with cluster.connect(timeout=PATIENCE) as client:
+    with cluster.connect(timeout=TIMEOUT) as client:
         for number in range(3):
             client.kv[f"before {number}"] = str(number)
             leader = leader_of(cluster)
@@ -66,7 +66,7 @@ def test_nothing_that_was_acknowledged_is_lost_when_leaders_are_killed(cluster: 
 
 
 def test_a_cluster_that_is_killed_as_a_whole_comes_back_with_everything(cluster: Cluster) -> None:
-    with cluster.connect(timeout=PATIENCE) as client:
+    with cluster.connect(timeout=TIMEOUT) as client:
         client.kv.put_many({f"key {number}": str(number) for number in range(500)})
         for number in range(3):
             cluster.kill(number)
@@ -86,12 +86,12 @@ def test_a_minority_acknowledges_nothing(cluster: Cluster) -> None:
         with pytest.raises((UnavailableError, coterie.UnknownOutcomeError)):
             client.kv.put("x", "2", timeout=0.5)
         cluster.restart((leader + 1) % 3)
-        client.kv.put("x", "3", timeout=PATIENCE)
+        client.kv.put("x", "3", timeout=TIMEOUT)
         assert client.kv["x"] == b"3"
 
 
 def test_a_partitioned_leader_is_replaced_and_its_clients_go_on(cluster: Cluster) -> None:
-    with cluster.connect(timeout=PATIENCE) as client:
+    with cluster.connect(timeout=TIMEOUT) as client:
         client.kv["x"] = "1"
         leader = leader_of(cluster)
         cluster.isolate(leader)
@@ -117,7 +117,7 @@ time.sleep(600)
             assert not lock.acquire(timeout=0.1)
             holder.kill()
             begun = time.monotonic()
-            assert lock.acquire(timeout=PATIENCE)
+            assert lock.acquire(timeout=TIMEOUT)
             assert time.monotonic() - begun < 5, "long before the time to live is over"
             assert lock.token is not None
             assert lock.token > token
@@ -129,7 +129,7 @@ def test_a_lock_section_is_exclusive_while_leaders_are_killed() -> None:
 
     def work(client: coterie.client.Client) -> None:
         for _ in range(10):
-            with client.lock("door", timeout=PATIENCE):
+            with client.lock("door", timeout=TIMEOUT):
                 inside[0] += 1
                 if inside[0] != 1:
                     problems.append("two at once")
@@ -138,7 +138,7 @@ def test_a_lock_section_is_exclusive_while_leaders_are_killed() -> None:
                 inside[0] -= 1
 
     with Cluster(3) as cluster:
-        clients = [cluster.connect(timeout=PATIENCE) for _ in range(4)]
+        clients = [cluster.connect(timeout=TIMEOUT) for _ in range(4)]
         threads = [threading.Thread(target=work, args=(client,)) for client in clients]
         for thread in threads:
             thread.start()
@@ -148,7 +148,7 @@ def test_a_lock_section_is_exclusive_while_leaders_are_killed() -> None:
             cluster.kill(leader)
             cluster.restart(leader)
         for thread in threads:
-            thread.join(PATIENCE * 2)
+            thread.join(TIMEOUT * 2)
         for client in clients:
             client.close()
     assert not problems
@@ -156,7 +156,7 @@ def test_a_lock_section_is_exclusive_while_leaders_are_killed() -> None:
 
 
 def test_a_paused_leader_comes_back_as_a_follower() -> None:
-    with Cluster(3, processes=True) as cluster, cluster.connect(timeout=PATIENCE) as client:
+    with Cluster(3, processes=True) as cluster, cluster.connect(timeout=TIMEOUT) as client:
         client.kv["x"] = "1"
         leader = leader_of(cluster)
         cluster.pause(leader)
@@ -169,8 +169,8 @@ def test_a_paused_leader_comes_back_as_a_follower() -> None:
 def test_a_lock_is_kept_while_a_paused_leader_is_replaced() -> None:
     with (
         Cluster(3, processes=True) as cluster,
-        cluster.connect(timeout=PATIENCE) as holder,
-        cluster.connect(timeout=PATIENCE) as other,
+        cluster.connect(timeout=TIMEOUT) as holder,
+        cluster.connect(timeout=TIMEOUT) as other,
         holder.lock("door", ttl=5.0) as lock,
     ):
         leader = leader_of(cluster)
@@ -199,7 +199,7 @@ def test_who_wants_to_hurt_the_leader_hears_that_there_is_none(cluster: Cluster)
     cluster.kill(cluster.leader)
     cluster.kill(leader_of(cluster))
     # One of three members cannot lead, but may say for a moment that it still does.
-    until = time.monotonic() + PATIENCE
+    until = time.monotonic() + TIMEOUT
     while cluster.leader is not None and time.monotonic() < until:
         time.sleep(0.01)
     with pytest.raises(UnavailableError, match="wait_for_leader"):
@@ -266,7 +266,7 @@ def test_members_find_each_other_when_all_have_moved(tmp_path: Path) -> None:
 
 
 def test_a_watch_misses_nothing_when_its_member_is_killed() -> None:
-    with Cluster(3) as cluster, cluster.connect(timeout=PATIENCE) as client:
+    with Cluster(3) as cluster, cluster.connect(timeout=TIMEOUT) as client:
         heard: list[bytes] = []
         with client.watch("w/") as watch:
             thread = threading.Thread(target=lambda: heard.extend(e.entry.value for e in take(watch, 30)))
@@ -277,7 +277,7 @@ def test_a_watch_misses_nothing_when_its_member_is_killed() -> None:
                     leader = leader_of(cluster)
                     cluster.kill(leader)
                     cluster.restart(leader)
-            thread.join(PATIENCE)
+            thread.join(TIMEOUT)
         assert heard == [str(number).encode() for number in range(30)]
 
 
@@ -310,7 +310,7 @@ def test_a_member_is_added_promoted_and_removed_while_it_serves(tmp_path: Path) 
             "late", listen="127.0.0.1:0", peers=known, data_dir=tmp_path / "late", secret=cluster.secret
         ) as late:
             follower.add("late", late.address)  # the call finds the leader
-            leader.promote("late", timeout=PATIENCE)
+            leader.promote("late", timeout=TIMEOUT)
             assert late.kv["x"] == b"1"
             assert sorted(m.name for m in leader.members if m.vote) == ["late", "n0", "n1", "n2"]
             leader.remove("late")
@@ -329,7 +329,7 @@ def test_a_folder_has_one_member(tmp_path: Path) -> None:
 
 
 def test_a_setting_that_makes_no_sense_is_refused_before_anything_is_started(tmp_path: Path) -> None:
-    folder = tmp_path / "a"
+    directory = tmp_path / "a"
     for settings, complaint in [
         ({"listen": "here"}, "host:port"),
         ({"listen": "0.0.0.0:0"}, "tls"),
@@ -340,8 +340,8 @@ def test_a_setting_that_makes_no_sense_is_refused_before_anything_is_started(tmp
         ({"client_listen": "127.0.0.1:2379"}, "reserved"),
     ]:
         with pytest.raises(ConfigError, match=complaint):
-            Member("a", **{"listen": "127.0.0.1:0", "data_dir": folder, **settings})  # type: ignore[arg-type]
-    assert not folder.exists() or not any(folder.rglob("*.wal"))
+            Member("a", **{"listen": "127.0.0.1:0", "data_dir": directory, **settings})  # type: ignore[arg-type]
+    assert not directory.exists() or not any(directory.rglob("*.wal"))
 
 
 def test_who_does_not_know_the_secret_is_a_stranger() -> None:
@@ -361,7 +361,7 @@ member.kv["x"] = "1"
 lock = member.lock("door"); lock.acquire()
 {end}
 """
-    done = subprocess.run([sys.executable, "-c", program], timeout=PATIENCE, capture_output=True, check=False)
+    done = subprocess.run([sys.executable, "-c", program], timeout=TIMEOUT, capture_output=True, check=False)
     assert done.returncode == {"": 0, "os._exit(0)": 0, "sys.exit(3)": 3, "raise RuntimeError": 1}[end]
     assert b"panicked" not in done.stderr
     with Member("a", listen="127.0.0.1:0", data_dir=tmp_path) as member:
@@ -369,7 +369,7 @@ lock = member.lock("door"); lock.acquire()
 
 
 def test_a_fork_of_the_program_takes_nothing_along() -> None:
-    with Cluster(3) as cluster, cluster.connect(timeout=PATIENCE) as client:
+    with Cluster(3) as cluster, cluster.connect(timeout=TIMEOUT) as client:
         client.kv["x"] = "1"
         member = cluster.member(leader_of(cluster))
         reads, writes = os.pipe()
@@ -405,11 +405,11 @@ print(*[cluster.pid(number) for number in range(3)], flush=True)
 os.kill(os.getpid(), signal.SIGKILL)
 """
     done = subprocess.run(
-        [sys.executable, "-c", program], timeout=PATIENCE, capture_output=True, text=True, check=False
+        [sys.executable, "-c", program], timeout=TIMEOUT, capture_output=True, text=True, check=False
     )
     pids = [int(pid) for pid in done.stdout.split()]
     assert len(pids) == 3
-    until = time.monotonic() + PATIENCE
+    until = time.monotonic() + TIMEOUT
     while any(Path(f"/proc/{pid}").exists() for pid in pids):
         assert time.monotonic() < until, "orphans"
         time.sleep(0.01)
@@ -427,27 +427,27 @@ def test_the_command_serves_and_tells(tmp_path: Path) -> None:
         )
         assert served.stdout is not None
         address = served.stdout.readline().split()[-1]
-        told = subprocess.run(
+        output = subprocess.run(
             [*command, "status", f"coterie://{address}", "--json"],
             env=environment,
             capture_output=True,
             text=True,
             check=True,
-            timeout=PATIENCE,
+            timeout=TIMEOUT,
         )
-        document = json.loads(told.stdout)
+        document = json.loads(output.stdout)
         [member] = document["members"]
         assert (member["name"], member["address"], member["leads"]) == ("a", address, True)
         assert int(member["id_hex"], 16) == member["id"] == int(document["status"]["leader_hex"], 16)
         served.send_signal(signal.SIGTERM)
-        assert served.wait(PATIENCE) == 0
+        assert served.wait(TIMEOUT) == 0
         wrong = subprocess.run(
             [*command, "status", f"coterie://{address}", "--timeout", "0.2"],
             env=environment,
             capture_output=True,
             text=True,
             check=False,
-            timeout=PATIENCE,
+            timeout=TIMEOUT,
         )
         served.stdout.close()
         assert wrong.returncode == 1
@@ -462,15 +462,15 @@ def test_the_status_without_a_majority_says_who_answers() -> None:
         cluster.restart(0)  # it waits for a leader before it applies its log
         command = [sys.executable, "-m", "coterie", "status", cluster.url, "--timeout", "1"]
         secret = ["--secret-file", str(cluster._directory / "secret")]
-        told = subprocess.run(
-            [*command, *secret], capture_output=True, text=True, check=False, timeout=PATIENCE
+        output = subprocess.run(
+            [*command, *secret], capture_output=True, text=True, check=False, timeout=TIMEOUT
         )
-    assert told.returncode != 0
-    log = {line.split()[0]: line for line in told.stdout.splitlines()}
+    assert output.returncode != 0
+    log = {line.split()[0]: line for line in output.stdout.splitlines()}
     assert re.search(r"answers, has [1-9]\d* entries$", log["n0"])
     assert log["n1"].endswith("no answer")
     assert log["n2"].endswith("no answer")
-    assert "no majority" in told.stderr
+    assert "no majority" in output.stderr
 
 
 def test_the_status_says_how_far_each_member_is() -> None:
@@ -480,14 +480,14 @@ def test_the_status_says_how_far_each_member_is() -> None:
         command += ["--secret-file", str(cluster._directory / "secret")]
 
         def progress() -> list[str]:
-            told = subprocess.run(command, capture_output=True, text=True, check=True, timeout=PATIENCE)
-            return [line.split("  ")[-1].strip() for line in told.stdout.splitlines()[1:4]]
+            output = subprocess.run(command, capture_output=True, text=True, check=True, timeout=TIMEOUT)
+            return [line.split("  ")[-1].strip() for line in output.stdout.splitlines()[1:4]]
 
         eventually(lambda: progress() == ["up to date"] * 3)
         with cluster.connect() as client, client.lock("not a key"):
-            told = subprocess.run(command, check=True, capture_output=True, text=True).stdout.splitlines()
-        assert [line.split()[0] for line in told[1:4]] == ["n0", "n1", "n2"]
-        assert ": 1 key, " in told[4]
+            output = subprocess.run(command, check=True, capture_output=True, text=True).stdout.splitlines()
+        assert [line.split()[0] for line in output[1:4]] == ["n0", "n1", "n2"]
+        assert ": 1 key, " in output[4]
         assert subprocess.run([*command, "--check"], check=True, capture_output=True).stderr == b""
         gone = leader_of(cluster)
         cluster.kill(gone)
@@ -497,7 +497,7 @@ def test_the_status_says_how_far_each_member_is() -> None:
 
 
 def eventually(holds: Callable[[], bool]) -> None:
-    until = time.monotonic() + PATIENCE
+    until = time.monotonic() + TIMEOUT
     while not holds():
         assert time.monotonic() < until
         time.sleep(0.01)
@@ -505,7 +505,7 @@ def eventually(holds: Callable[[], bool]) -> None:
 
 @pytest.mark.parametrize("follows", [False, True], ids=["asked at the leader", "asked at a follower"])
 def test_any_client_changes_who_belongs_to_the_cluster(follows: bool) -> None:
-    with Cluster(3) as cluster, cluster.connect(timeout=PATIENCE) as client:
+    with Cluster(3) as cluster, cluster.connect(timeout=TIMEOUT) as client:
         leader = leader_of(cluster)
         asked = cluster.member((leader + 1) % 3).members if follows else client.members
         gone = cluster.names[(leader + 2) % 3]
@@ -520,7 +520,7 @@ def test_any_client_changes_who_belongs_to_the_cluster(follows: bool) -> None:
 
 def test_a_client_for_event_loops_changes_members_as_well() -> None:
     async def change(cluster: Cluster) -> list[int | None]:
-        async with coterie.aio.connect(cluster.url, secret=cluster.secret, timeout=PATIENCE) as client:
+        async with coterie.aio.connect(cluster.url, secret=cluster.secret, timeout=TIMEOUT) as client:
             other = next(member.name for member in await client.members.list() if not member.leads)
             votes = []
             for act in (client.members.demote, client.members.promote):
@@ -562,16 +562,16 @@ def test_the_command_has_the_settings_of_a_member_and_ends_in_order_when_it_is_t
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as member:
         assert member.stdout is not None
         address = member.stdout.readline().split()[-1]
-        with coterie.connect(f"coterie://{address}", secret=secret, timeout=PATIENCE) as client:
+        with coterie.connect(f"coterie://{address}", secret=secret, timeout=TIMEOUT) as client:
             client.kv["small"] = "fits"
             with pytest.raises(QuotaError):
                 client.kv["large"] = b"x" * 20_000
         member.terminate()
-        assert member.wait(PATIENCE) == 0
+        assert member.wait(TIMEOUT) == 0
 
 
 def test_leadership_goes_where_it_is_wanted_and_may_be_there_already(cluster: Cluster) -> None:
-    with cluster.connect(timeout=PATIENCE) as client:
+    with cluster.connect(timeout=TIMEOUT) as client:
         for _ in range(3):
             for name in cluster.names:
                 client.members.transfer(name)
@@ -586,7 +586,7 @@ def test_members_that_were_started_apart_are_no_cluster_and_say_so(tmp_path: Pat
         with Member(name, listen="127.0.0.1:0", data_dir=tmp_path / name, secret=secret) as member:
             addresses[name] = member.address
             member.kv["whose"] = name
-    settings = {"peers": addresses, "secret": secret, "timeout": PATIENCE}
+    settings = {"peers": addresses, "secret": secret, "timeout": TIMEOUT}
     with Member("a", listen=addresses["a"], data_dir=tmp_path / "a", **settings) as first:
         assert first.kv["whose"] == b"a"
         with (
@@ -598,17 +598,17 @@ def test_members_that_were_started_apart_are_no_cluster_and_say_so(tmp_path: Pat
 
 
 def test_a_report_counts_watches_connections_memory_and_the_latency_of_requests() -> None:
-    with Cluster(1) as cluster, cluster.connect(timeout=PATIENCE) as client:
+    with Cluster(1) as cluster, cluster.connect(timeout=TIMEOUT) as client:
 
         def report() -> dict[str, Any]:
-            return json.loads(client._core.report(0, PATIENCE))
+            return json.loads(client._core.report(0, TIMEOUT))
 
         first = client.kv.put("key", "value") + 1
         before = report()["latency"]
         with client.watch("key", first) as watch:
             for _ in range(3):
                 client.kv.put("key", client.kv["key"])
-            assert watch.next_batch(PATIENCE)
+            assert watch.next_batch(TIMEOUT)
             now = report()
         assert (now["watches"], now["connections"]) == (1, 1)
         assert sys.platform != "linux" or now["resident_bytes"] > 1 << 20

@@ -26,12 +26,12 @@ from coterie.__main__ import main
 from coterie._cluster.operations import archive, archive_reader
 from coterie._cluster.operations.archive_files import Identity, Location
 
-PATIENCE = 60.0
+TIMEOUT = 60.0
 SECRET = b"s" * 32
 
 
 def eventually(holds: Callable[[], object]) -> None:
-    end = time.monotonic() + PATIENCE
+    end = time.monotonic() + TIMEOUT
     while not holds():
         assert time.monotonic() < end
         time.sleep(0.05)
@@ -44,9 +44,9 @@ def text_of(milliseconds: int) -> str:
 class Archive:
     """A cluster of one member, and the process that archives it."""
 
-    def __init__(self, folder: Path, member: coterie.Member) -> None:
-        self.member, self._secret, self._log = member, folder / "secret", folder / "log"
-        self.location: Path | str = folder / "archive"
+    def __init__(self, directory: Path, member: coterie.Member) -> None:
+        self.member, self._secret, self._log = member, directory / "secret", directory / "log"
+        self.location: Path | str = directory / "archive"
         self._secret.write_bytes(SECRET)
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -79,7 +79,7 @@ class Archive:
     def stop(self, number: signal.Signals = signal.SIGTERM) -> int:
         assert self._process is not None
         self.send(number)
-        return self._process.wait(PATIENCE)
+        return self._process.wait(TIMEOUT)
 
     def trouble(self, capsys: pytest.CaptureFixture[str]) -> tuple[list[str], dict[str, float]]:
         """Return the faults that the doctor finds, and the metrics of the archive."""
@@ -93,11 +93,11 @@ class Archive:
             metrics = re.findall(r"^coterie_archive_(\w+){.*} (.*)", page.read().decode(), re.MULTILINE)
         return [finding["fault"] for finding in findings], {name: float(value) for name, value in metrics}
 
-    def restored(self, folder: Path, at: str | None = None) -> dict[bytes, bytes]:
+    def restored(self, directory: Path, at: str | None = None) -> dict[bytes, bytes]:
         """Restore a state into a new member, and return its keys and values."""
-        words = ["restore", str(self.location), "--data-dir", str(folder), "--name", "new"]
+        words = ["restore", str(self.location), "--data-dir", str(directory), "--name", "new"]
         assert main([*words, *(["--at", at] if at else [])]) == 0
-        with coterie.Member("new", listen="127.0.0.1:0", data_dir=folder, secret=SECRET) as member:
+        with coterie.Member("new", listen="127.0.0.1:0", data_dir=directory, secret=SECRET) as member:
             assert member.status().revision > self.member.status().revision
             return {entry.key: entry.value for entry in member.kv.range()}
 
@@ -172,7 +172,7 @@ def test_a_revision_of_more_than_64_mebibytes_is_archived_and_restored(archived:
         kv[key] = "x"
     archived.start()
     archived.catch_up()
-    assert kv.delete(prefix="large/", timeout=PATIENCE) == len(keys)
+    assert kv.delete(prefix="large/", timeout=TIMEOUT) == len(keys)
     archived.catch_up()
     [copy], _ = Location(location).pieces()
     assert keys <= Location(location).read_copy(copy).keys()
@@ -188,7 +188,7 @@ def test_all_members_of_a_new_cluster_get_the_same_backup(archived: Archive, tmp
     for name in ("n0", "n1"):
         words = ["--data-dir", str(tmp_path / "new" / name), "--name", name, "--peers", peers]
         assert main(["restore", str(archived.location), *words]) == 0
-    with coterie.Cluster(2, tmp_path / "new") as cluster, cluster.connect(timeout=PATIENCE) as client:
+    with coterie.Cluster(2, tmp_path / "new") as cluster, cluster.connect(timeout=TIMEOUT) as client:
         assert client.kv.count("key ") == 300
 
 
@@ -540,8 +540,8 @@ def test_an_archive_is_not_continued_by_a_cluster_that_has_lost_its_last_writes(
 
 
 def test_an_archiver_that_sleeps_through_a_loss_of_writes_notices_it(tmp_path: Path) -> None:
-    def start(folder: str) -> coterie.Member:
-        return coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path / folder, secret=SECRET)
+    def start(directory: str) -> coterie.Member:
+        return coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path / directory, secret=SECRET)
 
     member = start("a")
     archived = Archive(tmp_path, member)
@@ -573,7 +573,7 @@ def test_a_place_that_does_not_answer_is_reported_and_does_not_delay_the_end(
     archived.catch_up()
     archived.stop()
     location, answers, locks = Location(str(archived.location)), threading.Event(), []
-    monkeypatch.setattr(location, "_write", lambda *_: answers.wait(PATIENCE))
+    monkeypatch.setattr(location, "_write", lambda *_: answers.wait(TIMEOUT))
     monkeypatch.setattr(archive, "_LOCATION_TIMEOUT_FINISHING", 0.1)
     archiver = archive.Archiver(archived.member, location, 3600, None)
     add = archiver._add

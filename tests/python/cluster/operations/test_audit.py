@@ -19,7 +19,7 @@ from coterie import _coterie
 from coterie.__main__ import main
 from coterie._cluster.operations.audit import verify
 
-PATIENCE = 30.0
+TIMEOUT = 30.0
 
 
 def lines_of(file: Path) -> list[dict[str, Any]]:
@@ -30,16 +30,16 @@ def await_key(key: str, *files: Path) -> None:
     eventually(lambda: all(file.exists() and f'"put":["{key}"]' in file.read_text() for file in files))
 
 
-def member(folder: Path, name: str = "a") -> coterie.Member:
-    return coterie.Member(name, listen="127.0.0.1:0", data_dir=folder / name, audit=folder / "audit")
+def member(directory: Path, name: str = "a") -> coterie.Member:
+    return coterie.Member(name, listen="127.0.0.1:0", data_dir=directory / name, audit=directory / "audit")
 
 
 def test_all_members_write_who_changed_what_or_was_refused_it(tmp_path: Path) -> None:
-    with coterie.Cluster(3, audit=tmp_path) as cluster, cluster.connect(timeout=PATIENCE) as admin:
+    with coterie.Cluster(3, audit=tmp_path) as cluster, cluster.connect(timeout=TIMEOUT) as admin:
         admin.roles.grant("ann", write="ann/", lock="")
         admin.roles.enable()
         secret = _coterie.named_secret("ann", "coterie", cluster.secret).encode()
-        with coterie.connect(cluster.url, secret=secret, timeout=PATIENCE) as ann:
+        with coterie.connect(cluster.url, secret=secret, timeout=TIMEOUT) as ann:
             ann.kv.transaction().put("ann/b", "secret").put(b'ann/"\n\xff', "secret").commit()
             with ann.lock("door"):
                 ann.kv.delete("ann/b")
@@ -73,7 +73,7 @@ def test_a_member_that_catches_up_by_a_snapshot_says_what_it_has_not_seen(tmp_pa
     files = [tmp_path / f"n{number}.jsonl" for number in range(3)]
     with (
         coterie.Cluster(3, audit=tmp_path, snapshot_entries=100) as cluster,
-        cluster.connect(timeout=PATIENCE) as client,
+        cluster.connect(timeout=TIMEOUT) as client,
     ):
         client.kv["first"] = "1"
         await_key("first", *files)

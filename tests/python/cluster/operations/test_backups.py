@@ -62,9 +62,9 @@ def test_a_backup_is_one_revision_and_three_members_begin_with_it(tmp_path: Path
         token, last = lock.token, client.status().revision
 
     for name in peers:
-        folder = tmp_path / "new" / name
+        directory = tmp_path / "new" / name
         listed = ", ".join(f"{name}={address}" for name, address in peers.items())
-        command("restore", file, "--data-dir", folder, "--name", name, "--peers", listed)
+        command("restore", file, "--data-dir", directory, "--name", name, "--peers", listed)
     with ExitStack() as stack:
         for name, address in peers.items():
             settings = {"listen": address, "peers": peers, "secret": SECRET}
@@ -90,7 +90,7 @@ def test_old_clients_hear_that_the_cluster_was_restored_or_put_back(tmp_path: Pa
         shutil.copytree(tmp_path / "a", tmp_path / "copy")
     member = coterie.Member("a", data_dir=tmp_path / "a", **settings)
     command("restore", file, "--data-dir", tmp_path / "restored", "--name", "a")
-    for folder in ("copy", "restored"):
+    for directory in ("copy", "restored"):
         with coterie.connect(url, secret=SECRET, timeout=20) as old:
             for n in range(50):
                 old.kv.put("k", str(n))
@@ -98,7 +98,7 @@ def test_old_clients_hear_that_the_cluster_was_restored_or_put_back(tmp_path: Pa
             assert lock.acquire()
             with old.watch("k") as watch:
                 member.close()
-                member = coterie.Member("a", data_dir=tmp_path / folder, **settings)
+                member = coterie.Member("a", data_dir=tmp_path / directory, **settings)
                 with coterie.connect(url, secret=SECRET, timeout=20) as new:
                     new.kv.put("k", "after")
                     with pytest.raises(coterie.StoppedError, match="put back"):
@@ -160,9 +160,9 @@ def test_a_cluster_that_lost_its_majority_goes_on_from_one_folder(
         assert main(["backup", str(left), str(file), "--accept-loss"]) == 1
         assert "is in use by process" in capsys.readouterr().err
     assert main(["backup", str(left), str(file)]) == 1
-    told = capsys.readouterr()
-    assert "never received" in told.out
-    assert "--accept-loss" in told.err
+    output = capsys.readouterr()
+    assert "never received" in output.out
+    assert "--accept-loss" in output.err
     assert not file.exists()
     command("backup", left, file, "--accept-loss")
     assert "500 keys" in capsys.readouterr().out

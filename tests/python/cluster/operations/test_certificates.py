@@ -23,46 +23,46 @@ AT_ONCE = 4.0
 Files = tuple[Path, Path, Path]
 
 
-def certs(folder: Path, *names: str) -> None:
-    assert main(["certs", str(folder), *names]) == 0
+def certs(directory: Path, *names: str) -> None:
+    assert main(["certs", str(directory), *names]) == 0
 
 
-def files(folder: Path, name: str) -> Files:
-    return folder / f"{name}.pem", folder / f"{name}-key.pem", folder / "authority.pem"
+def files(directory: Path, name: str) -> Files:
+    return directory / f"{name}.pem", directory / f"{name}-key.pem", directory / "authority.pem"
 
 
 @pytest.fixture(scope="module")
-def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("certificates")
-    certs(folder, "member", "client", "elsewhere=elsewhere.example,192.0.2.1")
-    return folder
+def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = tmp_path_factory.mktemp("certificates")
+    certs(directory, "member", "client", "elsewhere=elsewhere.example,192.0.2.1")
+    return directory
 
 
 @pytest.fixture(scope="module", params=[False, True], ids=["threads", "processes"])
-def cluster(folder: Path, request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    with Cluster(3, processes=request.param, tls=files(folder, "member")) as cluster:
+def cluster(directory: Path, request: pytest.FixtureRequest) -> Iterator[Cluster]:
+    with Cluster(3, processes=request.param, tls=files(directory, "member")) as cluster:
         yield cluster
 
 
 def test_members_and_clients_with_certificates_of_one_authority_work_together(
-    cluster: Cluster, folder: Path
+    cluster: Cluster, directory: Path
 ) -> None:
-    with coterie.connect(cluster.url, tls=files(folder, "client"), secret=cluster.secret) as client:
+    with coterie.connect(cluster.url, tls=files(directory, "client"), secret=cluster.secret) as client:
         client.kv["colour"] = "green"
         assert client.kv["colour"] == b"green"
     with cluster.connect() as client:
         assert client.kv["colour"] == b"green"
 
 
-def test_certificates_are_files_or_bytes(cluster: Cluster, folder: Path) -> None:
-    certificate, key, authority = (path.read_bytes() for path in files(folder, "client"))
+def test_certificates_are_files_or_bytes(cluster: Cluster, directory: Path) -> None:
+    certificate, key, authority = (path.read_bytes() for path in files(directory, "client"))
     with coterie.connect(cluster.url, tls=(certificate, key, authority), secret=cluster.secret) as client:
         assert client.members.leader() is not None
 
 
-def test_a_client_for_event_loops_shows_its_certificate_too(cluster: Cluster, folder: Path) -> None:
+def test_a_client_for_event_loops_shows_its_certificate_too(cluster: Cluster, directory: Path) -> None:
     async def ask() -> bytes | None:
-        tls = files(folder, "client")
+        tls = files(directory, "client")
         async with coterie.aio.connect(cluster.url, tls=tls, secret=cluster.secret) as client:
             await client.kv.put("shape", "round")
             return await client.kv.get("shape")
@@ -88,13 +88,13 @@ def test_a_client_of_another_authority_is_refused_at_once(cluster: Cluster, tmp_
 
 
 def test_a_client_does_not_believe_a_member_whose_certificate_is_for_another_host(
-    folder: Path, tmp_path: Path
+    directory: Path, tmp_path: Path
 ) -> None:
-    wrong = files(folder, "elsewhere")
+    wrong = files(directory, "elsewhere")
     with Member("a", listen="127.0.0.1:0", data_dir=tmp_path, tls=wrong, secret=False) as member:
         begun = time.monotonic()
         with (
-            coterie.connect(member.url, tls=files(folder, "client"), secret=False) as client,
+            coterie.connect(member.url, tls=files(directory, "client"), secret=False) as client,
             pytest.raises(AuthError),
         ):
             client.kv.get("colour")
@@ -102,16 +102,16 @@ def test_a_client_does_not_believe_a_member_whose_certificate_is_for_another_hos
 
 
 def test_the_authority_is_kept_and_keys_are_for_their_owner_alone(tmp_path: Path) -> None:
-    folder = tmp_path / "new"
-    certs(folder, "a")
-    authority = (folder / "authority.pem").read_bytes()
-    first = (folder / "a.pem").read_bytes()
-    certs(folder, "a", "b=localhost")
-    assert (folder / "authority.pem").read_bytes() == authority
-    assert (folder / "a.pem").read_bytes() != first, "made anew"
-    found = {path.name: stat.S_IMODE(path.stat().st_mode) for path in folder.iterdir()}
-    assert set(found) == {f"{name}{end}" for name in ("authority", "a", "b") for end in (".pem", "-key.pem")}
-    assert {mode for name, mode in found.items() if name.endswith("-key.pem")} == {0o600}
+    directory = tmp_path / "new"
+    certs(directory, "a")
+    authority = (directory / "authority.pem").read_bytes()
+    first = (directory / "a.pem").read_bytes()
+    certs(directory, "a", "b=localhost")
+    assert (directory / "authority.pem").read_bytes() == authority
+    assert (directory / "a.pem").read_bytes() != first, "made anew"
+    modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in directory.iterdir()}
+    assert set(modes) == {f"{name}{end}" for name in ("authority", "a", "b") for end in (".pem", "-key.pem")}
+    assert {mode for name, mode in modes.items() if name.endswith("-key.pem")} == {0o600}
 
 
 def test_the_command_says_what_to_hand_to_a_member(
@@ -159,21 +159,21 @@ def test_a_damaged_key_is_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="it needs openssl")
-def test_strict_verifiers_take_the_certificates(folder: Path) -> None:
+def test_strict_verifiers_take_the_certificates(directory: Path) -> None:
     for name in ("member", "client"):
         command = [
             "openssl",
             "verify",
             "-x509_strict",
             "-CAfile",
-            folder / "authority.pem",
-            folder / f"{name}.pem",
+            directory / "authority.pem",
+            directory / f"{name}.pem",
         ]
         done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
         assert done.returncode == 0, done.stderr
 
 
-def test_members_in_child_processes_take_certificates_as_bytes(folder: Path) -> None:
-    tls = tuple(path.read_bytes() for path in files(folder, "member"))
+def test_members_in_child_processes_take_certificates_as_bytes(directory: Path) -> None:
+    tls = tuple(path.read_bytes() for path in files(directory, "member"))
     with Cluster(1, processes=True, tls=tls) as cluster, cluster.connect() as client:
         assert client.members.leader() is not None

@@ -34,18 +34,18 @@ sys.path.insert(0, str(Path(__file__).parents[3] / "chaos"))
 from faults import small_disk
 from proxy import CLIENT, Link, Proxy
 
-PATIENCE = 60.0
+TIMEOUT = 60.0
 # `make test-doctor` is for a quiet machine: it takes the default timeout, and 100 healthy clusters.
 IS_THOROUGH = "COTERIE_DOCTOR_THOROUGH" in os.environ
-TIMEOUT = "1" if IS_THOROUGH else "4"
+DOCTOR_TIMEOUT = "1" if IS_THOROUGH else "4"
 
 
 class Members:
     """Members as an operator runs them: processes of `coterie member`, each behind the proxy."""
 
-    def __init__(self, folder: Path, *options: str) -> None:
-        self.folder, self._options, self._ends = folder, options, ExitStack()
-        self.secret = folder / "secret"
+    def __init__(self, directory: Path, *options: str) -> None:
+        self.directory, self._options, self._ends = directory, options, ExitStack()
+        self.secret = directory / "secret"
         self.secret.write_bytes(b"s" * 32)
         self.proxy = Proxy(1)
         self._ends.callback(self.proxy.close)
@@ -54,7 +54,7 @@ class Members:
             name: f"127.0.0.1:{self.proxy.serve(name, port)}" for name, port in self.ports.items()
         }
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
-        self._preload = folder / "faulty_machine.so"
+        self._preload = directory / "faulty_machine.so"
         source = Path(__file__).with_name("faulty_machine.c")
         subprocess.run(
             [shutil.which("cc"), "-shared", "-fPIC", "-o", self._preload, source, "-ldl"], check=True
@@ -68,20 +68,20 @@ class Members:
         peers = ",".join(f"{name}={address}" for name, address in self.addresses.items())
         for name in names:
             settings = {
-                "--data-dir": self.folder / name,
+                "--data-dir": self.directory / name,
                 "--listen": f"127.0.0.1:{self.ports[name]}",
                 "--advertise": self.addresses[name],
                 "--peers": peers,
                 "--secret-file": self.secret,
             }
             words = [str(word) for pair in settings.items() for word in pair]
-            with (self.folder / f"{name}.log").open("ab") as log:
+            with (self.directory / f"{name}.log").open("ab") as log:
                 process = subprocess.Popen(
                     [sys.executable, "-m", "coterie", "member", name, *words, *self._options, *options],
                     env=os.environ
                     | {
                         "LD_PRELOAD": str(self._preload),
-                        "FAULTY_MACHINE": str(self.folder / f"{name}.faults"),
+                        "FAULTY_MACHINE": str(self.directory / f"{name}.faults"),
                     },
                     stdout=subprocess.DEVNULL,
                     stderr=log,
@@ -96,7 +96,7 @@ class Members:
     @contextlib.contextmanager
     def faulty(self, name: str, fault: str, seconds: float) -> Iterator[None]:
         """Plant a fault of `faulty_machine.c`."""
-        file = self.folder / f"{name}.faults" / fault
+        file = self.directory / f"{name}.faults" / fault
         file.parent.mkdir(exist_ok=True)
         file.write_text(str(seconds))
         try:
@@ -110,7 +110,7 @@ class Members:
         self.kill(name)
         self.start(name, options=options)
         try:
-            until = time.monotonic() + PATIENCE
+            until = time.monotonic() + TIMEOUT
             # While the member starts, the proxy closes connections.
             while ("stopped", name) in faults(ask(self)):
                 assert time.monotonic() < until
@@ -121,7 +121,7 @@ class Members:
 
     def leader(self) -> str:
         """Wait until the cluster serves, and return its leader."""
-        with coterie.connect(self.url, secret=self.secret, timeout=PATIENCE) as client:
+        with coterie.connect(self.url, secret=self.secret, timeout=TIMEOUT) as client:
             client.kv["x"] = "1"
             while (leader := client.members.leader()) is None:
                 time.sleep(0.1)
@@ -138,8 +138,8 @@ class Members:
 @pytest.fixture(scope="module")
 def shared() -> Iterator[Members]:
     """A cluster on which each test plants a fault that it can take back. The disk of a is small, if possible."""
-    with tempfile.TemporaryDirectory() as folder, small_disk(Path(folder, "a")):
-        members = Members(Path(folder), "--segment-bytes", str(1 << 20), "--quota", str(16 << 20))
+    with tempfile.TemporaryDirectory() as directory, small_disk(Path(directory, "a")):
+        members = Members(Path(directory), "--segment-bytes", str(1 << 20), "--quota", str(16 << 20))
         try:
             members.start(*"abc")
             members.leader()
@@ -150,13 +150,13 @@ def shared() -> Iterator[Members]:
 
 def ask(members: Members, *options: str, url: str = "", text: bool = False) -> dict[str, Any]:
     """Run the doctor, and return what it says as JSON; with `text`, also what it prints for people."""
-    words = ["doctor", url or members.url, "--timeout", TIMEOUT, *options]
+    words = ["doctor", url or members.url, "--timeout", DOCTOR_TIMEOUT, *options]
     if "--secret-file" not in options:
         words += ["--secret-file", str(members.secret)]
-    told = run([*words, "--json"])
+    diagnosis = run([*words, "--json"])
     if text:
-        told["text"] = run(words)["text"]
-    return told
+        diagnosis["text"] = run(words)["text"]
+    return diagnosis
 
 
 def run(words: list[str]) -> dict[str, Any]:
@@ -166,36 +166,36 @@ def run(words: list[str]) -> dict[str, Any]:
         begun = time.monotonic()
         status = main(words)
     text = printed.getvalue()
-    told: dict[str, Any] = json.loads(text) if "--json" in words else {}
-    assert status == (0 if told.get("healthy", "healthy" in text) else 1)
-    if told.get("findings"):
+    diagnosis: dict[str, Any] = json.loads(text) if "--json" in words else {}
+    assert status == (0 if diagnosis.get("healthy", "healthy" in text) else 1)
+    if diagnosis.get("findings"):
         # For `make test-doctor`.
-        sys.stderr.write(f"{time.monotonic() - begun:5.2f} s: {faults(told)}\n")
-    return told | {"text": text}
+        sys.stderr.write(f"{time.monotonic() - begun:5.2f} s: {faults(diagnosis)}\n")
+    return diagnosis | {"text": text}
 
 
-def faults(told: dict[str, Any]) -> list[tuple[str, str | None]]:
-    return [(finding["fault"], finding["member"]) for finding in told["findings"]]
+def faults(diagnosis: dict[str, Any]) -> list[tuple[str, str | None]]:
+    return [(finding["fault"], finding["member"]) for finding in diagnosis["findings"]]
 
 
-def first(told: dict[str, Any]) -> tuple[str, str | None]:
-    return faults(told)[0]
+def first(diagnosis: dict[str, Any]) -> tuple[str, str | None]:
+    return faults(diagnosis)[0]
 
 
 def await_health(members: Members) -> None:
     """Wait until nothing is wrong any more."""
-    end = time.monotonic() + PATIENCE
+    end = time.monotonic() + TIMEOUT
     # Finding the leader is a write, which shows that a disk is no longer slow.
-    while members.leader() and (found := faults(ask(members))):
-        assert time.monotonic() < end, found
+    while members.leader() and (remaining := faults(ask(members))):
+        assert time.monotonic() < end, remaining
 
 
 def test_the_doctor_has_nothing_to_say_about_a_healthy_cluster(shared: Members) -> None:
     await_health(shared)
     leader = shared.leader()
-    told = ask(shared, text=True)
-    assert (told["findings"], told["leader"], told["unchecked_disks"]) == ([], leader, [])
-    assert told["text"] == f"healthy: the leader is {leader}, and all members answer: a, b, c\n"
+    diagnosis = ask(shared, text=True)
+    assert (diagnosis["findings"], diagnosis["leader"], diagnosis["unchecked_disks"]) == ([], leader, [])
+    assert diagnosis["text"] == f"healthy: the leader is {leader}, and all members answer: a, b, c\n"
     # One address is enough.
     assert ask(shared, url=f"coterie://{shared.addresses['b']}")["members"] == ["a", "b", "c"]
 
@@ -204,9 +204,11 @@ def test_the_doctor_names_the_option_that_is_wrong(shared: Members, tmp_path: Pa
     other = tmp_path / "secret"
     other.write_bytes(b"t" * 32)
     for options in (["--cluster", "other"], ["--secret-file", str(other)]):
-        told = ask(shared, *options, text=True)
-        assert first(told)[0] == {"--cluster": "wrong cluster", "--secret-file": "wrong secret"}[options[0]]
-        assert f"coterie doctor … {options[0]}" in told["text"]
+        diagnosis = ask(shared, *options, text=True)
+        assert (
+            first(diagnosis)[0] == {"--cluster": "wrong cluster", "--secret-file": "wrong secret"}[options[0]]
+        )
+        assert f"coterie doctor … {options[0]}" in diagnosis["text"]
 
 
 def test_the_doctor_names_a_suspended_member(shared: Members) -> None:
@@ -215,20 +217,20 @@ def test_the_doctor_names_a_suspended_member(shared: Members) -> None:
     process = shared.processes[leader]
     process.send_signal(signal.SIGSTOP)
     try:
-        told = ask(shared)
+        diagnosis = ask(shared)
     finally:
         process.send_signal(signal.SIGCONT)
-    assert faults(told) == [("suspended", leader)]
-    assert f"kill -CONT {process.pid}" in told["text"]
+    assert faults(diagnosis) == [("suspended", leader)]
+    assert f"kill -CONT {process.pid}" in diagnosis["text"]
 
 
 def test_the_doctor_names_the_leader_that_clients_do_not_reach(shared: Members) -> None:
     await_health(shared)
     leader = shared.leader()
     with shared.proxy.links([(CLIENT, leader), (leader, CLIENT)], Link(cut=True)):
-        told = ask(shared)
-    assert faults(told) == [("leader unreachable", leader)]
-    assert f"nc -vz 127.0.0.1 {shared.addresses[leader].rpartition(':')[2]}" in told["text"]
+        diagnosis = ask(shared)
+    assert faults(diagnosis) == [("leader unreachable", leader)]
+    assert f"nc -vz 127.0.0.1 {shared.addresses[leader].rpartition(':')[2]}" in diagnosis["text"]
 
 
 def test_the_doctor_says_that_members_do_not_reach_each_other(shared: Members) -> None:
@@ -265,7 +267,7 @@ def test_the_doctor_names_the_disk_that_is_slow_or_hangs(shared: Members) -> Non
         assert first(ask(shared)) == ("slow disk", "b")
     await_health(shared)
     slow = min({*"abc"} - {shared.leader()})
-    with shared.faulty(slow, "sync", PATIENCE):
+    with shared.faulty(slow, "sync", TIMEOUT):
         shared.leader()
         time.sleep(2.1)
         assert first(ask(shared)) == ("hanging disk", slow)
@@ -275,9 +277,9 @@ def test_the_doctor_names_the_clock_that_is_wrong(shared: Members) -> None:
     await_health(shared)
     for seconds, word in ((90, "ahead"), (-90, "behind")):
         with shared.faulty("c", "clock", seconds):
-            told = ask(shared)
-        assert faults(told) == [("wrong clock", "c")]
-        assert f" s {word}" in told["text"]
+            diagnosis = ask(shared)
+        assert faults(diagnosis) == [("wrong clock", "c")]
+        assert f" s {word}" in diagnosis["text"]
     # The times of a member's earlier records do not jump with its clock.
     with shared.faulty("c", "clock", 100_000), contextlib.redirect_stdout(io.StringIO()) as printed:
         assert main(["logs", shared.url, "--since", "1d", "--secret-file", str(shared.secret)]) == 0
@@ -290,9 +292,9 @@ def test_the_doctor_names_the_member_that_was_started_with_other_options(
     (tmp_path / "secret").write_bytes(b"t" * 32)
     await_health(shared)
     with shared.restarted("c", "--secret-file", str(tmp_path / "secret")):
-        told = ask(shared)
-        assert first(told) == ("wrong secret", "c")
-        assert told["findings"][0]["command"].startswith("coterie member c … --secret-file")
+        diagnosis = ask(shared)
+        assert first(diagnosis) == ("wrong secret", "c")
+        assert diagnosis["findings"][0]["command"].startswith("coterie member c … --secret-file")
     with shared.restarted("c", "--read-lease", "0.1"):
         assert ("different settings", "c") in faults(ask(shared))
 
@@ -309,10 +311,10 @@ def test_the_doctor_names_the_member_that_stays_with_an_earlier_format(tmp_path:
             "b", listen=peers["b"], peers=peers, data_dir=tmp_path / "b", secret=secret, format_version=2
         ),
     ):
-        new.kv.put("x", "1", timeout=PATIENCE)
-        words = ["doctor", new.url, "--json", "--timeout", TIMEOUT, "--secret-file", str(secret)]
-        told = run(words)
-        assert (faults(told), told["unchecked_disks"]) == ([], ["b"])
+        new.kv.put("x", "1", timeout=TIMEOUT)
+        words = ["doctor", new.url, "--json", "--timeout", DOCTOR_TIMEOUT, "--secret-file", str(secret)]
+        diagnosis = run(words)
+        assert (faults(diagnosis), diagnosis["unchecked_disks"]) == ([], ["b"])
         assert faults(run([*words, "--upgrade-time", "0.001"])) == [("mixed versions", "b")]
 
 
@@ -330,8 +332,8 @@ def test_the_doctor_names_the_member_that_the_others_do_not_accept(tmp_path: Pat
 
     with start("a", ours) as a, start("b", ours):
         with start("c", ours) as c:
-            c.kv.put("x", "1", timeout=PATIENCE)
-            c.kv.get("x", timeout=PATIENCE)
+            c.kv.put("x", "1", timeout=TIMEOUT)
+            c.kv.get("x", timeout=TIMEOUT)
         # It and this client trust the new authority, and the other members not yet.
         with start("c", (*other[:2], both)):
             time.sleep(1)
@@ -343,7 +345,7 @@ def test_the_doctor_names_the_member_that_the_others_do_not_accept(tmp_path: Pat
                 "--tls-authority",
                 str(both),
             ]
-            assert first(run(["doctor", a.url, "--json", "--timeout", TIMEOUT, *trust])) == (
+            assert first(run(["doctor", a.url, "--json", "--timeout", DOCTOR_TIMEOUT, *trust])) == (
                 "member refused",
                 "c",
             )
@@ -359,9 +361,9 @@ def test_the_doctor_names_the_member_that_has_moved(tmp_path: Path) -> None:
 
 def test_the_doctor_has_nothing_to_say_about_healthy_clusters(tmp_path: Path) -> None:
     for number in range(100 if IS_THOROUGH else 3):
-        folder = tmp_path / str(number)
+        directory = tmp_path / str(number)
         with (
-            coterie.Cluster(1 + number % 5, folder, segment_bytes=1 << 20) as cluster,
+            coterie.Cluster(1 + number % 5, directory, segment_bytes=1 << 20) as cluster,
             cluster.connect() as client,
         ):
             client.kv.put_many({str(key): "x" for key in range(number * 10)})
@@ -372,7 +374,7 @@ def test_the_doctor_has_nothing_to_say_about_healthy_clusters(tmp_path: Path) ->
                 "--timeout",
                 "4",
                 "--secret-file",
-                str(folder / "secret"),
+                str(directory / "secret"),
             ]
             assert faults(run(words)) == []
 
@@ -383,7 +385,7 @@ def test_the_doctor_names_the_member_that_is_behind(shared: Members) -> None:
     slow = min({*"abc"} - {leader})
     with (
         shared.proxy.links([(leader, slow)], Link(rate=100_000)),
-        coterie.connect(shared.url, secret=shared.secret, timeout=PATIENCE) as client,
+        coterie.connect(shared.url, secret=shared.secret, timeout=TIMEOUT) as client,
     ):
         for _ in range(4):
             client.kv["large"] = bytes(500_000)
@@ -393,7 +395,7 @@ def test_the_doctor_names_the_member_that_is_behind(shared: Members) -> None:
 
 def test_the_doctor_names_the_store_that_is_full(shared: Members) -> None:
     await_health(shared)
-    with coterie.connect(shared.url, secret=shared.secret, timeout=PATIENCE) as client:
+    with coterie.connect(shared.url, secret=shared.secret, timeout=TIMEOUT) as client:
 
         def fill() -> None:
             for number in range(100):
@@ -418,38 +420,38 @@ def test_the_doctor_names_the_member_with_few_file_descriptors(shared: Members) 
     used = len(list(Path(f"/proc/{process}/fd").iterdir()))
     resource.prlimit(process, resource.RLIMIT_NOFILE, (used + 3, limits[1]))
     try:
-        told = ask(shared)
+        diagnosis = ask(shared)
     finally:
         resource.prlimit(process, resource.RLIMIT_NOFILE, limits)
-    assert faults(told) == [("few file descriptors", "b")]
-    assert f"prlimit --pid {process} --nofile=" in told["text"]
+    assert faults(diagnosis) == [("few file descriptors", "b")]
+    assert f"prlimit --pid {process} --nofile=" in diagnosis["text"]
 
 
 def test_the_doctor_names_the_disk_that_is_full_and_members_that_are_gone(shared: Members) -> None:
-    folder = shared.folder / "a"
-    if not folder.is_mount():
+    directory = shared.directory / "a"
+    if not directory.is_mount():
         pytest.skip("no small disk can be mounted here")
     await_health(shared)
-    disk = os.statvfs(folder)
-    with (folder / "ballast").open("wb") as ballast:
+    disk = os.statvfs(directory)
+    with (directory / "ballast").open("wb") as ballast:
         os.posix_fallocate(ballast.fileno(), 0, disk.f_bavail * disk.f_frsize - (3 << 20))
-    told = ask(shared)
-    assert faults(told) == [("disk nearly full", "a")]
-    assert f"findmnt -no TARGET -T {folder}" in told["text"]
+    diagnosis = ask(shared)
+    assert faults(diagnosis) == [("disk nearly full", "a")]
+    assert f"findmnt -no TARGET -T {directory}" in diagnosis["text"]
     # When a majority is down, too.
     shared.kill("b")
     shared.kill("c")
-    told = ask(shared)
-    assert faults(told) == [("stopped", "b"), ("stopped", "c"), ("disk nearly full", "a")]
-    assert "coterie member b --data-dir" in told["text"]
-    assert "Writes need 2 of 3 voters, and 1 of them answered" in told["text"]
+    diagnosis = ask(shared)
+    assert faults(diagnosis) == [("stopped", "b"), ("stopped", "c"), ("disk nearly full", "a")]
+    assert "coterie member b --data-dir" in diagnosis["text"]
+    assert "Writes need 2 of 3 voters, and 1 of them answered" in diagnosis["text"]
     shared.start("b", "c")
     shared.leader()
     # Without its process, only the folder can tell.
     shared.kill("a")
-    assert faults(ask(shared, "--data-dir", str(folder))) == [("disk full", "a")]
-    (folder / "ballast").unlink()
-    assert faults(ask(shared, "--data-dir", str(folder))) == [("stopped", "a")]
+    assert faults(ask(shared, "--data-dir", str(directory))) == [("disk full", "a")]
+    (directory / "ballast").unlink()
+    assert faults(ask(shared, "--data-dir", str(directory))) == [("stopped", "a")]
     shared.start("a")
 
 
@@ -459,12 +461,12 @@ def test_a_forwarded_port_that_resets_at_once_is_a_stopped_member(monkeypatch: p
 
     monkeypatch.setattr(socket, "create_connection", connect)
     with refusing_address() as address:
-        words = ["doctor", f"coterie://{address}", "--json", "--timeout", TIMEOUT]
+        words = ["doctor", f"coterie://{address}", "--json", "--timeout", DOCTOR_TIMEOUT]
         assert faults(run(words)) == [("stopped", address)]
 
 
 def test_the_doctor_names_a_member_that_was_removed_and_still_runs(tmp_path: Path) -> None:
-    with coterie.Cluster(3) as cluster, cluster.connect(timeout=PATIENCE) as client:
+    with coterie.Cluster(3) as cluster, cluster.connect(timeout=TIMEOUT) as client:
         (tmp_path / "secret").write_bytes(cluster.secret)
         client.members.remove("n2")
         words = [
@@ -472,7 +474,7 @@ def test_the_doctor_names_a_member_that_was_removed_and_still_runs(tmp_path: Pat
             cluster.url,
             "--json",
             "--timeout",
-            TIMEOUT,
+            DOCTOR_TIMEOUT,
             "--secret-file",
             str(tmp_path / "secret"),
         ]
@@ -486,7 +488,7 @@ def test_the_doctor_says_that_a_new_cluster_waits_for_its_members(tmp_path: Path
     words = ["doctor", f"coterie://{peers['a']}", "--json", "--secret-file", str(secret)]
     assert faults(run(words)) == [("stopped", peers["a"])]
     with coterie.Member("a", listen=peers["a"], peers=peers, data_dir=tmp_path / "a", secret=secret):
-        assert faults(run([*words, "--timeout", TIMEOUT])) == [("not formed", "a")]
+        assert faults(run([*words, "--timeout", DOCTOR_TIMEOUT])) == [("not formed", "a")]
 
 
 def test_the_doctor_finds_members_that_were_started_as_separate_clusters(tmp_path: Path) -> None:
@@ -497,8 +499,8 @@ def test_the_doctor_finds_members_that_were_started_as_separate_clusters(tmp_pat
         coterie.Member("b", listen="127.0.0.1:0", data_dir=tmp_path / "b", secret=secret) as other,
     ):
         url = f"coterie://{one.address},{other.address}"
-        told = run(["doctor", url, "--json", "--secret-file", str(secret)])
-        assert first(told)[0] == "separate clusters"
+        diagnosis = run(["doctor", url, "--json", "--secret-file", str(secret)])
+        assert first(diagnosis)[0] == "separate clusters"
 
 
 def test_the_doctor_finds_members_that_were_restored_from_different_backups(tmp_path: Path) -> None:
@@ -510,23 +512,23 @@ def test_the_doctor_finds_members_that_were_restored_from_different_backups(tmp_
     with coterie.Member("old", listen="127.0.0.1:0", data_dir=tmp_path / "old") as old, ExitStack() as stack:
         for name, address in peers.items():
             old.kv[name] = "1"
-            old._core.backup(tmp_path / "backup", PATIENCE)
+            old._core.backup(tmp_path / "backup", TIMEOUT)
             _coterie.restore(tmp_path / "backup", tmp_path / name, "coterie", name, peers, 1 << 30)
             stack.enter_context(coterie.Member(name, listen=address, data_dir=tmp_path / name, secret=secret))
-        told = run(
+        diagnosis = run(
             ["doctor", f"coterie://{','.join(peers.values())}", "--json", "--secret-file", str(secret)]
         )
-    assert first(told)[0] == "separate clusters"
-    assert told["findings"][0]["command"].startswith("coterie restore")
+    assert first(diagnosis)[0] == "separate clusters"
+    assert diagnosis["findings"][0]["command"].startswith("coterie restore")
 
 
 def test_the_doctor_names_certificates_that_expire_soon_or_are_not_accepted(tmp_path: Path) -> None:
-    def options(folder: str, name: str) -> list[str]:
+    def options(directory: str, name: str) -> list[str]:
         files = {"certificate": name, "key": f"{name}-key", "authority": "authority"}
         return [
             word
             for option, file in files.items()
-            for word in (f"--tls-{option}", str(tmp_path / folder / f"{file}.pem"))
+            for word in (f"--tls-{option}", str(tmp_path / directory / f"{file}.pem"))
         ]
 
     with contextlib.redirect_stdout(io.StringIO()):
@@ -537,9 +539,9 @@ def test_the_doctor_names_certificates_that_expire_soon_or_are_not_accepted(tmp_
         secret = tmp_path / "secret"
         secret.write_bytes(cluster.secret)
         words = ["doctor", cluster.url, "--json", "--secret-file", str(secret)]
-        told = run([*words, *options("ours", "client")])
-        assert sorted(faults(told)) == [("certificate expires", name) for name in cluster.names]
-        assert "expires in 11 days" in told["findings"][0]["text"]
+        diagnosis = run([*words, *options("ours", "client")])
+        assert sorted(faults(diagnosis)) == [("certificate expires", name) for name in cluster.names]
+        assert "expires in 11 days" in diagnosis["findings"][0]["text"]
         assert first(run([*words, *options("others", "client")]))[0] == "wrong certificate"
         assert first(run(words))[0] == "wrong certificate"
         # The members take new files without a restart, and keep the earlier ones while these are not complete.
@@ -553,16 +555,20 @@ def test_the_doctor_names_certificates_that_expire_soon_or_are_not_accepted(tmp_
         assert first(run(words))[0] == "certificate expired"
 
 
-def issue(folder: Path, name: str, *, days: int) -> tuple[str, str, str]:
+def issue(directory: Path, name: str, *, days: int) -> tuple[str, str, str]:
     """Replace a certificate by one that ends after some days, with the same key."""
     openssl = shutil.which("openssl")
     if openssl is None:
         pytest.skip("there is no openssl")
-    request, names = folder / "request", folder / "names"
+    request, names = directory / "request", directory / "names"
     names.write_text("subjectAltName=DNS:localhost,IP:127.0.0.1\nextendedKeyUsage=serverAuth,clientAuth\n")
-    certificate, key, authority = folder / f"{name}.pem", folder / f"{name}-key.pem", folder / "authority.pem"
+    certificate, key, authority = (
+        directory / f"{name}.pem",
+        directory / f"{name}-key.pem",
+        directory / "authority.pem",
+    )
     subprocess.run([openssl, "req", "-new", "-key", key, "-subj", f"/CN={name}", "-out", request], check=True)
-    signing = ["-CA", authority, "-CAkey", folder / "authority-key.pem", "-CAcreateserial"]
+    signing = ["-CA", authority, "-CAkey", directory / "authority-key.pem", "-CAcreateserial"]
     subprocess.run(
         [
             openssl,

@@ -35,7 +35,7 @@ class _Lease:
 
 
 class _EtcdHold(RenewedHold):
-    """A place in a lock's queue, held or waiting, as long as its lease is renewed."""
+    """A waiter in a lock's queue, or its holder, as long as its lease is renewed."""
 
     def __init__(self, core: EtcdCore, lease: _Lease, key: bytes, token: int, asked: float) -> None:
         super().__init__(core, key, token, lease.ttl, asked)
@@ -54,7 +54,7 @@ class _EtcdHold(RenewedHold):
 
 
 class _EtcdTicket(Ticket):
-    """A claim to a place whose key names a lease, so that a repeated request finds the same key."""
+    """A claim to be a waiter whose key names a lease, so that a repeated request finds the same key."""
 
     def __init__(self, core: EtcdCore, queue: bytes, value: bytes, ttl: float) -> None:
         super().__init__(core, queue, value, ttl)
@@ -135,7 +135,7 @@ class EtcdCore(EtcdKeys, Queues):
     def enqueue(
         self, queue: bytes, value: bytes, lease: _Lease, timeout: float
     ) -> tuple[_EtcdHold, list[Entry]]:
-        """Take the last place in a queue, and return it with all places."""
+        """Join a queue, and return the new waiter with all waiters."""
         asked = now()
         key = queue + b"/%x" % lease.id
         listing = {"request_range": _queue_range(queue)}
@@ -167,7 +167,7 @@ class EtcdCore(EtcdKeys, Queues):
                 if not all(is_put for is_put, _, _ in events):
                     return
         except (CompactedError, StoppedError):
-            pass  # the place may have been given up in history that was discarded or lost
+            pass  # the waiter may have left in history that was discarded or lost
         finally:
             watch.close()
 
@@ -180,9 +180,9 @@ class EtcdCore(EtcdKeys, Queues):
         hold.of.until = asked + hold.ttl * (1 - DRIFT)
 
     def free(self, key: bytes, token: int, timeout: float) -> bool:
-        """Delete the key of a place in a queue, and return whether it existed."""
+        """Delete the key of a waiter in a queue, and return whether it existed."""
         name, revision = text_of(key), str(token)
-        # The revision keeps a late copy of this request from deleting a later place with the same lease and
+        # The revision keeps a late copy of this request from deleting a later waiter with the same lease and
         # key.
         same = {"key": name, "target": "CREATE", "result": "EQUAL", "create_revision": revision}
         question = {"compare": [same], "success": [{"request_delete_range": {"key": name}}]}

@@ -80,7 +80,7 @@ class Stream:
         until = now() + limit
         while True:
             left = until - now()
-            # A time-out of 0 would make the socket non-blocking, and raise another exception.
+            # A timeout of 0 would make the socket non-blocking, and raise another exception.
             self._socket.settimeout(max(0.001, min(left, _QUIET)))
             try:
                 data = self._socket.recv(1 << 16)

@@ -122,7 +122,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
         """Return entries, whether there are more, the number of all entries, and the revision."""
         start, end, prefix, limit, descending, keys_only, count_only, revision, timeout = question
         self._refuse_history(revision)
-        # Each request has the time-out, because many records may come slowly.
+        # Each request has the timeout, because many records may come slowly.
         until = now() + timeout
         while True:
             present = self._latest(timeout)
@@ -178,7 +178,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
     def _turn(self, timeout: float) -> AbstractContextManager[RenewedHold | None]:
         """Return a context in which few other clients change the store. It waits for `timeout` seconds at most.
 
-        The turn ends with the context, or earlier with a commit that deletes the key of the returned place.
+        The turn ends with the context, or earlier with a commit that deletes the key of the returned waiter.
         """
 
     def _commit_some(self, waiting: Sequence[Transaction]) -> None:
@@ -236,7 +236,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
 
         done = self.ask(commit, max(0.0, until - now()), changes=True, size=batch.size)
         if turn is not None and isinstance(done[1], self.errors.NoNodeError):
-            # Its place has ended with its session, during an outage. Nothing else was wrong.
+            # Its waiter has ended with its session, during an outage. Nothing else was wrong.
             return self._is_made(present, batch, until, None)
         if any(isinstance(result, Exception) for result in done):
             # The conflict may be with this request's own first copy, whose answer was lost.

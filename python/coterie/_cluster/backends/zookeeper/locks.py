@@ -33,7 +33,7 @@ _TURNS = b"\0changes"
 
 
 class _Waiter(RenewedHold):
-    """A place in a queue, which exists as long as its session."""
+    """A waiter in a queue, which exists as long as its session."""
 
     def __init__(self, core: ZookeeperCore, session: Session, path: str, token: int, asked: float) -> None:
         super().__init__(core, path.encode(), token, session.ttl, asked)
@@ -44,7 +44,7 @@ class _Waiter(RenewedHold):
 
 
 class _Ticket(Ticket):
-    """A claim to a place. The name of its node begins with an id, by which a repeated request finds it."""
+    """A claim to be a waiter. The name of its node begins with an id, by which a repeated request finds it."""
 
     def __init__(self, core: ZookeeperCore, queue: bytes, value: bytes, ttl: float) -> None:
         super().__init__(core, queue, value, ttl)
@@ -62,7 +62,7 @@ class _Ticket(Ticket):
         path, stat = core.ask(lambda limit: self._create(session, limit), timeout)
         waiter = _Waiter(core, session, path, stat.czxid, self._asked)
         core.renewals.add(waiter)
-        # If this place is lost, the next one needs another id, or `_find` could return the old node.
+        # If this waiter is lost, the next one needs another id, or `_find` could return the old node.
         self._begin()
         return waiter, None
 
@@ -159,7 +159,7 @@ class ZookeeperCore(ZookeeperKeys, Queues):
     @contextlib.contextmanager
     def _turn(self, timeout: float) -> Iterator[RenewedHold | None]:
         # This is only for fairness: a commit out of turn may fail, but does no harm. So nobody looks again at the queue
-        # when the client before it has given up its place, because all others would wait for that.
+        # when the client before it has left the queue, because all others would wait for that.
         ticket, until = self._claim(_TURNS, b"", SESSION_TTL, elects=False), now() + timeout
         try:
             with contextlib.suppress(CoterieError):
@@ -189,7 +189,7 @@ class ZookeeperCore(ZookeeperKeys, Queues):
         hold.renewed(asked, held=not isinstance(result, Exception))
 
     def free(self, path: str, session: Session, timeout: float) -> bool:
-        """Delete the node of a place, and return whether it existed."""
+        """Delete the node of a waiter, and return whether it existed."""
         if session.is_over():
             return False  # nobody keeps the session alive, and the node ends with it
         try:
@@ -208,8 +208,8 @@ class ZookeeperCore(ZookeeperKeys, Queues):
     def close(self) -> None:
         """Release all locks, and close the client."""
         self.renewals.release_all()
-        # In an outage, each deletion would wait for its whole time-out.
+        # In an outage, each deletion would wait for its whole timeout.
         for above in self._queues if self.trouble() is None else ():
-            with contextlib.suppress(self.errors.NoNodeError, CoterieError):  # others may have places there
+            with contextlib.suppress(self.errors.NoNodeError, CoterieError):  # others may have waiters there
                 self.request(lambda client: client.delete_async(above), CLOSE_TIMEOUT)  # noqa: B023 - called at once
         super().close()

@@ -56,7 +56,7 @@ class ZookeeperServer(Server):
             raise wrong_address(url, _FORM, f"{address.path + address.more!r} is not a folder in ZooKeeper")
         hosts = ",".join(address.hosts)
         super().__init__(hosts, timeout, tls_files(tls))
-        #: The parent of all nodes that Coterie creates, in the folder of the address.
+        #: The parent of all nodes that Coterie creates, in the directory of the address.
         self.root = f"{address.path}/coterie"
         settings: dict[str, Any] = {
             "hosts": hosts,
@@ -141,7 +141,7 @@ class ZookeeperServer(Server):
     def make(self, path: str, timeout: float, value: bytes = b"") -> None:
         """Create a node and its parents, if they do not exist."""
         until = now() + timeout
-        # Other users may have folders beside the one in the address.
+        # Other users may have directories beside the one in the address.
         above = self.root.rsplit("/", 2)[0]
         if above:
             self.request(lambda client: client.ensure_path_async(above, self._everybody), timeout)

@@ -102,7 +102,7 @@ class Session(logging.LoggerAdapter[logging.Logger]):
         elif str(msg).startswith("Connection dropped") and is_refusal(str(args)):
             self.refused = str(args[0])
             self._settled.set()
-        # The engine itself warns of outages.
+        # The backend itself warns of outages.
         super().log(logging.INFO if level == logging.WARNING else level, msg, *args, **named)
 
     def _forget_history(self) -> None:
@@ -162,7 +162,7 @@ class Session(logging.LoggerAdapter[logging.Logger]):
                 self.client.stop()
                 self.client.close()
 
-        # In a thread, because kazoo's `stop` takes no time-out.
+        # In a thread, because kazoo's `stop` takes no timeout.
         ending = threading.Thread(target=end, name="coterie-close", daemon=True)
         ending.start()
         ending.join(_END_TIMEOUT)

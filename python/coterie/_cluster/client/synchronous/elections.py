@@ -75,7 +75,7 @@ class Election:
             Seconds to wait; None: no limit.
             Ctrl-C ends the waiting, and gives up its place in the queue.
         """
-        # A second campaign would wait for ever behind this object's own leadership.
+        # A second campaign would wait forever behind this object's own leadership.
         if self._holds.is_held():
             raise RuntimeError(f"this object is already the leader of {shown(self._name)}")
         hold = self._core.acquire(
@@ -125,7 +125,7 @@ class Election:
 
     def _leader_after_outage(self) -> Leader | None:
         while True:
-            with contextlib.suppress(UnavailableError):  # it was raised after the client's time-out
+            with contextlib.suppress(UnavailableError):  # it was raised after the client's timeout
                 return self.leader()
 
     def __repr__(self) -> str:

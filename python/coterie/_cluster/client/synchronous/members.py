@@ -49,7 +49,7 @@ class Members:
             The name of the new member.
         address : str
             ``host:port`` where the new member already listens. Start it first, with this cluster's members as
-            its `peers` and with an empty folder.
+            its `peers` and with an empty directory.
         timeout : float, optional
             Seconds for the change.
 

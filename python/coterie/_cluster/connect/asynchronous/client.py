@@ -59,7 +59,7 @@ def connect(
         Other services can store keys, watches, locks and elections: ``etcd://host:port,host:port``,
         ``zookeeper://host:port,host:port`` and ``redis://host:port/0``. An s after the scheme's name
         (``etcds://``) means TLS. Two more schemes offer only locks and elections, between the processes of
-        this machine: ``shm://name`` in shared memory, and ``file:///run/lock/app`` in a folder.
+        this machine: ``shm://name`` in shared memory, and ``file:///run/lock/app`` in a directory.
     timeout
         Seconds that each request may take, unless the method is given its own `timeout`. Waiting for a lock
         has a separate limit.
