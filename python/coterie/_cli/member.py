@@ -35,7 +35,7 @@ def run(args: argparse.Namespace) -> int:
     if args.data_dir is None:
         raise ConfigError("--data-dir is missing: name a folder for the data of this member")
     log_to_stderr()
-    settings = settings_of(args, Member) | {"peers": peers_of(args.peers or "")}
+    settings: dict[str, Any] = settings_of(args, Member) | {"peers": peers_of(args.peers or "")}
     with Member(**settings, **trust(args)) as member, contextlib.ExitStack() as stack:
         if args.metrics is not None:
             from coterie import metrics  # noqa: PLC0415 - slow to import, and few runs need it

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from coterie._base.exports import publish_classes as _publish_classes
 from coterie.ring._algorithms import Anchor, BoundedLoad, ConsistentHash, Jump, Ketama, Maglev, Rendezvous
-from coterie.ring._ring import Laws, Ring, _restore  # noqa: F401 - pickles name `coterie.ring._restore`
+from coterie.ring._ring import Laws, Ring, _restore
 
 __all__ = [
     "Anchor",
@@ -37,3 +37,4 @@ def __dir__() -> list[str]:
 
 
 _publish_classes(__name__)
+_restore.__module__ = __name__  # the name that pickles of all releases have

@@ -304,9 +304,6 @@ def _restore(
     return cls._place(nodes, names, weights, settings, name, memory)
 
 
-_restore.__module__ = "coterie.ring"
-
-
 def _name_of(node: Node, name: Callable[[Node], str]) -> str:
     text = name(node)
     if not isinstance(text, str):

@@ -112,9 +112,9 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
     outcome = yield
     report: pytest.TestReport = outcome.get_result()
     if call.when == "call" and call.excinfo is not None and (made := _worlds.get(item)):
-        from coterie.testing import _story_of  # noqa: PLC0415 - the extension is loaded by the fixture
+        from coterie.testing._runner import story_of  # noqa: PLC0415 - the fixture has loaded the extension
 
-        for story in filter(None, (_story_of(world) for world in list(made))):
+        for story in filter(None, (story_of(world) for world in list(made))):
             report.sections.append(("simulated world", story))
 
 

@@ -518,7 +518,7 @@ def _ignore(root: Path) -> None:
         marker.write_text("*\n", encoding="utf-8")
 
 
-def _story_of(world: World) -> str | None:
+def story_of(world: World) -> str | None:
     """Return the report of a world from the fixture `coterie_world`; None if the world has not failed."""
     failure = world._failure()
     if failure is None:

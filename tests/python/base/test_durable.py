@@ -54,4 +54,4 @@ def test_a_file_system_without_it_gets_fsync_and_a_failure_is_raised(macos: Mock
 
 def test_no_other_module_calls_fsync() -> None:
     files = Path(coterie.__file__).parent.rglob("*.py")
-    assert [file.name for file in files if "os.fsync(" in file.read_text()] == ["_durable.py"]
+    assert [file.name for file in files if "os.fsync(" in file.read_text()] == ["durable.py"]

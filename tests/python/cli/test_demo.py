@@ -92,7 +92,7 @@ def test_commands_say_in_a_line_what_is_wrong(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "told"),
+    ("options", "message"),
     [
         ("--listen nohost", '--listen: "nohost" must be host:port'),
         ("--listen 0.0.0.0:0", "set --insecure if"),

@@ -10,11 +10,11 @@ from types import ModuleType
 import pytest
 
 HERE = Path(__file__).parent
-SCRIPTS = sorted((HERE.parent / "scripts").glob("*.txt"))
+SCRIPTS = sorted((HERE.parents[1] / "scripts").glob("*.txt"))
 
 
 def beside(name: str) -> ModuleType:
-    """Import a module of this folder, which is not a package."""
+    """Import a module of this directory, which is not a package."""
     spec = importlib.util.spec_from_file_location(name, HERE / f"{name}.py")
     assert spec is not None
     assert spec.loader is not None
