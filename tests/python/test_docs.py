@@ -26,12 +26,12 @@ IMPORTED = {"coterie.array": {"da": coterie.array}}
 class Finder(doctest.DocTestFinder):
     """Finds a class in the file that defines it, although its `__module__` is a public module.
 
-    It overrides a private method of `doctest`. Without that method, the guard below misses the example of `Pool.map`.
+    It overrides a private method of `doctest`. Without that method, the guard below misses the example of `Balancer.remove`.
     """
 
     def _from_module(self, module, thing):
         if isinstance(thing, type) and module.__file__.endswith(".py"):
-            return bool(
+            return vars(module).get(thing.__name__) is thing and bool(
                 re.search(rf"^ *class {thing.__name__}\b", inspect.getsource(module), flags=re.MULTILINE)
             )
         return super()._from_module(module, thing)
@@ -40,7 +40,7 @@ class Finder(doctest.DocTestFinder):
 def doctests() -> list[doctest.DocTest]:
     finder = Finder(exclude_empty=True)
     names = ["coterie", *(module.name for module in pkgutil.walk_packages(coterie.__path__, "coterie."))]
-    found = [
+    tests = [
         test
         for name in names
         if name not in OPTIONAL
@@ -48,19 +48,19 @@ def doctests() -> list[doctest.DocTest]:
             import_module(name), name, extraglobs=IMPORTED.get(".".join(name.split(".")[:2]))
         )
     ]
-    return [test for test in found if test.examples]
+    return [test for test in tests if test.examples]
 
 
 def blocks() -> list[tuple[str, CodeType]]:
-    found = []
+    compiled = []
     for page in PAGES:
         text = page.read_text(encoding="utf-8")
         for match in re.finditer(r"^```python\n(.*?)^```$", text, flags=re.MULTILINE | re.DOTALL):
             line = text.count("\n", 0, match.start()) + 1
             # The blank lines make a traceback name the right line of the page.
             code = compile("\n" * line + match[1], str(page), "exec", dont_inherit=True)
-            found.append((f"{page.relative_to(ROOT)}:{line}", code))
-    return found
+            compiled.append((f"{page.relative_to(ROOT)}:{line}", code))
+    return compiled
 
 
 def with_requirements(test: doctest.DocTest) -> object:
@@ -78,15 +78,15 @@ def test_docstring(example: doctest.DocTest) -> None:
 
 
 @pytest.mark.parametrize(
-    ("place", "code"), blocks(), ids=lambda value: value if isinstance(value, str) else ""
+    ("location", "code"), blocks(), ids=lambda value: value if isinstance(value, str) else ""
 )
-def test_page(place: str, code: CodeType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_page(location: str, code: CodeType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # Each block stands alone, as a reader would copy it, and leaves nothing behind.
     monkeypatch.chdir(tmp_path)
-    exec(code, {"__name__": place})
+    exec(code, {"__name__": location})
 
 
 def test_the_guard_sees_examples_and_blocks() -> None:
-    assert any(test.name.endswith(".Pool.map") for test in doctests())
-    assert sum(place.startswith("README.md") for place, _ in blocks()) >= 1
-    assert sum(place.startswith("docs/") for place, _ in blocks()) >= 40
+    assert any(test.name.endswith(".Balancer.remove") for test in doctests())
+    assert sum(location.startswith("README.md") for location, _ in blocks()) >= 1
+    assert sum(location.startswith("docs/") for location, _ in blocks()) >= 40
