@@ -73,7 +73,7 @@ def pytest_unconfigure() -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Store the id of the test for the reports of its failures."""
-    # Pytest leaves out the path of a file that is outside of its root folder.
+    # Pytest leaves out the path of a file that is outside of its root directory.
     path = item.path if hasattr(item, "path") else item.fspath  # pytest 6
     _options.current.test = f"{path}::{item.nodeid.partition('::')[2]}"
 
@@ -112,9 +112,9 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
     outcome = yield
     report: pytest.TestReport = outcome.get_result()
     if call.when == "call" and call.excinfo is not None and (made := _worlds.get(item)):
-        from coterie.testing import _story_of  # noqa: PLC0415 - the extension is loaded by the fixture
+        from coterie.testing._runner import story_of  # noqa: PLC0415 - the fixture has loaded the extension
 
-        for story in filter(None, (_story_of(world) for world in list(made))):
+        for story in filter(None, (story_of(world) for world in list(made))):
             report.sections.append(("simulated world", story))
 
 
@@ -122,7 +122,7 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
     """In a worker of pytest-xdist, send what the summary needs to the process that writes it."""
     output = getattr(session.config, "workeroutput", None)
     if output is not None:
-        output["coterie"] = [str(folder) for folder in _options.current.saved], _options.current.remarks
+        output["coterie"] = [str(directory) for directory in _options.current.saved], _options.current.remarks
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -134,11 +134,11 @@ def pytest_testnodedown(node: Any) -> None:
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
-    """List the folders in which failed worlds were saved, and the tests whose worlds had too few faults."""
+    """List the directories in which failed worlds were saved, and the tests whose worlds had too few faults."""
     if _options.current.saved:
         terminalreporter.section("worlds that failed")
-        for folder in _options.current.saved:
-            terminalreporter.write_line(_options.shown(folder))
+        for directory in _options.current.saved:
+            terminalreporter.write_line(_options.shown(directory))
     if _options.current.remarks:
         terminalreporter.section("worlds without faults")
         for remark in _options.current.remarks:
