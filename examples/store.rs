@@ -113,17 +113,17 @@ fn watches(store: &mut Store, puts: &[Bytes], keys: u64, key: impl Fn(u64) -> By
     for token in 10_000..10_100 {
         store.watch(token, watch(KeyRange::prefix(format!("/quiet/{token}").into())));
     }
-    let mut told = 0;
+    let mut notified = 0;
     measure("put under 10,000 watches of one key each", puts.len() as u64, || {
         for (index, put) in (1..).zip(puts) {
             store.execute(index, put);
             for (token, _) in store.take_watched() {
-                told += 1;
+                notified += 1;
                 store.watch(token, watch(KeyRange::One(key(token))));
             }
         }
     });
-    println!("{told:>12} of them told");
+    println!("{notified:>12} of them told");
 }
 
 /// Leases that come and go with a key each, and a lock that goes round among 8.

@@ -316,7 +316,7 @@ mod planted {
     use coterie::verification::sim::{FaultPlan, ShrinkTrial, shrink};
 
     /// A planted bug that was seen.
-    struct Found {
+    struct Catch {
         seed: u64,
         worlds: u64,
         failure: WorldFailure,
@@ -327,14 +327,14 @@ mod planted {
         let mut good = true;
         println!("{:34} {:>6} {:>6} {:>6}  seen as", "worlds until it is seen", "least", "median", "most");
         for &mutant in chosen {
-            let found = hunt(options, mutant);
-            let worlds = |found: &Option<Found>| found.as_ref().map_or(options.limit + 1, |it| it.worlds);
-            let mut counts: Vec<u64> = found.iter().map(worlds).collect();
+            let catches = hunt(options, mutant);
+            let worlds = |catch: &Option<Catch>| catch.as_ref().map_or(options.limit + 1, |it| it.worlds);
+            let mut counts: Vec<u64> = catches.iter().map(worlds).collect();
             counts.sort_unstable();
             let median = counts[counts.len() / 2];
             let most = counts[counts.len() - 1];
             let mut names = BTreeMap::<&'static str, u64>::new();
-            for one in found.iter().flatten() {
+            for one in catches.iter().flatten() {
                 *names.entry(one.failure.violation.invariant).or_default() += 1;
             }
             let mut names: Vec<_> = names.into_iter().map(|(name, count)| (count, name)).collect();
@@ -356,8 +356,8 @@ mod planted {
             "", "seed", "faults", "seconds", "took", "trials"
         );
         for &mutant in chosen {
-            for found in hunt(options, mutant).into_iter().flatten() {
-                all.push(shrink_one(options, mutant, &found, timeout));
+            for catch in hunt(options, mutant).into_iter().flatten() {
+                all.push(shrink_one(options, mutant, &catch, timeout));
             }
         }
         let median = |of: fn(&Size) -> f64| {
@@ -380,16 +380,16 @@ mod planted {
         took: f64,
     }
 
-    fn shrink_one(options: &Options, mutant: Planted, found: &Found, timeout: Duration) -> Size {
+    fn shrink_one(options: &Options, mutant: Planted, catch: &Catch, timeout: Duration) -> Size {
         let begun = Instant::now();
-        let plan = plan_of(options, found.seed);
-        let kind = found.failure.violation.kind();
-        let at = found.failure.at.since(coterie::base::time::Instant::ZERO);
+        let plan = plan_of(options, catch.seed);
+        let kind = catch.failure.violation.kind();
+        let at = catch.failure.at.since(coterie::base::time::Instant::ZERO);
         let trial = |plan: &FaultPlan, length| {
             if begun.elapsed() > timeout {
                 return ShrinkTrial::Stop;
             }
-            match run(options, mutant, found.seed, Some(plan), length) {
+            match run(options, mutant, catch.seed, Some(plan), length) {
                 Err(failure) if failure.violation.kind() == kind => {
                     ShrinkTrial::Same(failure.at.since(coterie::base::time::Instant::ZERO))
                 }
@@ -402,14 +402,14 @@ mod planted {
         println!(
             "{:34} {:>6} {:>6} -> {:>3} {:>7.2} -> {:>6.2} {took:>6.1} {:>7}  {kind}",
             mutant.name(),
-            found.seed,
+            catch.seed,
             plan.faults.len(),
             shrunk.plan.faults.len(),
             at.as_secs_f64(),
             shrunk.length.as_secs_f64(),
             shrunk.trials,
         );
-        let again = run(options, mutant, found.seed, Some(&shrunk.plan), shrunk.length);
+        let again = run(options, mutant, catch.seed, Some(&shrunk.plan), shrunk.length);
         assert!(
             again.is_err_and(|failure| failure.violation.kind() == kind),
             "what was shrunk fails in the same way"
@@ -464,8 +464,8 @@ mod planted {
     }
 
     /// The first failure in each range of seeds.
-    fn hunt(options: &Options, mutant: Planted) -> Vec<Option<Found>> {
-        let found = Mutex::new(Vec::new());
+    fn hunt(options: &Options, mutant: Planted) -> Vec<Option<Catch>> {
+        let catches = Mutex::new(Vec::new());
         let next = AtomicU64::new(0);
         std::thread::scope(|scope| {
             for _ in 0..options.threads {
@@ -479,15 +479,15 @@ mod planted {
                         let seen = (0..options.limit).find_map(|count| {
                             let seed = first + count;
                             let failure = run(options, mutant, seed, None, HORIZON + EPILOGUE).err()?;
-                            Some(Found { seed, worlds: count + 1, failure })
+                            Some(Catch { seed, worlds: count + 1, failure })
                         });
-                        found.lock().expect("no panic").push((range, seen));
+                        catches.lock().expect("no panic").push((range, seen));
                     }
                 });
             }
         });
-        let mut found = found.into_inner().expect("no panic");
-        found.sort_by_key(|(range, _)| *range);
-        found.into_iter().map(|(_, seen)| seen).collect()
+        let mut catches = catches.into_inner().expect("no panic");
+        catches.sort_by_key(|(range, _)| *range);
+        catches.into_iter().map(|(_, seen)| seen).collect()
     }
 }

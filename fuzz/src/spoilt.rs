@@ -57,14 +57,14 @@ impl Edit {
     fn spoil(&self, bytes: &mut Vec<u8>) {
         match self {
             Self::Set { at, byte } => {
-                if let Some(place) = place(*at, bytes.len()) {
-                    bytes[place] = *byte;
+                if let Some(offset) = offset_in(*at, bytes.len()) {
+                    bytes[offset] = *byte;
                 }
             }
             Self::Number { at, edge, wide } => {
                 let width = if *wide { size_of::<u64>() } else { size_of::<u32>() };
-                if let Some(place) = place(*at, (bytes.len() + 1).saturating_sub(width)) {
-                    bytes[place..place + width].copy_from_slice(&number(*edge).to_le_bytes()[..width]);
+                if let Some(offset) = offset_in(*at, (bytes.len() + 1).saturating_sub(width)) {
+                    bytes[offset..offset + width].copy_from_slice(&number(*edge).to_le_bytes()[..width]);
                 }
             }
             Self::Remove { at, count } => {
@@ -77,19 +77,19 @@ impl Edit {
                 bytes.splice(to..to, again);
             }
             Self::Insert { at, bytes: more } => {
-                let at = place(*at, bytes.len() + 1).unwrap_or(0);
+                let at = offset_in(*at, bytes.len() + 1).unwrap_or(0);
                 bytes.splice(at..at, more.iter().copied());
             }
         }
     }
 }
 
-fn place(at: u16, length: usize) -> Option<usize> {
+fn offset_in(at: u16, length: usize) -> Option<usize> {
     usize::from(at).checked_rem(length)
 }
 
 fn stretch(at: u16, count: u8, length: usize) -> (usize, usize) {
-    let from = place(at, length + 1).unwrap_or(0);
+    let from = offset_in(at, length + 1).unwrap_or(0);
     (from, (from + usize::from(count)).min(length))
 }
 

@@ -66,9 +66,9 @@ fn frames_of_a_stream() {
 }
 
 /// The frames up to the first invalid one, and the error.
-type Taken = (Vec<Frame>, Option<BadFrame>);
+type Decoded = (Vec<Frame>, Option<BadFrame>);
 
-fn at_once(stream: &[u8]) -> Taken {
+fn at_once(stream: &[u8]) -> Decoded {
     let mut rest = Bytes::copy_from_slice(stream);
     let mut frames = Vec::new();
     loop {
@@ -80,7 +80,7 @@ fn at_once(stream: &[u8]) -> Taken {
     }
 }
 
-fn in_pieces(stream: &[u8], pieces: &[u8]) -> Taken {
+fn in_pieces(stream: &[u8], pieces: &[u8]) -> Decoded {
     let (mut buffer, mut rest, mut frames) = (BytesMut::new(), stream, Vec::new());
     for piece in pieces.iter().cycle() {
         let (now, later) = rest.split_at((1 + usize::from(*piece)).min(rest.len()));

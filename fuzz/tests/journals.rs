@@ -115,8 +115,8 @@ impl Damage {
                 if let Some(name) = pick(files, *file) {
                     let mut bytes = files.read(&name).expect("it is listed").to_vec();
                     files.remove(&name).expect("it is listed");
-                    if let Some(place) = bytes.get_mut(16..24) {
-                        place.copy_from_slice(&number(*to).to_le_bytes());
+                    if let Some(field) = bytes.get_mut(16..24) {
+                        field.copy_from_slice(&number(*to).to_le_bytes());
                     }
                     put(files, &named(*to), bytes, *summed);
                 }
@@ -185,7 +185,7 @@ fn a_version_that_is_not_ours() {
         let known = (coterie::base::wire::VERSION_MIN..=coterie::base::wire::VERSION).contains(version);
         match Wal::open(&mut files, SETTINGS) {
             Ok(_) => assert!(known, "version {version}"),
-            Err(WalError::UnknownVersion { version: found, .. }) => assert!(!known && found == *version),
+            Err(WalError::UnknownVersion { version: reported, .. }) => assert!(!known && reported == *version),
             Err(other) => panic!("version {version}: {other}"),
         }
     });

@@ -164,10 +164,10 @@ fn open(snapshots: SnapshotStore) -> Machine<Store> {
 fn apply(machine: &mut Machine<Store>, deeds: &[Deed]) {
     let first = machine.applied().index + 1;
     let mut commands = vec![encoded(LogCommand::Open)];
-    for (place, deed) in deeds.iter().enumerate() {
+    for (position, deed) in deeds.iter().enumerate() {
         let command = deed.command().to_bytes();
-        let stamp = SessionStamp { session: first, sequence: place as u64 + 1, answered_below: 1 };
-        commands.push(encoded(if place % 3 == 0 {
+        let stamp = SessionStamp { session: first, sequence: position as u64 + 1, answered_below: 1 };
+        commands.push(encoded(if position % 3 == 0 {
             LogCommand::Plain(&command)
         } else {
             LogCommand::Stamped(stamp, &command)

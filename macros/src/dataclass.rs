@@ -58,8 +58,8 @@ fn crossing(variant: &Variant, module: &str) -> Result<(TokenStream, TokenStream
     let bindings = variant.fields.iter().map(|field| &field.binding);
     if option(&variant.attributes, "python", "itself")?.is_some() {
         let shown = quote!(#pattern => { #(crate::bindings::words::PythonValue::show(#bindings, py))* });
-        let value = variant.value(&[quote!(found)]);
-        let read = quote!(if let Some(found) = crate::bindings::words::PythonValue::read_if(value)? { return Ok(Some(#value)); });
+        let value = variant.value(&[quote!(inner)]);
+        let read = quote!(if let Some(inner) = crate::bindings::words::PythonValue::read_if(value)? { return Ok(Some(#value)); });
         return Ok((shown, read));
     }
     let name = class_name(&variant.name, &variant.attributes)?;
@@ -122,8 +122,8 @@ fn field_name(field: &Field) -> Result<String> {
     match (&field.member, option(&field.attributes, "python", "name")?) {
         (_, Some(name)) => Ok(name),
         (syn::Member::Named(name), None) => Ok(name.to_string()),
-        (syn::Member::Unnamed(place), None) => {
-            Err(Error::new(place.span, "#[python(name = \"…\")] is missing: Python's fields have names"))
+        (syn::Member::Unnamed(position), None) => {
+            Err(Error::new(position.span, "#[python(name = \"…\")] is missing: Python's fields have names"))
         }
     }
 }

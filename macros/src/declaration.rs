@@ -58,11 +58,11 @@ impl Declaration {
 }
 
 fn fields(fields: Fields) -> Vec<Field> {
-    let field = |(place, field): (usize, syn::Field)| {
-        let member = field.ident.clone().map_or_else(|| Member::from(place), Member::Named);
+    let field = |(position, field): (usize, syn::Field)| {
+        let member = field.ident.clone().map_or_else(|| Member::from(position), Member::Named);
         // The prefix keeps the variables from hiding names that the derived code uses.
         let binding =
-            field.ident.map_or_else(|| format_ident!("its_{place}"), |name| format_ident!("its_{name}"));
+            field.ident.map_or_else(|| format_ident!("its_{position}"), |name| format_ident!("its_{name}"));
         Field { member, binding, attributes: field.attrs, of: field.ty }
     };
     fields.into_iter().enumerate().map(field).collect()
@@ -93,28 +93,28 @@ impl Variant {
 
     /// Returns the only literal in the attribute `#[name(literal)]`.
     pub(crate) fn literal(&self, name: &str) -> Result<Lit> {
-        let found = self.attributes.iter().find(|attribute| attribute.path().is_ident(name));
-        let found = found.ok_or_else(|| Error::new(self.name.span(), format!("#[{name}(…)] is missing")))?;
-        found.parse_args()
+        let attribute = self.attributes.iter().find(|attribute| attribute.path().is_ident(name));
+        let attribute = attribute.ok_or_else(|| Error::new(self.name.span(), format!("#[{name}(…)] is missing")))?;
+        attribute.parse_args()
     }
 }
 
 /// Returns the text of an option in `#[attribute(option, option = "…")]`: empty if the option has no text,
 /// and `None` if there is no such option.
 pub(crate) fn option(attributes: &[Attribute], name: &str, option: &str) -> Result<Option<String>> {
-    let mut found = None;
+    let mut setting = None;
     for attribute in attributes.iter().filter(|attribute| attribute.path().is_ident(name)) {
         attribute.parse_nested_meta(|meta| {
             let has_text = meta.input.peek(syn::Token![=]);
             // The text of every option is parsed, wanted or not, because the parser must get past it.
             let text = if has_text { meta.value()?.parse::<syn::LitStr>()?.value() } else { String::new() };
             if meta.path.is_ident(option) {
-                found = Some(text);
+                setting = Some(text);
             }
             Ok(())
         })?;
     }
-    Ok(found)
+    Ok(setting)
 }
 
 /// Returns the documentation among `attributes`, line by line.

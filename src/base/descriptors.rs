@@ -79,7 +79,7 @@ impl Drop for MarkedDescriptor {
 fn mark(descriptor: RawFd, ours: bool) {
     guard_forks();
     // A descriptor beyond the table stays open in a child.
-    let Some((word, bit)) = place(descriptor) else { return };
+    let Some((word, bit)) = bit_of(descriptor) else { return };
     if ours {
         word.fetch_or(bit, SeqCst);
     } else {
@@ -87,7 +87,7 @@ fn mark(descriptor: RawFd, ours: bool) {
     }
 }
 
-fn place(descriptor: RawFd) -> Option<(&'static AtomicU64, u64)> {
+fn bit_of(descriptor: RawFd) -> Option<(&'static AtomicU64, u64)> {
     let descriptor = usize::try_from(descriptor).ok()?;
     Some((OURS.get(descriptor / 64)?, 1 << (descriptor % 64)))
 }

@@ -33,7 +33,7 @@ pub fn reached_by_majority<V: Ord + Copy>(
     let count = voters.len();
     // In ascending order, the values from this place on are those of a majority. Without voters, the
     // subtraction fails.
-    let place = count.checked_sub(majority(count))?;
+    let rank = count.checked_sub(majority(count))?;
     if count <= STACK {
         // For so few values, an insertion sort is faster than any library's sort, and allocates nothing.
         let mut sorted = [reached(voters.next()?); STACK];
@@ -45,10 +45,10 @@ pub fn reached_by_majority<V: Ord + Copy>(
             }
             sorted[at] = value;
         }
-        return sorted.get(place).copied();
+        return sorted.get(rank).copied();
     }
     let mut all: Vec<V> = voters.map(reached).collect();
-    Some(*all.select_nth_unstable(place).1)
+    Some(*all.select_nth_unstable(rank).1)
 }
 
 /// Returns the result of a vote of `voters`, where `answer` gives each voter's answer (`None`: not yet).

@@ -57,10 +57,10 @@ impl Random {
         mix(self.state)
     }
 
-    /// Returns the word that comes after `place` further draws, without advancing the generator.
+    /// Returns the word that comes after `position` further draws, without advancing the generator.
     #[inline]
-    pub const fn nth(&self, place: u64) -> u64 {
-        mix(self.state.wrapping_add(self.step.wrapping_mul(place.wrapping_add(1))))
+    pub const fn nth(&self, position: u64) -> u64 {
+        mix(self.state.wrapping_add(self.step.wrapping_mul(position.wrapping_add(1))))
     }
 
     /// An integer in `0..bound`; 0 when `bound` is 0.
@@ -131,8 +131,8 @@ mod tests {
     fn any_word_can_be_had_without_those_before_it() {
         let mut random = Random::new(9).split();
         let still = random.clone();
-        for place in 0..100 {
-            assert_eq!(still.nth(place), random.word());
+        for position in 0..100 {
+            assert_eq!(still.nth(position), random.word());
         }
     }
 

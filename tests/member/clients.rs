@@ -135,8 +135,8 @@ fn a_watch_goes_on_over_the_next_connection_and_tells_all_of_it_once() {
     wait(|done| watcher.begun(done)).expect("it has begun");
     let mut seen = Vec::new();
     for round in 0..4 {
-        for place in 0..20 {
-            put(&client, &format!("w/{round}/{place}"), "1").expect("written");
+        for number in 0..20 {
+            put(&client, &format!("w/{round}/{number}"), "1").expect("written");
         }
         // Kill the member to which the client is connected, and start it again.
         let connected = network.connection().expect("a connection").member;
@@ -152,10 +152,10 @@ fn a_watch_goes_on_over_the_next_connection_and_tells_all_of_it_once() {
             );
         }
     }
-    let told = |round: usize| {
-        (0..20).map(move |place| format!("w/{round}/{place}")).chain([format!("w/{round}/last")])
+    let keys_of = |round: usize| {
+        (0..20).map(move |number| format!("w/{round}/{number}")).chain([format!("w/{round}/last")])
     };
-    assert_eq!(seen, (0..4).flat_map(told).collect::<Vec<_>>());
+    assert_eq!(seen, (0..4).flat_map(keys_of).collect::<Vec<_>>());
 }
 
 #[test]

@@ -104,8 +104,8 @@ fn false_evidence_costs_elections_and_never_a_stale_read() {
             scope.spawn(move || {
                 while !over.load(SeqCst) {
                     let before = acknowledged.load(SeqCst);
-                    if let Some(found) = value(member) {
-                        assert!(found >= before, "read {found}, though {before} was acknowledged before");
+                    if let Some(read) = value(member) {
+                        assert!(read >= before, "read {read}, though {before} was acknowledged before");
                         leased.fetch_add(1, SeqCst);
                     }
                     std::thread::sleep(Duration::from_micros(100));
@@ -182,8 +182,8 @@ fn a_leader_that_hears_nobody_is_replaced_and_serves_no_stale_read() {
     assert!(query(Duration::from_millis(200)).is_err(), "it cannot know");
     proxies[&leader].deaf.store(false, SeqCst);
     proxies[&leader].break_all();
-    let found = get(&group.members[&leader], "x", Consistency::Linearizable).expect("it is back");
-    assert_eq!(found.as_deref(), Some("2"));
+    let read = get(&group.members[&leader], "x", Consistency::Linearizable).expect("it is back");
+    assert_eq!(read.as_deref(), Some("2"));
 }
 
 #[test]
@@ -203,6 +203,6 @@ fn a_member_that_is_cut_off_silently_is_replaced_and_comes_back() {
     println!("another leader {:?} after a silent cut", begun.elapsed());
     put(others[0], "x", "2").expect("the other two go on");
     group.members[&leader].heal();
-    let found = get(&group.members[&leader], "x", Consistency::Linearizable).expect("it is back");
-    assert_eq!(found.as_deref(), Some("2"));
+    let read = get(&group.members[&leader], "x", Consistency::Linearizable).expect("it is back");
+    assert_eq!(read.as_deref(), Some("2"));
 }

@@ -46,8 +46,8 @@ fn a_torn_end_is_repaired_and_a_journal_that_is_gone_is_not() {
     bytes.extend_from_slice(b"half of a batch that was being written");
     fs::write(&file, bytes).expect("written");
     group.start_one("a");
-    let found = get(&group.members["a"], "x", Consistency::Linearizable).expect("read");
-    assert_eq!(found.as_deref(), Some("1"));
+    let read = get(&group.members["a"], "x", Consistency::Linearizable).expect("read");
+    assert_eq!(read.as_deref(), Some("1"));
     group.kill("a");
     for file in segments(&group, "a") {
         fs::remove_file(file).expect("removed");
@@ -77,6 +77,6 @@ fn snapshots_end_the_journal_and_bring_a_late_member_up_to_date() {
     });
     group.kill(&late);
     group.start_one(&late);
-    let found = get(&group.members[&late], "key 49", Consistency::Linearizable).expect("read");
-    assert_eq!(found.as_deref(), Some("3999"));
+    let read = get(&group.members[&late], "key 49", Consistency::Linearizable).expect("read");
+    assert_eq!(read.as_deref(), Some("3999"));
 }

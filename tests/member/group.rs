@@ -135,8 +135,8 @@ impl Group {
 pub(crate) fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
     loop {
-        if let Some(found) = look() {
-            return found;
+        if let Some(result) = look() {
+            return result;
         }
         assert!(start.elapsed() < PATIENCE, "no {what} in time");
         std::thread::sleep(Duration::from_millis(2));

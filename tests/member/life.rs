@@ -9,14 +9,14 @@ use coterie::cluster::replica::asks::{MemberAnswer, MemberChange, MemberRequest}
 fn three_members_elect_one_and_all_of_them_write_and_read() {
     let group = Group::start(3);
     group.leader();
-    for (place, (name, member)) in group.members.iter().enumerate() {
+    for (number, (name, member)) in group.members.iter().enumerate() {
         let answer = put(member, name, "here").expect("written");
-        assert_eq!(answer.revision, 2 + place as u64);
+        assert_eq!(answer.revision, 2 + number as u64);
     }
     for member in group.members.values() {
         for name in group.members.keys() {
-            let found = get(member, name, Consistency::Linearizable).expect("read");
-            assert_eq!(found.as_deref(), Some("here"));
+            let read = get(member, name, Consistency::Linearizable).expect("read");
+            assert_eq!(read.as_deref(), Some("here"));
         }
     }
 }
@@ -25,8 +25,8 @@ fn three_members_elect_one_and_all_of_them_write_and_read() {
 fn what_was_acknowledged_survives_that_all_members_are_killed() {
     let mut group = Group::start(3);
     let leader = group.leader();
-    for place in 0..50 {
-        put(&group.members[&leader], &format!("key {place}"), &place.to_string()).expect("written");
+    for number in 0..50 {
+        put(&group.members[&leader], &format!("key {number}"), &number.to_string()).expect("written");
     }
     for name in ["a", "b", "c"] {
         group.kill(name);
@@ -35,9 +35,9 @@ fn what_was_acknowledged_survives_that_all_members_are_killed() {
         group.start_one(name);
     }
     let leader = group.leader();
-    for place in 0..50 {
-        let found = get(&group.members[&leader], &format!("key {place}"), Consistency::Linearizable);
-        assert_eq!(found.expect("read"), Some(place.to_string()));
+    for number in 0..50 {
+        let read = get(&group.members[&leader], &format!("key {number}"), Consistency::Linearizable);
+        assert_eq!(read.expect("read"), Some(number.to_string()));
     }
     eventually("all revisions", || {
         group.members.values().all(|member| member.status().revision == 51).then_some(())
@@ -60,8 +60,8 @@ fn a_leader_that_closes_hands_over_and_what_it_said_holds() {
     assert!(begun.elapsed() < std::time::Duration::from_secs(2));
     let next = group.leader();
     assert_ne!(next, leader);
-    let found = get(&group.members[&next], "x", Consistency::Linearizable).expect("read");
-    assert_eq!(found.as_deref(), Some("1"));
+    let read = get(&group.members[&next], "x", Consistency::Linearizable).expect("read");
+    assert_eq!(read.as_deref(), Some("1"));
 }
 
 #[test]
@@ -179,6 +179,6 @@ fn a_port_that_was_left_open_is_the_same_at_each_start() {
     group.kill("a");
     group.start_one("a");
     assert_eq!((group.members["a"].address(), group.members["a"].id()), (address, id));
-    let found = get(&group.members["a"], "x", Consistency::Linearizable).expect("read");
-    assert_eq!(found.as_deref(), Some("1"));
+    let read = get(&group.members["a"], "x", Consistency::Linearizable).expect("read");
+    assert_eq!(read.as_deref(), Some("1"));
 }

@@ -35,8 +35,8 @@ fn a_member_in_a_process_of_its_own() {
     config.snapshot_entries = 2_000;
     config.segment_bytes = 1 << 20;
     let tell = |failure: &dyn std::fmt::Display| {
-        let mut told = std::fs::File::create(Path::new(folder).with_extension("failure")).expect("a file");
-        write!(told, "{failure}").expect("written");
+        let mut file = std::fs::File::create(Path::new(folder).with_extension("failure")).expect("a file");
+        write!(file, "{failure}").expect("written");
     };
     let member = match Member::start(&config) {
         Ok(member) => member,
@@ -157,8 +157,8 @@ fn status(address: &str) -> Option<MemberStatus> {
 
 /// Returns the number under a key, by a linearizable read.
 pub(crate) fn read(client: &mut Persistent, key: &str) -> Option<u64> {
-    let found = value(client.ask(&get_request(key, Consistency::Linearizable)))?;
-    Some(found.parse().expect("a number"))
+    let stored = value(client.ask(&get_request(key, Consistency::Linearizable)))?;
+    Some(stored.parse().expect("a number"))
 }
 
 #[test]
@@ -194,8 +194,8 @@ fn a_leader_that_stood_still_reads_nothing_old_when_it_goes_on() {
     assert_ne!(group.leader(&leader), leader);
     group.signal(&leader, libc::SIGCONT);
     for consistency in [Consistency::Lease, Consistency::Linearizable] {
-        let found = stopped.ask(get_request("x", consistency)).expect("up").expect("read");
-        assert_eq!(value(found).as_deref(), Some("2"), "{consistency:?}");
+        let answer = stopped.ask(get_request("x", consistency)).expect("up").expect("read");
+        assert_eq!(value(answer).as_deref(), Some("2"), "{consistency:?}");
     }
 }
 
@@ -262,9 +262,9 @@ fn a_leader_whose_disk_is_full_hands_over_and_stops_and_comes_back_when_there_is
         client.command(&put_command("x", &number.to_string()));
         group.children.get_mut("c").expect("a process").try_wait().expect("a child")
     });
-    let told = || std::fs::read_to_string(folder.with_extension("failure")).expect("it has said why");
+    let reason = || std::fs::read_to_string(folder.with_extension("failure")).expect("it has said why");
     assert_eq!(ended.code(), Some(3));
-    assert!(told().contains("transferred its leadership and stopped; free disk space"), "{}", told());
+    assert!(reason().contains("transferred its leadership and stopped; free disk space"), "{}", reason());
     assert!(!folder.join("reserve").exists(), "it was needed");
     assert_ne!(group.leader("c"), "c");
     assert_eq!(read(&mut client, "x"), Some(number));
@@ -277,7 +277,7 @@ fn a_leader_whose_disk_is_full_hands_over_and_stops_and_comes_back_when_there_is
         group.children.get_mut("c").expect("a process").try_wait().expect("a child")
     });
     assert_eq!(ended.code(), Some(4));
-    assert!(told().contains("reserve could not be given"), "{}", told());
+    assert!(reason().contains("reserve could not be given"), "{}", reason());
     group.children.remove("c");
     disk.make_room();
     group.start_one("c");

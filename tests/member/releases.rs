@@ -45,8 +45,8 @@ impl Releases {
 }
 
 fn files(folder: &Path, ending: &str) -> Vec<PathBuf> {
-    let found = fs::read_dir(folder).expect("a folder").map(|entry| entry.expect("a file").path());
-    found.filter(|path| path.extension().is_some_and(|found| found == ending)).collect()
+    let paths = fs::read_dir(folder).expect("a folder").map(|entry| entry.expect("a file").path());
+    paths.filter(|path| path.extension().is_some_and(|extension| extension == ending)).collect()
 }
 
 fn word_at(file: &Path, at: usize) -> u16 {
@@ -100,8 +100,8 @@ fn entries_go_both_ways_and_a_snapshot_to_an_older_member() {
         lead(&group, leader);
         for through in ["a", "b", "c"] {
             put(&group.members[through], leader, through).expect("written");
-            let found = get(&group.members[through], leader, Consistency::Linearizable).expect("read");
-            assert_eq!(found.as_deref(), Some(through));
+            let read = get(&group.members[through], leader, Consistency::Linearizable).expect("read");
+            assert_eq!(read.as_deref(), Some(through));
         }
     }
     for (name, version) in [("a", NEW), ("b", OLD)] {

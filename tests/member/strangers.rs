@@ -22,9 +22,9 @@ fn a_client_of_any_member_asks_much_at_once_and_hears_of_everything_once() {
     for address in group.peers.values() {
         let mut client = Client::connect(address).expect("a connection");
         assert!(client.member.members.len() >= 2, "a client learns where the members are");
-        let asks = (0..2_000).map(|place| MemberRequest::Command {
+        let asks = (0..2_000).map(|number| MemberRequest::Command {
             stamp: None,
-            command: put_command("x", &place.to_string()),
+            command: put_command("x", &number.to_string()),
         });
         let replies = client.ask_all(asks, Duration::from_secs(20)).expect("replies");
         let mut revisions: Vec<u64> =
@@ -98,9 +98,9 @@ fn a_watch_is_asked_for_once_and_answered_each_time_that_something_happens() {
         let Said::Events { events, .. } = answer.reply else { panic!("events") };
         Some(events.into_iter().map(|event| event.entry.mod_revision).collect::<Vec<_>>())
     };
-    for place in 0..3 {
+    for number in 0..3 {
         put("b/1");
-        let written = put(&format!("a/{place}"));
+        let written = put(&format!("a/{number}"));
         assert_eq!(next(&mut watching), Some(vec![written]));
     }
     // A watch that ends says so in its last answer.

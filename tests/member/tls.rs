@@ -51,8 +51,8 @@ fn certificates_of_one_authority_let_members_and_clients_in_and_no_others() {
     let leader = group.leader();
     let member = &group.members[&leader];
     put(member, "x", "1").expect("written");
-    let found = get(&group.members[&group.follower()], "x", Consistency::Linearizable);
-    assert_eq!(found.expect("read").as_deref(), Some("1"));
+    let read = get(&group.members[&group.follower()], "x", Consistency::Linearizable);
+    assert_eq!(read.expect("read").as_deref(), Some("1"));
 
     let address = &group.peers[&leader];
     assert_eq!(dial(address, &certificates(&authority, &[])), Ok(leader.clone()));

@@ -34,8 +34,8 @@ pub(crate) fn writes_are_kept(client: impl Fn() -> Persistent + Sync, meddle: im
         for (writer, thread) in writers.into_iter().enumerate() {
             let last = thread.join().expect("a writer");
             for number in last.saturating_sub(99).max(1)..=last {
-                let found = read(&mut reader, &format!("{writer}/{}", number % 100));
-                assert_eq!(found, Some(number), "writer {writer} was told that {number} is written");
+                let stored = read(&mut reader, &format!("{writer}/{}", number % 100));
+                assert_eq!(stored, Some(number), "writer {writer} was told that {number} is written");
             }
         }
         outcome.expect("the disturbance has ended");

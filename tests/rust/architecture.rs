@@ -150,15 +150,15 @@ const BY_SYSTEM: &[&str] = &["pool/system/darwin.rs", "pool/system/linux.rs", "p
 #[test]
 fn types_that_other_modules_see_have_different_names() {
     let sources = sources();
-    let mut places = BTreeMap::<&str, Vec<&str>>::new();
+    let mut files = BTreeMap::<&str, Vec<&str>>::new();
     for source in sources.iter().filter(|source| !BY_SYSTEM.contains(&source.name.as_str())) {
         for name in source.text.lines().filter_map(declared_type) {
-            places.entry(name).or_default().push(&source.name);
+            files.entry(name).or_default().push(&source.name);
         }
     }
-    let several: Vec<_> = places.iter().filter(|(_, places)| places.len() > 1).collect();
-    println!("{} types", places.len());
-    assert!(places.len() > 400, "only {} types: the guard looks in the wrong place", places.len());
+    let several: Vec<_> = files.iter().filter(|(_, files)| files.len() > 1).collect();
+    println!("{} types", files.len());
+    assert!(files.len() > 400, "only {} types: the guard looks in the wrong place", files.len());
     assert!(several.is_empty(), "who looks for such a name finds several types: {several:#?}");
 }
 
@@ -239,8 +239,8 @@ fn allowed(file: &str) -> Option<&'static str> {
     let room = file.split('/').next()?;
     let row = |wanted: &str| MAY_IMPORT.iter().find(|(name, _)| *name == wanted).map(|(_, rooms)| *rooms);
     // A row with a slash is for a file, and also for the folder of the same name.
-    let mut places = file.match_indices('/').map(|(at, _)| &file[..at]).chain([file]).rev();
-    places.find_map(row).or_else(|| row(room))
+    let mut prefixes = file.match_indices('/').map(|(at, _)| &file[..at]).chain([file]).rev();
+    prefixes.find_map(row).or_else(|| row(room))
 }
 
 fn is_allowed(path: &str, allowed: &str) -> bool {
@@ -290,27 +290,27 @@ impl Source {
     fn paths(&self, root: &str) -> Vec<String> {
         let code = without_comments_and_strings(&self.text);
         let start = format!("{root}::");
-        let mut found = Vec::new();
+        let mut paths = Vec::new();
         for (at, _) in code.match_indices(&start) {
             let glued = code[..at].chars().next_back().is_some_and(|c| c.is_alphanumeric() || c == '_');
             if !glued {
-                expand(&code[at + start.len()..], "", &mut found);
+                expand(&code[at + start.len()..], "", &mut paths);
             }
         }
-        found.sort();
-        found.dedup();
-        found
+        paths.sort();
+        paths.dedup();
+        paths
     }
 }
 
 /// Reads a path, or a tree of paths, from the start of `text`. Returns the number of bytes read.
-fn expand(text: &str, prefix: &str, found: &mut Vec<String>) -> usize {
+fn expand(text: &str, prefix: &str, paths: &mut Vec<String>) -> usize {
     let skipped = text.len() - text.trim_start().len();
     let rest = &text[skipped..];
     if rest.starts_with('{') {
         let mut at = 1;
         while at < rest.len() && !rest[at..].starts_with('}') {
-            at += expand(&rest[at..], prefix, found);
+            at += expand(&rest[at..], prefix, paths);
             // Skip an `as Name`, a comma and blanks, up to the next path or the end.
             at += rest[at..].find([',', '}']).unwrap_or(rest.len() - at);
             at += usize::from(rest[at..].starts_with(','));
@@ -326,10 +326,10 @@ fn expand(text: &str, prefix: &str, found: &mut Vec<String>) -> usize {
         _ => format!("{prefix}::{word}"),
     };
     if rest[length..].starts_with("::") {
-        return skipped + length + 2 + expand(&rest[length + 2..], &path, found);
+        return skipped + length + 2 + expand(&rest[length + 2..], &path, paths);
     }
     if !path.is_empty() {
-        found.push(path);
+        paths.push(path);
     }
     skipped + length
 }

@@ -46,8 +46,8 @@ fn what_is_kept_by_all_is_answered_as_by_value() {
     let mut world = keepers::<ByteMedium>(WorldSettings::new(2, 3));
     let ids: Vec<_> = (0..20).map(|value| world.request(NodeId(1), 100 + value)).collect();
     world.run(ms(100)).unwrap_or_else(|failure| panic!("{failure}"));
-    for (place, id) in ids.into_iter().enumerate() {
-        assert_eq!(world.answer(id), Some(&Ok(place as u64)));
+    for (position, id) in ids.into_iter().enumerate() {
+        assert_eq!(world.answer(id), Some(&Ok(position as u64)));
     }
     for node in world.nodes() {
         assert_eq!(world.machine(node).expect("it runs").kept, (100..120).collect::<Vec<u64>>());
@@ -354,19 +354,19 @@ where
 
 #[test]
 fn a_journal_that_acknowledges_too_early_is_found() {
-    let found: Vec<WorldFailure> =
+    let failures: Vec<WorldFailure> =
         (0..60).filter_map(|seed| ask(&mut keepers::<Hasty>(swarm(seed, 3))).err()).collect();
-    assert!(found.len() > 10, "found in {} of 60 worlds", found.len());
-    assert!(found.iter().all(|failure| failure.violation.invariant == "durability"), "{found:?}");
+    assert!(failures.len() > 10, "found in {} of 60 worlds", failures.len());
+    assert!(failures.iter().all(|failure| failure.violation.invariant == "durability"), "{failures:?}");
 }
 
 #[test]
 fn the_standard_world_finds_a_journal_that_acknowledges_too_early() {
-    let found = (0..30).find_map(|seed| {
+    let failure = (0..30).find_map(|seed| {
         let mut world: Standard<Hasty> = StandardScenario::new(seed).build_over();
         scenarios::finish(&mut world).err()
     });
-    println!("{}", found.expect("in 30 worlds"));
+    println!("{}", failure.expect("in 30 worlds"));
 }
 
 #[test]

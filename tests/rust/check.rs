@@ -310,7 +310,7 @@ fn match_each_other(logs: &[Vec<LogEntryDigest>]) -> bool {
     logs.iter().all(|one| {
         logs.iter().all(|two| {
             let last_equal =
-                (0..one.len().min(two.len())).rev().find(|&place| one[place].term == two[place].term);
+                (0..one.len().min(two.len())).rev().find(|&offset| one[offset].term == two[offset].term);
             last_equal.is_none_or(|last| one[..=last] == two[..=last])
         })
     })

@@ -45,17 +45,17 @@ fn conversations_go_as_they_are_written() {
 
 fn scripts() -> Vec<PathBuf> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
-    let mut found: Vec<PathBuf> = fs::read_dir(folder)
+    let mut paths: Vec<PathBuf> = fs::read_dir(folder)
         .expect("tests/scripts")
         .map(|entry| entry.expect("an entry of tests/scripts").path())
         .filter(|path| path.extension().is_some_and(|extension| extension == "txt"))
         .collect();
-    found.sort();
+    paths.sort();
     // To run a single conversation: COTERIE_SCRIPT=figure-7 cargo test conversations
     if let Ok(wanted) = std::env::var("COTERIE_SCRIPT") {
-        found.retain(|path| path.to_string_lossy().contains(&wanted));
+        paths.retain(|path| path.to_string_lossy().contains(&wanted));
     }
-    found
+    paths
 }
 
 /// The result of a replay.
@@ -107,16 +107,16 @@ fn replay_in(mut cluster: Cluster, script: &str) -> Replay {
 }
 
 /// Returns the first line that differs, with the lines around it.
-fn difference(expected: &str, found: &str) -> Option<String> {
-    if expected.trim_end() == found.trim_end() {
+fn difference(expected: &str, actual: &str) -> Option<String> {
+    if expected.trim_end() == actual.trim_end() {
         return None;
     }
-    let at = expected.lines().zip(found.lines()).take_while(|(one, other)| one == other).count();
+    let at = expected.lines().zip(actual.lines()).take_while(|(one, other)| one == other).count();
     let around = |text: &str| -> String {
         let lines: Vec<&str> = text.lines().skip(at.saturating_sub(3)).take(10).collect();
         format!("    {}\n", lines.join("\n    "))
     };
-    Some(format!("line {}\n  expected:\n{}  said:\n{}", at + 1, around(expected), around(found)))
+    Some(format!("line {}\n  expected:\n{}  said:\n{}", at + 1, around(expected), around(actual)))
 }
 
 #[test]

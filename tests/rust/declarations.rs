@@ -155,12 +155,12 @@ impl Writer {
     fn imports(&self, classes: &str) -> String {
         let mut text = "from dataclasses import dataclass\n".to_owned();
         let mut module = "";
-        let named = |place: &str| {
+        let named = |source: &str| {
             let name = |name: &&str| {
                 if self.defined.contains(name) { format!("{name} as _{name}") } else { (*name).to_owned() }
             };
-            let here = IMPORTS.iter().filter(|(name, from)| *from == place && self.imported.contains(name));
-            here.map(|(found, _)| name(found)).collect::<Vec<_>>().join(", ")
+            let here = IMPORTS.iter().filter(|(name, from)| *from == source && self.imported.contains(name));
+            here.map(|(imported, _)| name(imported)).collect::<Vec<_>>().join(", ")
         };
         if self.imported.contains("inf") {
             text += "from math import inf\n";
@@ -172,10 +172,10 @@ impl Writer {
         if classes.contains("_coterie.") {
             ours += "from coterie import _coterie\n";
         }
-        for (name, place) in IMPORTS {
-            if place != "math" && place != module && self.imported.contains(name) {
-                let _ = writeln!(ours, "from {place} import {}", named(place));
-                module = place;
+        for (name, source) in IMPORTS {
+            if source != "math" && source != module && self.imported.contains(name) {
+                let _ = writeln!(ours, "from {source} import {}", named(source));
+                module = source;
             }
         }
         if ours.is_empty() { text } else { format!("{text}\n{ours}") }

@@ -70,7 +70,7 @@ fn over_seeds(settings: &raft::RaftSettings) -> Sum {
         gaps.extend(run.gaps);
     }
     gaps.sort_unstable();
-    let at = |place: usize| gaps.get(place).copied().unwrap_or_default();
+    let at = |rank: usize| gaps.get(rank).copied().unwrap_or_default();
     (sum.gap_median, sum.gap_usual) = (at(gaps.len() / 2), at(gaps.len() * 99 / 100));
     sum.gap_most = at(gaps.len().saturating_sub(1));
     sum
@@ -135,11 +135,11 @@ fn a_leader_that_is_cut_off_and_said_to_be_gone_serves_no_stale_read() {
 fn mutants_that_mix_the_two_promises_are_found() {
     let mut mixed = settings();
     mixed.mutant = Some(raft::RaftMutant::EvidenceEndsTheLease);
-    let found = (0..6).find_map(|seed| {
+    let caught = (0..6).find_map(|seed| {
         let failure = watch(&mut world(seed, &rumour_and_cut, mixed.clone())).err()?;
         Some((seed + 1, failure))
     });
-    let (worlds, failure) = found.expect("in its first worlds");
+    let (worlds, failure) = caught.expect("in its first worlds");
     println!("in world {worlds}: {}", failure.violation);
 }
 
@@ -170,7 +170,7 @@ fn world_of(
     faults: &dyn Fn(Duration) -> Vec<Fault>,
     raft: raft::RaftSettings,
 ) -> Replicated {
-    let starts = (0u32..).map(|place| FIRST + INTERVAL * place).take_while(|start| *start < WATCHED);
+    let starts = (0u32..).map(|number| FIRST + INTERVAL * number).take_while(|start| *start < WATCHED);
     world.faults = FaultPlan::new(starts.flat_map(faults));
     let clients = ClientWorkload {
         count: 6,

@@ -106,10 +106,10 @@ fn the_laws_see_planted_bugs() {
     ];
     let mut unseen = Vec::new();
     for mutant in visible {
-        let place = RaftMutant::ALL.iter().position(|other| *other == mutant).expect("one of all") as u64 + 1;
+        let number = RaftMutant::ALL.iter().position(|other| *other == mutant).expect("one of all") as u64 + 1;
         let breaks = |seed: &u64| {
             let run = || {
-                let mut world = World::<coterie::cluster::raft::Raft>::new(place << 32 | seed);
+                let mut world = World::<coterie::cluster::raft::Raft>::new(number << 32 | seed);
                 (0..3000).for_each(|_| world.step());
             };
             catch_unwind(AssertUnwindSafe(run)).is_err()
@@ -494,10 +494,10 @@ impl<P: Subject> World<P> {
                 }
                 Effect::Notify(event) => {
                     reactions.extend(seat.machine.reaction(&event));
-                    for (place, what) in P::decided(&event) {
+                    for (slot, what) in P::decided(&event) {
                         self.seen.decisions += 1;
-                        let known = self.decided.entry(place).or_insert_with(|| what.clone());
-                        assert_eq!(*known, what, "law 4: two decisions at {place}");
+                        let known = self.decided.entry(slot).or_insert_with(|| what.clone());
+                        assert_eq!(*known, what, "law 4: two decisions at {slot}");
                     }
                 }
             }

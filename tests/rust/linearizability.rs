@@ -34,8 +34,8 @@ trait Object: Clone {
     fn answer(&mut self, asked: Self::Action) -> Self::Action;
 
     /// Returns whether an answer that may leave out a value agrees with the complete answer.
-    fn agrees(told: Self::Action, all: Self::Action) -> bool {
-        told == all
+    fn agrees(reported: Self::Action, all: Self::Action) -> bool {
+        reported == all
     }
 }
 
@@ -128,11 +128,11 @@ fn history<O: Object>(
     marks.sort_unstable();
     let mut operations: Vec<_> =
         actions.into_iter().map(|action| Operation { object: 0, action, call: 0, end: 0 }).collect();
-    for (place, (_, is_end, index)) in (0..).zip(marks) {
+    for (position, (_, is_end, index)) in (0..).zip(marks) {
         match is_end {
-            false => operations[index].call = place,
+            false => operations[index].call = position,
             true if drawn[index].unknown => operations[index].end = NEVER,
-            true => operations[index].end = place,
+            true => operations[index].end = position,
         }
     }
     operations.sort_by_key(|operation| operation.call);
@@ -149,10 +149,10 @@ fn agree<O: Object, M: Model<Action = O::Action> + Clone>(
     let (verdict, judge) = judge(model.clone(), operations);
     prop_assert_eq!(verdict == Verdict::Linearizable, expected, "{:?} of {:#?}", verdict, operations);
     prop_assert!(!matches!(verdict, Verdict::Unknown(_)));
-    if let Verdict::Violation { place } = verdict {
+    if let Verdict::Violation { position } = verdict {
         let (model, part) = judge.into_part();
         let whole = part.clone();
-        let mut conflict = Conflict::new(model, part, place, JudgeLimits::default());
+        let mut conflict = Conflict::new(model, part, position, JudgeLimits::default());
         while !conflict.advance(1) {}
         holds::<O, M>(&conflict, &whole)?;
     }
@@ -163,8 +163,8 @@ fn holds<O: Object, M: Model<Action = O::Action>>(
     conflict: &Conflict<M>,
     whole: &[Operation<O::Action>],
 ) -> Result<(), TestCaseError> {
-    let found: Vec<_> = conflict.operations().collect();
-    let last = found.iter().find(|(_, role)| *role == ConflictRole::Last).map_or(0, |(last, _)| last.end);
+    let culprits: Vec<_> = conflict.operations().collect();
+    let last = culprits.iter().find(|(_, role)| *role == ConflictRole::Last).map_or(0, |(last, _)| last.end);
     let forget = |operation: &Operation<O::Action>| {
         // Leave out operations that are known to have changed nothing. Nothing is known of those that ended
         // after the last one.
@@ -175,13 +175,13 @@ fn holds<O: Object, M: Model<Action = O::Action>>(
     let as_is = |(operation, role): &(_, ConflictRole)| {
         if *role == ConflictRole::Perhaps { forget(operation) } else { Some(*operation) }
     };
-    let told: Vec<_> = found.iter().filter_map(as_is).collect();
-    prop_assert!(!explained(&O::new(), &told), "no order explains {found:#?}");
-    let lasts = found.iter().filter(|(_, role)| *role == ConflictRole::Last).count();
+    let as_recorded: Vec<_> = culprits.iter().filter_map(as_is).collect();
+    prop_assert!(!explained(&O::new(), &as_recorded), "no order explains {culprits:#?}");
+    let lasts = culprits.iter().filter(|(_, role)| *role == ConflictRole::Last).count();
     prop_assert_eq!(lasts, 1);
     // The operations outside of the conflict may have had any answer: the history still has no explanation.
     let answered = |operation: &Operation<O::Action>| {
-        found.iter().any(|(other, role)| other.call == operation.call && *role != ConflictRole::Perhaps)
+        culprits.iter().any(|(other, role)| other.call == operation.call && *role != ConflictRole::Perhaps)
     };
     let weaker: Vec<_> = whole
         .iter()
@@ -189,20 +189,20 @@ fn holds<O: Object, M: Model<Action = O::Action>>(
         .collect();
     prop_assert!(
         !explained(&O::new(), &weaker),
-        "{found:#?} stand in the way whatever else was in {whole:#?}"
+        "{culprits:#?} stand in the way whatever else was in {whole:#?}"
     );
     // Without the last answer the rest has an explanation, since the last operation may then have any effect.
     let pending = |operation: &Operation<O::Action>| {
         let action = conflict.model().forget(operation.action);
         action.map(|action| Operation { action, end: NEVER, ..*operation })
     };
-    let rest: Vec<_> = found
+    let rest: Vec<_> = culprits
         .iter()
         .filter_map(|one| if one.1 == ConflictRole::Last { pending(&one.0) } else { as_is(one) })
         .collect();
-    prop_assert!(explained(&O::new(), &rest), "all but the last of {found:#?}");
+    prop_assert!(explained(&O::new(), &rest), "all but the last of {culprits:#?}");
     // Each of the other answers is necessary, too.
-    for (spared, role) in &found {
+    for (spared, role) in &culprits {
         if *role == ConflictRole::Answered {
             let weaker = whole.iter().filter_map(|operation| {
                 if answered(operation) && operation.call != spared.call {
@@ -212,7 +212,7 @@ fn holds<O: Object, M: Model<Action = O::Action>>(
                 }
             });
             let weaker: Vec<_> = weaker.filter(|operation| operation.call < last).collect();
-            prop_assert!(explained(&O::new(), &weaker), "{spared:?} can be spared in {found:#?}");
+            prop_assert!(explained(&O::new(), &weaker), "{spared:?} can be spared in {culprits:#?}");
         }
     }
     Ok(())
@@ -333,9 +333,9 @@ impl Object for PlainSequence {
         }
     }
 
-    fn agrees(told: RegisterAction, all: RegisterAction) -> bool {
-        told == all
-            || matches!((told, all), (RegisterAction::Append(one, None), RegisterAction::Append(two, _)) if one == two)
+    fn agrees(reported: RegisterAction, all: RegisterAction) -> bool {
+        reported == all
+            || matches!((reported, all), (RegisterAction::Append(one, None), RegisterAction::Append(two, _)) if one == two)
     }
 }
 
@@ -414,9 +414,9 @@ impl Object for PlainCounter {
         }
     }
 
-    fn agrees(told: CounterAction, all: CounterAction) -> bool {
-        told == all
-            || matches!((told, all), (CounterAction::Add(one, None), CounterAction::Add(two, _)) if one == two)
+    fn agrees(reported: CounterAction, all: CounterAction) -> bool {
+        reported == all
+            || matches!((reported, all), (CounterAction::Add(one, None), CounterAction::Add(two, _)) if one == two)
     }
 }
 
@@ -444,19 +444,19 @@ impl Object for PlainSet {
         }
     }
 
-    fn agrees(told: SetAction, all: SetAction) -> bool {
+    fn agrees(reported: SetAction, all: SetAction) -> bool {
         use SetAction::{Insert, Remove};
-        match (told, all) {
+        match (reported, all) {
             (Insert(one, None), Insert(two, _)) | (Remove(one, None), Remove(two, _)) => one == two,
-            _ => told == all,
+            _ => reported == all,
         }
     }
 }
 
 /// Removes the returned values from the answers that `bits` selects.
-fn untold<A: Copy>(operations: &mut [Operation<A>], bits: u8, silent: impl Fn(A) -> A) {
-    for (place, operation) in operations.iter_mut().enumerate() {
-        if bits >> (place % 8) & 1 == 1 {
+fn hide_results<A: Copy>(operations: &mut [Operation<A>], bits: u8, silent: impl Fn(A) -> A) {
+    for (position, operation) in operations.iter_mut().enumerate() {
+        if bits >> (position % 8) & 1 == 1 {
             operation.action = silent(operation.action);
         }
     }
@@ -512,7 +512,7 @@ proptest! {
         });
         // Leave out reads of texts that are longer than those of the table.
         operations.retain(|operation| operation.action != RegisterAction::Read(u32::MAX));
-        untold(&mut operations, silent, |action| match action {
+        hide_results(&mut operations, silent, |action| match action {
             RegisterAction::Append(piece, _) => RegisterAction::Append(piece, None),
             other => other,
         });
@@ -720,7 +720,7 @@ proptest! {
         });
         let model = Register::new(4, Some(Sequences::new(lists())));
         let mut silent = operations;
-        untold(&mut silent, 0xff, |action| match action {
+        hide_results(&mut silent, 0xff, |action| match action {
             RegisterAction::Append(piece, _) => RegisterAction::Append(piece, None),
             other => other,
         });
@@ -732,9 +732,9 @@ proptest! {
 fn counters(drawn: &[Drawn<CounterAction>], silent: u8) -> Vec<Operation<CounterAction>> {
     let mut operations = history::<PlainCounter>(drawn, |answer| match answer {
         CounterAction::Read(value) => CounterAction::Read(value - 1),
-        CounterAction::Add(amount, told) => CounterAction::Add(amount, told.map(|told| told + 1)),
+        CounterAction::Add(amount, reported) => CounterAction::Add(amount, reported.map(|reported| reported + 1)),
     });
-    untold(&mut operations, silent, |action| match action {
+    hide_results(&mut operations, silent, |action| match action {
         CounterAction::Add(amount, _) => CounterAction::Add(amount, None),
         other @ CounterAction::Read(_) => other,
     });
@@ -744,11 +744,11 @@ fn counters(drawn: &[Drawn<CounterAction>], silent: u8) -> Vec<Operation<Counter
 fn sets(drawn: &[Drawn<SetAction>], silent: u8) -> Vec<Operation<SetAction>> {
     let mut operations = history::<PlainSet>(drawn, |answer| match answer {
         SetAction::Members(bits) => SetAction::Members((bits + 1) % 8),
-        SetAction::Contains(element, told) => SetAction::Contains(element, !told),
-        SetAction::Remove(element, told) => SetAction::Remove(element, told.map(|told| !told)),
+        SetAction::Contains(element, reported) => SetAction::Contains(element, !reported),
+        SetAction::Remove(element, reported) => SetAction::Remove(element, reported.map(|reported| !reported)),
         other @ SetAction::Insert(..) => other,
     });
-    untold(&mut operations, silent, |action| match action {
+    hide_results(&mut operations, silent, |action| match action {
         SetAction::Insert(element, _) => SetAction::Insert(element, None),
         SetAction::Remove(element, _) => SetAction::Remove(element, None),
         other => other,
@@ -852,9 +852,9 @@ fn a_stale_read_is_told_with_the_write_that_it_missed() {
     let mut conflict = Conflict::new(model, part, None, JudgeLimits::default());
     assert!(conflict.operations().count() >= 3, "what is not done yet is a conflict, too");
     while !conflict.advance(100) {}
-    let found: Vec<_> = conflict.operations().map(|(operation, role)| (operation.action, role)).collect();
+    let culprits: Vec<_> = conflict.operations().map(|(operation, role)| (operation.action, role)).collect();
     assert_eq!(
-        found,
+        culprits,
         [
             (Write(1), ConflictRole::Answered),
             (Write(2), ConflictRole::Answered),
@@ -1049,9 +1049,9 @@ fn what_clients_of_a_store_saw_is_linearizable_by_search() {
         planted += 1;
         let (verdict, judge) = patiently(Register::default(), &stale);
         assert!(matches!(verdict, Verdict::Violation { .. }), "seed {seed}: {verdict:?}");
-        let Verdict::Violation { place } = verdict else { continue };
+        let Verdict::Violation { position } = verdict else { continue };
         let (model, part) = judge.into_part();
-        let mut conflict = Conflict::new(model, part, place, JudgeLimits::default());
+        let mut conflict = Conflict::new(model, part, position, JudgeLimits::default());
         while !conflict.advance(100_000) {}
         let size = conflict.operations().count();
         assert!((2..=8).contains(&size), "seed {seed}: {:#?}", conflict.operations().collect::<Vec<_>>());

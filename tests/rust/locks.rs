@@ -77,10 +77,10 @@ impl Simulated {
         for client in 0..clients {
             simulated.after(0, 10, Event::Call(client));
         }
-        let mut place = 0;
+        let mut position = 0;
         while let Some(((now, _), event)) = simulated.queue.pop_first() {
-            place += 1;
-            simulated.happens(now, place, event);
+            position += 1;
+            simulated.happens(now, position, event);
         }
         simulated.operations
     }
@@ -91,13 +91,13 @@ impl Simulated {
         self.queue.insert((at, self.events), event);
     }
 
-    fn happens(&mut self, now: u64, place: u32, event: Event) {
+    fn happens(&mut self, now: u64, position: u32, event: Event) {
         let (process, believes) = match event {
-            Event::Call(process) => return self.call(now, place, process),
+            Event::Call(process) => return self.call(now, position, process),
             Event::Effect(number, waits) => return self.effect(now, number, waits),
             Event::GiveUp(number) => (self.processes[number], Believes::ItMayBeMine),
             Event::End(number) => {
-                self.operations[number].end = place;
+                self.operations[number].end = position;
                 let believes = match self.operations[number].action {
                     Acquire { .. } => Believes::ItIsMine,
                     // The process itself may hold the lock, by an acquire whose answer was lost.
@@ -111,7 +111,7 @@ impl Simulated {
         self.after(now, 10, Event::Call(process));
     }
 
-    fn call(&mut self, now: u64, place: u32, process: u32) {
+    fn call(&mut self, now: u64, position: u32, process: u32) {
         let action = match self.clients[process as usize] {
             Believes::Nothing if self.acquires == 0 => return,
             Believes::Nothing => Acquire { process, token: None },
@@ -119,7 +119,7 @@ impl Simulated {
         };
         self.acquires -= usize::from(matches!(action, Acquire { .. }));
         let number = self.operations.len();
-        self.operations.push(Operation { object: 0, action, call: place, end: NEVER });
+        self.operations.push(Operation { object: 0, action, call: position, end: NEVER });
         self.processes.push(process);
         let heard = self.random.below(1_000) >= self.unheard;
         if !heard {
@@ -201,18 +201,18 @@ fn twist(operations: &mut [Operation<LockAction>], random: &mut Random) {
         Acquire { token, .. } => token,
         _ => None,
     };
-    let told = operations[other];
+    let template = operations[other];
     let Operation { action, end, .. } = &mut operations[one];
     match action {
         _ if *end == NEVER => {}
-        Acquire { token: own, .. } if kind == 0 => *own = token(told).or(*own),
+        Acquire { token: own, .. } if kind == 0 => *own = token(template).or(*own),
         Acquire { .. } if kind == 1 => *action = AcquireRefused,
         Acquire { process, .. } | Release { process } | ReleaseRefused { process } if kind == 2 => {
             *process = 0;
         }
         Release { process } => *action = ReleaseRefused { process: *process },
         ReleaseRefused { process } => *action = Release { process: *process },
-        _ if told.end != NEVER => *action = told.action,
+        _ if template.end != NEVER => *action = template.action,
         _ => {}
     }
 }
@@ -268,9 +268,9 @@ fn long(seed: u64, expires: bool) -> Vec<Operation<LockAction>> {
 /// Returns the smallest conflict in an incorrect history.
 fn conflict(lock: &Lock, operations: &[Operation<LockAction>]) -> Vec<(Operation<LockAction>, ConflictRole)> {
     let (verdict, judge) = judge(lock.clone(), operations);
-    let Verdict::Violation { place } = verdict else { panic!("{verdict:?}") };
+    let Verdict::Violation { position } = verdict else { panic!("{verdict:?}") };
     let (lock, part) = judge.into_part();
-    let mut conflict = Conflict::new(lock, part, place, JudgeLimits::default());
+    let mut conflict = Conflict::new(lock, part, position, JudgeLimits::default());
     while !conflict.advance(100_000) {}
     conflict.operations().collect()
 }
@@ -304,12 +304,12 @@ fn tokens_that_contradict_time_are_told_in_a_long_history() {
         let (one, other) = one_after_the_other(&operations);
         let mut swapped = operations.clone();
         (swapped[one].action, swapped[other].action) = (operations[other].action, operations[one].action);
-        let told = conflict(&lock, &swapped);
-        assert!(told.len() <= 4, "{told:#?}");
+        let culprits = conflict(&lock, &swapped);
+        assert!(culprits.len() <= 4, "{culprits:#?}");
         let mut twice = operations.clone();
         twice[other].action = twice[one].action;
-        let told = conflict(&lock, &twice);
-        assert!(told.len() <= 4, "{told:#?}");
+        let culprits = conflict(&lock, &twice);
+        assert!(culprits.len() <= 4, "{culprits:#?}");
     }
 }
 
@@ -329,6 +329,6 @@ fn sections_that_overlap_are_told_in_a_long_history() {
     let (index, process) = first.expect("somebody released it");
     let mut overlapping = operations;
     overlapping[index].action = ReleaseRefused { process };
-    let told = conflict(&lock, &overlapping);
-    assert!(told.len() <= 4, "{told:#?}");
+    let culprits = conflict(&lock, &overlapping);
+    assert!(culprits.len() <= 4, "{culprits:#?}");
 }

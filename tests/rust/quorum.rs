@@ -264,11 +264,11 @@ mod twins {
             voters in voters(),
             marks in prop::collection::btree_map(1..60u64, prop_oneof![0..10u64, any::<u64>()], 0..60),
         ) {
-            let found = reached_by_majority(
+            let actual = reached_by_majority(
                 voters.iter().map(|&id| n(id)).collect::<Vec<_>>().into_iter(),
                 |id| marks.get(&id.0).copied().unwrap_or(0),
             );
-            prop_assert_eq!(found, Some(naive_reached(&voters, &marks)));
+            prop_assert_eq!(actual, Some(naive_reached(&voters, &marks)));
         }
 
         #[test]
@@ -277,9 +277,9 @@ mod twins {
             outgoing in voters(),
             marks in prop::collection::btree_map(1..60u64, 0..20u64, 0..60),
         ) {
-            let found = of(&voters, &outgoing).reached(|id| marks.get(&id.0).copied().unwrap_or(0));
+            let actual = of(&voters, &outgoing).reached(|id| marks.get(&id.0).copied().unwrap_or(0));
             let expected = naive_reached(&voters, &marks).min(naive_reached(&outgoing, &marks));
-            prop_assert_eq!(found, Some(expected));
+            prop_assert_eq!(actual, Some(expected));
         }
 
         #[test]

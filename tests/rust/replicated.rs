@@ -319,8 +319,8 @@ impl RaftInside for Disguise {
         Replica::inner_message(message)
     }
 
-    fn told(event: &ReplicaEvent) -> LogEvent<'_> {
-        Replica::told(event)
+    fn log_event(event: &ReplicaEvent) -> LogEvent<'_> {
+        Replica::log_event(event)
     }
 }
 

@@ -126,9 +126,9 @@ fn who_has_no_patience_gets_what_there_is() {
         trials += 1;
         if trials > 5 { ShrinkTrial::Stop } else { ShrinkTrial::Same(at) }
     });
-    let Shrunk { plan: left, trials: told, exhausted, .. } = shrunk.expect("it fails again");
+    let Shrunk { plan: left, trials: reported, exhausted, .. } = shrunk.expect("it fails again");
     assert!(!exhausted);
-    assert!((trials, told) == (6, 6), "nothing is tried after that: {trials}, {told}");
+    assert!((trials, reported) == (6, 6), "nothing is tried after that: {trials}, {reported}");
     assert!(left.faults.len() < plan.faults.len());
 }
 

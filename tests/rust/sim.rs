@@ -67,8 +67,8 @@ fn what_is_kept_by_all_is_answered_once() {
     let ids: Vec<_> = (0..20).map(|value| world.request(NodeId(1), 100 + value)).collect();
     let refused = world.request(NodeId(2), 7);
     world.run(ms(100)).expect("nothing breaks");
-    for (place, id) in ids.into_iter().enumerate() {
-        assert_eq!(world.answer(id), Some(&Ok(place as u64)));
+    for (position, id) in ids.into_iter().enumerate() {
+        assert_eq!(world.answer(id), Some(&Ok(position as u64)));
     }
     assert_eq!(world.answer(refused), Some(&Err("ask process 1")));
     for node in world.nodes() {
@@ -122,20 +122,20 @@ fn a_leak_is_named_by_its_first_step() {
 #[derive(Default)]
 pub(crate) struct Durable {
     /// By process: the greatest number of records that a sent promise has acknowledged.
-    told: Vec<u64>,
+    acknowledged: Vec<u64>,
     pub(crate) promised: u64,
     pub(crate) lives: u64,
 }
 
 impl WorldWatch<Keeper, NoApplication> for Durable {
     fn recovered(&mut self, _at: Instant, node: NodeId, records: &[u64]) -> Result<(), Violation> {
-        self.told.resize(self.told.len().max(node.0 as usize + 1), 0);
+        self.acknowledged.resize(self.acknowledged.len().max(node.0 as usize + 1), 0);
         self.lives += 1;
-        let told = self.told[node.0 as usize];
-        if (records.len() as u64) < told {
+        let acknowledged = self.acknowledged[node.0 as usize];
+        if (records.len() as u64) < acknowledged {
             return Err(Violation::new(
                 "durability",
-                format!("{node:?} forgot: {} of {told}", records.len()),
+                format!("{node:?} forgot: {} of {acknowledged}", records.len()),
             ));
         }
         Ok(())
@@ -147,13 +147,13 @@ impl WorldWatch<Keeper, NoApplication> for Durable {
         _to: NodeId,
         message: &Keep,
     ) -> Result<(), Violation> {
-        let told = &mut self.told[seen.node.0 as usize];
+        let acknowledged = &mut self.acknowledged[seen.node.0 as usize];
         self.promised += 1;
         if let Keep::Kept(count) = message {
-            if count < told {
-                return Err(Violation::new("order of promises", format!("{count} after {told}")));
+            if count < acknowledged {
+                return Err(Violation::new("order of promises", format!("{count} after {acknowledged}")));
             }
-            *told = *count;
+            *acknowledged = *count;
         }
         Ok(())
     }
@@ -165,7 +165,7 @@ impl WorldWatch<Keeper, NoApplication> for Durable {
     ) -> Result<(), Violation> {
         // The planted bug uses `Send` for a message that must be a promise.
         if let Effect::Send(_, Keep::Kept(count)) = effect {
-            self.told[seen.node.0 as usize] = *count;
+            self.acknowledged[seen.node.0 as usize] = *count;
         }
         Ok(())
     }
@@ -206,8 +206,8 @@ fn a_promise_never_leaves_before_its_records_are_durable() {
 
 #[test]
 fn an_acknowledgement_before_the_disk_is_found() {
-    let found = (0..60).filter(|&seed| run_with_requests(&mut watched_keepers(seed, true)).is_err()).count();
-    assert!(found > 5, "found in {found} of 60 worlds");
+    let failures = (0..60).filter(|&seed| run_with_requests(&mut watched_keepers(seed, true)).is_err()).count();
+    assert!(failures > 5, "found in {failures} of 60 worlds");
 }
 
 #[test]

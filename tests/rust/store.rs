@@ -226,12 +226,12 @@ struct Twins {
     index: u64,
     /// The watches that wait, by token.
     watches: Vec<(u64, WatchQuery)>,
-    told: u64,
+    last_token: u64,
 }
 
 impl Twins {
     fn new(limits: StoreLimits) -> Self {
-        Self { store: Store::new(limits), plain: Plain::new(limits), index: 0, watches: Vec::new(), told: 0 }
+        Self { store: Store::new(limits), plain: Plain::new(limits), index: 0, watches: Vec::new(), last_token: 0 }
     }
 
     fn take(&mut self, step: Step) {
@@ -286,15 +286,15 @@ impl Twins {
     }
 
     fn watch(&mut self, mut watch: WatchQuery) {
-        self.told += 1;
+        self.last_token += 1;
         if watch.from == 0 {
             watch.from = self.plain.revision() + 1;
         }
-        match self.store.watch(self.told, watch.clone()) {
+        match self.store.watch(self.last_token, watch.clone()) {
             Response::Now(answer) => self.watched(&watch, &answer),
             Response::Later => {
                 assert!(watch.wait);
-                self.watches.push((self.told, watch));
+                self.watches.push((self.last_token, watch));
             }
         }
     }
@@ -306,7 +306,7 @@ impl Twins {
             return;
         };
         let known = |entry: &KeyEntry| watch.previous && self.plain.knows(entry);
-        let expected = self.plain.told(watch, watch.from, *next, known);
+        let expected = self.plain.events_of(watch, watch.from, *next, known);
         assert_eq!(events, &expected, "{watch:?}");
         assert!(*next > watch.from || events.is_empty());
         assert!(*next <= self.plain.revision().max(watch.from) + 1);
@@ -341,7 +341,7 @@ impl Twins {
             self.watched(&watch, &answer);
         }
         for (_, watch) in &self.watches {
-            assert_eq!(self.plain.told(watch, watch.from, u64::MAX, |_| true), [], "{watch:?} was not told");
+            assert_eq!(self.plain.events_of(watch, watch.from, u64::MAX, |_| true), [], "{watch:?} was not told");
         }
         let leases: Vec<(u64, LeaseTerms)> = self.store.leases().collect();
         assert_eq!(leases, self.plain.leases().collect::<Vec<_>>());
@@ -505,17 +505,17 @@ impl Log {
     }
 
     /// Returns what a watch of this key is told from a revision on: values, and `None` for a deletion.
-    fn told(&self, key: &str, from: u64) -> Vec<(u64, Option<String>)> {
+    fn events_of(&self, key: &str, from: u64) -> Vec<(u64, Option<String>)> {
         let watch =
             WatchQuery { keys: KeyRange::One(bytes(key)), from, previous: false, wait: false, places: true };
         let CommandAnswer::Events { events, .. } = self.store.query(&StoreQuery::Watch(watch)).reply else {
             panic!("history should reach back to {from}")
         };
         let value = |entry: &KeyEntry| String::from_utf8_lossy(&entry.value).into_owned();
-        let told = events.iter().map(|event| {
+        let changes = events.iter().map(|event| {
             (event.entry.mod_revision, (event.kind == EventKind::Put).then(|| value(&event.entry)))
         });
-        told.collect()
+        changes.collect()
     }
 
     fn read(&self, key: &str, past: ReadAt) -> Result<Option<String>, StoreRefusal> {
@@ -551,7 +551,7 @@ fn etcd_18089_and_19179_a_watch_from_the_very_revision_of_a_compacted_deletion_i
         if restarts {
             log.restart();
         }
-        assert_eq!(log.told("k1", deleted), [(5, None), (6, Some("v6".to_owned()))]);
+        assert_eq!(log.events_of("k1", deleted), [(5, None), (6, Some("v6".to_owned()))]);
         assert_eq!(log.read("k1", ReadAt::At(deleted)), Ok(None));
         assert_eq!(
             log.read("k1", ReadAt::At(deleted - 1)),
@@ -588,12 +588,12 @@ proptest! {
     /// compaction left one member with another history.
     #[test]
     fn etcd_14571_members_that_replay_the_log_from_other_places_have_equal_digests(
-        commands in vec(command(), 1..80), places in vec(any::<prop::sample::Index>(), 0..4)
+        commands in vec(command(), 1..80), restarts in vec(any::<prop::sample::Index>(), 0..4)
     ) {
         let (mut straight, mut restarting) = (Log::default(), Log::default());
-        let places: Vec<usize> = places.iter().map(|place| place.index(commands.len())).collect();
-        for (place, command) in commands.into_iter().enumerate() {
-            if places.contains(&place) {
+        let restarts: Vec<usize> = restarts.iter().map(|position| position.index(commands.len())).collect();
+        for (position, command) in commands.into_iter().enumerate() {
+            if restarts.contains(&position) {
                 restarting.restart();
             }
             prop_assert_eq!(straight.give(command.clone()), restarting.give(command));

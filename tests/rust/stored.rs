@@ -123,13 +123,13 @@ fn mutants_of_the_store_are_found() {
     const LIMIT: u64 = 300;
     let find =
         |name: String, run: &dyn Fn(Scenario) -> Result<(), coterie::verification::sim::WorldFailure>| {
-            let found =
+            let caught =
                 (0..LIMIT).find_map(|seed| run(Scenario::new(seed)).err().map(|failure| (seed + 1, failure)));
-            let (worlds, failure) = found.unwrap_or_else(|| panic!("{name} is not seen in {LIMIT} worlds"));
+            let (worlds, failure) = caught.unwrap_or_else(|| panic!("{name} is not seen in {LIMIT} worlds"));
             println!("{name}: seen in world {worlds}: {}", failure.violation.invariant);
         };
-    for (place, mutant) in store::StoreMutant::ALL.iter().enumerate() {
-        find(format!("{mutant:?}"), &|scenario| stored::run_mutant(scenario, place + 1, HORIZON + EPILOGUE));
+    for (position, mutant) in store::StoreMutant::ALL.iter().enumerate() {
+        find(format!("{mutant:?}"), &|scenario| stored::run_mutant(scenario, position + 1, HORIZON + EPILOGUE));
     }
     for mutant in replica::ReplicaMutant::ALL {
         find(format!("{mutant:?}"), &|mut scenario: Scenario| {

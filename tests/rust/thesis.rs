@@ -140,8 +140,8 @@ const fn at(term: Term, index: u64) -> Position {
 }
 
 fn entries(first: u64, terms: &[Term]) -> Entries {
-    let run = |(place, term): (usize, &Term)| {
-        let first = first + place as u64;
+    let run = |(offset, term): (usize, &Term)| {
+        let first = first + offset as u64;
         Arc::new(Run {
             term: *term,
             first,

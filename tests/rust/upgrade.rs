@@ -204,11 +204,11 @@ fn folder(files: &BTreeMap<String, Vec<u8>>) -> MemoryFiles {
 fn machine() -> Machine<Store> {
     let mut machine = open(SnapshotStore::new());
     let mut commands = vec![encoded(LogCommand::Open)];
-    for (place, (name, digits)) in pinned("store").into_iter().enumerate() {
+    for (position, (name, digits)) in pinned("store").into_iter().enumerate() {
         if name.starts_with("command") {
             let command = bytes_of(&digits);
-            let stamp = SessionStamp { session: 1, sequence: place as u64 + 1, answered_below: 2 };
-            let stamped = place % 2 == 0;
+            let stamp = SessionStamp { session: 1, sequence: position as u64 + 1, answered_below: 2 };
+            let stamped = position % 2 == 0;
             commands.push(encoded(if stamped {
                 LogCommand::Stamped(stamp, &command)
             } else {

@@ -500,9 +500,9 @@ fn files_of_others_are_left_alone() {
 fn numbers_that_no_journal_reaches_are_none_of_ours() {
     let (files, _) = with_an_old_journal();
     let journal = files.clone().read("0000000000000001.wal").expect("read");
-    let forged = |place: usize| {
+    let forged = |offset: usize| {
         let mut header = journal[..32].to_vec();
-        header[place..place + 8].copy_from_slice(&u64::MAX.to_le_bytes());
+        header[offset..offset + 8].copy_from_slice(&u64::MAX.to_le_bytes());
         let checksum = crc32c::crc32c(&header[12..]);
         header[8..12].copy_from_slice(&checksum.to_le_bytes());
         header
@@ -629,8 +629,8 @@ fn hashicorp_661_what_is_one_record_is_never_there_by_half() {
         }
         files.crash(|bound| random.below(bound));
         let (_, recovery) = open(&mut files);
-        let found: Vec<usize> = bytes(&recovery).iter().map(Vec::len).collect();
-        assert!(found.is_empty() || found == [21, 3000], "seed {seed}: {found:?}");
+        let lengths: Vec<usize> = bytes(&recovery).iter().map(Vec::len).collect();
+        assert!(lengths.is_empty() || lengths == [21, 3000], "seed {seed}: {lengths:?}");
     }
 }
 
@@ -650,7 +650,7 @@ fn with_an_old_journal() -> (MemoryFiles, Wal) {
 /// Returns the files after a crash at each step of a checkpoint's sync, with many random outcomes, and
 /// whether the sync was acknowledged.
 fn every_crash_during_a_checkpoint() -> impl Iterator<Item = (MemoryFiles, bool)> {
-    (0..9).flat_map(|place| {
+    (0..9).flat_map(|steps| {
         (0..40).map(move |seed| {
             let (mut files, mut wal) = with_an_old_journal();
             wal.append(b"never written, because the checkpoint has it").expect("queued");
@@ -658,7 +658,7 @@ fn every_crash_during_a_checkpoint() -> impl Iterator<Item = (MemoryFiles, bool)
             let mut sync = wal.begin_sync().expect("a checkpoint is queued");
             assert_eq!(sync.operations().len(), 8);
             let mut more = true;
-            for _ in 0..place {
+            for _ in 0..steps {
                 more = more && sync.step(&mut files).expect("done");
             }
             let mut random = Random::new(seed);
@@ -669,9 +669,9 @@ fn every_crash_during_a_checkpoint() -> impl Iterator<Item = (MemoryFiles, bool)
 }
 
 fn old_or_new(recovery: &Recovery) -> bool {
-    let found = bytes(recovery);
-    assert!(found == OLD || found == [NEW], "{found:?}");
-    found == [NEW]
+    let records = bytes(recovery);
+    assert!(records == OLD || records == [NEW], "{records:?}");
+    records == [NEW]
 }
 
 fn open(files: &mut MemoryFiles) -> (Wal, Recovery) {
@@ -739,11 +739,11 @@ impl Journal {
     }
 
     fn compare(&mut self, recovery: &Recovery, seed: u64) {
-        let found = bytes(recovery);
+        let records = bytes(recovery);
         let fits = |end: &usize| {
             let kept = &self.records[..*end];
             let start = kept.iter().rposition(|(checkpoint, _)| *checkpoint).unwrap_or(0);
-            kept[start..].iter().map(|(_, bytes)| bytes).eq(found.iter())
+            kept[start..].iter().map(|(_, bytes)| bytes).eq(records.iter())
         };
         let end = (self.durable..=self.records.len()).find(fits);
         let end = end.unwrap_or_else(|| {
@@ -752,7 +752,7 @@ impl Journal {
                 "seed {seed}: {} durable of {}, found {:?}",
                 self.durable,
                 self.records.len(),
-                lengths(&found)
+                lengths(&records)
             )
         });
         self.records.truncate(end);

@@ -83,15 +83,15 @@ proptest! {
         for (kind, payload) in payloads.iter().enumerate() {
             frame::write(kind as u8, 0, &mut stream, |out| out.extend_from_slice(payload));
         }
-        let (mut buffer, mut found) = (BytesMut::new(), Vec::new());
+        let (mut buffer, mut received) = (BytesMut::new(), Vec::new());
         for piece in stream.chunks(piece) {
             buffer.extend_from_slice(piece);
             while let Some(frame) = frame::take(&mut buffer, 100).expect("sound frames") {
-                prop_assert_eq!(usize::from(frame.kind), found.len());
-                found.push(frame.payload.to_vec());
+                prop_assert_eq!(usize::from(frame.kind), received.len());
+                received.push(frame.payload.to_vec());
             }
         }
-        prop_assert_eq!(found, payloads);
+        prop_assert_eq!(received, payloads);
         prop_assert!(buffer.is_empty());
     }
 

@@ -26,7 +26,7 @@ pub struct StandardJudge {
     /// The requests without an answer yet.
     asked: BTreeMap<RequestId, Operation>,
     /// The last index of the log that was judged.
-    told: Index,
+    applied_max: Index,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -49,23 +49,23 @@ impl StandardJudge {
             requests: RequestJudge::default(),
             progress,
             asked: BTreeMap::new(),
-            told: 0,
+            applied_max: 0,
         }
     }
 
     /// Judges the puts that a member has applied, except those that another member has applied before.
     fn applied(&mut self, entries: &Entries) -> Result<(), Violation> {
-        for run in entries.runs().iter().filter(|run| run.last() > self.told) {
+        for run in entries.runs().iter().filter(|run| run.last() > self.applied_max) {
             if let RunPayload::Commands(batch) = &run.payload {
                 for (index, command) in
-                    (run.first..).zip(batch.iter()).filter(|(index, _)| *index > self.told)
+                    (run.first..).zip(batch.iter()).filter(|(index, _)| *index > self.applied_max)
                 {
                     let Some(put) = PutKey::from_bytes(command) else { continue };
                     self.requests.applied(put.operation, index)?;
                 }
             }
         }
-        self.told = self.told.max(entries.last().map_or(0, |last| last.index));
+        self.applied_max = self.applied_max.max(entries.last().map_or(0, |last| last.index));
         Ok(())
     }
 
@@ -88,7 +88,7 @@ impl StandardJudge {
             (Some(Operation::Read(since)), Ok(RaftAnswer::Read(index))) => {
                 // The client sees nothing before this index is committed. A new leader names its first entry, which may
                 // be lost with it.
-                self.requests.saw(self.told.min(*index));
+                self.requests.saw(self.applied_max.min(*index));
                 self.requests.read(since, *index)
             }
             _ => Ok(()),

@@ -422,8 +422,8 @@ impl StoreClient {
         if clients.deeds.contains(&Deed::Session) && self.session.is_none() && !self.chance(4) {
             return Some((ReplicaRequest::OpenSession { deadline }, Intent::Session));
         }
-        let place = self.random.below(clients.deeds.len() as u64) as usize;
-        let command = match clients.deeds[place] {
+        let choice = self.random.below(clients.deeds.len() as u64) as usize;
+        let command = match clients.deeds[choice] {
             Deed::Read => {
                 let query = self.query(clients).to_bytes();
                 let kinds = [Consistency::Linearizable, Consistency::Lease, Consistency::Stale];
@@ -680,11 +680,11 @@ impl StoreClient {
 
     /// Handles the answer to a watch. Returns whether the client continues at once.
     fn watched(&mut self, answer: &Result<replica::MemberAnswer, ReplicaError>) -> bool {
-        let told = store_answer(answer);
+        let decoded = store_answer(answer);
         let forgets = self.chance(40);
         let Some(watching) = &mut self.watch else { return false };
         watching.id = None;
-        match told.map(|answer| (answer.revision, answer.reply)) {
+        match decoded.map(|answer| (answer.revision, answer.reply)) {
             Some((_, CommandAnswer::Events { next, .. })) => {
                 (watching.from, watching.checks) = (next, false);
                 if forgets {

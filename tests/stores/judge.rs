@@ -653,9 +653,9 @@ impl Judge {
                 // A watch that begins with the next event does not name a revision.
                 let first = events.first().map_or(*next, |event| event.entry.mod_revision);
                 let from = if watch.from == 0 { first } else { watch.from };
-                let mut told = events.iter();
-                for event in &self.plain.told(watch, from, *next, |_| true) {
-                    let Some(next) = told.next() else {
+                let mut received = events.iter();
+                for event in &self.plain.events_of(watch, from, *next, |_| true) {
+                    let Some(next) = received.next() else {
                         let detail = format!("{watch:?} was not told {event:?}");
                         return Err(Violation::new("watches miss nothing", detail));
                     };
@@ -668,7 +668,7 @@ impl Judge {
                         return Err(Violation::new("watches miss nothing", detail));
                     }
                 }
-                if told.next().is_some() || *next > from.max(revision + 1) {
+                if received.next().is_some() || *next > from.max(revision + 1) {
                     let detail = format!("{watch:?} was told {events:?} before {next}");
                     return Err(Violation::new("watches see what happened", detail));
                 }

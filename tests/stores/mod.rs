@@ -214,7 +214,7 @@ where
 /// If there is no bug of that number.
 #[cfg(feature = "mutants")]
 pub fn run_mutant(scenario: Scenario, mutant: usize, length: Duration) -> Result<(), WorldFailure> {
-    MUTANT.set(mutant.checked_sub(1).map(|place| StoreMutant::ALL[place]));
+    MUTANT.set(mutant.checked_sub(1).map(|position| StoreMutant::ALL[position]));
     let verdict = finish_within(&mut scenario.build(), length);
     MUTANT.set(None);
     verdict

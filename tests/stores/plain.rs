@@ -507,7 +507,7 @@ impl Plain {
         let within = |bounds: Option<(u64, u64)>, what: u64| {
             bounds.is_none_or(|(least, most)| (least..=most).contains(&what))
         };
-        let mut found: Vec<KeyEntry> = self
+        let mut matches: Vec<KeyEntry> = self
             .past(range.past, present)?
             .values()
             .filter(|entry| self.selects(&range.keys, entry))
@@ -515,11 +515,11 @@ impl Plain {
             .filter(|entry| within(range.created, entry.create_revision))
             .cloned()
             .collect();
-        let count = found.len() as u64;
+        let count = matches.len() as u64;
         if range.count_only {
             return Ok(OperationResult::Range { entries: Vec::new(), more: false, count });
         }
-        found.sort_by(|one, other| {
+        matches.sort_by(|one, other| {
             let order = match range.sort.by {
                 EntryField::Key => one.key.cmp(&other.key),
                 EntryField::Version => one.version.cmp(&other.version),
@@ -531,7 +531,7 @@ impl Plain {
         });
         let mut entries: Vec<KeyEntry> = Vec::new();
         let mut bytes = 0;
-        for mut entry in found {
+        for mut entry in matches {
             if range.keys_only {
                 entry.value = Bytes::new();
             }
@@ -556,20 +556,20 @@ impl Plain {
         }
         // Previous values are known only as far back as the history goes.
         let known = |entry: &KeyEntry| watch.previous && self.knows(entry);
-        let events = self.told(watch, from, Revision::MAX, known);
+        let events = self.events_of(watch, from, Revision::MAX, known);
         Ok(CommandAnswer::Events { events, next: from.max(self.revision + 1) })
     }
 
     /// Returns the events that a watch is told of the revisions from `from` up to `before` (exclusive),
     /// including those that were compacted. `known` decides which previous values are told.
-    pub fn told(
+    pub fn events_of(
         &self,
         watch: &WatchQuery,
         from: Revision,
         before: Revision,
         known: impl Fn(&KeyEntry) -> bool,
     ) -> Vec<KeyEvent> {
-        let mut told = Vec::new();
+        let mut visible = Vec::new();
         for event in self.events.range(from..before.max(from)).flat_map(|(_, events)| {
             let places = events.iter().filter(|event| event.entry.key.starts_with(AREA));
             let others = events.iter().filter(|event| !event.entry.key.starts_with(AREA));
@@ -577,7 +577,7 @@ impl Plain {
         }) {
             let mut event = KeyEvent { previous: event.previous.clone().filter(&known), ..event.clone() };
             if self.selects(&watch.keys, &event.entry) {
-                told.push(event);
+                visible.push(event);
             } else if let Some((purpose, name, lease)) = read_place(&event.entry.key)
                 && OF_VERSION_2.contains(&purpose)
                 && watch.places
@@ -591,13 +591,13 @@ impl Plain {
                 if let Some(previous) = &mut event.previous {
                     previous.key = key;
                 }
-                told.push(event);
+                visible.push(event);
             }
         }
-        told.sort_by(|one, other| {
+        visible.sort_by(|one, other| {
             (one.entry.mod_revision, &one.entry.key).cmp(&(other.entry.mod_revision, &other.entry.key))
         });
-        told
+        visible
     }
 
     /// Returns whether a query of these keys returns this entry.

@@ -120,14 +120,14 @@ impl MemoryFiles {
     /// Flips one bit of a file, durably. Returns whether the file has a byte at this offset.
     pub fn flip(&mut self, file: &str, offset: u64, bit: u8) -> bool {
         let Some(file) = self.durable.get(file).and_then(|id| self.files.get_mut(id)) else { return false };
-        let mut found = false;
+        let mut is_flipped = false;
         for bytes in [&mut file.durable, &mut file.bytes] {
             if let Some(byte) = bytes.get_mut(offset as usize) {
                 *byte ^= 1 << (bit % 8);
-                found = true;
+                is_flipped = true;
             }
         }
-        found
+        is_flipped
     }
 
     /// Sets the capacity of the disk, in bytes; `None`: unlimited. A write that does not fit takes effect in
@@ -188,8 +188,8 @@ impl MemoryFiles {
     }
 
     fn find(&mut self, action: FileAction, name: &str) -> Result<&mut MemoryFile, FileError> {
-        let found = self.names.get(name).and_then(|id| self.files.get_mut(id));
-        found.ok_or_else(|| failed(action, name, "no such file"))
+        let stored = self.names.get(name).and_then(|id| self.files.get_mut(id));
+        stored.ok_or_else(|| failed(action, name, "no such file"))
     }
 
     fn free(&self) -> u64 {
@@ -218,8 +218,8 @@ impl FolderAccess for MemoryFiles {
 
     fn length(&mut self, file: &str) -> Result<u64, FileError> {
         self.begin(FileAction::Read, file)?;
-        let found = self.find(FileAction::Read, file)?;
-        Ok(found.bytes.len().max(found.room) as u64)
+        let stored = self.find(FileAction::Read, file)?;
+        Ok(stored.bytes.len().max(stored.room) as u64)
     }
 
     fn create(&mut self, file: &str, room: u64) -> Result<(), FileError> {
@@ -244,23 +244,23 @@ impl FolderAccess for MemoryFiles {
     fn write(&mut self, file: &str, offset: u64, bytes: &[u8]) -> Result<(), FileError> {
         self.begin(FileAction::Write, file)?;
         let free = self.free();
-        let found = self.find(FileAction::Write, file)?;
-        let end = (found.takes() as u64).saturating_add(free);
+        let stored = self.find(FileAction::Write, file)?;
+        let end = (stored.takes() as u64).saturating_add(free);
         // Disks allocate whole sectors.
         let fits = if end < offset + bytes.len() as u64 { end - end % SECTOR as u64 } else { end };
         let fitting = bytes.len().min(fits.saturating_sub(offset) as usize);
-        found.change(FileWrite { offset: offset as usize, bytes: bytes[..fitting].to_vec() });
+        stored.change(FileWrite { offset: offset as usize, bytes: bytes[..fitting].to_vec() });
         if fitting < bytes.len() { Err(full(FileAction::Write, file)) } else { Ok(()) }
     }
 
     fn sync(&mut self, file: &str) -> Result<(), FileError> {
         let (halted, lies) = (self.is_halted(), self.ignored.contains(&FileAction::Sync));
         let begun = self.begin(FileAction::Sync, file);
-        let found = self.find(FileAction::Sync, file)?;
+        let stored = self.find(FileAction::Sync, file)?;
         if let Err(error) = begun {
             // A killed process has not called sync, so its writes are still pending.
             if !halted {
-                found.abandon();
+                stored.abandon();
             }
             return Err(error);
         }
@@ -268,8 +268,8 @@ impl FolderAccess for MemoryFiles {
             return Ok(());
         }
         // This sync skips them, because their pages count as clean.
-        found.abandoned.clear();
-        found.write_back();
+        stored.abandoned.clear();
+        stored.write_back();
         Ok(())
     }
 
@@ -327,12 +327,12 @@ impl MemoryFile {
         pending.append(&mut self.pending);
         let in_order = below(2) == 0;
         let kept = below(pending.len() as u64 + 1) as usize;
-        for (place, mut change) in pending.into_iter().enumerate() {
+        for (position, mut change) in pending.into_iter().enumerate() {
             if !in_order {
                 change.scatter(&mut self.durable, below);
-            } else if place < kept {
+            } else if position < kept {
                 change.apply(&mut self.durable);
-            } else if place == kept {
+            } else if position == kept {
                 // The write is torn between two sectors.
                 let end = change.offset + below(change.bytes.len() as u64 + 1) as usize;
                 change.bytes.truncate((end - end % SECTOR).saturating_sub(change.offset));

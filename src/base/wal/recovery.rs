@@ -76,7 +76,7 @@ pub(super) fn recover(
         zero_torn_end(files, torn)?;
     }
     if let Some(tail) = &walk.tail {
-        write_again(files, &chain[tail.place], tail, walk.batch)?;
+        write_again(files, &chain[tail.position], tail, walk.batch)?;
     }
     // A killed process may have created the newest segment without syncing the folder.
     if !present.is_empty() {
@@ -114,16 +114,16 @@ pub(super) fn accept_loss(files: &mut impl FolderAccess) -> Result<Option<TornEn
             Err(WalError::Rotten { segment, offset, .. }) => (segment, offset),
             Err(other) => return Err(other),
         };
-        let place = chain.iter().position(|found| name(found.number) == segment).unwrap_or(0);
+        let position = chain.iter().position(|candidate| name(candidate.number) == segment).unwrap_or(0);
         let is_first_batch = offset <= SegmentHeader::SIZE;
         // Nothing would be left, not even the identity of this member.
-        if place == 0 && is_first_batch {
+        if position == 0 && is_first_batch {
             return Err(chain[0].rotten(offset as usize, "the beginning of all that is there"));
         }
         let torn = TornEnd { segment, offset: if is_first_batch { 0 } else { offset } };
         // The later segments depend on the lost records, so they are removed, too: the newest first, each for good,
         // because no later run accepts a journal with a gap.
-        for later in chain.drain(place + 1..).rev() {
+        for later in chain.drain(position + 1..).rev() {
             files.remove(&name(later.number))?;
             files.sync_folder()?;
         }
@@ -133,7 +133,7 @@ pub(super) fn accept_loss(files: &mut impl FolderAccess) -> Result<Option<TornEn
         }
         files.sync_folder()?;
         // The repaired segment is read again, and the next round checks the result.
-        let damaged = chain.remove(place);
+        let damaged = chain.remove(position);
         if torn.offset > 0 {
             chain.push(FoundSegment::read(files, damaged.number)?);
         }
@@ -262,7 +262,7 @@ struct ChainWalk {
 /// The last valid batch of a journal.
 struct SoundTail {
     /// The index in the chain of the last segment that is kept.
-    place: usize,
+    position: usize,
     /// The offset of the last batch. 0 if it is the first batch of its segment, because the segment's header
     /// was written together with it.
     start: usize,
@@ -276,22 +276,22 @@ impl ChainWalk {
         // The first segment always begins with batch 1. For a later one, only its header can tell.
         let batch = first.filter(|header| header.segment > 1).map_or(1, |header| header.first);
         let mut walk = Self { records: Vec::new(), batch, tail: None, torn: None };
-        for (place, segment) in chain.iter().enumerate() {
-            let is_last = place + 1 == chain.len();
+        for (position, segment) in chain.iter().enumerate() {
+            let is_last = position + 1 == chain.len();
             match segment.header.filter(|header| header.first == walk.batch) {
                 Some(header) => {
                     let Range { start, end } = walk.read(segment, header);
                     if is_last {
                         walk.end(segment, end)?;
                     } else {
-                        walk.check_complete(segment, end, &chain[place + 1], place + 2 == chain.len())?;
+                        walk.check_complete(segment, end, &chain[position + 1], position + 2 == chain.len())?;
                     }
                     if is_last && end == SegmentHeader::SIZE as usize {
                         // The segment has no valid batch and is removed: its length was chosen for its first
                         // batch, and may be too short for the next one.
                         walk.torn = Some(TornEnd { segment: name(segment.number), offset: 0 });
                     } else {
-                        walk.tail = Some(SoundTail { place, start, end });
+                        walk.tail = Some(SoundTail { position, start, end });
                     }
                 }
                 // A crash came between the creation of the file and its first sync with data.
@@ -308,20 +308,20 @@ impl ChainWalk {
     fn read(&mut self, segment: &FoundSegment, header: SegmentHeader) -> Range<usize> {
         let file: Arc<str> = name(segment.number).into();
         let (mut start, mut at) = (0, SegmentHeader::SIZE as usize);
-        while let Some(found) = segment.batch(at, self.batch) {
-            if found.records.is_empty() && segment.batch(found.end, self.batch + 1).is_none() {
+        while let Some(batch) = segment.batch(at, self.batch) {
+            if batch.records.is_empty() && segment.batch(batch.end, self.batch + 1).is_none() {
                 // A mark ends the batches. (The first release read a mark as an empty batch, and continued
                 // after it. In that case a valid batch follows.)
                 break;
             }
             start = if self.batch == header.first { 0 } else { at };
-            self.records.extend(found.records.into_iter().map(|(offset, bytes)| StoredRecord {
+            self.records.extend(batch.records.into_iter().map(|(offset, bytes)| StoredRecord {
                 version: header.version,
                 segment: file.clone(),
                 offset,
                 bytes,
             }));
-            at = found.end;
+            at = batch.end;
             self.batch += 1;
         }
         start..at
@@ -369,10 +369,10 @@ impl ChainWalk {
         match &self.tail {
             Some(tail) => DiskContents {
                 oldest,
-                newest: chain[tail.place].number,
+                newest: chain[tail.position].number,
                 end: tail.end as u64,
                 batch: self.batch,
-                roll: chain[tail.place].header.is_none_or(|header| header.version != version),
+                roll: chain[tail.position].header.is_none_or(|header| header.version != version),
             },
             None => DiskContents { oldest: 0, newest: 0, end: 0, batch: 1, roll: false },
         }

@@ -159,13 +159,13 @@ impl RecordBatch {
         // The count is not trusted for an allocation, and each length is checked: a checksum is no protection
         // against a file that was made up.
         let mut records = Vec::new();
-        let mut place = start;
+        let mut offset = start;
         for _ in 0..header.count {
-            let length = segment[place..end].first_chunk().copied().map(u32::from_le_bytes)? as usize;
-            let record = place + size_of::<u32>();
+            let length = segment[offset..end].first_chunk().copied().map(u32::from_le_bytes)? as usize;
+            let record = offset + size_of::<u32>();
             let next = record.checked_add(length).filter(|next| *next <= end)?;
-            records.push((place as u64, segment.slice(record..next)));
-            place = next;
+            records.push((offset as u64, segment.slice(record..next)));
+            offset = next;
         }
         Some(Self { checkpoint: header.checkpoint, records, end })
     }
@@ -188,8 +188,8 @@ pub(super) fn has_later(segment: &[u8], at: usize, segment_number: u64, number: 
     // can have.
     let farthest = number.saturating_add(2 + (segment.len() / (BatchHeader::SIZE + ALIGNMENT)) as u64);
     let later = number.saturating_add(1)..farthest;
-    let mut places = (at.next_multiple_of(ALIGNMENT)..segment.len()).step_by(ALIGNMENT);
-    places.any(|at| BatchHeader::read(&segment[at..], segment_number, later.clone()).is_some())
+    let mut offsets = (at.next_multiple_of(ALIGNMENT)..segment.len()).step_by(ALIGNMENT);
+    offsets.any(|at| BatchHeader::read(&segment[at..], segment_number, later.clone()).is_some())
 }
 
 /// Returns whether the invalid batch of this number was never written completely. Disks write whole sectors,
@@ -197,7 +197,7 @@ pub(super) fn has_later(segment: &[u8], at: usize, segment_number: u64, number: 
 pub(super) fn is_torn(segment: &[u8], at: usize, segment_number: u64, number: u64) -> bool {
     let mark = mark(segment_number, number);
     // A read may leave out the zeros at the end of a file.
-    let byte = |place: usize| segment.get(place).copied().unwrap_or(0);
+    let byte = |offset: usize| segment.get(offset).copied().unwrap_or(0);
     let head = at + BatchHeader::SIZE;
     let own = number..number.saturating_add(1);
     let header = segment.get(at..).and_then(|rest| BatchHeader::read(rest, segment_number, own));
@@ -206,8 +206,8 @@ pub(super) fn is_torn(segment: &[u8], at: usize, segment_number: u64, number: u6
     let mut start = at;
     while start < end {
         let next = (start + 1).next_multiple_of(SECTOR).min(end);
-        let is_blank = (start..next).all(|place| byte(place) == 0);
-        let is_marked = (start..next).all(|place| byte(place) == mark.get(place - at).copied().unwrap_or(0));
+        let is_blank = (start..next).all(|offset| byte(offset) == 0);
+        let is_marked = (start..next).all(|offset| byte(offset) == mark.get(offset - at).copied().unwrap_or(0));
         if is_blank || is_marked {
             return true;
         }

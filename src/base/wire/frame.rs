@@ -47,21 +47,21 @@ pub enum BadFrame {
     #[error("a frame of {0} bytes has no room for its own header")]
     TooSmall(usize),
     /// The checksum does not match, so the frame was damaged.
-    #[error("a frame's checksum is {found:#010x} instead of {expected:#010x}")]
+    #[error("a frame's checksum is {actual:#010x} instead of {expected:#010x}")]
     Checksum {
         /// The checksum that the frame has.
         expected: u32,
         /// The checksum of its bytes.
-        found: u32,
+        actual: u32,
     },
     /// The frame has a version that this build cannot read.
     #[error("the frame has version {0}; this build reads versions {VERSION_MIN} to {VERSION}")]
     Version(u16),
     /// The frame has another version than the two ends have agreed on.
-    #[error("the frame has version {found}, but version {agreed} was agreed on")]
+    #[error("the frame has version {actual}, but version {agreed} was agreed on")]
     NotAgreed {
         /// The version that the frame has.
-        found: u16,
+        actual: u16,
         /// The version that the handshake agreed on.
         agreed: u16,
     },
@@ -124,9 +124,9 @@ fn inspect(bytes: &[u8], payload_max: usize) -> Result<Option<usize>, BadFrame> 
     }
     let Some((expected, rest)) = rest.split_first_chunk() else { return Ok(None) };
     let Some(summed) = rest.get(..length) else { return Ok(None) };
-    let (expected, found) = (u32::from_le_bytes(*expected), crc32c::crc32c(summed));
-    if expected != found {
-        return Err(BadFrame::Checksum { expected, found });
+    let (expected, actual) = (u32::from_le_bytes(*expected), crc32c::crc32c(summed));
+    if expected != actual {
+        return Err(BadFrame::Checksum { expected, actual });
     }
     // The version is checked after the checksum, so that damage is not reported as another release.
     let version = u16::from_le_bytes([summed[0], summed[1]]);

@@ -113,11 +113,11 @@ impl WireReader {
 
     #[inline]
     fn array<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
-        let Some(found) = self.bytes.get(self.at..).and_then(<[u8]>::first_chunk::<N>) else {
+        let Some(array) = self.bytes.get(self.at..).and_then(<[u8]>::first_chunk::<N>) else {
             return Err(self.malformed("more bytes"));
         };
         self.at += N;
-        Ok(*found)
+        Ok(*array)
     }
 
     /// Reads one byte.

@@ -289,8 +289,8 @@ fn separated<T>(
     f: &mut fmt::Formatter<'_>,
     mut one: impl FnMut(&T, &mut fmt::Formatter<'_>) -> fmt::Result,
 ) -> fmt::Result {
-    for (place, thing) in things.iter().enumerate() {
-        if place > 0 {
+    for (position, thing) in things.iter().enumerate() {
+        if position > 0 {
             f.write_str(", ")?;
         }
         one(thing, f)?;

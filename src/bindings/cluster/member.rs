@@ -69,7 +69,7 @@ pub(in crate::bindings) fn endpoints(
     // A host name that cannot be resolved now may be resolved later, so it does not count as a loopback
     // address.
     let is_loopback = |address: &String| {
-        address.to_socket_addrs().is_ok_and(|mut found| found.all(|address| address.ip().is_loopback()))
+        address.to_socket_addrs().is_ok_and(|mut resolved| resolved.all(|address| address.ip().is_loopback()))
     };
     let loopback = tls.is_none() && addresses.iter().all(is_loopback);
     let secret = secret.load(&cluster, loopback).map_err(errors::config)?;
@@ -118,19 +118,19 @@ impl MemberCore {
     /// Return the status of the member, in plain values.
     fn status<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
         let status = py.detach(|| self.member.status());
-        let told = PyDict::new(py);
-        told.set_item("id", status.member.id.0)?;
-        told.set_item("name", &status.member.name)?;
-        told.set_item("role", part(status.part))?;
-        told.set_item("term", status.member.term)?;
-        told.set_item("leader", status.member.leader.map(|leader| leader.0))?;
-        told.set_item("last", status.member.last)?;
-        told.set_item("commit", status.member.commit)?;
-        told.set_item("applied", status.member.applied)?;
-        told.set_item("pending", status.member.pending)?;
-        told.set_item("address", &status.address)?;
-        told.set_item("revision", status.revision)?;
-        told.set_item("syncs", status.syncs)?;
+        let fields = PyDict::new(py);
+        fields.set_item("id", status.member.id.0)?;
+        fields.set_item("name", &status.member.name)?;
+        fields.set_item("role", part(status.part))?;
+        fields.set_item("term", status.member.term)?;
+        fields.set_item("leader", status.member.leader.map(|leader| leader.0))?;
+        fields.set_item("last", status.member.last)?;
+        fields.set_item("commit", status.member.commit)?;
+        fields.set_item("applied", status.member.applied)?;
+        fields.set_item("pending", status.member.pending)?;
+        fields.set_item("address", &status.address)?;
+        fields.set_item("revision", status.revision)?;
+        fields.set_item("syncs", status.syncs)?;
         let members = PyList::empty(py);
         for member in &status.members {
             let each = PyDict::new(py);
@@ -141,13 +141,13 @@ impl MemberCore {
             each.set_item("connected", status.connected.contains(&member.id))?;
             members.append(each)?;
         }
-        told.set_item("members", members)?;
+        fields.set_item("members", members)?;
         let network = PyDict::new(py);
         for (name, count) in status.network.each() {
             network.set_item(name, count)?;
         }
-        told.set_item("network", network)?;
-        Ok(told)
+        fields.set_item("network", network)?;
+        Ok(fields)
     }
 
     /// Return the error with which the member has stopped by itself, if it has.

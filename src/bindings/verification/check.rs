@@ -32,7 +32,7 @@ pub(in crate::bindings) struct CheckHistory {
 pub(in crate::bindings) struct CheckPart {
     /// The part's records, in the order of their calls.
     records: Vec<u32>,
-    place: Option<u32>,
+    position: Option<u32>,
 }
 
 #[shielded]
@@ -103,7 +103,7 @@ impl CheckHistory {
         // records. So nobody pays for a conflict without asking for it.
         let rows = Rows { table: &self.table, objects: None, part: Some(&part.records) };
         with_model!(rows, model, settings, |model, operations| {
-            self.conflict(py, model, operations, part.place, JudgeBudget::new(timeout, memory))
+            self.conflict(py, model, operations, part.position, JudgeBudget::new(timeout, memory))
         })
     }
 
@@ -182,12 +182,12 @@ impl CheckHistory {
                 }
                 JudgeProgress::Done(Verdict::Linearizable) => return Ok(("linearizable", None, None)),
                 JudgeProgress::Done(Verdict::Unknown(reason)) => {
-                    return Ok(("unknown", Some(told(reason)), None));
+                    return Ok(("unknown", Some(explanation(reason)), None));
                 }
-                JudgeProgress::Done(Verdict::Violation { place }) => {
+                JudgeProgress::Done(Verdict::Violation { position }) => {
                     // The judge has sorted the operations, but the position of a call still names its record.
                     let records = judge.part().iter().map(|it| self.table.record_at(it.call)).collect();
-                    return Ok(("violation", None, Some(CheckPart { records, place })));
+                    return Ok(("violation", None, Some(CheckPart { records, position })));
                 }
             }
         }
@@ -198,13 +198,13 @@ impl CheckHistory {
         py: Python<'_>,
         model: M,
         operations: Vec<Operation<M::Action>>,
-        place: Option<u32>,
+        position: Option<u32>,
         budget: JudgeBudget,
     ) -> PyResult<PyConflict>
     where
         M::Action: Send,
     {
-        let mut conflict = Conflict::new(model, operations, place, budget.limits);
+        let mut conflict = Conflict::new(model, operations, position, budget.limits);
         loop {
             let done = py.detach(|| conflict.advance(SLICE));
             if let Some(raised) = conflict.model().raised(py) {
@@ -222,14 +222,14 @@ impl CheckHistory {
             ConflictRole::Perhaps => "perhaps",
             ConflictRole::Last => "last",
         };
-        let found = conflict.operations();
+        let culprits = conflict.operations();
         let (records, roles) =
-            found.map(|(operation, role)| (self.table.record_at(operation.call), word(role))).unzip();
+            culprits.map(|(operation, role)| (self.table.record_at(operation.call), word(role))).unzip();
         Ok((records, roles, conflict.is_smallest()))
     }
 }
 
-fn told(reason: UnknownReason) -> String {
+fn explanation(reason: UnknownReason) -> String {
     match reason {
         UnknownReason::Memory => "the search would have needed more memory than allowed".to_owned(),
         UnknownReason::Width { operations } => format!(

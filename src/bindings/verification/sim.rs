@@ -272,9 +272,9 @@ impl SimWorld {
     #[getter]
     fn _trace<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
         // The rows are copied under the lock and converted after it, because the conversion runs Python code.
-        let (told, failure) =
+        let (report, failure) =
             self.with(py, |simulation| (TraceRows::of(simulation.trace()), simulation.failure()))?;
-        told.show(py, failure.as_ref())
+        report.show(py, failure.as_ref())
     }
 
     /// The number of members.

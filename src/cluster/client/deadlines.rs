@@ -48,9 +48,9 @@ impl Deadlines {
         let mut waiting = locked(&self.shared.waiting);
         waiting.count += 1;
         // The count keeps requests with the same deadline apart.
-        let place = (now() + timeout + SLACK, waiting.count);
-        let is_first = waiting.all.first_key_value().is_none_or(|(first, _)| place < *first);
-        waiting.all.insert(place, (respond, error));
+        let key = (now() + timeout + SLACK, waiting.count);
+        let is_first = waiting.all.first_key_value().is_none_or(|(first, _)| key < *first);
+        waiting.all.insert(key, (respond, error));
         if !waiting.is_running {
             waiting.is_running = true;
             let shared = Arc::clone(&self.shared);
@@ -66,8 +66,8 @@ impl Deadlines {
         let shared = Arc::clone(&self.shared);
         move |reply| {
             // The reply and the deadline race. Whichever removes the entry answers, so the caller hears once.
-            let found = locked(&shared.waiting).all.remove(&place);
-            if let Some((respond, _)) = found {
+            let waiter = locked(&shared.waiting).all.remove(&key);
+            if let Some((respond, _)) = waiter {
                 respond(reply);
             }
         }

@@ -213,10 +213,10 @@ impl LeaseRenewer {
     pub(super) fn confirm(&self, lease: LeaseId, name: &Bytes, lost: &Arc<Lost>, done: OnConfirmed) {
         let mut state = locked(&self.shared.state);
         let (connection, is_closed) = (state.connection, state.is_closed);
-        let found = state.leases.get_mut(&lease).filter(|_| !is_closed);
+        let kept = state.leases.get_mut(&lease).filter(|_| !is_closed);
         let attached =
-            found.as_ref().is_some_and(|lease| connection.is_some() && lease.connection == connection);
-        match found.and_then(|lease| lease.names.get_mut(name)) {
+            kept.as_ref().is_some_and(|lease| connection.is_some() && lease.connection == connection);
+        match kept.and_then(|lease| lease.names.get_mut(name)) {
             Some(used) if !attached => {
                 // The callback runs when `attach` succeeds, or when the lease is lost.
                 used.granted = Some(GrantedLock { lost: Arc::clone(lost), done });

@@ -558,11 +558,11 @@ impl NetworkTask {
     fn dial_all_but(&self, here: Option<&str>) -> JoinSet<Result<OpenConnection, (String, HandshakeError)>> {
         let mut dialling = JoinSet::new();
         let elsewhere = self.addresses.iter().filter(|address| Some(address.as_str()) != here);
-        for (place, address) in elsewhere.cloned().enumerate() {
+        for (position, address) in elsewhere.cloned().enumerate() {
             let (endpoints, timeout) = (Arc::clone(&self.endpoints), self.dial_timeout);
             dialling.spawn(async move {
-                if place > 0 {
-                    tokio::time::sleep(STAGGER * place as u32).await;
+                if position > 0 {
+                    tokio::time::sleep(STAGGER * position as u32).await;
                 }
                 dial(&endpoints, &address, timeout).await.map_err(|error| (address, error))
             });
@@ -804,7 +804,7 @@ impl NetworkTask {
                 };
                 locked(&self.shared.trouble).leaderless = Some(format!("{} {missing}", here.address));
                 let elsewhere = self.addresses.iter().position(|address| *address == here.address);
-                let next = elsewhere.map_or(0, |place| (place + 1) % self.addresses.len());
+                let next = elsewhere.map_or(0, |position| (position + 1) % self.addresses.len());
                 if self.leaderless < 2 {
                     return None;
                 }

@@ -44,8 +44,8 @@ impl Stamps {
 
     /// Marks a command as answered: no caller waits for its result any more.
     pub(super) fn mark_answered(&mut self, sequence: u64) {
-        let place = sequence.checked_sub(self.answered_below).map(|place| place as usize);
-        if let Some(answered) = place.and_then(|place| self.answered.get_mut(place)) {
+        let offset = sequence.checked_sub(self.answered_below).map(|offset| offset as usize);
+        if let Some(answered) = offset.and_then(|offset| self.answered.get_mut(offset)) {
             *answered = true;
         }
         while self.answered.front() == Some(&true) {

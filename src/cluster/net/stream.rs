@@ -204,8 +204,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             let taken =
                 if whole.is_some() { whole } else { frame::take(&mut self.buffer, self.payload_max)? };
             match taken {
-                Some(Frame { version: found, .. }) if found != self.version => {
-                    return Err(BadFrame::NotAgreed { found, agreed: self.version });
+                Some(Frame { version: actual, .. }) if actual != self.version => {
+                    return Err(BadFrame::NotAgreed { actual, agreed: self.version });
                 }
                 Some(Frame { kind: PART, payload, .. }) => self.parts.extend_from_slice(&payload),
                 taken => return Ok(taken),

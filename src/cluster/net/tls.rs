@@ -234,12 +234,12 @@ impl Tls {
 
 impl Pem {
     fn certificates(&self, what: &str, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-        let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(bytes).collect();
-        let found = found.map_err(|error| self.unreadable(what, &error))?;
-        if found.is_empty() {
+        let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(bytes).collect();
+        let certificates = certificates.map_err(|error| self.unreadable(what, &error))?;
+        if certificates.is_empty() {
             Err(self.unreadable(what, &"the file contains no certificate"))
         } else {
-            Ok(found)
+            Ok(certificates)
         }
     }
 

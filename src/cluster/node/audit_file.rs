@@ -123,23 +123,23 @@ impl AuditFile {
         if head.line == self.head.line {
             return Ok(head == self.head);
         }
-        let found =
+        let written =
             self.last_line(|line| AuditHead::after(line).is_none_or(|other| other.line <= head.line))?;
-        let found = found.and_then(|(line, _)| AuditHead::after(&line));
-        Ok(found.is_none_or(|found| found.line != head.line || found == head))
+        let written = written.and_then(|(line, _)| AuditHead::after(&line));
+        Ok(written.is_none_or(|written| written.line != head.line || written == head))
     }
 
     /// Returns the last complete line for which `is_early` holds, by bisection: it must hold for all lines before.
     fn last_line(&self, is_early: impl Fn(&[u8]) -> bool) -> io::Result<Option<FoundLine>> {
-        let (mut found, mut low, mut high) = (None, 0, self.file.metadata()?.len());
+        let (mut last, mut low, mut high) = (None, 0, self.file.metadata()?.len());
         while low < high {
             let middle = low.midpoint(high);
             match self.line_from(middle)?.filter(|(line, _)| is_early(line)) {
-                Some((line, end)) => (found, low) = (Some((line, end)), end),
+                Some((line, end)) => (last, low) = (Some((line, end)), end),
                 None => high = middle,
             }
         }
-        Ok(found)
+        Ok(last)
     }
 
     /// Returns the first complete line that begins at `offset` or later.

@@ -270,12 +270,12 @@ impl Config {
 
     fn is_on_loopback(&self) -> Result<bool, ConfigError> {
         check_address("listen", &self.listen)?;
-        let found: Vec<IpAddr> = match self.listen.to_socket_addrs() {
+        let addresses: Vec<IpAddr> = match self.listen.to_socket_addrs() {
             Ok(addresses) => addresses.map(|address| address.ip()).collect(),
             Err(error) => return complain("listen", format!("{}: {error}", self.listen)),
         };
         // A name may have several addresses, and the listener may get any of them.
-        Ok(!found.is_empty() && found.iter().all(IpAddr::is_loopback))
+        Ok(!addresses.is_empty() && addresses.iter().all(IpAddr::is_loopback))
     }
 }
 

@@ -79,8 +79,8 @@ impl FolderAccess for FolderFiles {
     }
 
     fn length(&mut self, file: &str) -> Result<u64, FileError> {
-        let found = fs::metadata(self.path.join(file));
-        found.map(|found| found.len()).map_err(|error| refused(FileAction::Read, file, &error))
+        let metadata = fs::metadata(self.path.join(file));
+        metadata.map(|metadata| metadata.len()).map_err(|error| refused(FileAction::Read, file, &error))
     }
 
     fn create(&mut self, file: &str, room: u64) -> Result<(), FileError> {

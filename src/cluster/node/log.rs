@@ -82,9 +82,9 @@ impl MemberLog {
     /// Returns the records from the one with this number on, in order.
     pub(super) fn since(&self, first: u64) -> Vec<MemberRecord> {
         let records = self.records.borrow();
-        let mut found: Vec<_> =
+        let mut newer: Vec<_> =
             records.iter().flatten().filter(|record| record.number >= first).cloned().collect();
-        found.sort_by_key(|record| record.number);
-        found
+        newer.sort_by_key(|record| record.number);
+        newer
     }
 }

@@ -265,9 +265,9 @@ impl MemberNetwork {
     }
 
     /// Adds members to the directory, or updates them. Returns whether anything was new.
-    pub(super) fn learn(self: &Rc<Self>, told: impl IntoIterator<Item = KnownMember>) -> bool {
+    pub(super) fn learn(self: &Rc<Self>, announced: impl IntoIterator<Item = KnownMember>) -> bool {
         let mut news = false;
-        for known in told {
+        for known in announced {
             let own = known.id == self.own.borrow().id;
             let mut directory = self.directory.borrow_mut();
             // Peers pass on old entries, too. One replaces the known entry only if it is from a later start

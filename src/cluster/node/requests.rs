@@ -55,13 +55,13 @@ impl RequestTable {
     }
 
     pub(super) fn add_timed(&mut self, asker: RequestSource, kind: RequestKind, began: Instant) -> RequestId {
-        let place = self.free.pop().unwrap_or_else(|| {
+        let index = self.free.pop().unwrap_or_else(|| {
             self.slots.push(RequestSlot::default());
             self.slots.len() as u32 - 1
         });
-        let slot = &mut self.slots[place as usize];
+        let slot = &mut self.slots[index as usize];
         (slot.asker, slot.kind, slot.began) = (Some(asker), kind, began);
-        RequestId(u64::from(slot.generation) << 32 | u64::from(place))
+        RequestId(u64::from(slot.generation) << 32 | u64::from(index))
     }
 
     /// Returns the source and the kind of a pending request, and when it began.
@@ -72,8 +72,8 @@ impl RequestTable {
     }
 
     pub(super) fn take(&mut self, id: RequestId) -> Option<RequestSource> {
-        let place = id.0 as u32;
-        let slot = self.slots.get_mut(place as usize)?;
+        let index = id.0 as u32;
+        let slot = self.slots.get_mut(index as usize)?;
         // The request was taken already, and its slot may belong to another one.
         if u64::from(slot.generation) != id.0 >> 32 {
             return None;
@@ -82,7 +82,7 @@ impl RequestTable {
         // A slot is retired when its generations are used up, so that no id is reused.
         if let Some(next) = slot.generation.checked_add(1) {
             slot.generation = next;
-            self.free.push(place);
+            self.free.push(index);
         }
         Some(asker)
     }
@@ -91,7 +91,7 @@ impl RequestTable {
     pub(super) fn of(&self, whose: impl Fn(&RequestSource) -> bool) -> Vec<RequestId> {
         let each = self.slots.iter().enumerate();
         let theirs = each.filter(|(_, slot)| slot.asker.as_ref().is_some_and(&whose));
-        theirs.map(|(place, slot)| RequestId(u64::from(slot.generation) << 32 | place as u64)).collect()
+        theirs.map(|(index, slot)| RequestId(u64::from(slot.generation) << 32 | index as u64)).collect()
     }
 
     /// Removes all requests and returns their sources.

@@ -126,11 +126,11 @@ mod tests {
         assert!(!reserve.is_given_up());
         let full = || io::Error::from(ErrorKind::StorageFull);
         let mut tries = 0;
-        let found = reserve.cover(|| {
+        let result = reserve.cover(|| {
             tries += 1;
             if path.join("reserve").exists() { Err(full()) } else { Ok(tries) }
         });
-        assert_eq!(found.expect("room that was kept back"), 2);
+        assert_eq!(result.expect("room that was kept back"), 2);
         assert!(reserve.is_given_up());
         let mut tries = 0;
         let refused = reserve.cover(|| {

@@ -63,7 +63,7 @@ pub fn file_of(cluster: &str) -> Result<PathBuf, SecretError> {
 pub fn in_file(path: &Path) -> io::Result<Vec<u8>> {
     match read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        found => return found,
+        result => return result,
     }
     if let Some(folder) = path.parent() {
         DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
@@ -125,9 +125,9 @@ mod tests {
                 in_file(&path).expect("a secret")
             };
             std::thread::scope(|scope| {
-                let found =
+                let secrets =
                     [(); 4].map(|()| scope.spawn(create)).map(|thread| thread.join().expect("no error"));
-                assert!(found.iter().all(|secret| secret.len() == 2 * BYTES && *secret == found[0]));
+                assert!(secrets.iter().all(|secret| secret.len() == 2 * BYTES && *secret == secrets[0]));
             });
         }
         fs::remove_dir_all(&folder).expect("removed");

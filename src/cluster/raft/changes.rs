@@ -194,7 +194,7 @@ impl Raft {
     /// Begins a leadership transfer: refuses further proposals, and lets the target campaign once it has the
     /// whole log.
     pub(super) fn begin_transfer(&mut self, to: NodeId, request: Option<RequestId>, out: &mut Outbox<Self>) {
-        self.transfer = Some(Transfer { to, request, told: false });
+        self.transfer = Some(Transfer { to, request, sent_timeout_now: false });
         // Proposals are refused meanwhile, so the transfer gets only one election time-out (§3.10).
         self.set(RaftTimer::Transfer, self.now + self.settings.election_timeout, out);
         self.target_may_be_ready(to, out);
@@ -202,7 +202,7 @@ impl Raft {
 
     pub(super) fn target_may_be_ready(&mut self, peer: NodeId, out: &mut Outbox<Self>) {
         let last = self.log.last().index;
-        let Some(transfer) = self.transfer.as_mut().filter(|transfer| transfer.to == peer && !transfer.told)
+        let Some(transfer) = self.transfer.as_mut().filter(|transfer| transfer.to == peer && !transfer.sent_timeout_now)
         else {
             return;
         };
@@ -211,7 +211,7 @@ impl Raft {
         let ready = self.proposal_batch.is_empty()
             && self.peers.iter().any(|progress| progress.id == peer && progress.matched == last);
         if ready {
-            transfer.told = true;
+            transfer.sent_timeout_now = true;
             // From here on, voters may ignore the leases of these rounds, so the leader no longer counts
             // them: not even if the transfer fails and the leases would still last.
             self.lease_floor = self.round;
@@ -224,11 +224,11 @@ impl Raft {
     /// lost. The round must stay the same then, because votes for the target may break no leases of later
     /// rounds. Returns whether there is such a transfer.
     pub(super) fn tell_target_again(&self, out: &mut Outbox<Self>) -> bool {
-        let told = self.transfer.filter(|transfer| transfer.told);
-        if let Some(transfer) = told {
+        let announced = self.transfer.filter(|transfer| transfer.sent_timeout_now);
+        if let Some(transfer) = announced {
             out.send(transfer.to, RaftMessage::TimeoutNow { term: self.hard.term, round: self.round });
         }
-        told.is_some()
+        announced.is_some()
     }
 
     /// Gives up a transfer that has taken too long, and continues to lead. The target may still receive the
@@ -237,10 +237,10 @@ impl Raft {
         if let Some(id) = self.transfer_request.take() {
             out.answer(id, Err(RaftError::Unknown));
         }
-        if let Some(Transfer { request: Some(id), told, .. }) = self.transfer.take() {
+        if let Some(Transfer { request: Some(id), sent_timeout_now, .. }) = self.transfer.take() {
             // A target that was never told will not campaign, so only then is it certain that nothing
             // happened.
-            out.answer(id, Err(if told { RaftError::Unknown } else { RaftError::TimedOut }));
+            out.answer(id, Err(if sent_timeout_now { RaftError::Unknown } else { RaftError::TimedOut }));
         }
     }
 

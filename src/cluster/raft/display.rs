@@ -26,8 +26,8 @@ impl Display for Heartbeat {
 impl Display for Entries {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         f.write_str("[")?;
-        for (place, run) in self.runs().iter().enumerate() {
-            write!(f, "{}{run}", if place > 0 { ", " } else { "" })?;
+        for (position, run) in self.runs().iter().enumerate() {
+            write!(f, "{}{run}", if position > 0 { ", " } else { "" })?;
         }
         f.write_str("]")
     }

@@ -120,12 +120,12 @@ impl CommandBatch {
         })
     }
 
-    /// Returns the offset at which command number `place` begins, including its length prefix.
-    fn offset(&self, place: usize) -> usize {
-        if place >= self.len() {
+    /// Returns the offset at which command number `position` begins, including its length prefix.
+    fn offset(&self, position: usize) -> usize {
+        if position >= self.len() {
             return self.bytes.len();
         }
-        self.iter().take(place).map(|command| PREFIX + command.len()).sum()
+        self.iter().take(position).map(|command| PREFIX + command.len()).sum()
     }
 
     /// Returns the commands `from..to` as a batch that shares the buffer.

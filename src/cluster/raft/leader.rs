@@ -47,7 +47,7 @@ pub(super) struct Transfer {
     /// The request for the transfer; `None` if the leader hands over because its own disk has stalled.
     pub(super) request: Option<RequestId>,
     /// Whether the target was told to campaign.
-    pub(super) told: bool,
+    pub(super) sent_timeout_now: bool,
 }
 
 impl Raft {
@@ -295,7 +295,7 @@ impl Raft {
             // A new commit index is sent even without entries. Otherwise a follower would apply the last
             // write, and serve the reads that wait for it, only after the next heartbeat.
             let has_news = peer.next <= self.log.last().index
-                || peer.told < self.commit
+                || peer.commit_sent < self.commit
                 || peer.stage == ProgressState::Probe { sent: false };
             if !has_news || !self.send_append(at, None, true, out) {
                 return;
@@ -335,7 +335,7 @@ impl Raft {
         };
         out.send(peer.id, message);
         let peer = &mut self.peers[at];
-        peer.told = self.commit;
+        peer.commit_sent = self.commit;
         match sent {
             Some((last, bytes)) => peer.sent(last, bytes),
             // An empty probe finds out as much as a full one, and one probe at a time is enough.

@@ -51,8 +51,8 @@ impl Log {
         loop {
             let low = high.saturating_sub(stride);
             if self.runs[low].first <= index {
-                let found = self.runs.range(low..high).position(|run| run.first > index);
-                return Some(found.map_or(high, |more| low + more) - 1);
+                let later = self.runs.range(low..high).position(|run| run.first > index);
+                return Some(later.map_or(high, |more| low + more) - 1);
             }
             if stride > STRIDE_MAX {
                 return Some(self.runs.partition_point(|run| run.first <= index) - 1);

@@ -54,7 +54,7 @@ pub struct Raft {
     pub(super) role: RaftRole,
     pub(super) leader: Option<NodeId>,
     /// The role, term and leader that the application was last told.
-    told: (RaftRole, Term, Option<NodeId>),
+    announced_role: (RaftRole, Term, Option<NodeId>),
     pub(super) commit: Index,
     /// The index of the last committed entry that was handed to the application.
     pub(super) last_applied: Index,
@@ -179,7 +179,7 @@ impl Raft {
             older_snapshots: Vec::new(),
             role: RaftRole::Follower,
             leader: None,
-            told: (RaftRole::Follower, 0, None),
+            announced_role: (RaftRole::Follower, 0, None),
             commit: 0,
             last_applied: 0,
             handed_bytes: 0,
@@ -360,7 +360,7 @@ impl Protocol for Raft {
         self.commit = self.snapshot.as_ref().map_or(self.log.base().index, |snapshot| snapshot.id.last.index);
         self.last_applied = self.commit;
         // A restored term is no change of role, so the first input reports none.
-        self.told = (RaftRole::Follower, self.hard.term, None);
+        self.announced_role = (RaftRole::Follower, self.hard.term, None);
         if let Some(snapshot) = &self.snapshot {
             out.notify(RaftEvent::Restore(Arc::clone(snapshot)));
         }
@@ -567,8 +567,8 @@ impl Raft {
         // Compared once for each input, so that the application never sees a state that lasted only within
         // it.
         let role = (self.role, self.hard.term, self.leader);
-        if role != self.told {
-            self.told = role;
+        if role != self.announced_role {
+            self.announced_role = role;
             out.notify(RaftEvent::Role { role: role.0, term: role.1, leader: role.2 });
             self.tell_of_handover(out);
         }
@@ -602,7 +602,7 @@ impl Raft {
         let deposed = self.role == RaftRole::Leader && term > self.hard.term && leader.is_none();
         // A member that this leader told to campaign needs time: its disk and those of its voters may be
         // slow.
-        let hands_over = self.transfer.is_some_and(|transfer| transfer.told);
+        let hands_over = self.transfer.is_some_and(|transfer| transfer.sent_timeout_now);
         if self.role == RaftRole::Leader {
             self.step_down(out);
         }
@@ -861,10 +861,10 @@ impl Raft {
     /// because a follower's election timer moves with each append.
     #[inline]
     pub(super) fn set(&mut self, timer: RaftTimer, at: Instant, out: &mut Outbox<Self>) {
-        let place = timer as usize;
-        self.due[place] = at;
-        if at < self.alarm[place] {
-            self.alarm[place] = at;
+        let slot = timer as usize;
+        self.due[slot] = at;
+        if at < self.alarm[slot] {
+            self.alarm[slot] = at;
             out.set(timer, at);
         }
     }
@@ -880,19 +880,19 @@ impl Raft {
 
     /// Returns whether `timer` is due. If its alarm rings too early, sets the alarm again.
     fn rings(&mut self, timer: RaftTimer, out: &mut Outbox<Self>) -> bool {
-        let place = timer as usize;
+        let slot = timer as usize;
         // A driver may deliver an alarm that was replaced or has rung already. That must have no effect.
-        if self.now < self.alarm[place] || self.alarm[place] == Instant::NEVER {
+        if self.now < self.alarm[slot] || self.alarm[slot] == Instant::NEVER {
             return false;
         }
-        self.alarm[place] = Instant::NEVER;
-        let due = self.due[place];
+        self.alarm[slot] = Instant::NEVER;
+        let due = self.due[slot];
         // The timer was postponed or stopped after its alarm was set. A stopped timer gets no new alarm.
         if due > self.now {
             self.set(timer, due, out);
             return false;
         }
-        self.due[place] = Instant::NEVER;
+        self.due[slot] = Instant::NEVER;
         true
     }
 

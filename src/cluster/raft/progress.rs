@@ -41,7 +41,7 @@ pub(super) struct FollowerProgress {
     pub(super) next: Index,
     pub(super) stage: ProgressState,
     /// The latest commit index that the member was sent.
-    pub(super) told: Index,
+    pub(super) commit_sent: Index,
     /// The unacknowledged appends: the last index and the size in bytes of each.
     in_flight: VecDeque<(Index, usize)>,
     in_flight_bytes: usize,
@@ -61,7 +61,7 @@ impl FollowerProgress {
             matched: 0,
             next,
             stage: ProgressState::Probe { sent: false },
-            told: 0,
+            commit_sent: 0,
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
             // A new peer may have had no time to answer before the next quorum check.

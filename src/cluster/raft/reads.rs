@@ -146,7 +146,7 @@ impl Raft {
     /// Begins a round for the reads that arrived since the last round began. Returns whether there are any.
     pub(super) fn begin_read_round(&mut self) -> bool {
         // A new round during a transfer would renew leases that the votes for its target must break.
-        let handing_over = self.transfer.is_some_and(|transfer| transfer.told);
+        let handing_over = self.transfer.is_some_and(|transfer| transfer.sent_timeout_now);
         if handing_over || self.reads.back().is_none_or(|read| read.round.is_some()) {
             return false;
         }

@@ -106,8 +106,8 @@ impl Raft {
 
     /// Returns the membership that was effective at `index`, with the index of the entry that set it.
     fn membership_at(&self, index: Index) -> (Index, Arc<super::Membership>) {
-        let found = self.memberships.iter().rev().find(|(at, _)| *at <= index);
-        found.or_else(|| self.memberships.front()).cloned().unwrap_or_default()
+        let latest = self.memberships.iter().rev().find(|(at, _)| *at <= index);
+        latest.or_else(|| self.memberships.front()).cloned().unwrap_or_default()
     }
 
     /// Replaces all records of the journal by one checkpoint of the persistent state.

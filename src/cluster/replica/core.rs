@@ -957,7 +957,7 @@ impl Replica {
             self.committed.front().copied().filter(|(index, _)| *index <= through)
         {
             self.committed.pop_front();
-            let outcome = index.checked_sub(first).and_then(|place| outcomes.get_mut(place as usize));
+            let outcome = index.checked_sub(first).and_then(|offset| outcomes.get_mut(offset as usize));
             let outcome = outcome.map(|outcome| std::mem::replace(outcome, EntryAnswer::Nothing));
             match (outcome, waiter.asker) {
                 // Only clients of this member wait here. A peer's client waits at that peer, which applies

@@ -125,7 +125,7 @@ pub struct Machine<S> {
     /// The latest revision that was reported to the replica.
     noted: Revision,
     /// The version of the semantics that was reported to the replica.
-    told: Option<u16>,
+    announced_semantics: Option<u16>,
     /// The history that should be dropped, as last reported to the replica.
     excess: HistoryExcess,
     damage: Option<&'static str>,
@@ -150,7 +150,7 @@ impl<S: StateMachine> Machine<S> {
             applied: Position { term: 0, index: 0 },
             snapshots,
             noted: 0,
-            told: None,
+            announced_semantics: None,
             excess: HistoryExcess { revision: 0, awaited: None },
             damage: None,
         }
@@ -405,8 +405,8 @@ impl<S: StateMachine> Machine<S> {
 
     /// Reports the semantics in use, if the replica does not know them yet.
     fn works_by(&mut self) -> Option<ReplicaRequest> {
-        let semantics = self.state.semantics().filter(|semantics| Some(*semantics) != self.told)?;
-        self.told = Some(semantics);
+        let semantics = self.state.semantics().filter(|semantics| Some(*semantics) != self.announced_semantics)?;
+        self.announced_semantics = Some(semantics);
         Some(ReplicaRequest::WorksBy(semantics))
     }
 

@@ -264,8 +264,8 @@ impl Forwards {
     pub(super) fn take(&mut self, from: NodeId, token: RequestToken) -> Option<CommandWaiter> {
         // The token comes from another member and may be stale or repeated, so each step may find nothing.
         let (&first, forwarded) = self.parcels.range_mut(..=token).next_back()?;
-        let place = usize::try_from(token - first).ok()?;
-        let waiter = forwarded.parcel.waiters.get_mut(place).filter(|_| forwarded.to == from)?;
+        let offset = usize::try_from(token - first).ok()?;
+        let waiter = forwarded.parcel.waiters.get_mut(offset).filter(|_| forwarded.to == from)?;
         let taken = *waiter;
         waiter.asker = CommandSource::Gone;
         forwarded.left -= usize::from(!taken.is_gone());
@@ -304,7 +304,7 @@ impl Forwards {
                 refused.next();
             } else if forwarded.to == from {
                 terms.push(forwarded.term);
-                forwarded.take_where(gathered, |place, _| named.contains(&(first + place as u64)));
+                forwarded.take_where(gathered, |offset, _| named.contains(&(first + offset as u64)));
             }
         }
         if !terms.is_empty() {
@@ -361,10 +361,10 @@ impl ForwardedParcel {
         gathered: &mut GatheredCommands,
         mut wanted: impl FnMut(usize, &CommandWaiter) -> bool,
     ) {
-        for (place, (command, waiter)) in
+        for (offset, (command, waiter)) in
             self.parcel.commands.iter().zip(&mut self.parcel.waiters).enumerate()
         {
-            if !waiter.is_gone() && wanted(place, waiter) {
+            if !waiter.is_gone() && wanted(offset, waiter) {
                 gathered.push(command, *waiter);
                 waiter.asker = CommandSource::Gone;
             }

@@ -16,7 +16,7 @@ use hashbrown::HashTable;
 use std::collections::{BTreeMap, VecDeque};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::order::{KeyOrder, KeyPlace};
+use super::order::{KeyOrder, KeyId};
 use super::versions::{KeyBytes, KeyHistory, KeyOrigin, KeyVersion};
 use super::{KeyEvent, KeyRange, LeaseId, Revision};
 
@@ -29,7 +29,7 @@ const LOG_STEPS_PER_KEY: usize = 4;
 #[repr(Rust, packed(4))]
 struct KeyChange {
     revision: Revision,
-    place: KeyPlace,
+    key_id: KeyId,
 }
 
 /// All keys with their histories.
@@ -40,9 +40,9 @@ pub(super) struct StoreHistory {
     /// compacted.
     pub(super) compacted: Revision,
     slots: Vec<KeyHistory>,
-    free: Vec<KeyPlace>,
+    free: Vec<KeyId>,
     /// Finds the slot of a key without a search in `keys`, because most commands name one key.
-    table: HashTable<KeyPlace>,
+    table: HashTable<KeyId>,
     keys: KeyOrder,
     live: KeyOrder,
     log: VecDeque<KeyChange>,
@@ -76,25 +76,25 @@ impl StoreHistory {
         Self { revision: 1, ..Self::default() }
     }
 
-    pub(super) fn slot(&self, place: KeyPlace) -> &KeyHistory {
-        &self.slots[place as usize]
+    pub(super) fn slot(&self, key_id: KeyId) -> &KeyHistory {
+        &self.slots[key_id as usize]
     }
 
     /// Returns the slot number of a key that has a history.
     #[inline]
-    pub(super) fn find(&self, key: &[u8]) -> Option<KeyPlace> {
+    pub(super) fn find(&self, key: &[u8]) -> Option<KeyId> {
         self.find_hashed(key, xxh3_64(key))
     }
 
     #[inline]
-    fn find_hashed(&self, key: &[u8], hash: u64) -> Option<KeyPlace> {
-        self.table.find(hash, |place| *self.slots[*place as usize].key == *key).copied()
+    fn find_hashed(&self, key: &[u8], hash: u64) -> Option<KeyId> {
+        self.table.find(hash, |key_id| *self.slots[*key_id as usize].key == *key).copied()
     }
 
     /// Returns the slot of a key that exists now.
     #[inline]
     pub(super) fn get(&self, key: &[u8]) -> Option<&KeyHistory> {
-        self.find(key).map(|place| self.slot(place)).filter(|slot| !slot.latest.is_deletion())
+        self.find(key).map(|key_id| self.slot(key_id)).filter(|slot| !slot.latest.is_deletion())
     }
 
     /// Returns the number of keys that exist now.
@@ -103,7 +103,7 @@ impl StoreHistory {
     }
 
     /// Returns the places of the keys of a range that exist now, in order.
-    pub(super) fn present(&self, keys: &KeyRange) -> impl DoubleEndedIterator<Item = KeyPlace> + use<'_> {
+    pub(super) fn present(&self, keys: &KeyRange) -> impl DoubleEndedIterator<Item = KeyId> + use<'_> {
         self.live.range(&self.slots, keys)
     }
 
@@ -113,7 +113,7 @@ impl StoreHistory {
         keys: &KeyRange,
         revision: Revision,
     ) -> impl DoubleEndedIterator<Item = (&KeyHistory, &KeyVersion)> + use<'_> {
-        let slots = self.keys.range(&self.slots, keys).map(|place| self.slot(place));
+        let slots = self.keys.range(&self.slots, keys).map(|key_id| self.slot(key_id));
         slots
             .filter_map(move |slot| slot.at(revision).map(|version| (slot, version)))
             .filter(|(_, version)| !version.is_deletion())
@@ -121,69 +121,69 @@ impl StoreHistory {
 
     /// Sets a key at `revision`, at which the key was not changed before.
     #[inline]
-    pub(super) fn put(&mut self, revision: Revision, key: &[u8], value: &[u8], lease: LeaseId) -> KeyPlace {
+    pub(super) fn put(&mut self, revision: Revision, key: &[u8], value: &[u8], lease: LeaseId) -> KeyId {
         let hash = xxh3_64(key);
         let mut origin = KeyOrigin { create_revision: revision, count: 1, lease };
-        let Some(place) = self.find_hashed(key, hash) else {
+        let Some(key_id) = self.find_hashed(key, hash) else {
             return self.create(key, hash, KeyVersion::new(revision, origin, value));
         };
-        let latest = &self.slot(place).latest;
+        let latest = &self.slot(key_id).latest;
         if !latest.is_deletion() {
             let before = latest.origin();
             // A key that was deleted starts anew instead, with this revision as its creation and version 1.
             origin = KeyOrigin { count: before.count + 1, lease, ..before };
         }
-        self.add_latest(place, hash, KeyVersion::new(revision, origin, value));
-        place
+        self.add_latest(key_id, hash, KeyVersion::new(revision, origin, value));
+        key_id
     }
 
     /// Deletes existing keys at `revision`, at which they were not changed before.
-    pub(super) fn delete(&mut self, revision: Revision, places: &[KeyPlace]) {
-        for &place in places {
-            self.add_latest(place, xxh3_64(&self.slot(place).key), KeyVersion::deletion(revision));
+    pub(super) fn delete(&mut self, revision: Revision, key_ids: &[KeyId]) {
+        for &key_id in key_ids {
+            self.add_latest(key_id, xxh3_64(&self.slot(key_id).key), KeyVersion::deletion(revision));
         }
-        self.live.remove(&self.slots, places);
+        self.live.remove(&self.slots, key_ids);
     }
 
-    fn create(&mut self, key: &[u8], hash: u64, latest: KeyVersion) -> KeyPlace {
+    fn create(&mut self, key: &[u8], hash: u64, latest: KeyVersion) -> KeyId {
         let is_live = !latest.is_deletion();
         let slot = KeyHistory::new(key, latest);
         // Slots never move, because the table, both orders and the log refer to them by number. So the slots
         // of forgotten keys are used again.
-        let place = if let Some(place) = self.free.pop() {
-            self.slots[place as usize] = slot;
-            place
+        let key_id = if let Some(key_id) = self.free.pop() {
+            self.slots[key_id as usize] = slot;
+            key_id
         } else {
             self.slots.push(slot);
-            self.slots.len() as KeyPlace - 1
+            self.slots.len() as KeyId - 1
         };
-        self.keys.insert(&self.slots, place);
+        self.keys.insert(&self.slots, key_id);
         if is_live {
-            self.live.insert(&self.slots, place);
+            self.live.insert(&self.slots, key_id);
         }
         // The table holds no keys, so it reads them from the slots when it grows.
-        self.table.insert_unique(hash, place, |place| xxh3_64(&self.slots[*place as usize].key));
-        self.add_to_totals(place, hash);
-        place
+        self.table.insert_unique(hash, key_id, |key_id| xxh3_64(&self.slots[*key_id as usize].key));
+        self.add_to_totals(key_id, hash);
+        key_id
     }
 
     /// Adds a version that is later than all others of its key. After a deletion, the caller removes the key from
     /// `live`, which is faster for many keys at once.
     #[inline]
-    fn add_latest(&mut self, place: KeyPlace, hash: u64, version: KeyVersion) {
-        let slot = &mut self.slots[place as usize];
+    fn add_latest(&mut self, key_id: KeyId, hash: u64, version: KeyVersion) {
+        let slot = &mut self.slots[key_id as usize];
         let comes_back = slot.latest.is_deletion() && !version.is_deletion();
         self.live_bytes -= slot.live_weight();
         slot.add(version);
         if comes_back {
-            self.live.insert(&self.slots, place);
+            self.live.insert(&self.slots, key_id);
         }
-        self.add_to_totals(place, hash);
+        self.add_to_totals(key_id, hash);
     }
 
     #[inline]
-    fn add_to_totals(&mut self, place: KeyPlace, hash: u64) {
-        let slot = &self.slots[place as usize];
+    fn add_to_totals(&mut self, key_id: KeyId, hash: u64) {
+        let slot = &self.slots[key_id as usize];
         self.bytes += slot.weight(&slot.latest);
         self.live_bytes += slot.live_weight();
         // A sum does not depend on the order in which versions are added, and a compaction can subtract from
@@ -193,13 +193,13 @@ impl StoreHistory {
 
     /// Makes `revision` the present revision and logs that the keys at these places have changed in it.
     #[inline]
-    pub(super) fn commit(&mut self, revision: Revision, places: &mut [KeyPlace]) {
-        if places.len() > 1 {
+    pub(super) fn commit(&mut self, revision: Revision, key_ids: &mut [KeyId]) {
+        if key_ids.len() > 1 {
             // Sorted by key, so that the order is the same on every member and after a restart, although it
             // is not stored.
-            places.sort_by(|one, other| self.slot(*one).key.cmp(&self.slot(*other).key));
+            key_ids.sort_by(|one, other| self.slot(*one).key.cmp(&self.slot(*other).key));
         }
-        self.log.extend(places.iter().map(|&place| KeyChange { revision, place }));
+        self.log.extend(key_ids.iter().map(|&key_id| KeyChange { revision, key_id }));
         self.revision = revision;
     }
 
@@ -211,44 +211,44 @@ impl StoreHistory {
         // without such a change lose nothing, so the cost follows the changes, not the size of the store.
         let within = self.log.partition_point(|change| change.revision <= revision);
         for at in 0..within {
-            let KeyChange { revision: changed, place } = self.log[at];
-            self.drop_versions_before(place, changed);
+            let KeyChange { revision: changed, key_id } = self.log[at];
+            self.drop_versions_before(key_id, changed);
         }
         // The events at `revision` can still be watched, so its deletions stay until the next compaction.
         let reach = if forgets_deletions { revision + 1 } else { revision };
         let mut gone = Vec::new();
-        while let Some(&KeyChange { revision: changed, place }) = self.log.front()
+        while let Some(&KeyChange { revision: changed, key_id }) = self.log.front()
             && changed < reach
         {
             self.log.pop_front();
-            if self.forget_deletion(place, changed) {
-                gone.push(place);
+            if self.forget_deletion(key_id, changed) {
+                gone.push(key_id);
             }
         }
         // Before the keys are taken out of their slots, because the order finds a slot by its key.
         self.keys.remove(&self.slots, &gone);
-        for place in gone {
-            let key = std::mem::take(&mut self.slots[place as usize].key);
-            if let Ok(found) = self.table.find_entry(xxh3_64(&key), |there| *there == place) {
-                found.remove();
+        for key_id in gone {
+            let key = std::mem::take(&mut self.slots[key_id as usize].key);
+            if let Ok(entry) = self.table.find_entry(xxh3_64(&key), |there| *there == key_id) {
+                entry.remove();
             }
-            self.free.push(place);
+            self.free.push(key_id);
         }
     }
 
-    fn drop_versions_before(&mut self, place: KeyPlace, revision: Revision) {
+    fn drop_versions_before(&mut self, key_id: KeyId, revision: Revision) {
         let is_before = |first: &KeyVersion| first.mod_revision < revision;
-        while self.slot(place).earlier.front().is_some_and(is_before) {
-            let Some(version) = self.slots[place as usize].earlier.pop_front() else { return };
-            self.subtract_from_totals(place, &version);
+        while self.slot(key_id).earlier.front().is_some_and(is_before) {
+            let Some(version) = self.slots[key_id as usize].earlier.pop_front() else { return };
+            self.subtract_from_totals(key_id, &version);
         }
     }
 
     /// Forgets a deletion whose previous versions are gone. Returns whether it is the latest version, so that
     /// nothing is left of the key.
-    fn forget_deletion(&mut self, place: KeyPlace, revision: Revision) -> bool {
+    fn forget_deletion(&mut self, key_id: KeyId, revision: Revision) -> bool {
         let is_it = |version: &KeyVersion| version.mod_revision == revision && version.is_deletion();
-        let slot = &mut self.slots[place as usize];
+        let slot = &mut self.slots[key_id as usize];
         let is_latest = is_it(&slot.latest);
         let version = if is_latest {
             // A slot always has a latest version. This one stays until the caller frees the slot.
@@ -259,13 +259,13 @@ impl StoreHistory {
             None
         };
         if let Some(version) = version {
-            self.subtract_from_totals(place, &version);
+            self.subtract_from_totals(key_id, &version);
         }
         is_latest
     }
 
-    fn subtract_from_totals(&mut self, place: KeyPlace, version: &KeyVersion) {
-        let slot = &self.slots[place as usize];
+    fn subtract_from_totals(&mut self, key_id: KeyId, version: &KeyVersion) {
+        let slot = &self.slots[key_id as usize];
         self.bytes -= slot.weight(version);
         self.digest = self.digest.wrapping_sub(version.digest(xxh3_64(&slot.key)));
         let key = &slot.key;
@@ -318,7 +318,7 @@ impl StoreHistory {
     ) -> Box<dyn Iterator<Item = (Revision, &'a KeyHistory)> + 'a> {
         if let KeyRange::One(key) = keys {
             // A single key has a list of its own versions, which is shorter than the log.
-            let slot = self.find(key).map(|place| self.slot(place));
+            let slot = self.find(key).map(|key_id| self.slot(key_id));
             return Box::new(
                 slot.into_iter().flat_map(move |slot| slot.revisions_from(from).map(move |at| (at, slot))),
             );
@@ -327,7 +327,7 @@ impl StoreHistory {
         if let Some(changes) = self.changes_by_key(keys, from, (self.log.len() - start) / LOG_STEPS_PER_KEY) {
             return Box::new(changes.into_iter());
         }
-        let changes = self.log.range(start..).map(|change| (change.revision, self.slot(change.place)));
+        let changes = self.log.range(start..).map(|change| (change.revision, self.slot(change.key_id)));
         Box::new(changes.filter(|(_, slot)| keys.contains(&slot.key)))
     }
 
@@ -341,7 +341,7 @@ impl StoreHistory {
     ) -> Option<Vec<(Revision, &KeyHistory)>> {
         let mut steps_left = steps_max.checked_sub(1)?;
         let mut changes = Vec::new();
-        for slot in self.keys.range(&self.slots, keys).map(|place| self.slot(place)) {
+        for slot in self.keys.range(&self.slots, keys).map(|key_id| self.slot(key_id)) {
             steps_left = steps_left.checked_sub(1)?;
             for revision in slot.revisions_from(from) {
                 steps_left = steps_left.checked_sub(1)?;
@@ -355,18 +355,18 @@ impl StoreHistory {
 
     /// Returns the slots of all keys that sort after `key` and have a history, in order.
     pub(super) fn after(&self, key: Option<&[u8]>) -> impl Iterator<Item = &KeyHistory> {
-        self.keys.after(&self.slots, key).map(|place| self.slot(place))
+        self.keys.after(&self.slots, key).map(|key_id| self.slot(key_id))
     }
 
     /// Adds a version from a snapshot. The versions of a key may come in any order. Returns false if the key
     /// has a version of that revision already.
     pub(super) fn restore_version(&mut self, key: &[u8], version: KeyVersion) -> bool {
         let hash = xxh3_64(key);
-        let Some(place) = self.find_hashed(key, hash) else {
+        let Some(key_id) = self.find_hashed(key, hash) else {
             self.create(key, hash, version);
             return true;
         };
-        let slot = &mut self.slots[place as usize];
+        let slot = &mut self.slots[key_id as usize];
         let at = slot.earlier.partition_point(|other| other.mod_revision < version.mod_revision);
         if slot.earlier.get(at).unwrap_or(&slot.latest).mod_revision == version.mod_revision {
             return false;
@@ -379,20 +379,20 @@ impl StoreHistory {
             return true;
         }
         if version.is_deletion() {
-            self.live.remove(&self.slots, &[place]);
+            self.live.remove(&self.slots, &[key_id]);
         }
-        self.add_latest(place, hash, version);
+        self.add_latest(key_id, hash, version);
         true
     }
 
     /// Rebuilds the log of changes after all versions were restored.
     pub(super) fn restore_log(&mut self) {
         let mut changes = Vec::new();
-        for place in self.keys.after(&self.slots, None) {
-            let revisions = self.slot(place).versions().map(|version| version.mod_revision);
+        for key_id in self.keys.after(&self.slots, None) {
+            let revisions = self.slot(key_id).versions().map(|version| version.mod_revision);
             // A version from before the compaction is still read, but its event can no longer be watched.
             let kept = revisions.filter(|revision| *revision >= self.compacted);
-            changes.extend(kept.map(|revision| KeyChange { revision, place }));
+            changes.extend(kept.map(|revision| KeyChange { revision, key_id }));
         }
         // The changes are in the order of their keys, and a stable sort keeps that order within a revision.
         changes.sort_by_key(|change| change.revision);
@@ -407,6 +407,6 @@ impl StoreHistory {
     /// Returns the greatest revision that set a key which still exists.
     #[cfg(feature = "mutants")]
     pub(super) fn revision_found(&self) -> Revision {
-        self.present(&KeyRange::all()).map(|place| self.slot(place).latest.mod_revision).max().unwrap_or(1)
+        self.present(&KeyRange::all()).map(|key_id| self.slot(key_id).latest.mod_revision).max().unwrap_or(1)
     }
 }

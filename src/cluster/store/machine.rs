@@ -7,7 +7,7 @@ use super::callers::{CallerHeader, ServedUser};
 use super::history::{StoreHistory, fold};
 use super::leases::{LEASE_WEIGHT, StoreLease, StoreLeases, TTL_MAX};
 use super::locks::{EndedWait, LockQueues};
-use super::order::KeyPlace;
+use super::order::KeyId;
 use super::places::{
     QueuePlace, asks_for_places, is_place, permits, place_of_version_1, places_of, purpose_of_version_1,
 };
@@ -45,7 +45,7 @@ pub struct Store {
     woken: Vec<(CommandTicket, StoreAnswer)>,
     watched: Vec<(WatchToken, StoreAnswer)>,
     /// The places of the keys that the current command has changed.
-    changed_places: Vec<KeyPlace>,
+    changed_keys: Vec<KeyId>,
 }
 
 impl Default for Store {
@@ -77,7 +77,7 @@ impl Store {
             lease_changes: Vec::new(),
             woken: Vec::new(),
             watched: Vec::new(),
-            changed_places: Vec::new(),
+            changed_keys: Vec::new(),
         }
     }
 
@@ -607,11 +607,11 @@ impl Store {
     fn set(&mut self, key: &[u8], value: &[u8], lease: LeaseId, before: LeaseId) {
         // The version belongs to the next revision, which begins with `commit`. Later steps of the same
         // transaction see it already, because they read the latest version.
-        let place = self.history.put(self.revision() + 1, key, value, lease);
-        self.changed_places.push(place);
+        let key_id = self.history.put(self.revision() + 1, key, value, lease);
+        self.changed_keys.push(key_id);
         if before != lease {
             let before = if mutant!(self, KeyOfTwoLeases) { 0 } else { before };
-            self.leases.moves(&self.history.slot(place).key, before, lease);
+            self.leases.moves(&self.history.slot(key_id).key, before, lease);
         }
     }
 
@@ -619,24 +619,24 @@ impl Store {
         let revision = self.revision() + 1;
         let mut entries = Vec::new();
         // A single key is found by its hash, without a search in the order of the keys.
-        let places: Vec<KeyPlace> = if let KeyRange::One(key) = keys {
-            let place = self.history.find(key);
-            place.into_iter().filter(|place| !self.history.slot(*place).latest.is_deletion()).collect()
+        let key_ids: Vec<KeyId> = if let KeyRange::One(key) = keys {
+            let key_id = self.history.find(key);
+            key_id.into_iter().filter(|key_id| !self.history.slot(*key_id).latest.is_deletion()).collect()
         } else {
             // To delete the places of all locks must not switch the roles off.
-            self.present_places(keys).filter(|place| *self.history.slot(*place).key != *ROLES_KEY).collect()
+            self.present_ids(keys).filter(|key_id| *self.history.slot(*key_id).key != *ROLES_KEY).collect()
         };
-        for &place in &places {
-            let slot = self.history.slot(place);
+        for &key_id in &key_ids {
+            let slot = self.history.slot(key_id);
             if previous {
                 entries.push(slot.latest.entry(&slot.key));
             }
             // Otherwise the lease's end would delete a key that someone has created anew under this name.
             self.leases.moves(&slot.key, slot.latest.lease(), 0);
         }
-        self.history.delete(revision, &places);
-        let count = places.len() as u64;
-        self.changed_places.extend(places);
+        self.history.delete(revision, &key_ids);
+        let count = key_ids.len() as u64;
+        self.changed_keys.extend(key_ids);
         OperationResult::Deleted { count, previous: entries }
     }
 
@@ -644,7 +644,7 @@ impl Store {
     #[inline]
     pub(super) fn commit(&mut self) {
         // A command that changes no key takes no revision.
-        if self.changed_places.is_empty() {
+        if self.changed_keys.is_empty() {
             return;
         }
         if self.semantics() > 1 {
@@ -652,8 +652,8 @@ impl Store {
             self.delete_ordinary_keys();
         }
         let revision = self.revision() + 1;
-        self.history.commit(revision, &mut self.changed_places);
-        let slots = self.changed_places.iter().map(|place| self.history.slot(*place));
+        self.history.commit(revision, &mut self.changed_keys);
+        let slots = self.changed_keys.iter().map(|key_id| self.history.slot(*key_id));
         if self.audit.is_recording {
             self.audit.note_changes(&slots);
         }
@@ -667,8 +667,8 @@ impl Store {
             self.watches.roles_changed(revision);
         }
         if !self.watches.is_empty() {
-            for &place in &self.changed_places {
-                let key = &self.history.slot(place).key;
+            for &key_id in &self.changed_keys {
+                let key = &self.history.slot(key_id).key;
                 self.watches.changed(key, revision);
                 // Clients of the first release watch a queue by the ordinary keys that its places had in
                 // version 1.
@@ -677,7 +677,7 @@ impl Store {
                 }
             }
         }
-        self.changed_places.clear();
+        self.changed_keys.clear();
         for turn in turns {
             // After the revision has advanced, so that the answers carry the revision of the hand-over.
             self.answer_ended_wait(turn);
@@ -735,12 +735,12 @@ impl Store {
 
     /// Returns the existing keys of a range, in order.
     fn present(&self, keys: &KeyRange) -> impl DoubleEndedIterator<Item = &KeyHistory> {
-        self.present_places(keys).map(|place| self.history.slot(place))
+        self.present_ids(keys).map(|key_id| self.history.slot(key_id))
     }
 
-    fn present_places(&self, keys: &KeyRange) -> impl DoubleEndedIterator<Item = KeyPlace> {
+    fn present_ids(&self, keys: &KeyRange) -> impl DoubleEndedIterator<Item = KeyId> {
         let shown = self.shows(keys);
-        self.history.present(keys).filter(move |place| shown(self.history.slot(*place)))
+        self.history.present(keys).filter(move |key_id| shown(self.history.slot(*key_id)))
     }
 
     /// Returns the past revision to read, or `None` for the present state. Refuses revisions that were
@@ -771,39 +771,39 @@ impl Store {
         let past = self.resolve_revision(range.past)?;
         // A single key needs no filter for rights: a caller who may not read it was denied before.
         if let KeyRange::One(key) = &range.keys {
-            let slot = self.history.find(key).map(|place| self.history.slot(place));
+            let slot = self.history.find(key).map(|key_id| self.history.slot(key_id));
             // The present is not `self.revision()`: a transaction must see the uncommitted changes of its
             // earlier steps.
-            let found = slot.and_then(|slot| Some((slot, slot.at(past.unwrap_or(Revision::MAX))?)));
-            let found = found.filter(|(_, version)| !version.is_deletion() && fits(version));
-            return Ok(self.gather(range, found.into_iter()));
+            let version_at = slot.and_then(|slot| Some((slot, slot.at(past.unwrap_or(Revision::MAX))?)));
+            let version_at = version_at.filter(|(_, version)| !version.is_deletion() && fits(version));
+            return Ok(self.gather(range, version_at.into_iter()));
         }
         let readable = self.readable();
         // The present has an order of its own, without the deleted keys that history still holds.
         let Some(revision) = past else {
             let all =
                 self.present(&range.keys).filter(|slot| readable(slot)).map(|slot| (slot, &slot.latest));
-            return Ok(self.gather_sorted(range, all.filter(|found| fits(found.1))));
+            return Ok(self.gather_sorted(range, all.filter(|pair| fits(pair.1))));
         };
         let shown = self.shows(&range.keys);
         let all = self.history.past(&range.keys, revision).filter(|(slot, _)| shown(slot) && readable(slot));
-        Ok(self.gather_sorted(range, all.filter(|found| fits(found.1))))
+        Ok(self.gather_sorted(range, all.filter(|pair| fits(pair.1))))
     }
 
     fn gather_sorted<'a>(
         &self,
         range: &RangeQuery,
-        found: impl DoubleEndedIterator<Item = (&'a KeyHistory, &'a KeyVersion)>,
+        matches: impl DoubleEndedIterator<Item = (&'a KeyHistory, &'a KeyVersion)>,
     ) -> OperationResult {
         let descends = range.sort.order == SortDirection::Descending;
         match range.sort.by {
-            _ if range.count_only => self.gather(range, found),
+            _ if range.count_only => self.gather(range, matches),
             // Keys come in their order, so a page costs only what it returns. Other orders must collect all
             // entries.
-            EntryField::Key if descends => self.gather(range, found.rev()),
-            EntryField::Key => self.gather(range, found),
+            EntryField::Key if descends => self.gather(range, matches.rev()),
+            EntryField::Key => self.gather(range, matches),
             by => {
-                let mut all: Vec<_> = found.collect();
+                let mut all: Vec<_> = matches.collect();
                 // A stable sort, so that equal entries stay in the order of their keys in both directions.
                 all.sort_by(|one, other| {
                     let order = compare_by(by, one, other);
@@ -817,15 +817,15 @@ impl Store {
     fn gather<'a>(
         &self,
         range: &RangeQuery,
-        mut found: impl Iterator<Item = (&'a KeyHistory, &'a KeyVersion)>,
+        mut matches: impl Iterator<Item = (&'a KeyHistory, &'a KeyVersion)>,
     ) -> OperationResult {
         if range.count_only {
-            let count = found.count() as u64;
+            let count = matches.count() as u64;
             return OperationResult::Range { entries: Vec::new(), more: false, count };
         }
         let limit = if range.limit == 0 { u64::MAX } else { range.limit };
         let (mut entries, mut bytes, mut more) = (Vec::new(), 0, false);
-        for (slot, version) in found.by_ref() {
+        for (slot, version) in matches.by_ref() {
             let entry = if range.keys_only { version.outline(&slot.key) } else { version.entry(&slot.key) };
             bytes += (entry.key.len() + entry.value.len()) as u64;
             // The first entry is returned whatever its size, or a client that reads page by page would never
@@ -838,7 +838,7 @@ impl Store {
             entries.push(entry);
         }
         // A query with a limit wants one page and should not wait while all other entries are counted.
-        let rest = if more && range.limit == 0 { 1 + found.count() as u64 } else { u64::from(more) };
+        let rest = if more && range.limit == 0 { 1 + matches.count() as u64 } else { u64::from(more) };
         let count = entries.len() as u64 + rest;
         OperationResult::Range { entries, more, count }
     }
@@ -869,9 +869,9 @@ impl Store {
         let (mut events, mut next) =
             self.history.events((&watch.keys, is_seen), from, watch.previous, fit, splits);
         for keys in self.places_watched(watch) {
-            let (places, told) = self.history.events((&keys, &readable), from, watch.previous, fit, splits);
+            let (places, stopped_at) = self.history.events((&keys, &readable), from, watch.previous, fit, splits);
             events.extend(places.into_iter().map(as_ordinary_key));
-            next = next.min(told);
+            next = next.min(stopped_at);
         }
         if self.semantics() > 1 {
             // Each range of keys may have stopped at another revision. Events beyond the earliest one come
@@ -1047,7 +1047,7 @@ impl Store {
             let lease = version.lease();
             self.history.restore_version(&key, version);
             self.leases.moves(&key, 0, lease);
-            self.changed_places.extend(self.history.find(&key));
+            self.changed_keys.extend(self.history.find(&key));
         }
         // The commit sees empty queues, and so ends no wait. The waits are added again below, under their new
         // keys.
@@ -1079,8 +1079,8 @@ impl Store {
     /// creation revision identifies it: no other revision has created both a place and a key of that name.
     fn delete_ordinary_keys(&mut self) {
         // By index, because the loop appends to the list. It need not reach the appended keys.
-        for at in 0..self.changed_places.len() {
-            let slot = self.history.slot(self.changed_places[at]);
+        for at in 0..self.changed_keys.len() {
+            let slot = self.history.slot(self.changed_keys[at]);
             let ended = slot.latest.is_deletion().then(|| QueuePlace::read(&slot.key)).flatten();
             let Some((place, before)) = ended.zip(slot.before()) else { continue };
             let Some(ordinary) = self.history.find(&place.ordinary_key()) else { continue };
@@ -1090,7 +1090,7 @@ impl Store {
             if latest.origin().create_revision == created && latest.mod_revision < revision {
                 self.leases.moves(key, latest.lease(), 0);
                 self.history.delete(revision, &[ordinary]);
-                self.changed_places.push(ordinary);
+                self.changed_keys.push(ordinary);
             }
         }
     }

@@ -4,7 +4,7 @@ use super::KeyRange;
 use super::versions::KeyHistory;
 
 /// The slot number of a key.
-pub(super) type KeyPlace = u32;
+pub(super) type KeyId = u32;
 
 /// The greatest number of keys in a chunk.
 const CHUNK_MAX: usize = 256;
@@ -15,7 +15,7 @@ const CHUNK_MAX: usize = 256;
 #[derive(Clone, Debug, Default)]
 pub(super) struct KeyOrder {
     /// None of them is empty.
-    chunks: Vec<Vec<KeyPlace>>,
+    chunks: Vec<Vec<KeyId>>,
     len: usize,
 }
 
@@ -30,46 +30,46 @@ impl KeyOrder {
     /// Returns the position of the first key that sorts after `key` or, unless `beyond` is set, equals it.
     #[inline]
     fn position(&self, slots: &[KeyHistory], key: &[u8], beyond: bool) -> OrderPosition {
-        let is_before = |place: KeyPlace| {
-            let there = &*slots[place as usize].key;
+        let is_before = |key_id: KeyId| {
+            let there = &*slots[key_id as usize].key;
             there < key || beyond && there == key
         };
         let chunk = self.chunks.partition_point(|chunk| chunk.last().is_some_and(|last| is_before(*last)));
-        let at = self.chunks.get(chunk).map_or(0, |chunk| chunk.partition_point(|place| is_before(*place)));
+        let at = self.chunks.get(chunk).map_or(0, |chunk| chunk.partition_point(|key_id| is_before(*key_id)));
         (chunk, at)
     }
 
     /// Adds a slot whose key is not here yet.
-    pub(super) fn insert(&mut self, slots: &[KeyHistory], place: KeyPlace) {
+    pub(super) fn insert(&mut self, slots: &[KeyHistory], key_id: KeyId) {
         self.len += 1;
-        let (chunk, at) = self.position(slots, &slots[place as usize].key, false);
-        if let Some(found) = self.chunks.get_mut(chunk) {
-            found.insert(at, place);
-            if found.len() > CHUNK_MAX {
+        let (chunk, at) = self.position(slots, &slots[key_id as usize].key, false);
+        if let Some(ids) = self.chunks.get_mut(chunk) {
+            ids.insert(at, key_id);
+            if ids.len() > CHUNK_MAX {
                 // An insertion shifts the rest of its chunk, so the chunks must stay small.
-                let rest = found.split_off(CHUNK_MAX / 2);
+                let rest = ids.split_off(CHUNK_MAX / 2);
                 self.chunks.insert(chunk + 1, rest);
             }
             return;
         }
         // Keys that come in their order fill each chunk.
         match self.chunks.last_mut().filter(|last| last.len() < CHUNK_MAX) {
-            Some(last) => last.push(place),
-            None => self.chunks.push(vec![place]),
+            Some(last) => last.push(key_id),
+            None => self.chunks.push(vec![key_id]),
         }
     }
 
     /// Removes slots, as far as they are here. Slots that follow each other in the order of their keys are removed
     /// together, so that the deletion of many keys does not search for each.
-    pub(super) fn remove(&mut self, slots: &[KeyHistory], places: &[KeyPlace]) {
-        let mut rest = places;
+    pub(super) fn remove(&mut self, slots: &[KeyHistory], key_ids: &[KeyId]) {
+        let mut rest = key_ids;
         while let Some(&first) = rest.first() {
             let (chunk, at) = self.position(slots, &slots[first as usize].key, false);
             let mut count = 0;
-            if let Some(found) = self.chunks.get_mut(chunk) {
-                count = found[at..].iter().zip(rest).take_while(|(here, place)| here == place).count();
-                found.drain(at..at + count);
-                if found.is_empty() {
+            if let Some(ids) = self.chunks.get_mut(chunk) {
+                count = ids[at..].iter().zip(rest).take_while(|(here, key_id)| here == key_id).count();
+                ids.drain(at..at + count);
+                if ids.is_empty() {
                     self.chunks.remove(chunk);
                 }
             }
@@ -84,7 +84,7 @@ impl KeyOrder {
         &self,
         slots: &[KeyHistory],
         keys: &KeyRange,
-    ) -> impl DoubleEndedIterator<Item = KeyPlace> + use<'_> {
+    ) -> impl DoubleEndedIterator<Item = KeyId> + use<'_> {
         let (from, to) = match keys {
             KeyRange::One(key) => (self.position(slots, key, false), self.position(slots, key, true)),
             KeyRange::Between(start, end) => {
@@ -102,7 +102,7 @@ impl KeyOrder {
         &self,
         slots: &[KeyHistory],
         key: Option<&[u8]>,
-    ) -> impl Iterator<Item = KeyPlace> + use<'_> {
+    ) -> impl Iterator<Item = KeyId> + use<'_> {
         let from = key.map_or((0, 0), |key| self.position(slots, key, true));
         self.between(from, (self.chunks.len(), 0))
     }
@@ -111,7 +111,7 @@ impl KeyOrder {
         &self,
         from: OrderPosition,
         to: OrderPosition,
-    ) -> impl DoubleEndedIterator<Item = KeyPlace> + use<'_> {
+    ) -> impl DoubleEndedIterator<Item = KeyId> + use<'_> {
         let part = |chunk: usize, from: usize, to: usize| {
             self.chunks.get(chunk).map_or(&[][..], |chunk| &chunk[from..to.min(chunk.len())])
         };
@@ -133,20 +133,20 @@ mod tests {
     use xxhash_rust::xxh3::xxh3_64;
 
     /// Compares all ways to read with a tree.
-    fn compare(order: &KeyOrder, slots: &[KeyHistory], twin: &BTreeMap<KeyBytes, KeyPlace>, drawn: u64) {
+    fn compare(order: &KeyOrder, slots: &[KeyHistory], twin: &BTreeMap<KeyBytes, KeyId>, drawn: u64) {
         let key = |number: u64| Bytes::copy_from_slice(&slots[number as usize % slots.len()].key);
         let (start, end) = (key(drawn), key(drawn >> 20));
-        let places = |keys: &KeyRange| order.range(slots, keys).collect::<Vec<_>>();
+        let ids_in = |keys: &KeyRange| order.range(slots, keys).collect::<Vec<_>>();
         let of = |within: &dyn Fn(&[u8]) -> bool| {
-            twin.iter().filter(|(key, _)| within(key)).map(|(_, place)| *place).collect::<Vec<_>>()
+            twin.iter().filter(|(key, _)| within(key)).map(|(_, key_id)| *key_id).collect::<Vec<_>>()
         };
         assert_eq!(order.len(), twin.len());
-        assert_eq!(places(&KeyRange::One(start.clone())), of(&|key| key == start));
-        assert_eq!(places(&KeyRange::From(start.clone())), of(&|key| key >= &start[..]));
+        assert_eq!(ids_in(&KeyRange::One(start.clone())), of(&|key| key == start));
+        assert_eq!(ids_in(&KeyRange::From(start.clone())), of(&|key| key >= &start[..]));
         let after: Vec<_> = order.after(slots, Some(&start)).collect();
         assert_eq!(after, of(&|key| key > &start[..]));
         let between = KeyRange::Between(start.clone(), end.clone());
-        let forwards = places(&between);
+        let forwards = ids_in(&between);
         assert_eq!(forwards, of(&|key| key >= &start[..] && key < &end[..]));
         let mut backwards: Vec<_> = order.range(slots, &between).rev().collect();
         backwards.reverse();
@@ -160,28 +160,28 @@ mod tests {
         };
         let slots: Vec<KeyHistory> = (0..6000).map(slot).collect();
         let (mut order, mut twin) = (KeyOrder::default(), BTreeMap::new());
-        let all: Vec<KeyPlace> = (0..slots.len() as KeyPlace).collect();
+        let all: Vec<KeyId> = (0..slots.len() as KeyId).collect();
         let mut sorted = all.clone();
-        sorted.sort_by_key(|place| &slots[*place as usize].key);
-        for (round, places) in [&all, &sorted, &all].into_iter().enumerate() {
-            for &place in places {
-                order.insert(&slots, place);
-                twin.insert(slots[place as usize].key.clone(), place);
-                if place % 700 == 0 {
-                    compare(&order, &slots, &twin, xxh3_64(&place.to_le_bytes()));
+        sorted.sort_by_key(|key_id| &slots[*key_id as usize].key);
+        for (round, key_ids) in [&all, &sorted, &all].into_iter().enumerate() {
+            for &key_id in key_ids {
+                order.insert(&slots, key_id);
+                twin.insert(slots[key_id as usize].key.clone(), key_id);
+                if key_id % 700 == 0 {
+                    compare(&order, &slots, &twin, xxh3_64(&key_id.to_le_bytes()));
                 }
             }
             assert!(order.chunks.len() > 5);
             // One by one, then many at once, in the order of the keys and in another.
-            let (places, many) = [(&sorted, 1), (&all, 500), (&sorted, 500)][round];
-            for places in places.chunks(many) {
-                order.remove(&slots, places);
-                order.remove(&slots, places);
-                for &place in places {
-                    twin.remove(&slots[place as usize].key);
+            let (key_ids, many) = [(&sorted, 1), (&all, 500), (&sorted, 500)][round];
+            for key_ids in key_ids.chunks(many) {
+                order.remove(&slots, key_ids);
+                order.remove(&slots, key_ids);
+                for &key_id in key_ids {
+                    twin.remove(&slots[key_id as usize].key);
                 }
-                if places[0] % 500 == 0 {
-                    compare(&order, &slots, &twin, xxh3_64(&places[0].to_le_bytes()));
+                if key_ids[0] % 500 == 0 {
+                    compare(&order, &slots, &twin, xxh3_64(&key_ids[0].to_le_bytes()));
                 }
             }
             assert!(order.chunks.is_empty());

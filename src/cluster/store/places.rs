@@ -108,10 +108,10 @@ impl<'a> QueuePlace<'a> {
         if !is_place(key) {
             return None;
         }
-        let found = QueuePurpose::ALL
+        let parsed = QueuePurpose::ALL
             .into_iter()
             .find_map(|purpose| Some((purpose, key.strip_prefix(purpose.area())?)));
-        let (purpose, rest) = found?;
+        let (purpose, rest) = parsed?;
         let end = rest.iter().rposition(|byte| *byte == END)?;
         Some(Self { purpose, name: &rest[..end], lease: &rest[end + 1..] })
     }
@@ -219,13 +219,13 @@ fn each_of_name<'a>(
         // In version 1 all places have the same purpose, and every key under the name counts as a place.
         if purpose == QueuePurpose::Any {
             let keys = KeyRange::prefix([name, b"/"].concat().into());
-            history.present(&keys).map(|place| history.slot(place)).for_each(see);
+            history.present(&keys).map(|key_id| history.slot(key_id)).for_each(see);
         }
         return;
     }
     let prefix = [purpose.area(), name, &[END]].concat();
     let start = prefix.len();
-    for slot in history.present(&KeyRange::prefix(prefix.into())).map(|place| history.slot(place)) {
+    for slot in history.present(&KeyRange::prefix(prefix.into())).map(|key_id| history.slot(key_id)) {
         // With another separator, this is the place of a longer name that begins with this name and a zero
         // byte.
         if !slot.key[start..].contains(&END) {

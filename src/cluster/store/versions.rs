@@ -107,8 +107,8 @@ impl KeyVersion {
         // The exact size, so that the conversion below neither copies nor leaves unused room.
         let mut bytes = Vec::with_capacity(1 + present.count() * size_of::<u64>() + value.len());
         bytes.push(0);
-        for (place, number) in numbers.into_iter().enumerate().filter(|(_, number)| *number != 0) {
-            bytes[0] |= 1 << place;
+        for (bit, number) in numbers.into_iter().enumerate().filter(|(_, number)| *number != 0) {
+            bytes[0] |= 1 << bit;
             number.encode(&mut bytes);
         }
         bytes.extend_from_slice(value);
@@ -126,8 +126,8 @@ impl KeyVersion {
 
     pub(super) fn origin(&self) -> KeyOrigin {
         let Some((present, mut rest)) = self.stored.split_first() else { return KeyOrigin::default() };
-        let [age, more, lease] = [0, 1, 2].map(|place| match rest.split_first_chunk() {
-            Some((number, after)) if present & 1 << place != 0 => {
+        let [age, more, lease] = [0, 1, 2].map(|bit| match rest.split_first_chunk() {
+            Some((number, after)) if present & 1 << bit != 0 => {
                 rest = after;
                 u64::from_le_bytes(*number)
             }

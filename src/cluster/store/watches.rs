@@ -31,7 +31,7 @@ pub(super) struct WaitingWatches {
 }
 
 /// The index in which a watch is entered.
-enum WatchPlace<'a> {
+enum WatchIndex<'a> {
     Single(&'a Bytes),
     Prefix(&'a Bytes),
     Range(&'a Bytes),
@@ -40,7 +40,7 @@ enum WatchPlace<'a> {
 impl WaitingWatches {
     /// Adds a watch, which waits for events from its revision on.
     pub(super) fn add(&mut self, token: WatchToken, watch: WatchQuery, user: ServedUser) {
-        match place(&watch.keys) {
+        match index_for(&watch.keys) {
             WatchPlace::Single(key) => {
                 self.single.entry(key.clone()).or_default().insert(token);
             }
@@ -74,7 +74,7 @@ impl WaitingWatches {
         if self.ready.remove(&token).is_some() {
             return Some((watch, user));
         }
-        match place(&watch.keys) {
+        match index_for(&watch.keys) {
             WatchPlace::Single(key) => forget(&mut self.single, key, token),
             WatchPlace::Prefix(prefix) => {
                 forget(&mut self.prefixes, prefix, token);
@@ -231,7 +231,7 @@ fn forget(map: &mut BTreeMap<Bytes, BTreeSet<WatchToken>>, key: &Bytes, token: W
     }
 }
 
-fn place(keys: &KeyRange) -> WatchPlace<'_> {
+fn index_for(keys: &KeyRange) -> WatchIndex<'_> {
     match keys {
         KeyRange::One(key) => WatchPlace::Single(key),
         // All keys begin with the empty prefix.

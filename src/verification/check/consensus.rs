@@ -389,11 +389,11 @@ fn recognise(
     entry: LogEntryDigest,
     chain: u64,
 ) -> Result<(), Violation> {
-    let place = index as usize - 1;
-    if known.len() <= place {
-        known.resize_with(place + 1, SmallVec::new);
+    let offset = index as usize - 1;
+    if known.len() <= offset {
+        known.resize_with(offset + 1, SmallVec::new);
     }
-    match known[place].iter().find(|(term, _)| *term == entry.term) {
+    match known[offset].iter().find(|(term, _)| *term == entry.term) {
         Some(&(_, same)) if same == chain => Ok(()),
         Some(_) => {
             let detail = format!(
@@ -403,7 +403,7 @@ fn recognise(
             Err(Violation::new("log matching", detail))
         }
         None => {
-            known[place].push((entry.term, chain));
+            known[offset].push((entry.term, chain));
             Ok(())
         }
     }

@@ -331,9 +331,9 @@ pub(super) struct HealedFaults {
 }
 
 impl HealedFaults {
-    /// Returns whether the fault at index `place` of the plan, which begins at `start`, was ended.
-    pub(super) fn has(&self, place: usize, start: Instant) -> bool {
-        place < self.before || start < self.began_before
+    /// Returns whether the fault at index `fault_index` of the plan, which begins at `start`, was ended.
+    pub(super) fn has(&self, fault_index: usize, start: Instant) -> bool {
+        fault_index < self.before || start < self.began_before
     }
 }
 
@@ -369,11 +369,11 @@ impl FaultPlan {
         self.faults.push(fault);
     }
 
-    /// Returns the plan without the fault at index `place`.
+    /// Returns the plan without the fault at index `fault_index`.
     #[must_use]
-    pub fn without(&self, place: usize) -> Self {
+    pub fn without(&self, fault_index: usize) -> Self {
         let mut plan = self.clone();
-        plan.faults.remove(place);
+        plan.faults.remove(fault_index);
         plan
     }
 }
@@ -580,8 +580,8 @@ impl Swarm {
     fn shuffled(&self, random: &mut Random) -> Vec<NodeId> {
         let mut ids: Vec<NodeId> = (1..=self.members).map(NodeId).collect();
         // The shuffle of Fisher and Yates.
-        for place in (1..ids.len()).rev() {
-            ids.swap(place, random.below(place as u64 + 1) as usize);
+        for position in (1..ids.len()).rev() {
+            ids.swap(position, random.below(position as u64 + 1) as usize);
         }
         ids
     }

@@ -196,30 +196,30 @@ impl LinkTable {
         &self.quantiles
     }
 
-    /// Begins the fault at index `place` of the plan.
-    pub(super) fn begin(&mut self, place: usize, start: Instant, kind: &FaultKind, random: Random) {
+    /// Begins the fault at index `fault_index` of the plan.
+    pub(super) fn begin(&mut self, fault_index: usize, start: Instant, kind: &FaultKind, random: Random) {
         let fault = LinkFault::of(kind);
-        for (from, to, link) in self.each().filter(|(.., link)| !link.healed.has(place, start)) {
+        for (from, to, link) in self.each().filter(|(.., link)| !link.healed.has(fault_index, start)) {
             // A count and no flag: partitions overlap, and a link opens only when the last of them ends.
             link.cuts += u32::from(cuts(kind, from, to));
             if fault.as_ref().is_some_and(|(on, _)| on.contains(from, to)) {
-                link.faults.push(place as u32);
+                link.faults.push(fault_index as u32);
             }
         }
-        if self.troubles.len() <= place {
-            self.troubles.resize_with(place + 1, || None);
+        if self.troubles.len() <= fault_index {
+            self.troubles.resize_with(fault_index + 1, || None);
         }
-        self.troubles[place] = fault.map(|(_, what)| LinkTrouble { random, what });
+        self.troubles[fault_index] = fault.map(|(_, what)| LinkTrouble { random, what });
     }
 
-    /// Ends the fault at index `place` of the plan.
-    pub(super) fn end(&mut self, place: usize, start: Instant, kind: &FaultKind) {
+    /// Ends the fault at index `fault_index` of the plan.
+    pub(super) fn end(&mut self, fault_index: usize, start: Instant, kind: &FaultKind) {
         for (from, to, link) in self.each() {
             // A heal has reset the count, so what is left of it belongs to later partitions.
-            if cuts(kind, from, to) && !link.healed.has(place, start) {
+            if cuts(kind, from, to) && !link.healed.has(fault_index, start) {
                 link.cuts = link.cuts.saturating_sub(1);
             }
-            link.faults.retain(|fault| *fault as usize != place);
+            link.faults.retain(|fault| *fault as usize != fault_index);
         }
     }
 

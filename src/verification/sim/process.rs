@@ -122,14 +122,14 @@ impl<T: Copy + Ord> ProcessAlarms<T> {
     /// `due`, or `None` if an earlier event already checks the timer.
     #[inline]
     pub(super) fn set(&mut self, timer: T, at: Instant, due: u64) -> Option<u32> {
-        let place = match self.alarms.binary_search_by(|alarm| alarm.timer.cmp(&timer)) {
-            Ok(place) => place,
-            Err(place) => {
-                self.alarms.insert(place, ProcessAlarm { timer, at: None, event: None });
-                place
+        let position = match self.alarms.binary_search_by(|alarm| alarm.timer.cmp(&timer)) {
+            Ok(position) => position,
+            Err(position) => {
+                self.alarms.insert(position, ProcessAlarm { timer, at: None, event: None });
+                position
             }
         };
-        let alarm = &mut self.alarms[place];
+        let alarm = &mut self.alarms[position];
         alarm.at = Some(at);
         if alarm.event.is_some_and(|(_, comes)| comes <= due) {
             return None;
@@ -143,19 +143,19 @@ impl<T: Copy + Ord> ProcessAlarms<T> {
 
     #[inline]
     pub(super) fn cancel(&mut self, timer: T) {
-        if let Ok(place) = self.alarms.binary_search_by(|alarm| alarm.timer.cmp(&timer)) {
+        if let Ok(position) = self.alarms.binary_search_by(|alarm| alarm.timer.cmp(&timer)) {
             // The entry stays until its event comes, so that a timer which is set again can use that event.
-            self.alarms[place].at = None;
+            self.alarms[position].at = None;
         }
     }
 
     /// Handles the timer event with the number `generation`, at the time `now` on the process's clock.
     #[inline]
     pub(super) fn ring(&mut self, timer: T, generation: u32, now: Instant) -> AlarmResult {
-        let Ok(place) = self.alarms.binary_search_by(|alarm| alarm.timer.cmp(&timer)) else {
+        let Ok(position) = self.alarms.binary_search_by(|alarm| alarm.timer.cmp(&timer)) else {
             return AlarmResult::Never;
         };
-        let alarm = &mut self.alarms[place];
+        let alarm = &mut self.alarms[position];
         if alarm.event.is_none_or(|(number, _)| number != generation) {
             return AlarmResult::Never;
         }
@@ -168,7 +168,7 @@ impl<T: Copy + Ord> ProcessAlarms<T> {
             }
             Some(at) => AlarmResult::Later(at),
             None => {
-                self.alarms.remove(place);
+                self.alarms.remove(position);
                 AlarmResult::Never
             }
         }

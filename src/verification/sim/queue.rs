@@ -42,14 +42,14 @@ impl<T> EventQueue<T> {
         if self.later.peek().is_some_and(|Reverse(first)| *first < key) {
             return self.later.push(Reverse(key));
         }
-        let mut place = self.soon.len();
+        let mut position = self.soon.len();
         self.soon.push(key);
         // The least key is last, so that `pop` moves nothing.
-        while place > 0 && self.soon[place - 1] < key {
-            self.soon[place] = self.soon[place - 1];
-            place -= 1;
+        while position > 0 && self.soon[position - 1] < key {
+            self.soon[position] = self.soon[position - 1];
+            position -= 1;
         }
-        self.soon[place] = key;
+        self.soon[position] = key;
         if self.soon.len() > SOON_MAX {
             // The greatest key leaves, so the others are still below all in `later`.
             self.later.push(Reverse(self.soon.remove(0)));

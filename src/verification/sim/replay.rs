@@ -57,8 +57,8 @@ where
 fn part(before: u64, one: &Trace, two: &Trace) -> Divergence {
     let rows = |trace: &Trace| trace.rows().filter(|row| row.step >= before).cloned().collect::<Vec<_>>();
     let (one, two) = (rows(one), rows(two));
-    let place = (0..one.len().max(two.len())).find(|&place| one.get(place) != two.get(place));
-    let at = |rows: &[Row]| place.and_then(|place| rows.get(place)).cloned().map(Box::new);
+    let position = (0..one.len().max(two.len())).find(|&position| one.get(position) != two.get(position));
+    let at = |rows: &[Row]| position.and_then(|position| rows.get(position)).cloned().map(Box::new);
     let (one, two) = (at(&one), at(&two));
     let step = one.as_ref().or(two.as_ref()).map_or(before, |row| row.step);
     Divergence { step, one, two }

@@ -146,10 +146,10 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         plan != self.plan && self.try_plan(plan, self.length)
     }
 
-    /// Tries a change of the fault at `place`.
-    fn changes(&mut self, place: usize, change: impl FnOnce(&mut Fault)) -> bool {
+    /// Tries a change of the fault at `index`.
+    fn changes(&mut self, index: usize, change: impl FnOnce(&mut Fault)) -> bool {
         let mut plan = self.plan.clone();
-        change(&mut plan.faults[place]);
+        change(&mut plan.faults[index]);
         self.tries(plan)
     }
 
@@ -200,24 +200,24 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
     fn close_gaps(&mut self) {
         // `shuffle` leaves the starts in any order, and the gaps below must not be negative.
         self.plan.faults.sort_by_key(|fault| fault.start);
-        let mut place = 0;
-        while place < self.plan.faults.len() && !self.stopped {
-            let before = place.checked_sub(1).map_or(0, |last| self.plan.faults[last].start.as_nanos());
-            let gap = self.plan.faults[place].start.as_nanos() - before;
+        let mut index = 0;
+        while index < self.plan.faults.len() && !self.stopped {
+            let before = index.checked_sub(1).map_or(0, |last| self.plan.faults[last].start.as_nanos());
+            let gap = self.plan.faults[index].start.as_nanos() - before;
             // The greatest step comes first. Gaps below a millisecond are not worth a trial.
             for eighths in [8, 7, 6, 4, 2] {
-                if gap < 1_000_000 || self.moves(place, part(gap, eighths)) {
+                if gap < 1_000_000 || self.moves(index, part(gap, eighths)) {
                     break;
                 }
             }
-            place += 1;
+            index += 1;
         }
     }
 
-    /// Moves the faults from index `place` on forward by `by` nanoseconds.
-    fn moves(&mut self, place: usize, by: u64) -> bool {
+    /// Moves the faults from index `index` on forward by `by` nanoseconds.
+    fn moves(&mut self, index: usize, by: u64) -> bool {
         let mut plan = self.plan.clone();
-        for fault in &mut plan.faults[place..] {
+        for fault in &mut plan.faults[index..] {
             fault.start = Instant::from_nanos(fault.start.as_nanos() - by);
         }
         self.tries(plan)
@@ -279,16 +279,16 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
 
     /// Halves the length of each fault for as long as the failure stays the same.
     fn shorten(&mut self) {
-        for place in 0..self.plan.faults.len() {
+        for index in 0..self.plan.faults.len() {
             loop {
-                let fault = &self.plan.faults[place];
+                let fault = &self.plan.faults[index];
                 // What lies after the failure does not matter, so even a fault without an end is short after
                 // one step.
                 let left = (Instant::ZERO + self.length).since(fault.start);
                 let shorter = fault.length.min(left) / 2;
                 if self.stopped
                     || shorter < Duration::from_millis(1)
-                    || !self.changes(place, |fault| fault.length = shorter)
+                    || !self.changes(index, |fault| fault.length = shorter)
                 {
                     break;
                 }
@@ -298,9 +298,9 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
 
     /// Replaces the kind of each fault by a simpler version, if the failure stays the same.
     fn simplify(&mut self) {
-        for place in 0..self.plan.faults.len() {
-            for kind in plainer(&self.plan.faults[place].kind) {
-                self.changes(place, |fault| fault.kind = kind);
+        for index in 0..self.plan.faults.len() {
+            for kind in plainer(&self.plan.faults[index].kind) {
+                self.changes(index, |fault| fault.kind = kind);
             }
         }
     }
@@ -308,23 +308,23 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
     /// Rounds starts and lengths to readable numbers.
     fn round(&mut self) {
         const STEPS: [u64; 4] = [1_000_000_000, 100_000_000, 10_000_000, 1_000_000];
-        for place in 0..self.plan.faults.len() {
+        for index in 0..self.plan.faults.len() {
             // The roundest number first.
             for step in STEPS {
-                let start = self.plan.faults[place].start.as_nanos();
+                let start = self.plan.faults[index].start.as_nanos();
                 let (below, above) = (start / step * step, start.div_ceil(step) * step);
-                let mut at = |start| self.changes(place, |fault| fault.start = Instant::from_nanos(start));
+                let mut at = |start| self.changes(index, |fault| fault.start = Instant::from_nanos(start));
                 if at(below) || at(above) {
                     break;
                 }
             }
             for step in STEPS {
-                let length = self.plan.faults[place].length;
+                let length = self.plan.faults[index].length;
                 if length == Fault::FOR_EVER {
                     break;
                 }
                 let length = Duration::from_nanos(nanos(length).div_ceil(step) * step);
-                if self.changes(place, |fault| fault.length = length) {
+                if self.changes(index, |fault| fault.length = length) {
                     break;
                 }
             }
@@ -342,8 +342,8 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         if self.tries(plan) {
             return;
         }
-        for place in 0..self.plan.faults.len() {
-            self.changes(place, |fault| fault.key = place as u64 + 1);
+        for index in 0..self.plan.faults.len() {
+            self.changes(index, |fault| fault.key = index as u64 + 1);
         }
     }
 }

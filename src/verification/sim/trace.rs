@@ -363,8 +363,8 @@ impl Trace {
             TraceVerb::End => {
                 let begun =
                     self.before.iter().position(|other| other.verb == TraceVerb::Begin && same(other));
-                if let Some(place) = begun {
-                    self.before.remove(place);
+                if let Some(position) = begun {
+                    self.before.remove(position);
                 }
                 return;
             }

@@ -317,10 +317,10 @@ where
 
     /// Adds a fault to the plan. A fault whose start has passed begins now.
     pub fn inject(&mut self, fault: Fault) {
-        let place = self.plan.faults.len() as u32;
-        self.schedule(fault.start, WorldEvent::Begin(place));
+        let fault_index = self.plan.faults.len() as u32;
+        self.schedule(fault.start, WorldEvent::Begin(fault_index));
         if fault.end() < Instant::NEVER {
-            self.schedule(fault.end(), WorldEvent::End(place));
+            self.schedule(fault.end(), WorldEvent::End(fault_index));
         }
         self.plan.push(fault);
     }
@@ -370,16 +370,16 @@ where
 
     /// Starts a fault without an end now. [`World::heal`] ends it if it is a partition of any kind.
     pub fn cut(&mut self, kind: FaultKind) {
-        let place = self.plan.faults.len();
+        let fault_index = self.plan.faults.len();
         self.plan.push(Fault::new(Instant::from_nanos(self.now) - Instant::ZERO, Fault::FOR_EVER, kind));
         // At once and not through the queue, so that events which are due now already meet the fault.
-        self.begin_fault(place);
+        self.begin_fault(fault_index);
     }
 
     /// Ends all active partitions that have no end of their own.
     pub fn heal(&mut self) {
-        for place in 0..self.plan.faults.len() {
-            let fault = &mut self.plan.faults[place];
+        for fault_index in 0..self.plan.faults.len() {
+            let fault = &mut self.plan.faults[fault_index];
             let parts = matches!(
                 fault.kind,
                 FaultKind::Partition { .. } | FaultKind::OneWay { .. } | FaultKind::Bridge { .. }
@@ -387,11 +387,11 @@ where
             if parts && fault.start.as_nanos() <= self.now && fault.end() == Instant::NEVER {
                 // The plan gets the real length, so that a world made from the plan heals at the same time.
                 fault.length = Instant::from_nanos(self.now) - fault.start;
-                if self.active.contains_key(&place) {
-                    self.end_fault(place);
+                if self.active.contains_key(&fault_index) {
+                    self.end_fault(fault_index);
                 } else {
                     // Its beginning is due but still in the queue, and the end must come after it.
-                    self.schedule(self.now(), WorldEvent::End(place as u32));
+                    self.schedule(self.now(), WorldEvent::End(fault_index as u32));
                 }
             }
         }

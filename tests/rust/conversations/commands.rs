@@ -232,9 +232,9 @@ fn same_logs(cluster: &mut Cluster, words: &Words) -> Outcome {
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "most of what is compared was just made")]
-fn equal<T: ToString, U: ToString>(what: &str, found: T, expected: U) -> Outcome {
-    let (found, expected) = (found.to_string(), expected.to_string());
-    if found == expected { Ok(()) } else { Err(format!("{what} is {found:?}, not {expected:?}")) }
+fn equal<T: ToString, U: ToString>(what: &str, actual: T, expected: U) -> Outcome {
+    let (actual, expected) = (actual.to_string(), expected.to_string());
+    if actual == expected { Ok(()) } else { Err(format!("{what} is {actual:?}, not {expected:?}")) }
 }
 
 fn settings(cluster: &mut Cluster, words: &Words) -> Outcome {
@@ -291,8 +291,8 @@ fn given(cluster: &mut Cluster, words: &Words) -> Outcome {
     let id = words.id(0)?;
     let voters = words.list("members").map(self::id).collect::<Result<Vec<_>, _>>()?;
     let mut entries = Entries::new();
-    for (place, term) in words.list("log").enumerate() {
-        let first = place as u64 + 1;
+    for (position, term) in words.list("log").enumerate() {
+        let first = position as u64 + 1;
         let commands = CommandBatch::new([format!("{term}/{first}")]);
         let term = term.parse().map_err(|_| format!("{term} is no term"))?;
         entries.push(Run { term, first, payload: RunPayload::Commands(commands) });
@@ -411,24 +411,24 @@ impl Words {
         Ok(words)
     }
 
-    fn plain(&self, place: usize) -> Result<&str, String> {
-        self.plain.get(place).map(String::as_str).ok_or_else(|| format!("{} needs more", self.name))
+    fn plain(&self, position: usize) -> Result<&str, String> {
+        self.plain.get(position).map(String::as_str).ok_or_else(|| format!("{} needs more", self.name))
     }
 
-    fn id(&self, place: usize) -> Result<NodeId, String> {
-        id(self.plain(place)?)
+    fn id(&self, position: usize) -> Result<NodeId, String> {
+        id(self.plain(position)?)
     }
 
     fn ids(&self, from: usize) -> Result<Vec<NodeId>, String> {
         self.plain[from..].iter().map(|word| id(word)).collect()
     }
 
-    fn integer(&self, place: usize) -> Result<u64, String> {
-        self.plain(place)?.parse().map_err(|_| format!("{} needs a number", self.name))
+    fn integer(&self, position: usize) -> Result<u64, String> {
+        self.plain(position)?.parse().map_err(|_| format!("{} needs a number", self.name))
     }
 
-    fn request(&self, place: usize) -> Result<RequestId, String> {
-        let number = self.plain(place)?.strip_prefix('r').and_then(|number| number.parse().ok());
+    fn request(&self, position: usize) -> Result<RequestId, String> {
+        let number = self.plain(position)?.strip_prefix('r').and_then(|number| number.parse().ok());
         number.map(RequestId).ok_or_else(|| "requests are called r1, r2, …".to_owned())
     }
 

@@ -38,8 +38,8 @@ impl Invariants {
             self.check_member(id, member)?;
         }
         let members: Vec<_> = members.iter().collect();
-        for (place, one) in members.iter().enumerate() {
-            for other in &members[place + 1..] {
+        for (position, one) in members.iter().enumerate() {
+            for other in &members[position + 1..] {
                 logs_match(*one, *other)?;
             }
         }

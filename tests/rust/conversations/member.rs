@@ -128,8 +128,8 @@ impl Log {
     }
 
     pub(super) fn at(&self, index: Index) -> Option<&Entry> {
-        let place = index.checked_sub(self.base.index + 1)?;
-        self.entries.get(place as usize)
+        let offset = index.checked_sub(self.base.index + 1)?;
+        self.entries.get(offset as usize)
     }
 
     pub(super) fn last(&self) -> Position {

@@ -34,7 +34,7 @@ impl Subject for Raft {
             #[cfg(feature = "mutants")]
             mutant: seed
                 .checked_shr(32)
-                .and_then(|place| RaftMutant::ALL.get((place as usize).checked_sub(1)?))
+                .and_then(|number| RaftMutant::ALL.get((number as usize).checked_sub(1)?))
                 .copied(),
             ..RaftSettings::default()
         };

@@ -140,7 +140,7 @@ fn what_arrives_where_nobody_lives_is_lost_there() {
 
 #[test]
 fn who_plays_what_is_told_whether_recorded_or_not() {
-    let told = |record: bool, rows: usize| {
+    let run = |record: bool, rows: usize| {
         let mut settings = WorldSettings::new(5, 5);
         (settings.record, settings.trace_rows) = (record, rows);
         settings.faults = Swarm::new(5, ms(8_000)).draw(5);
@@ -152,8 +152,8 @@ fn who_plays_what_is_told_whether_recorded_or_not() {
             .collect();
         (world, becomes)
     };
-    let (loud, parts) = told(true, 0);
-    let (_, quiet) = told(false, 1_000_000);
+    let (loud, parts) = run(true, 0);
+    let (_, quiet) = run(false, 1_000_000);
     assert_eq!(parts, quiet);
     let roles: Vec<_> = (loud.trace().rows())
         .filter(|row| row.verb == TraceVerb::Notify && row.text.starts_with("Role"))
@@ -193,8 +193,8 @@ impl Standing {
                 }
                 (TraceVerb::Begin, _) => standing.broken.push(row.text.clone()),
                 (TraceVerb::End, _) => {
-                    if let Some(place) = standing.broken.iter().position(|words| *words == row.text) {
-                        standing.broken.remove(place);
+                    if let Some(position) = standing.broken.iter().position(|words| *words == row.text) {
+                        standing.broken.remove(position);
                     }
                 }
                 _ => {}
@@ -256,11 +256,11 @@ fn a_pause_by_hand_is_told_and_changes_no_digest() {
     world.pause(NodeId(2));
     world.run(ms(50)).expect("nothing is watched");
     world.go_on(NodeId(2));
-    let told: VecDeque<_> = (world.trace().rows())
+    let rows: VecDeque<_> = (world.trace().rows())
         .filter(|row| matches!(row.verb, TraceVerb::Begin | TraceVerb::End))
         .map(|row| (row.verb.name(), row.text.as_str()))
         .collect();
-    assert_eq!(told, [("begin", "Pause { node: n2 }"), ("end", "Pause { node: n2 }")]);
+    assert_eq!(rows, [("begin", "Pause { node: n2 }"), ("end", "Pause { node: n2 }")]);
     world.run(ms(50)).expect("nothing is watched");
     assert_eq!(format!("{:016x}", world.digest()), "3dcffdd3d84633b7");
 }

@@ -145,12 +145,12 @@ impl Keeper {
     fn has(&mut self, node: NodeId, count: u64, out: &mut Outbox<Self>) {
         let base = self.kept.len() - self.waiting.len();
         let all = self.members as usize;
-        for (place, (id, who)) in self.waiting.iter_mut().enumerate() {
-            if ((base + place) as u64) < count && !who.contains(&node) && who.len() < all {
+        for (offset, (id, who)) in self.waiting.iter_mut().enumerate() {
+            if ((base + offset) as u64) < count && !who.contains(&node) && who.len() < all {
                 who.push(node);
                 if who.len() == all {
-                    out.answer(*id, Ok((base + place) as u64));
-                    out.notify(self.kept[base + place]);
+                    out.answer(*id, Ok((base + offset) as u64));
+                    out.notify(self.kept[base + offset]);
                 }
             }
         }

@@ -123,7 +123,7 @@ pub(super) fn first(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> 
     let CommandAnswer::Done(OperationResult::Range { entries, .. }) = answer.reply else {
         return Err(unexpected());
     };
-    entries.first().map(|found| entry(py, found)).transpose()?.into_py_any(py)
+    entries.first().map(|stored| entry(py, stored)).transpose()?.into_py_any(py)
 }
 
 pub(super) fn range(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> {
@@ -208,8 +208,8 @@ pub(super) fn member(py: Python<'_>, answer: MemberAnswer) -> PyResult<Py<PyAny>
 
 fn entries_of<'py>(py: Python<'py>, entries: &[KeyEntry]) -> PyResult<Bound<'py, PyList>> {
     let shown = PyList::empty(py);
-    for found in entries {
-        shown.append(entry(py, found)?)?;
+    for stored in entries {
+        shown.append(entry(py, stored)?)?;
     }
     Ok(shown)
 }

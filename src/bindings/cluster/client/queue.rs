@@ -44,16 +44,16 @@ struct Futures {
 /// result: then the queue only frees the future's slot.
 pub(super) struct AnswerTicket {
     shared: Arc<SharedFutures>,
-    place: usize,
+    slot: usize,
     result: Option<QueuedResult>,
 }
 
 impl SharedFutures {
-    fn push(&self, place: usize, finished: Option<QueuedResult>) {
+    fn push(&self, slot: usize, finished: Option<QueuedResult>) {
         let mut all = self.finished.lock().unwrap_or_else(PoisonError::into_inner);
         // The event loop takes all results at once, so one byte for each batch is enough.
         let first = all.is_empty();
-        all.push((place, finished));
+        all.push((slot, finished));
         drop(all);
         if first {
             // If the pipe is full, the event loop has been woken already.
@@ -77,7 +77,7 @@ impl AnswerTicket {
 
 impl Drop for AnswerTicket {
     fn drop(&mut self) {
-        self.shared.push(self.place, self.result.take());
+        self.shared.push(self.slot, self.result.take());
     }
 }
 
@@ -86,24 +86,24 @@ impl ClientQueue {
     pub(super) fn expect(&self, future: Bound<'_, PyAny>) -> PyResult<AnswerTicket> {
         let shared = Arc::clone(self.shared.get()?);
         let (py, future) = (future.py(), future.unbind());
-        let place = guard::attached(py, &self.futures, |futures| futures.add(future))?;
-        Ok(AnswerTicket { shared, place, result: None })
+        let slot = guard::attached(py, &self.futures, |futures| futures.add(future))?;
+        Ok(AnswerTicket { shared, slot, result: None })
     }
 }
 
 impl Futures {
     fn add(&mut self, future: Py<PyAny>) -> usize {
-        let place = self.free.pop().unwrap_or_else(|| {
+        let slot = self.free.pop().unwrap_or_else(|| {
             self.expected.push(None);
             self.expected.len() - 1
         });
-        self.expected[place] = Some(future);
-        place
+        self.expected[slot] = Some(future);
+        slot
     }
 
-    fn take(&mut self, place: usize) -> Option<Py<PyAny>> {
-        let future = self.expected.get_mut(place)?.take()?;
-        self.free.push(place);
+    fn take(&mut self, slot: usize) -> Option<Py<PyAny>> {
+        let future = self.expected.get_mut(slot)?.take()?;
+        self.free.push(slot);
         Some(future)
     }
 }
@@ -130,9 +130,9 @@ impl ClientQueue {
 
     /// Resolve the futures whose results have arrived.
     fn resolve(&self, py: Python<'_>) -> PyResult<()> {
-        for (place, result) in self.shared.get()?.take() {
+        for (slot, result) in self.shared.get()?.take() {
             // The future leaves the lock before it is used or dropped, because both may run Python code.
-            let future = guard::attached(py, &self.futures, |futures| futures.take(place))?;
+            let future = guard::attached(py, &self.futures, |futures| futures.take(slot))?;
             let (Some(future), Some(result)) = (future, result) else { continue };
             let future = future.bind(py);
             // The result for a cancelled future is dropped, which releases a lock and returns events to their watch.
@@ -182,14 +182,14 @@ pub(super) fn gather(
         left: commands.len(),
         waiter: Some(waiter),
     }));
-    for (place, command) in commands.iter().enumerate() {
+    for (position, command) in commands.iter().enumerate() {
         let gathered = Arc::clone(&gathered);
         client.command(command, timeout, move |answer| {
             let mut all = gathered.lock().unwrap_or_else(PoisonError::into_inner);
             match answer {
-                Ok(answer) => all.revisions[place] = answer.revision,
-                Err(failure) if all.failure.as_ref().is_none_or(|(first, _)| place < *first) => {
-                    all.failure = Some((place, failure));
+                Ok(answer) => all.revisions[position] = answer.revision,
+                Err(failure) if all.failure.as_ref().is_none_or(|(first, _)| position < *first) => {
+                    all.failure = Some((position, failure));
                 }
                 Err(_) => {}
             }

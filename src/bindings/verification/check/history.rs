@@ -212,8 +212,8 @@ impl HistoryTable {
     }
 
     /// Returns the record whose call is at this position.
-    pub(super) fn record_at(&self, place: u32) -> u32 {
-        self.at[place as usize]
+    pub(super) fn record_at(&self, position: u32) -> u32 {
+        self.at[position as usize]
     }
 
     /// Returns the number of each record's object, for objects that are not the keys.
@@ -260,13 +260,13 @@ impl HistoryTable {
         }
         times.sort(&mut marks);
         self.at = vec![u32::MAX; marks.len()];
-        for (place, mark) in (0..).zip(marks) {
+        for (position, mark) in (0..).zip(marks) {
             let record = &mut self.records[mark / 2];
             if mark % 2 == 0 {
-                record.call = place;
-                self.at[place as usize] = (mark / 2) as u32;
+                record.call = position;
+                self.at[position as usize] = (mark / 2) as u32;
             } else {
-                record.end = place;
+                record.end = position;
             }
         }
         Ok(())

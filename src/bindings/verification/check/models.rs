@@ -266,9 +266,9 @@ impl Rows<'_> {
             }
             unknown += i64::from(record.outcome == RecordOutcome::Unknown);
             // An acquire may report only whether it succeeded.
-            let is_token = |told: &ValueNumber| !self.table.value(py, *told).is_instance_of::<PyBool>();
-            let Some(told) = record.reported().filter(is_token) else { continue };
-            let token = self.integer(py, index, told, "a fencing token")?;
+            let is_token = |reported: &ValueNumber| !self.table.value(py, *reported).is_instance_of::<PyBool>();
+            let Some(reported) = record.reported().filter(is_token) else { continue };
+            let token = self.integer(py, index, reported, "a fencing token")?;
             // A result of 0 equals False in Python, and so stands for a refusal.
             if token < 1 && Some(record.result) != self.table.false_number {
                 return Err(malformed(index, "a fencing token is greater than 0"));
@@ -294,7 +294,7 @@ impl Rows<'_> {
             Ok(match (meaning[record.operation as usize], refused) {
                 (true, true) => LockAction::AcquireRefused,
                 (true, false) => {
-                    let token = record.reported().and_then(|told| self.table.integer(py, told));
+                    let token = record.reported().and_then(|reported| self.table.integer(py, reported));
                     LockAction::Acquire { process, token: token.and_then(|it| tokens.get(&it).copied()) }
                 }
                 (false, true) => LockAction::ReleaseRefused { process },
@@ -325,8 +325,8 @@ impl Rows<'_> {
             let amount = amount
                 .checked_mul(sign)
                 .ok_or_else(|| malformed(index, "the amount is too large: a counter is below 2^63"))?;
-            let told = record.reported().map(|told| self.integer(py, index, told, "the new value"));
-            Ok(CounterAction::Add(amount, told.transpose()?))
+            let reported = record.reported().map(|reported| self.integer(py, index, reported, "the new value"));
+            Ok(CounterAction::Add(amount, reported.transpose()?))
         })?;
         Ok((Counter::new(initial), operations))
     }
@@ -353,13 +353,13 @@ impl Rows<'_> {
         let mut numbers: BTreeMap<ValueNumber, u32> = BTreeMap::new();
         let operations = self.operations(|index, record| {
             let answered = record.outcome == RecordOutcome::Ok;
-            let told = answered.then(|| self.optional_bool(record)).flatten();
+            let reported = answered.then(|| self.optional_bool(record)).flatten();
             Ok(match meaning[record.operation as usize] {
-                ActionVerb::Add => SetAction::Insert(record.value, told),
-                ActionVerb::Remove => SetAction::Remove(record.value, told),
+                ActionVerb::Add => SetAction::Insert(record.value, reported),
+                ActionVerb::Remove => SetAction::Remove(record.value, reported),
                 ActionVerb::Contains if answered => {
                     let wrong = || malformed(index, "the result of contains is True or False");
-                    SetAction::Contains(record.value, told.ok_or_else(wrong)?)
+                    SetAction::Contains(record.value, reported.ok_or_else(wrong)?)
                 }
                 ActionVerb::Contains => SetAction::Contains(record.value, false),
                 ActionVerb::Read if !answered => SetAction::Members(0),
@@ -403,8 +403,8 @@ impl Rows<'_> {
             let result = if answered { self.table.value(py, record.result) } else { &unheard };
             // Equal records become one action. So `step` runs once for all of them, and the search sees that
             // they are interchangeable.
-            let told = (record.operation, record.value, answered.then_some(record.result));
-            model.action(told, name, value, result, &unheard, is_read)
+            let input = (record.operation, record.value, answered.then_some(record.result));
+            model.action(input, name, value, result, &unheard, is_read)
         })?;
         Ok((model, operations))
     }

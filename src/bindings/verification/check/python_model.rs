@@ -63,24 +63,24 @@ impl PythonModel {
     /// a conflict forgets results.
     pub(super) fn action(
         &mut self,
-        told: ModelInput,
+        input: ModelInput,
         operation: &str,
         value: &Bound<'_, PyAny>,
         result: &Bound<'_, PyAny>,
         unheard: &Bound<'_, PyAny>,
         is_read: bool,
     ) -> PyResult<u32> {
-        if let Some(&known) = self.by_content.get(&told) {
+        if let Some(&known) = self.by_content.get(&input) {
             return Ok(known);
         }
-        let forgotten = match told {
+        let forgotten = match input {
             (name, number, Some(_)) => {
                 Some(self.action((name, number, None), operation, value, unheard, unheard, is_read)?)
             }
             _ => None,
         };
         let number = self.actions.len() as u32;
-        self.by_content.insert(told, number);
+        self.by_content.insert(input, number);
         self.actions.push(ModelAction {
             operation: PyString::new(value.py(), operation).unbind(),
             value: value.clone().unbind(),

@@ -183,11 +183,11 @@ impl Driver {
         // A handshake may take seconds, for which the driver must not wait.
         let (network, inbox) = (Rc::clone(&self.network), Arc::clone(&self.inbox));
         tokio::task::spawn_local(async move {
-            let found = timeout(deadline.since(now), find_all(&network, changes)).await;
-            let found = found.unwrap_or_else(|_| Err("the new member does not answer".to_owned()));
+            let resolved = timeout(deadline.since(now), find_all(&network, changes)).await;
+            let resolved = resolved.unwrap_or_else(|_| Err("the new member does not answer".to_owned()));
             inbox.push(MemberInput::Change(
                 asker,
-                found.map(|changes| RaftRequest::Change { changes, deadline }),
+                resolved.map(|changes| RaftRequest::Change { changes, deadline }),
             ));
         });
     }
@@ -236,9 +236,9 @@ async fn find_all(
     network: &Rc<MemberNetwork>,
     changes: Vec<MemberChange>,
 ) -> Result<Vec<MembershipChange>, String> {
-    let mut found = Vec::with_capacity(changes.len());
+    let mut resolved = Vec::with_capacity(changes.len());
     for change in changes {
-        found.push(match change {
+        resolved.push(match change {
             MemberChange::Add { name, address } => {
                 MembershipChange::AddLearner(find(network, &name, &address).await?)
             }
@@ -247,7 +247,7 @@ async fn find_all(
             MemberChange::Remove(id) => MembershipChange::Remove(id),
         });
     }
-    Ok(found)
+    Ok(resolved)
 }
 
 /// Returns the id of the member that listens at `address`, if it has the expected name.

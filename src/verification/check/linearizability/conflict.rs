@@ -112,23 +112,23 @@ impl Chunks {
 
 impl<M: Model> Conflict<M> {
     /// Creates a search in the `operations` of one object, which are in the order of their calls, and which no order
-    /// explains. `place` is the position of the first answer that no order explains, if it is known.
+    /// explains. `position` is the position of the first answer that no order explains, if it is known.
     pub fn new(
         model: M,
         operations: Vec<Operation<M::Action>>,
-        place: Option<u32>,
+        position: Option<u32>,
         limits: JudgeLimits,
     ) -> Self {
         let mut ends: Vec<u32> = operations.iter().map(|operation| operation.end).collect();
         ends.retain(|&end| end != NEVER);
         ends.sort_unstable();
         let count = operations.len();
-        // The search that found `place` also knew later answers of operations that were pending then. Without
-        // them the history up to `place` may be explained, but each shorter history certainly is.
-        let low = ends.partition_point(|&end| place.is_some_and(|place| end < place));
+        // The search that found `position` also knew later answers of operations that were pending then. Without
+        // them the history up to `position` may be explained, but each shorter history certainly is.
+        let low = ends.partition_point(|&end| position.is_some_and(|position| end < position));
         // With a known place the cut is probably near, so the steps begin small and double. Without one this
         // is a bisection.
-        let stride = if place.is_some() { 1 } else { count.max(1) };
+        let stride = if position.is_some() { 1 } else { count.max(1) };
         let stage = ConflictStage::Cut { low, high: ends.len().saturating_sub(1), ends, stride };
         let (forgotten, dropped) = (vec![false; count], vec![false; count]);
         Self {

@@ -29,7 +29,7 @@ pub enum Verdict {
     Violation {
         /// The position of the first answer that no order explains together with all earlier answers, if the search
         /// found it.
-        place: Option<u32>,
+        position: Option<u32>,
     },
     /// The judge gave up.
     Unknown(UnknownReason),
@@ -98,7 +98,7 @@ impl<A: Copy + Ord + std::fmt::Debug> ObjectTrial<A> {
     ) -> Self {
         match model.by_values(&operations) {
             Some(true) => return Self::Decided(Verdict::Linearizable),
-            Some(false) => return Self::Decided(Verdict::Violation { place: None }),
+            Some(false) => return Self::Decided(Verdict::Violation { position: None }),
             None => {}
         }
         // Each operation of unknown outcome takes a bit of the width for good, so useless ones go before the
@@ -141,16 +141,16 @@ impl<A: Copy + Ord + std::fmt::Debug> ObjectTrial<A> {
             // The slices are limited, so that the memory is checked in between.
             let mut slice = (*steps).min(1 << 14);
             let before = slice;
-            let found = match widths {
+            let outcome = match widths {
                 Widths::Narrow(search) => search.advance(model, plan, &mut slice),
                 Widths::Middle(search) => search.advance(model, plan, &mut slice),
                 Widths::Wide(search) => search.advance(model, plan, &mut slice),
             };
             *steps -= before - slice;
-            let verdict = match found {
+            let verdict = match outcome {
                 SearchProgress::Order => Verdict::Linearizable,
                 SearchProgress::Contradiction { event } => {
-                    Verdict::Violation { place: Some(plan.place(event)) }
+                    Verdict::Violation { position: Some(plan.position(event)) }
                 }
                 SearchProgress::Nothing if model.has_failed() => Verdict::Unknown(UnknownReason::Model),
                 SearchProgress::Nothing

@@ -194,8 +194,8 @@ impl<A: Copy + Ord> HistoryPlan<A> {
                     slots[kind] += 1;
                     slots[kind] - 1
                 });
-                let place = waiting[kind].partition_point(|&other| other < index);
-                waiting[kind].insert(place, index);
+                let position = waiting[kind].partition_point(|&other| other < index);
+                waiting[kind].insert(position, index);
             }
             let kind = usize::from(self.known[event].is_pure);
             // All other pending operations are answered later, so this one is the first of its kind.
@@ -253,7 +253,7 @@ impl<A: Copy + Ord> HistoryPlan<A> {
     }
 
     /// Returns the position of the event in the history.
-    pub(super) fn place(&self, event: u32) -> u32 {
+    pub(super) fn position(&self, event: u32) -> u32 {
         self.known[event as usize].end
     }
 

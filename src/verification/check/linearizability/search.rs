@@ -176,7 +176,7 @@ impl<const N: usize> Search<N> {
                 }
             }
         }
-        for (place, &other) in impure.iter().enumerate().rev() {
+        for (position, &other) in impure.iter().enumerate().rev() {
             let known = plan.known[other as usize];
             if node.placed.has(known.slot) || known.action == due.action {
                 continue;
@@ -186,7 +186,7 @@ impl<const N: usize> Search<N> {
                 earlier.action == known.action && !node.placed.has(earlier.slot)
             };
             // Reduction 4: of equal operations, only the one that is answered first is tried.
-            if impure[..place].iter().any(is_alike) {
+            if impure[..position].iter().any(is_alike) {
                 continue;
             }
             if let Some(state) = node.step(model, known.action) {
@@ -277,9 +277,9 @@ impl<const N: usize> Search<N> {
             self.stack.push(index);
             return;
         };
-        let mut place = head;
+        let mut cursor = head;
         loop {
-            let other = &mut nodes[place as usize];
+            let other = &mut nodes[cursor as usize];
             if other.event & DEAD == 0 {
                 if other.dominates(&node) {
                     return;
@@ -295,7 +295,7 @@ impl<const N: usize> Search<N> {
             if other.next == NONE {
                 break;
             }
-            place = other.next;
+            cursor = other.next;
         }
         // Behind the head, so that the entry in the table stays valid.
         node.next = nodes[head as usize].next;

@@ -172,8 +172,8 @@ where
         let opened = self.open(random).and_then(|(wal, recovery)| Ok((wal, recovery.decode()?, recovery)));
         let (wal, records, recovery) = opened.map_err(|error| self.unreadable(&error))?;
         if let Some(witness) = &mut self.witness {
-            let found: Vec<u64> = recovery.records.iter().map(|stored| xxh3_64(&stored.bytes)).collect();
-            check_recovered(witness, &found)?;
+            let recovered: Vec<u64> = recovery.records.iter().map(|stored| xxh3_64(&stored.bytes)).collect();
+            check_recovered(witness, &recovered)?;
         }
         self.wal = Some(wal);
         Ok(records)
@@ -211,15 +211,15 @@ const fn action(operation: &FileOperation) -> FileAction {
 
 /// Checks that the recovered records are the durable ones, followed by some of the others in order. They are the
 /// durable records of the next life.
-fn check_recovered(witness: &mut ValueJournal<u64>, found: &[u64]) -> Result<(), Violation> {
+fn check_recovered(witness: &mut ValueJournal<u64>, recovered: &[u64]) -> Result<(), Violation> {
     let durable = witness.durable.len();
-    // One record at a time, because a checkpoint among them replaces those before it: `found` need not begin
+    // One record at a time, because a checkpoint among them replaces those before it: `recovered` need not begin
     // with the durable records.
-    while witness.durable != found {
+    while witness.durable != recovered {
         if witness.queued.is_empty() {
             let detail = format!(
                 "the {} recovered records are not those that were written, of which {durable} were durable",
-                found.len()
+                recovered.len()
             );
             return Err(Violation::new("recovery returns what was written", detail));
         }

@@ -48,7 +48,7 @@ pub trait RaftInside: Protocol<Record = RaftRecord> {
     fn inner_message(message: &Self::Message) -> Option<&RaftMessage>;
 
     /// Returns the meaning of an event for the log.
-    fn told(event: &Self::Event) -> LogEvent<'_>;
+    fn log_event(event: &Self::Event) -> LogEvent<'_>;
 
     /// Wraps a request to the Raft machine.
     fn raft_request(request: RaftRequest) -> Self::Request;
@@ -78,7 +78,7 @@ impl RaftInside for Raft {
         Some(message)
     }
 
-    fn told(event: &RaftEvent) -> LogEvent<'_> {
+    fn log_event(event: &RaftEvent) -> LogEvent<'_> {
         match event {
             RaftEvent::Committed(entries) => LogEvent::Applies(entries),
             RaftEvent::Restore(snapshot) => LogEvent::Restores(snapshot),
@@ -143,11 +143,11 @@ impl RaftJudge {
             // `promised`, because a crash may still drop it, and then it binds nobody.
             Effect::Promise(_, message) => self.gives(at, node, P::inner_message(message)),
             Effect::Notify(event) => {
-                let event = P::told(event);
+                let event = P::log_event(event);
                 if let LogEvent::Changes(index, _) = event {
                     self.changed.insert(node, index);
                 }
-                told(&mut self.consensus, node, event)
+                check_event(&mut self.consensus, node, event)
             }
             _ => Ok(()),
         }
@@ -305,7 +305,7 @@ pub(super) fn wrote(
 }
 
 /// Reports what an event of a member means for the log.
-pub(super) fn told(
+pub(super) fn check_event(
     consensus: &mut ConsensusJudge,
     node: NodeId,
     event: LogEvent<'_>,

@@ -190,10 +190,10 @@ impl RaftInside for Replica {
         }
     }
 
-    fn told(event: &ReplicaEvent) -> LogEvent<'_> {
+    fn log_event(event: &ReplicaEvent) -> LogEvent<'_> {
         match event {
             ReplicaEvent::Apply { entries, .. } => LogEvent::Applies(entries),
-            ReplicaEvent::Raft(event) => Raft::told(event),
+            ReplicaEvent::Raft(event) => Raft::log_event(event),
             _ => LogEvent::Nothing,
         }
     }

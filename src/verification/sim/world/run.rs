@@ -32,8 +32,8 @@ where
         let Some((at, cell)) = self.queue.pop() else { return false };
         self.now = at;
         match cell.pending {
-            WorldEvent::Begin(place) => self.begin_fault(place as usize),
-            WorldEvent::End(place) => self.end_fault(place as usize),
+            WorldEvent::Begin(fault_index) => self.begin_fault(fault_index as usize),
+            WorldEvent::End(fault_index) => self.end_fault(fault_index as usize),
             WorldEvent::Wake(token) => self.ask(|load, asks| load.wake(token, asks)),
             _ => self.handle_process_event(cell),
         }

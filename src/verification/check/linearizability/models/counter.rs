@@ -53,9 +53,9 @@ impl Model for Counter {
     fn step(&mut self, state: StateNumber, action: CounterAction) -> Option<StateNumber> {
         let value = self.value(state);
         match action {
-            Add(amount, told) => {
+            Add(amount, reported) => {
                 let sum = value.checked_add(amount)?;
-                told.is_none_or(|told| told == sum).then(|| self.number(sum))
+                reported.is_none_or(|reported| reported == sum).then(|| self.number(sum))
             }
             Read(seen) => (seen == value).then_some(state),
         }
@@ -73,16 +73,16 @@ impl Model for Counter {
     }
 
     fn by_values(&self, operations: &[Operation<CounterAction>]) -> Option<bool> {
-        let untold = |operation: &Operation<_>| matches!(operation.action, Add(1, None) | Read(_));
-        let told = |operation: &Operation<_>| match operation.action {
-            Add(amount, told) => amount > 0 && told.is_some() && operation.is_known(),
+        let is_unreported = |operation: &Operation<_>| matches!(operation.action, Add(1, None) | Read(_));
+        let has_result = |operation: &Operation<_>| match operation.action {
+            Add(amount, reported) => amount > 0 && reported.is_some() && operation.is_known(),
             Read(_) => true,
         };
         // Two cases need no search: all additions are alike, or each one says where it is in the order.
-        if operations.iter().all(untold) {
+        if operations.iter().all(is_unreported) {
             return Some(counts(self.initial, operations));
         }
-        operations.iter().all(told).then(|| ascends(self.initial, operations))
+        operations.iter().all(has_result).then(|| ascends(self.initial, operations))
     }
 
     fn memory(&self) -> usize {
@@ -158,14 +158,14 @@ fn counts(initial: i64, operations: &[Operation<CounterAction>]) -> bool {
 /// Checks additions of positive amounts with known answers, which determine the order.
 fn ascends(initial: i64, operations: &[Operation<CounterAction>]) -> bool {
     let step = |operation: &Operation<_>| match operation.action {
-        Add(amount, told) => Some((told?, amount)),
+        Add(amount, reported) => Some((reported?, amount)),
         Read(_) => None,
     };
     let mut steps: Vec<_> = operations
         .iter()
-        .filter_map(|operation| step(operation).map(|(told, amount)| (told, amount, operation)))
+        .filter_map(|operation| step(operation).map(|(reported, amount)| (reported, amount, operation)))
         .collect();
-    steps.sort_by_key(|(told, _, add)| (*told, add.call));
+    steps.sort_by_key(|(reported, _, add)| (*reported, add.call));
     let mut reads = reads(operations).into_iter().peekable();
     let mut earliest = Earliest::default();
     let mut value = initial;
@@ -175,13 +175,13 @@ fn ascends(initial: i64, operations: &[Operation<CounterAction>]) -> bool {
     if !level(&mut earliest, value) {
         return false;
     }
-    for (told, amount, add) in steps {
+    for (reported, amount, add) in steps {
         // The amounts are positive and all outcomes are known, so the answers in ascending order must follow
         // from each other without a gap.
-        if value.checked_add(amount) != Some(told) || !earliest.place(add) {
+        if value.checked_add(amount) != Some(reported) || !earliest.place(add) {
             return false;
         }
-        value = told;
+        value = reported;
         if !level(&mut earliest, value) {
             return false;
         }

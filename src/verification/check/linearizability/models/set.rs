@@ -43,7 +43,7 @@ impl Set {
         Self { states, seen, seen_as }
     }
 
-    fn place(&self, state: StateNumber, element: ValueNumber) -> Result<usize, usize> {
+    fn position(&self, state: StateNumber, element: ValueNumber) -> Result<usize, usize> {
         self.states.content(state).binary_search(&element)
     }
 }
@@ -53,23 +53,23 @@ impl Model for Set {
 
     fn step(&mut self, state: StateNumber, action: SetAction) -> Option<StateNumber> {
         match action {
-            Insert(element, told) => {
-                let place = self.place(state, element);
-                if told.is_some_and(|new| new != place.is_err()) {
+            Insert(element, reported) => {
+                let position = self.position(state, element);
+                if reported.is_some_and(|new| new != position.is_err()) {
                     return None;
                 }
-                let Err(place) = place else { return Some(state) };
-                Some(self.states.changed(state, |members| members.insert(place, element)))
+                let Err(position) = position else { return Some(state) };
+                Some(self.states.changed(state, |members| members.insert(position, element)))
             }
-            Remove(element, told) => {
-                let place = self.place(state, element);
-                if told.is_some_and(|was| was != place.is_ok()) {
+            Remove(element, reported) => {
+                let position = self.position(state, element);
+                if reported.is_some_and(|was| was != position.is_ok()) {
                     return None;
                 }
-                let Ok(place) = place else { return Some(state) };
-                Some(self.states.changed(state, |members| _ = members.remove(place)))
+                let Ok(position) = position else { return Some(state) };
+                Some(self.states.changed(state, |members| _ = members.remove(position)))
             }
-            Contains(element, told) => (self.place(state, element).is_ok() == told).then_some(state),
+            Contains(element, reported) => (self.position(state, element).is_ok() == reported).then_some(state),
             Members(seen) => (self.seen_as[seen as usize] == state).then_some(state),
         }
     }
