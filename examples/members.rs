@@ -1,7 +1,7 @@
 //! Measures members on this machine: latency, throughput, reads, fail-over and hand-over.
 //!
 //! One member runs in this process and two in processes of their own. `cargo run --release --features member
-//! --example members -- FOLDER` writes below that folder, which should be on the disk that is to be measured.
+//! --example members -- FOLDER` writes below that directory, which should be on the disk that is to be measured.
 #![expect(clippy::disallowed_methods, reason = "it measures by the real clock")]
 
 use bytes::Bytes;
@@ -23,28 +23,28 @@ use std::time::{Duration, Instant};
 
 type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 const VALUE_BYTES: usize = 256;
 
 fn main() -> Outcome {
     let arguments: Vec<String> = env::args().skip(1).collect();
     match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-        ["member", name, folder, peers, lease] => serve(name, folder.as_ref(), peers, lease == "lease"),
-        [folder] => {
-            measure(folder.as_ref(), false)?;
-            measure(folder.as_ref(), true)
+        ["member", name, directory, peers, lease] => serve(name, directory.as_ref(), peers, lease == "lease"),
+        [directory] => {
+            measure(directory.as_ref(), false)?;
+            measure(directory.as_ref(), true)
         }
         _ => Err("usage: members FOLDER".into()),
     }
 }
 
 /// Runs a member in a process of its own until its standard input ends.
-fn serve(name: &str, folder: &Path, peers: &str, lease: bool) -> Outcome {
+fn serve(name: &str, directory: &Path, peers: &str, lease: bool) -> Outcome {
     let peers = peers
         .split(',')
         .filter_map(|peer| peer.split_once('='))
         .map(|(name, at)| (name.to_owned(), at.to_owned()));
-    let member = Member::start(&config(name, folder, &peers.collect(), lease))?;
+    let member = Member::start(&config(name, directory, &peers.collect(), lease))?;
     for line in std::io::stdin().lines() {
         let heir = line?.trim().parse()?;
         let _ = ask(&member, MemberRequest::Transfer(NodeId(heir)));
@@ -53,8 +53,8 @@ fn serve(name: &str, folder: &Path, peers: &str, lease: bool) -> Outcome {
     Ok(())
 }
 
-fn config(name: &str, folder: &Path, peers: &BTreeMap<String, String>, lease: bool) -> Config {
-    let mut config = Config::new(name, folder.join(name));
+fn config(name: &str, directory: &Path, peers: &BTreeMap<String, String>, lease: bool) -> Config {
+    let mut config = Config::new(name, directory.join(name));
     config.listen.clone_from(&peers[name]);
     config.peers.clone_from(peers);
     config.secret = SecretSource::Bytes(b"a secret for measuring".to_vec());
@@ -63,7 +63,7 @@ fn config(name: &str, folder: &Path, peers: &BTreeMap<String, String>, lease: bo
 }
 
 struct Cluster {
-    folder: PathBuf,
+    directory: PathBuf,
     peers: BTreeMap<String, String>,
     lease: bool,
     member: Member,
@@ -71,9 +71,9 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn start(folder: &Path, lease: bool) -> Outcome<Self> {
-        let folder = folder.join(format!("members-{}", std::process::id()));
-        let _ = std::fs::remove_dir_all(&folder);
+    fn start(directory: &Path, lease: bool) -> Outcome<Self> {
+        let directory = directory.join(format!("members-{}", std::process::id()));
+        let _ = std::fs::remove_dir_all(&directory);
         // Ports below those that systems give to outgoing connections, so that no connection takes one first.
         let first = 20_000 + std::process::id() * 3 % 10_000;
         let address = |(name, port): (&str, u32)| (name.to_owned(), format!("127.0.0.1:{port}"));
@@ -81,10 +81,10 @@ impl Cluster {
         let begun = Instant::now();
         let mut children = BTreeMap::new();
         for name in ["b", "c"] {
-            children.insert(name.to_owned(), child(name, &folder, &peers, lease)?);
+            children.insert(name.to_owned(), child(name, &directory, &peers, lease)?);
         }
-        let member = Member::start(&config("a", &folder, &peers, lease))?;
-        let cluster = Self { folder, peers, lease, member, children };
+        let member = Member::start(&config("a", &directory, &peers, lease))?;
+        let cluster = Self { directory, peers, lease, member, children };
         cluster.put(0).map_err(|error| error.to_string())?;
         println!("start of three members to the first write: {:.0?}", begun.elapsed());
         Ok(cluster)
@@ -98,7 +98,7 @@ impl Cluster {
     fn lead(&mut self) -> Outcome {
         let begun = Instant::now();
         while self.member.status().part != MemberPart::Leader {
-            if begun.elapsed() > PATIENCE {
+            if begun.elapsed() > TIMEOUT {
                 return Err("the member of this process does not come to lead".into());
             }
             let (leader, own) = (self.leader()?, self.member.id());
@@ -117,7 +117,7 @@ impl Cluster {
             let leader = status.members.iter().find(|info| Some(info.id) == status.member.leader);
             match leader {
                 Some(info) => return Ok(info.name.clone()),
-                None if begun.elapsed() > PATIENCE => return Err("no leader".into()),
+                None if begun.elapsed() > TIMEOUT => return Err("no leader".into()),
                 None => thread::sleep(Duration::from_millis(1)),
             }
         }
@@ -131,14 +131,14 @@ impl Drop for Cluster {
             let _ = child.wait();
         }
         self.member.kill();
-        let _ = std::fs::remove_dir_all(&self.folder);
+        let _ = std::fs::remove_dir_all(&self.directory);
     }
 }
 
-fn child(name: &str, folder: &Path, peers: &BTreeMap<String, String>, lease: bool) -> Outcome<Child> {
+fn child(name: &str, directory: &Path, peers: &BTreeMap<String, String>, lease: bool) -> Outcome<Child> {
     let peers: Vec<String> = peers.iter().map(|(name, at)| format!("{name}={at}")).collect();
     let mut process = Process::new(env::current_exe()?);
-    process.arg("member").arg(name).arg(folder).arg(peers.join(",")).arg(if lease {
+    process.arg("member").arg(name).arg(directory).arg(peers.join(",")).arg(if lease {
         "lease"
     } else {
         "none"
@@ -159,15 +159,15 @@ fn get(consistency: Consistency) -> MemberRequest {
 
 fn ask(member: &Member, ask: MemberRequest) -> MemberResult {
     let (sender, receiver) = mpsc::sync_channel(1);
-    member.submit(PATIENCE, ask, move |reply| {
+    member.submit(TIMEOUT, ask, move |reply| {
         let _ = sender.send(reply);
     });
     receiver.recv().map_err(|_| coterie::cluster::replica::asks::ReplicaError::Unknown)?
 }
 
-fn measure(folder: &Path, lease: bool) -> Outcome {
+fn measure(directory: &Path, lease: bool) -> Outcome {
     println!("== {}", if lease { "leases of 30 ms" } else { "default settings" });
-    let mut cluster = Cluster::start(folder, lease)?;
+    let mut cluster = Cluster::start(directory, lease)?;
     cluster.lead()?;
     one_at_a_time(&cluster)?;
     for window in [16, 256, 4096] {
@@ -194,7 +194,7 @@ fn in_flight(cluster: &Cluster, window: usize) -> Outcome {
     let (sender, receiver) = mpsc::channel();
     let submit = |number: usize| {
         let (sender, begun) = (sender.clone(), Instant::now());
-        cluster.member.submit(PATIENCE, put(number as u64), move |reply| {
+        cluster.member.submit(TIMEOUT, put(number as u64), move |reply| {
             let _ = sender.send((begun.elapsed(), reply.is_ok()));
         });
     };
@@ -221,7 +221,7 @@ fn in_flight(cluster: &Cluster, window: usize) -> Outcome {
     Ok(())
 }
 
-/// The processor time of this process so far. On a shared machine, it says more than the wall clock.
+/// The CPU time of this process so far. On a shared machine, it says more than the wall clock.
 fn cpu_time() -> Duration {
     // SAFETY: a timespec is plain numbers, and it is written by the call.
     let mut time: libc::timespec = unsafe { std::mem::zeroed() };
@@ -331,7 +331,7 @@ fn fail_over(cluster: &mut Cluster) -> Outcome {
         times.push(begun.elapsed());
         let child = cluster.children.get_mut(&leader).ok_or("a child")?;
         child.wait()?;
-        *child = self::child(&leader, &cluster.folder, &cluster.peers, cluster.lease)?;
+        *child = self::child(&leader, &cluster.directory, &cluster.peers, cluster.lease)?;
         thread::sleep(Duration::from_millis(400));
     }
     report("SIGKILL of the leader to the next write", &mut times);

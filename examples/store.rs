@@ -9,7 +9,7 @@ use bytes::Bytes;
 use coterie::base::random::Random;
 use coterie::base::wire::Encode;
 use coterie::cluster::store::{
-    KeyRange, Put, PutLease, RangeQuery, Response, Store, StoreCommand, StoreLimits, StoreOperation,
+    KeyRange, Put, PutLease, RangeQuery, MaybeAnswer, Store, StoreCommand, StoreLimits, StoreOperation,
     StoreQuery, WatchQuery,
 };
 use std::time::{Duration, Instant};
@@ -133,7 +133,7 @@ fn leases_and_locks(count: u64) {
     let mut index = 0;
     let mut give = |store: &mut Store, command| {
         index += 1;
-        matches!(store.operate(index, command), Response::Later)
+        matches!(store.operate(index, command), MaybeAnswer::Later)
     };
     measure("grant, put under the lease, revoke", count, || {
         for lease in 1..=count {

@@ -11,7 +11,7 @@
 //!
 //! The first form runs worlds of consecutive seeds, and fails if an invariant is violated. With a budget, it
 //! stops when the time is up, and prints the seeds that it has run. With `--fidelity bytes`, messages travel
-//! in frames, records lie in journals, and journals rot.
+//! in frames, records lie in write-ahead logs, and write-ahead logs rot.
 //!
 //! The second form plants each bug in turn, and counts the worlds until an invariant is violated, in disjoint
 //! ranges of seeds. With `--shrink`, it instead shrinks each of these failures for at most so many seconds,
@@ -171,7 +171,7 @@ fn one_world(options: &Options, seed: u64, sum: &Mutex<Sum>) {
     }
 }
 
-/// The scenario of a replicated machine through bytes. Journals rot in it, unless the membership changes.
+/// The scenario of a replicated machine through bytes. Write-ahead logs rot in it, unless the membership changes.
 fn replicated_through_bytes(seed: u64) -> replicated::ReplicatedScenario {
     let mut scenario = scenarios::replicated_scenario(seed);
     let changes = scenario.orders.is_some_and(|orders| orders.changes);

@@ -5,7 +5,7 @@ use coterie::base::wire::{Decode, VERSION};
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
-/// Returns all examples: messages, records, values, commands, answers, a frame, a segment of a journal, a
+/// Returns all examples: messages, records, values, commands, answers, a frame, a segment of a write-ahead log, a
 /// snapshot.
 pub fn all() -> &'static [Bytes] {
     static ALL: OnceLock<Vec<Bytes>> = OnceLock::new();

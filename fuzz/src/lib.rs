@@ -3,11 +3,11 @@
 
 mod examples;
 mod memory;
-mod spoilt;
+mod corrupt;
 
 pub use examples::{all, examples};
 pub use memory::bounded;
-pub use spoilt::{Edit, number, spoil};
+pub use corrupt::{Edit, number, corrupt};
 
 use bytes::Bytes;
 use coterie::base::wire::{Decode, Encode, VERSION};

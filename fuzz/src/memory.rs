@@ -10,7 +10,7 @@ struct Counting;
 static COUNTING: Counting = Counting;
 
 thread_local! {
-    static TAKEN: Cell<isize> = const { Cell::new(0) };
+    static ALLOCATED: Cell<isize> = const { Cell::new(0) };
     static MOST: Cell<isize> = const { Cell::new(0) };
 }
 
@@ -22,7 +22,7 @@ const ALLOWANCE: usize = 64 << 10;
 
 /// Runs `work`, and checks that it does not allocate much more memory than the `bytes` that it reads.
 pub fn bounded<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
-    let before = TAKEN.get();
+    let before = ALLOCATED.get();
     MOST.set(before);
     let outcome = work();
     let most = (MOST.get() - before).unsigned_abs();
@@ -33,7 +33,7 @@ pub fn bounded<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
 
 fn count(by: isize) {
     // The counters are gone while the thread ends.
-    let _ = TAKEN.try_with(|taken| {
+    let _ = ALLOCATED.try_with(|taken| {
         taken.set(taken.get() + by);
         let _ = MOST.try_with(|most| most.set(most.get().max(taken.get())));
     });

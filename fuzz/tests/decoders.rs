@@ -5,7 +5,7 @@ use bolero::TypeGenerator;
 use bytes::Bytes;
 use coterie::base::wire::value::WireValue;
 use coterie::cluster::{raft, replica, store};
-use fuzz::{Edit, all, one_way_to_write_it, spoil};
+use fuzz::{Edit, all, one_way_to_write_it, corrupt};
 
 /// Bytes to read.
 #[derive(Clone, Debug, TypeGenerator)]
@@ -13,16 +13,16 @@ enum Input {
     /// Random bytes.
     Raw(#[generator(bolero::produce::<Vec<u8>>().with().len(0usize..300))] Vec<u8>),
     /// One of the examples, with edits.
-    Spoilt(u16, #[generator(bolero::produce::<Vec<Edit>>().with().len(0usize..5))] Vec<Edit>),
+    Corrupted(u16, #[generator(bolero::produce::<Vec<Edit>>().with().len(0usize..5))] Vec<Edit>),
 }
 
 impl Input {
     fn bytes(&self) -> Bytes {
         match self {
             Self::Raw(bytes) => Bytes::copy_from_slice(bytes),
-            Self::Spoilt(which, edits) => {
+            Self::Corrupted(which, edits) => {
                 let mut bytes = all()[usize::from(*which) % all().len()].to_vec();
-                spoil(&mut bytes, edits);
+                corrupt(&mut bytes, edits);
                 bytes.into()
             }
         }

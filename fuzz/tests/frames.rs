@@ -4,7 +4,7 @@
 use bolero::TypeGenerator;
 use bytes::{Bytes, BytesMut};
 use coterie::base::wire::frame::{self, BadFrame, Frame};
-use fuzz::{Edit, bounded, spoil};
+use fuzz::{Edit, bounded, corrupt};
 
 const PAYLOAD_MAX: usize = 200;
 
@@ -52,7 +52,7 @@ fn frames_of_a_stream() {
         for part in &input.parts {
             part.write(&mut stream);
         }
-        spoil(&mut stream, &input.edits);
+        corrupt(&mut stream, &input.edits);
         let (frames, end) = bounded(stream.len(), || at_once(&stream));
         assert_eq!(in_pieces(&stream, &input.pieces), (frames.clone(), end));
         let mut written = Vec::new();

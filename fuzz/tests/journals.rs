@@ -1,9 +1,9 @@
-//! The reader of journals. Whatever files lie in the folder, the journal is refused, or it can be continued.
+//! The reader of write-ahead logs. Whatever files lie in the directory, the write-ahead log is refused, or it can be continued.
 
 use bolero::TypeGenerator;
-use coterie::base::wal::{FolderAccess, MemoryFiles, Recovery, Wal, WalError, WalSettings};
+use coterie::base::wal::{DirectoryAccess, MemoryFiles, Recovery, Wal, WalError, WalSettings};
 use coterie::cluster::raft::RaftRecord;
-use fuzz::{Edit, bounded, number, spoil};
+use fuzz::{Edit, bounded, number, corrupt};
 
 const SETTINGS: WalSettings = WalSettings { segment_bytes: 1024, version: coterie::base::wire::VERSION };
 
@@ -29,7 +29,7 @@ struct Write {
 #[derive(Clone, Debug, TypeGenerator)]
 enum Damage {
     /// Edits a file. If `summed`, the checksums are corrected afterwards.
-    Spoilt {
+    Corrupted {
         file: u8,
         #[generator(bolero::produce::<Vec<Edit>>().with().len(0usize..4))]
         edits: Vec<Edit>,
@@ -39,7 +39,7 @@ enum Damage {
     Gone(u8),
     /// Gives a file another number.
     Renumbered { file: u8, number: u8, summed: bool },
-    /// Adds a file that no journal has written.
+    /// Adds a file that no write-ahead log has written.
     Foreign {
         number: u8,
         #[generator(bolero::produce::<Vec<u8>>().with().len(0usize..200))]
@@ -49,7 +49,7 @@ enum Damage {
 }
 
 #[test]
-fn a_folder_of_segments() {
+fn a_directory_of_segments() {
     bolero::check!().with_type::<Input>().for_each(|input| {
         let mut files = written(input);
         for damage in &input.damages {
@@ -99,10 +99,10 @@ fn written(input: &Input) -> MemoryFiles {
 impl Damage {
     fn befall(&self, files: &mut MemoryFiles) {
         match self {
-            Self::Spoilt { file, edits, summed } => {
+            Self::Corrupted { file, edits, summed } => {
                 if let Some(name) = pick(files, *file) {
                     let mut bytes = files.read(&name).expect("it is listed").to_vec();
-                    spoil(&mut bytes, edits);
+                    corrupt(&mut bytes, edits);
                     put(files, &name, bytes, *summed);
                 }
             }
@@ -143,7 +143,7 @@ fn put(files: &mut MemoryFiles, name: &str, mut bytes: Vec<u8>, summed: bool) {
     files.create(name, 0).expect("it is not there");
     files.write(name, 0, &bytes).expect("the disk has room");
     files.sync(name).expect("the disk is sound");
-    files.sync_folder().expect("the disk is sound");
+    files.sync_directory().expect("the disk is sound");
 }
 
 /// Corrects all checksums, as an attacker would, or an older build with a bug.
@@ -171,14 +171,14 @@ fn sum(name: &str, bytes: &mut [u8]) {
     }
 }
 
-/// A journal of another version is refused because of its version, not as damaged.
+/// A write-ahead log of another version is refused because of its version, not as damaged.
 #[test]
 fn a_version_that_is_not_ours() {
     bolero::check!().with_type::<(u16, Write)>().for_each(|(version, write)| {
         let input = Input {
             preallocates: false,
             writes: vec![(write.clone(), true)],
-            damages: vec![Damage::Spoilt { file: 0, edits: edits(*version), summed: true }],
+            damages: vec![Damage::Corrupted { file: 0, edits: edits(*version), summed: true }],
         };
         let mut files = written(&input);
         input.damages[0].befall(&mut files);

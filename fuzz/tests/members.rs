@@ -9,7 +9,7 @@ use coterie::base::time::Instant;
 use coterie::base::wire::{Decode, VERSION};
 use coterie::cluster::raft::{self, Membership};
 use coterie::cluster::replica::{Replica, ReplicaMessage, ReplicaRequest, ReplicaSettings};
-use fuzz::{Edit, examples, spoil};
+use fuzz::{Edit, examples, corrupt};
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -75,7 +75,7 @@ impl Member {
         match step {
             Step::Hear { from, which, edits } => {
                 let mut bytes = messages()[usize::from(*which) % messages().len()].to_vec();
-                spoil(&mut bytes, edits);
+                corrupt(&mut bytes, edits);
                 if let Ok(message) = ReplicaMessage::from_bytes(bytes.into(), VERSION) {
                     let from = NodeId(2 + u64::from(from % 4));
                     self.replica.receive(self.now, from, message, &mut self.out);

@@ -13,7 +13,7 @@ use coterie::cluster::replica::{
     self, LogCommand, Machine, ReplicaEvent, SessionStamp, SnapshotStore, StateMachine as _,
 };
 use coterie::cluster::store::{self, ComparedValue, KeyRange, Put, PutLease, Store, StoreOperation};
-use fuzz::{Edit, bounded, spoil};
+use fuzz::{Edit, bounded, corrupt};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -97,7 +97,7 @@ fn a_snapshot_of_a_store() {
         let mut store = Store::new(store::StoreLimits::default());
         let mut ticket = run(&mut store, 0, &input.before);
         let mut bytes = store.snapshot();
-        spoil(&mut bytes, &input.edits);
+        corrupt(&mut bytes, &input.edits);
         let bytes = Bytes::from(bytes);
         let before = store.snapshot();
         // The store keeps its old state until the new one has proved valid, so there must be room for both.
@@ -137,7 +137,7 @@ fn a_snapshot_of_a_member() {
         machine.hear(ReplicaEvent::Raft(raft::RaftEvent::MakeSnapshot));
         let id = SnapshotId { last: machine.applied(), by: NodeId(1) };
         let mut bytes = machine.snapshots().read(id, 0, u64::MAX).expect("it was made").to_vec();
-        spoil(&mut bytes, &input.edits);
+        corrupt(&mut bytes, &input.edits);
         if input.summed {
             sum(&mut bytes);
         }
@@ -201,7 +201,7 @@ fn a_store_that_is_asked_anything() {
             let mut ticket = run(&mut store, 0, deeds);
             for edits in [first, second] {
                 let mut bytes = fuzz::all()[usize::from(*which) % fuzz::all().len()].to_vec();
-                spoil(&mut bytes, edits);
+                corrupt(&mut bytes, edits);
                 let bytes = Bytes::from(bytes);
                 ticket += 1;
                 let _ = store.execute(ticket, &bytes);

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! An executor reads no clock and never waits. A loop passes in the time and the inputs, takes out the tasks
-//! that are left, and lets the journal sync without delaying the inputs. Members on TCP and disks run a loop
+//! that are left, and lets the write-ahead log sync without delaying the inputs. Members on TCP and disks run a loop
 //! of this kind, and so does the thread behind `memory:`.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -20,9 +20,9 @@ use crate::base::time::Instant;
 use crate::base::wal::{Wal, WalError};
 use crate::base::wire::Encode;
 
-/// A journal that keeps a machine's records.
+/// A write-ahead log that keeps a machine's records.
 pub trait Journal<R> {
-    /// The error of a journal that cannot keep a record. The machine must stop then.
+    /// The error of a write-ahead log that cannot keep a record. The machine must stop then.
     type Error;
 
     /// Appends a record.
@@ -58,7 +58,7 @@ impl<R: Encode> Journal<R> for Wal {
     }
 }
 
-/// The journal of a machine that ends with its process, and therefore needs no durable records.
+/// The write-ahead log of a machine that ends with its process, and therefore needs no durable records.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NoJournal;
 
@@ -93,11 +93,11 @@ pub enum ExecutorTask<P: Protocol> {
     Notify(P::Event),
 }
 
-/// A state machine with its timers, its journal, and the messages that wait for the journal.
+/// A state machine with its timers, its write-ahead log, and the messages that wait for a sync.
 pub struct Executor<P: Protocol, J> {
     /// The state machine.
     pub protocol: P,
-    /// The machine's journal.
+    /// The machine's write-ahead log.
     pub journal: J,
     id: NodeId,
     out: Outbox<P>,
@@ -106,7 +106,7 @@ pub struct Executor<P: Protocol, J> {
     /// Messages from the machine to itself.
     self_messages: VecDeque<P::Message>,
     later: VecDeque<(RequestId, P::Request)>,
-    /// Messages that wait until the journal is durable up to a position.
+    /// Messages that wait until the write-ahead log is durable up to a position.
     promises: VecDeque<(u64, NodeId, P::Message)>,
     /// Whether the machine was told that this batch of inputs is over.
     is_flushed: bool,
@@ -172,7 +172,7 @@ impl<P: Protocol, J: Journal<P::Record>> Executor<P, J> {
         }
     }
 
-    /// Releases the messages that have waited for the journal, up to the position that is durable now.
+    /// Releases the messages that have waited for the write-ahead log, up to the position that is durable now.
     pub fn synced(&mut self) {
         let durable = self.journal.durable();
         // The promises are in the order of their positions, so the first that must wait ends the search.
@@ -183,7 +183,7 @@ impl<P: Protocol, J: Journal<P::Record>> Executor<P, J> {
     }
 
     /// Ends the batch of inputs, and returns the next task; `None` once there is nothing left to do. After an
-    /// error of the journal, the machine must stop.
+    /// error of the write-ahead log, the machine must stop.
     pub fn next(&mut self, now: Instant) -> Result<Option<ExecutorTask<P>>, J::Error> {
         loop {
             while let Some(effect) = self.effects.pop_front() {
@@ -219,7 +219,7 @@ impl<P: Protocol, J: Journal<P::Record>> Executor<P, J> {
             Effect::Checkpoint(record) => self.journal.checkpoint(&record)?,
             Effect::Promise(to, message) => {
                 let after = self.journal.appended();
-                // A promise must not pass earlier ones, also if the journal has nothing left to sync.
+                // A promise must not pass earlier ones, also if the write-ahead log has nothing left to sync.
                 if self.journal.durable() == after && self.promises.is_empty() {
                     return self.perform(Effect::Send(to, message));
                 }

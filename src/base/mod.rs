@@ -1,8 +1,8 @@
 //! What all protocols share.
 //!
 //! ```text
-//!   protocol   the interface of a pure state machine     executor   runs it: alarms, journal, promises after the sync
-//!   wire  wal  messages as bytes; the journal over files
+//!   protocol   the interface of a pure state machine     executor   runs it: timers, log, sends after a sync
+//!   wire  wal  messages as bytes; the write-ahead log
 //!   id  time  random  quorum                             names, instants that are handed in, seeded randomness, majorities
 //!   descriptors                                        those that a forked child has to close
 //!   line  declaration                                    what messages say in one line; what Python's classes are written from

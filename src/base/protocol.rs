@@ -51,7 +51,7 @@ pub(crate) use planted;
 pub trait Protocol: Sized {
     /// The messages between members.
     type Message: Clone + Debug + PartialEq + Hash;
-    /// The records in the journal.
+    /// The records in the write-ahead log.
     type Record: Clone + Debug + PartialEq + Hash;
     /// The timers. Each can be set only once at a time.
     type Timer: Copy + Ord + Debug + Hash;
@@ -64,7 +64,7 @@ pub trait Protocol: Sized {
     /// The errors of requests that failed.
     type Error: Clone + Debug + PartialEq + Hash;
 
-    /// Starts the machine from the records in the journal (none at the very first start). Called once, before
+    /// Starts the machine from the records in the write-ahead log (none at the very first start). Called once, before
     /// all other methods.
     fn start(&mut self, now: Instant, random: Random, records: Vec<Self::Record>, out: &mut Outbox<Self>);
 
@@ -117,9 +117,9 @@ pub enum PeerLink {
 pub enum Effect<P: Protocol> {
     /// Sends a message at once. The message may promise nothing that a crash could undo.
     Send(NodeId, P::Message),
-    /// Appends a record to the journal, without waiting for the disk.
+    /// Appends a record to the write-ahead log, without waiting for the disk.
     Persist(P::Record),
-    /// Appends a record that replaces all records before it, so that journals do not grow forever.
+    /// Appends a record that replaces all records before it, so that write-ahead logs do not grow forever.
     Checkpoint(P::Record),
     /// Sends a message once every record persisted before it is durable. A message to the machine itself
     /// never touches the network: it comes back by [`Protocol::receive`], once and in order, unless the

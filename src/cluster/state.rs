@@ -50,9 +50,9 @@ pub struct HistoryExcess {
     pub awaited: Option<Revision>,
 }
 
-/// The response of a state machine to a command or a query.
+/// The answer of a state machine to a command or a query, unless that has to wait.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Response<T = Bytes> {
+pub enum MaybeAnswer<T = Bytes> {
     /// The result.
     Now(T),
     /// No result yet: the state machine reports the result later.

@@ -1,6 +1,6 @@
 //! Simple clients over a socket.
 
-use crate::group::PATIENCE;
+use crate::group::TIMEOUT;
 use coterie::base::id::NodeId;
 use coterie::base::wire::{Decode, Encode, VERSION, frame};
 use coterie::cluster::net::{
@@ -69,7 +69,7 @@ impl Client {
 
     /// Sends a request and waits for the reply. Returns `None` if the connection has ended.
     pub(crate) fn ask(&mut self, ask: MemberRequest) -> Option<MemberResult> {
-        self.ask_all([ask], PATIENCE)?.pop()
+        self.ask_all([ask], TIMEOUT)?.pop()
     }
 
     /// Sends all requests at once, in one frame, and waits for all replies.
@@ -90,7 +90,7 @@ impl Client {
 
     /// Sends a request without waiting for the reply. Returns the request's id.
     pub(crate) fn send(&mut self, ask: MemberRequest) -> u64 {
-        self.send_all([ask], PATIENCE).expect("a connection").start
+        self.send_all([ask], TIMEOUT).expect("a connection").start
     }
 
     /// Sends all requests in one frame. Returns their ids, or `None` if the connection has ended.
@@ -119,7 +119,7 @@ impl Client {
                     assert_eq!(frame.kind, REPLIES);
                     return Some(Vec::from_bytes(frame.payload, frame.version).expect("replies"));
                 }
-                None => self.runtime.block_on(self.frames.fill(PATIENCE * 2, &self.counters)).ok()?,
+                None => self.runtime.block_on(self.frames.fill(TIMEOUT * 2, &self.counters)).ok()?,
             }
         }
     }
@@ -150,12 +150,12 @@ impl Persistent {
     pub(crate) fn ask(&mut self, ask: &MemberRequest) -> MemberAnswer {
         let begun = std::time::Instant::now();
         loop {
-            assert!(begun.elapsed() < PATIENCE * 2, "no answer in time to {ask:?}");
+            assert!(begun.elapsed() < TIMEOUT * 2, "no answer in time to {ask:?}");
             let Some(client) = self.connected() else {
                 std::thread::sleep(Duration::from_millis(2));
                 continue;
             };
-            // This time-out is shorter than that of a test, so that the client leaves a member that is
+            // This timeout is shorter than that of a test, so that the client leaves a member that is
             // stopped.
             match client
                 .ask_all([ask.clone()], Duration::from_millis(800))

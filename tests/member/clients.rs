@@ -1,6 +1,6 @@
 //! Clients over TCP: they find a member, find the leader, and go on when members end.
 
-use crate::group::{Group, PATIENCE, eventually, free_addresses};
+use crate::group::{Group, TIMEOUT, eventually, free_addresses};
 use bytes::Bytes;
 use coterie::cluster::client::{
     AcquireOptions, Client, ClientFailure, ClientNetwork, ClientSettings, Endpoints, HeldLock, Transport,
@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 fn wait<T: Send + 'static>(call: impl FnOnce(Box<dyn FnOnce(T) + Send>)) -> T {
     let (sender, receiver) = mpsc::channel();
     call(Box::new(move |value| drop(sender.send(value))));
-    receiver.recv_timeout(PATIENCE * 2).expect("an answer in time")
+    receiver.recv_timeout(TIMEOUT * 2).expect("an answer in time")
 }
 
 fn endpoints(addresses: impl IntoIterator<Item = String>) -> Endpoints {
@@ -36,12 +36,12 @@ fn connect(group: &Group) -> (Client, Arc<ClientNetwork>) {
 
 fn put(client: &Client, key: &str, value: &str) -> Result<StoreAnswer, ClientFailure> {
     let put = StoreCommand::Put(Put::new(key.to_owned().into(), value.to_owned().into()));
-    wait(|done| client.command(&put, PATIENCE, done))
+    wait(|done| client.command(&put, TIMEOUT, done))
 }
 
 fn get(client: &Client, key: &str) -> Option<Bytes> {
     let query = StoreQuery::Range(RangeQuery::one(key.to_owned().into()));
-    let answer = wait(|done| client.query(&query, PATIENCE, done)).expect("read");
+    let answer = wait(|done| client.query(&query, TIMEOUT, done)).expect("read");
     let CommandAnswer::Done(OperationResult::Range { entries, .. }) = answer.reply else {
         panic!("{answer:?}")
     };
@@ -53,10 +53,10 @@ fn acquire(client: &Client, name: &str, queues: bool) -> Option<HeldLock> {
         purpose: coterie::cluster::store::QueuePurpose::Lock,
         name: name.to_owned().into(),
         value: Bytes::new(),
-        ttl: PATIENCE,
+        ttl: TIMEOUT,
         outlasts_outages: false,
         wait: queues,
-        timeout: PATIENCE,
+        timeout: TIMEOUT,
     };
     let held: Result<Option<HeldLock>, ClientFailure> = wait(|done| drop(client.acquire(acquire, done)));
     held.expect("an answer of the lock")
@@ -103,7 +103,7 @@ fn nothing_is_done_twice_and_nothing_is_lost_when_leaders_are_killed_under_load(
         for _ in 0..200 {
             let put = StoreCommand::Put(Put::new(format!("k{asked}").into(), Bytes::from_static(b"v")));
             let sender = sender.clone();
-            client.command(&put, PATIENCE, move |answer| drop(sender.send(answer)));
+            client.command(&put, TIMEOUT, move |answer| drop(sender.send(answer)));
             asked += 1;
         }
         let leader = group.leader();
@@ -113,11 +113,11 @@ fn nothing_is_done_twice_and_nothing_is_lost_when_leaders_are_killed_under_load(
         println!("round {round}");
     }
     for _ in 0..asked {
-        receiver.recv_timeout(PATIENCE).expect("each is answered").expect("and written");
+        receiver.recv_timeout(TIMEOUT).expect("each is answered").expect("and written");
     }
     // Each key was set exactly once, so no command was applied twice, even if it was sent twice.
     let count = RangeQuery { limit: 0, ..RangeQuery::of(KeyRange::prefix(Bytes::from_static(b"k"))) };
-    let answer = wait(|done| client.query(&StoreQuery::Range(count), PATIENCE, done)).expect("read");
+    let answer = wait(|done| client.query(&StoreQuery::Range(count), TIMEOUT, done)).expect("read");
     let CommandAnswer::Done(OperationResult::Range { entries, .. }) = answer.reply else {
         panic!("{answer:?}")
     };
@@ -188,7 +188,7 @@ fn a_lock_outlives_the_member_to_which_its_holder_was_connected() {
     group.kill(&leader);
     put(&client, "x", "1").expect("written");
     assert!(!held.lost().is_lost(), "it was attached to another member in time");
-    assert!(wait(|done| held.release(PATIENCE, done)).expect("released"));
+    assert!(wait(|done| held.release(TIMEOUT, done)).expect("released"));
 }
 
 #[test]
@@ -201,7 +201,7 @@ fn who_does_not_know_the_secret_is_told_so_at_once() {
     let begun = Instant::now();
     let failure = put(&client, "x", "1").expect_err("refused");
     assert!(matches!(failure, ClientFailure::Auth(_)), "{failure:?}");
-    assert!(begun.elapsed() < PATIENCE / 2);
+    assert!(begun.elapsed() < TIMEOUT / 2);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! What happens to a member whose journal is damaged, torn or missing, and how snapshots shorten the journal.
+//! What happens to a member whose write-ahead log is damaged, torn or missing, and how snapshots shorten it.
 
 use crate::group::{Group, get, put};
 use coterie::cluster::node::{Member, MemberFailure, StartError};
@@ -7,8 +7,8 @@ use std::fs;
 use std::path::PathBuf;
 
 fn segments(group: &Group, name: &str) -> Vec<PathBuf> {
-    let folder = fs::read_dir(group.scratch.path().join(name).join("wal")).expect("a journal");
-    let mut files: Vec<PathBuf> = folder.map(|entry| entry.expect("a file").path()).collect();
+    let directory = fs::read_dir(group.scratch.path().join(name).join("wal")).expect("a journal");
+    let mut files: Vec<PathBuf> = directory.map(|entry| entry.expect("a file").path()).collect();
     files.sort();
     files
 }

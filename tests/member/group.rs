@@ -1,4 +1,4 @@
-//! Members in this process, each with its own folder and sockets.
+//! Members in this process, each with its own directory and sockets.
 
 use bytes::Bytes;
 use coterie::base::wire::{Decode, Encode, VERSION};
@@ -13,10 +13,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-/// A time-out for everything that should succeed, which is much longer than any success takes.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+/// A timeout for everything that should succeed, which is much longer than any success takes.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A folder that is deleted when this value is dropped.
+/// A directory that is deleted when this value is dropped.
 pub(crate) struct Scratch(PathBuf);
 
 impl Scratch {
@@ -138,13 +138,13 @@ pub(crate) fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> 
         if let Some(result) = look() {
             return result;
         }
-        assert!(start.elapsed() < PATIENCE, "no {what} in time");
+        assert!(start.elapsed() < TIMEOUT, "no {what} in time");
         std::thread::sleep(Duration::from_millis(2));
     }
 }
 
 pub(crate) fn ask(member: &Member, ask: MemberRequest) -> MemberResult {
-    ask_within(member, PATIENCE, ask)
+    ask_within(member, TIMEOUT, ask)
 }
 
 pub(crate) fn ask_within(member: &Member, timeout: Duration, ask: MemberRequest) -> MemberResult {
@@ -152,7 +152,7 @@ pub(crate) fn ask_within(member: &Member, timeout: Duration, ask: MemberRequest)
     member.submit(timeout, ask, move |reply| {
         let _ = sender.send(reply);
     });
-    receiver.recv_timeout(PATIENCE * 2).expect("each ask is answered")
+    receiver.recv_timeout(TIMEOUT * 2).expect("each ask is answered")
 }
 
 pub(crate) fn put_command(key: &str, value: &str) -> Bytes {

@@ -22,20 +22,20 @@ const MEMBER: &str = "COTERIE_TEST_MEMBER";
 #[test]
 fn a_member_in_a_process_of_its_own() {
     let Ok(settings) = env::var(MEMBER) else { return };
-    let [name, folder, peers] = settings.splitn(3, '|').collect::<Vec<_>>()[..] else { panic!("{settings}") };
+    let [name, directory, peers] = settings.splitn(3, '|').collect::<Vec<_>>()[..] else { panic!("{settings}") };
     let peers: BTreeMap<String, String> = peers
         .split(',')
         .filter_map(|peer| peer.split_once('='))
         .map(|(name, at)| (name.to_owned(), at.to_owned()))
         .collect();
-    let mut config = Config::new(name, Path::new(folder));
+    let mut config = Config::new(name, Path::new(directory));
     config.listen.clone_from(&peers[name]);
     config.peers = peers;
     config.secret = SecretSource::Bytes(SECRET.to_vec());
     config.snapshot_entries = 2_000;
     config.segment_bytes = 1 << 20;
     let tell = |failure: &dyn std::fmt::Display| {
-        let mut file = std::fs::File::create(Path::new(folder).with_extension("failure")).expect("a file");
+        let mut file = std::fs::File::create(Path::new(directory).with_extension("failure")).expect("a file");
         write!(file, "{failure}").expect("written");
     };
     let member = match Member::start(&config) {
@@ -81,8 +81,8 @@ impl Processes {
 
     pub(crate) fn start_one(&mut self, name: &str) {
         let peers: Vec<String> = self.peers.iter().map(|(name, at)| format!("{name}={at}")).collect();
-        let folder = self.scratch.path().join(name);
-        let settings = format!("{name}|{}|{}", folder.display(), peers.join(","));
+        let directory = self.scratch.path().join(name);
+        let settings = format!("{name}|{}|{}", directory.display(), peers.join(","));
         let build = self.builds.get(name).cloned();
         let child = Command::new(build.unwrap_or_else(|| env::current_exe().expect("this binary")))
             .args([
@@ -201,12 +201,12 @@ fn a_leader_that_stood_still_reads_nothing_old_when_it_goes_on() {
 
 /// Mounts a small disk for a member that has not started. Returns `None` if no disk can be mounted here; then
 /// the test is skipped.
-fn give_a_small_disk(folder: &Path, bytes: usize) -> Option<SmallDisk> {
-    std::fs::create_dir_all(folder).expect("a folder");
+fn give_a_small_disk(directory: &Path, bytes: usize) -> Option<SmallDisk> {
+    std::fs::create_dir_all(directory).expect("a folder");
     let size = format!("size={bytes}");
-    let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", &size, "coterie"]).arg(folder).status();
+    let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", &size, "coterie"]).arg(directory).status();
     if mounted.is_ok_and(|status| status.success()) {
-        return Some(SmallDisk(folder.to_owned()));
+        return Some(SmallDisk(directory.to_owned()));
     }
     println!("skipped: no disk can be mounted here");
     None
@@ -238,8 +238,8 @@ impl Drop for SmallDisk {
 #[test]
 fn a_leader_whose_disk_is_full_hands_over_and_stops_and_comes_back_when_there_is_room() {
     let mut group = Processes::prepare(3);
-    let folder = group.scratch.path().join("c");
-    let Some(disk) = give_a_small_disk(&folder, 16 << 20) else { return };
+    let directory = group.scratch.path().join("c");
+    let Some(disk) = give_a_small_disk(&directory, 16 << 20) else { return };
     for name in ["a", "b", "c"] {
         group.start_one(name);
     }
@@ -253,7 +253,7 @@ fn a_leader_whose_disk_is_full_hands_over_and_stops_and_comes_back_when_there_is
         }
         (leader == "c").then_some(())
     });
-    assert!(folder.join("reserve").exists());
+    assert!(directory.join("reserve").exists());
     disk.fill(100_000);
     let (big, mut number) = ("x".repeat(100_000), 1);
     let ended = eventually("an end for want of room", || {
@@ -262,10 +262,10 @@ fn a_leader_whose_disk_is_full_hands_over_and_stops_and_comes_back_when_there_is
         client.command(&put_command("x", &number.to_string()));
         group.children.get_mut("c").expect("a process").try_wait().expect("a child")
     });
-    let reason = || std::fs::read_to_string(folder.with_extension("failure")).expect("it has said why");
+    let reason = || std::fs::read_to_string(directory.with_extension("failure")).expect("it has said why");
     assert_eq!(ended.code(), Some(3));
     assert!(reason().contains("transferred its leadership and stopped; free disk space"), "{}", reason());
-    assert!(!folder.join("reserve").exists(), "it was needed");
+    assert!(!directory.join("reserve").exists(), "it was needed");
     assert_ne!(group.leader("c"), "c");
     assert_eq!(read(&mut client, "x"), Some(number));
 

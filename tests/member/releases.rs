@@ -44,8 +44,8 @@ impl Releases {
     }
 }
 
-fn files(folder: &Path, ending: &str) -> Vec<PathBuf> {
-    let paths = fs::read_dir(folder).expect("a folder").map(|entry| entry.expect("a file").path());
+fn files(directory: &Path, ending: &str) -> Vec<PathBuf> {
+    let paths = fs::read_dir(directory).expect("a folder").map(|entry| entry.expect("a file").path());
     paths.filter(|path| path.extension().is_some_and(|extension| extension == ending)).collect()
 }
 
@@ -54,11 +54,11 @@ fn word_at(file: &Path, at: usize) -> u16 {
     u16::from_le_bytes([bytes[at], bytes[at + 1]])
 }
 
-/// Returns the versions that the files of a member's journal and snapshots name.
+/// Returns the versions that the files of a member's write-ahead log and snapshots name.
 fn written(group: &Group, name: &str) -> (Vec<u16>, Vec<u16>) {
-    let folder = group.scratch.path().join(name);
-    let journal = files(&folder.join("wal"), "wal").iter().map(|file| word_at(file, 12)).collect();
-    let snapshots = files(&folder.join("snap"), "snap").iter().map(|file| word_at(file, 0)).collect();
+    let directory = group.scratch.path().join(name);
+    let journal = files(&directory.join("wal"), "wal").iter().map(|file| word_at(file, 12)).collect();
+    let snapshots = files(&directory.join("snap"), "snap").iter().map(|file| word_at(file, 0)).collect();
     (journal, snapshots)
 }
 

@@ -238,7 +238,7 @@ fn allowed(file: &str) -> Option<&'static str> {
     let file = in_group(file, "/").trim_end_matches(".rs");
     let room = file.split('/').next()?;
     let row = |wanted: &str| MAY_IMPORT.iter().find(|(name, _)| *name == wanted).map(|(_, rooms)| *rooms);
-    // A row with a slash is for a file, and also for the folder of the same name.
+    // A row with a slash is for a file, and also for the directory of the same name.
     let mut prefixes = file.match_indices('/').map(|(at, _)| &file[..at]).chain([file]).rev();
     prefixes.find_map(row).or_else(|| row(room))
 }
@@ -377,12 +377,12 @@ fn root() -> PathBuf {
 
 fn sources() -> Vec<Source> {
     let mut files = Vec::new();
-    let mut folders = vec![root()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder).expect("a folder below src") {
+    let mut directories = vec![root()];
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(&directory).expect("a folder below src") {
             let path = entry.expect("an entry below src").path();
             if path.is_dir() {
-                folders.push(path);
+                directories.push(path);
             } else if path.extension().is_some_and(|extension| extension == "rs") {
                 let name = path.strip_prefix(root()).expect("below src").to_string_lossy().replace('\\', "/");
                 files.push(Source { name, text: fs::read_to_string(&path).expect("UTF-8") });

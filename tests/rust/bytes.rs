@@ -1,4 +1,4 @@
-//! Worlds that send frames and write real journals give the same guarantees as worlds that pass values. They
+//! Worlds that send frames and write real write-ahead logs give the same guarantees as worlds that pass values. They
 //! also notice damaged bytes.
 
 use std::time::Duration;
@@ -7,14 +7,14 @@ use crate::scenarios::{self, Standard, StandardScenario};
 use coterie::base::id::NodeId;
 use coterie::base::protocol::Protocol;
 use coterie::base::random::Random;
-use coterie::base::wal::FolderAccess;
+use coterie::base::wal::DirectoryAccess;
 use coterie::base::wire::{Decode, Encode};
 use coterie::verification::sim::{
     ByteJournal, ByteMedium, Damage, DiskFailed, Fault, FaultKind, FaultPlan, Links, Medium, NoApplication,
     SentFrame, SimulatedJournal, TraceVerb, World, WorldFailure, WorldSettings, replay,
 };
 
-use crate::sim::toys::{Keep, Keeper, Ping, Pinger};
+use crate::sim::toys::{Keep, Replicator, Ping, Pinger};
 use crate::sim::{Durable, swarm};
 
 const fn ms(milliseconds: u64) -> Duration {
@@ -26,13 +26,13 @@ fn pingers(settings: WorldSettings) -> World<Pinger, NoApplication, (), (), Byte
     World::with(settings, move |id| Pinger::new(id, members), (), ())
 }
 
-fn keepers<M: Medium<Keeper>>(settings: WorldSettings) -> World<Keeper, NoApplication, Durable, (), M> {
+fn replicators<M: Medium<Replicator>>(settings: WorldSettings) -> World<Replicator, NoApplication, Durable, (), M> {
     let members = settings.members;
-    World::with(settings, move |id| Keeper::new(id, members), Durable::default(), ())
+    World::with(settings, move |id| Replicator::new(id, members), Durable::default(), ())
 }
 
-fn ask<M: Medium<Keeper>>(
-    world: &mut World<Keeper, NoApplication, Durable, (), M>,
+fn ask<M: Medium<Replicator>>(
+    world: &mut World<Replicator, NoApplication, Durable, (), M>,
 ) -> Result<(), WorldFailure> {
     for value in 0..300 {
         world.request(NodeId(1), value);
@@ -43,7 +43,7 @@ fn ask<M: Medium<Keeper>>(
 
 #[test]
 fn what_is_kept_by_all_is_answered_as_by_value() {
-    let mut world = keepers::<ByteMedium>(WorldSettings::new(2, 3));
+    let mut world = replicators::<ByteMedium>(WorldSettings::new(2, 3));
     let ids: Vec<_> = (0..20).map(|value| world.request(NodeId(1), 100 + value)).collect();
     world.run(ms(100)).unwrap_or_else(|failure| panic!("{failure}"));
     for (position, id) in ids.into_iter().enumerate() {
@@ -58,7 +58,7 @@ fn what_is_kept_by_all_is_answered_as_by_value() {
 fn a_promise_never_leaves_before_its_records_are_on_the_disk() {
     let (mut promised, mut lives) = (0, 0);
     for seed in 0..60 {
-        let mut world = keepers::<ByteMedium>(swarm(seed, 3));
+        let mut world = replicators::<ByteMedium>(swarm(seed, 3));
         ask(&mut world).unwrap_or_else(|failure| panic!("{failure}"));
         promised += world.watch().promised;
         lives += world.watch().lives - 3;
@@ -69,7 +69,7 @@ fn a_promise_never_leaves_before_its_records_are_on_the_disk() {
 #[test]
 fn a_world_is_the_same_twice() {
     for seed in 0..10 {
-        replay(|| keepers::<ByteMedium>(swarm(seed, 3)), ms(3_000))
+        replay(|| replicators::<ByteMedium>(swarm(seed, 3)), ms(3_000))
             .unwrap_or_else(|differs| panic!("{differs}"));
     }
     for seed in [3, 4] {
@@ -94,13 +94,13 @@ fn damaged_frames_are_refused_and_counted() {
 
 #[test]
 fn whatever_flips_in_a_frame_is_noticed() {
-    let pack = || <ByteMedium as Medium<Keeper>>::pack(Keep::All((0..40).collect()));
-    let open = |frame: SentFrame| <ByteMedium as Medium<Keeper>>::open(frame);
+    let pack = || <ByteMedium as Medium<Replicator>>::pack(Keep::All((0..40).collect()));
+    let open = |frame: SentFrame| <ByteMedium as Medium<Replicator>>::open(frame);
     assert_eq!(open(pack()), Ok(Keep::All((0..40).collect())));
     let (mut noticed, mut random) = (0, Random::new(1));
     for _ in 0..20_000 {
         let damaged =
-            <ByteMedium as Medium<Keeper>>::damage(pack(), random.word()).expect("frames stay frames");
+            <ByteMedium as Medium<Replicator>>::damage(pack(), random.word()).expect("frames stay frames");
         match open(damaged) {
             Err(Damage::Noticed(_)) => noticed += 1,
             // Both flips hit the same bit.
@@ -115,13 +115,13 @@ fn whatever_flips_in_a_frame_is_noticed() {
 fn a_sound_frame_that_cannot_be_read_is_a_violation() {
     // The receiver expects a `Keep`, but gets a `Ping`.
     let frame = <ByteMedium as Medium<Pinger>>::pack(Ping::Ping(7));
-    let Err(Damage::Missed(violation)) = <ByteMedium as Medium<Keeper>>::open(frame) else {
+    let Err(Damage::Missed(violation)) = <ByteMedium as Medium<Replicator>>::open(frame) else {
         panic!("it was not noticed")
     };
     assert_eq!(violation.invariant, "valid frames are accepted");
 }
 
-/// A journal of numbers, and the disk below it.
+/// A write-ahead log of numbers, and the disk below it.
 struct Numbers {
     journal: ByteJournal<u64>,
     random: Random,
@@ -136,26 +136,26 @@ impl Numbers {
     }
 
     fn recover(&mut self) -> Result<Vec<u64>, Damage> {
-        SimulatedJournal::<Keeper>::recover(&mut self.journal, &mut self.random)
+        SimulatedJournal::<Replicator>::recover(&mut self.journal, &mut self.random)
     }
 
     fn crash(&mut self) {
-        SimulatedJournal::<Keeper>::crash(&mut self.journal, &mut self.random);
+        SimulatedJournal::<Replicator>::crash(&mut self.journal, &mut self.random);
     }
 
     fn append(&mut self, count: u64) {
         for _ in 0..count {
-            SimulatedJournal::<Keeper>::append(&mut self.journal, self.written);
+            SimulatedJournal::<Replicator>::append(&mut self.journal, self.written);
             self.written += 1;
         }
     }
 
     fn begin(&mut self) {
-        SimulatedJournal::<Keeper>::begin_sync(&mut self.journal);
+        SimulatedJournal::<Replicator>::begin_sync(&mut self.journal);
     }
 
     fn end(&mut self, failing: Option<u64>) -> Result<u64, DiskFailed> {
-        SimulatedJournal::<Keeper>::end_sync(&mut self.journal, self.written, failing)
+        SimulatedJournal::<Replicator>::end_sync(&mut self.journal, self.written, failing)
     }
 
     fn sync(&mut self, count: u64) {
@@ -214,7 +214,7 @@ fn rot_is_noticed_at_the_next_start() {
         for _ in 0..30 {
             numbers.sync(2);
         }
-        assert!(SimulatedJournal::<Keeper>::rot(&mut numbers.journal, &mut numbers.random));
+        assert!(SimulatedJournal::<Replicator>::rot(&mut numbers.journal, &mut numbers.random));
         numbers.sync(2);
         numbers.crash();
         match numbers.recover() {
@@ -240,7 +240,7 @@ fn rot_is_noticed_wherever_it_is() {
         numbers.begin();
         numbers.crash();
         numbers.recover().unwrap_or_else(|damage| panic!("seed {seed}: {damage}"));
-        SimulatedJournal::<Keeper>::rot(&mut numbers.journal, &mut numbers.random);
+        SimulatedJournal::<Replicator>::rot(&mut numbers.journal, &mut numbers.random);
         numbers.crash();
         if let Err(Damage::Missed(violation)) = numbers.recover() {
             panic!("seed {seed}: {violation}");
@@ -274,7 +274,7 @@ fn a_process_whose_journal_is_rotten_stays_down_and_says_nothing() {
         Fault::new(ms(2_000), ms(50), FaultKind::Crash { node }),
         Fault::new(ms(2_500), Fault::FOR_EVER, FaultKind::Heal { core: Vec::new() }),
     ]);
-    let mut world = keepers::<ByteMedium>(settings);
+    let mut world = replicators::<ByteMedium>(settings);
     ask(&mut world).unwrap_or_else(|failure| panic!("{failure}"));
     assert_eq!((world.statistics().rotted, world.statistics().damaged), (1, 1));
     assert!(world.machine(node).is_none());
@@ -292,7 +292,7 @@ fn a_process_whose_journal_is_rotten_stays_down_and_says_nothing() {
     assert!(words[0].contains("remove this member from the cluster"), "{words:?}");
 }
 
-/// A planted bug: a journal that reports records as durable when a sync ends, but only begins to write them
+/// A planted bug: a write-ahead log that reports records as durable when a sync ends, but only begins to write them
 /// then.
 struct Hasty;
 
@@ -355,7 +355,7 @@ where
 #[test]
 fn a_journal_that_acknowledges_too_early_is_found() {
     let failures: Vec<WorldFailure> =
-        (0..60).filter_map(|seed| ask(&mut keepers::<Hasty>(swarm(seed, 3))).err()).collect();
+        (0..60).filter_map(|seed| ask(&mut replicators::<Hasty>(swarm(seed, 3))).err()).collect();
     assert!(failures.len() > 10, "found in {} of 60 worlds", failures.len());
     assert!(failures.iter().all(|failure| failure.violation.invariant == "durability"), "{failures:?}");
 }

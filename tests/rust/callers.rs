@@ -5,7 +5,7 @@ use bytes::Bytes;
 use coterie::base::wire::{Decode, Encode, VERSION};
 use coterie::cluster::replica::{EntryAnswer, SessionLimits, SessionTable, StateMachine as _};
 use coterie::cluster::store::{
-    AuditHead, Caller, CommandAnswer, KeyEntry, OperationResult, Put, ROLES_KEY, Response, Right, SEMANTICS,
+    AuditHead, Caller, CommandAnswer, KeyEntry, OperationResult, Put, ROLES_KEY, MaybeAnswer, Right, SEMANTICS,
     Store, StoreAnswer, StoreCommand, StoreRefusal,
 };
 use proptest::collection::vec;
@@ -22,8 +22,8 @@ fn put(key: &'static [u8], value: &'static str) -> Bytes {
     StoreCommand::Put(Put::new(Bytes::from_static(key), value.into())).to_bytes()
 }
 
-fn reply(response: Response) -> Option<CommandAnswer> {
-    let Response::Now(answer) = response else { return None };
+fn reply(response: MaybeAnswer) -> Option<CommandAnswer> {
+    let MaybeAnswer::Now(answer) = response else { return None };
     Some(StoreAnswer::from_bytes(answer, VERSION).expect("an answer").reply)
 }
 
@@ -31,7 +31,7 @@ fn store() -> Store {
     let mut store = Store::default();
     store.upgrade(SEMANTICS);
     store.keep_audit_lines();
-    store.execute(1, &caller(true).sign(&put(ROLES_KEY, ROLES), 0));
+    store.execute(1, &caller(true).with_header(&put(ROLES_KEY, ROLES), 0));
     store
 }
 
@@ -63,7 +63,7 @@ proptest! {
         let mut store = store();
         for (index, (is_trusted, command, query)) in (2..).zip(steps) {
             let (before, mut seen) = (store.revision(), Vec::new());
-            let answer = reply(store.execute(index, &caller(is_trusted).sign(&command.to_bytes(), 0)));
+            let answer = reply(store.execute(index, &caller(is_trusted).with_header(&command.to_bytes(), 0)));
             if !is_trusted {
                 seen = entries_in(answer);
                 // Her lease takes along whatever an administrator has attached to it.
@@ -71,7 +71,7 @@ proptest! {
                     seen.extend(store.contents().versions.into_iter().filter(|entry| entry.mod_revision > before));
                 }
             }
-            seen.extend(entries_in(reply(store.ask(index, &caller(false).sign(&query.to_bytes(), 0)))));
+            seen.extend(entries_in(reply(store.ask(index, &caller(false).with_header(&query.to_bytes(), 0)))));
             seen.extend(store.take_watched().into_iter().flat_map(|(_, answer)| entries_in(Some(answer.reply))));
             prop_assert!(seen.iter().all(|entry| is_anns(&entry.key)), "{command:?} and {query:?}: {seen:?}");
         }
@@ -84,7 +84,7 @@ proptest! {
         let (mut steady, mut restarted) = (store(), store());
         let mut head = AuditHead::default();
         for (index, (is_trusted, command, expires)) in (2..).zip(steps) {
-            let command = caller(is_trusted).sign(&command.to_bytes(), index);
+            let command = caller(is_trusted).with_header(&command.to_bytes(), index);
             prop_assert_eq!(steady.execute(index, &command), restarted.execute(index, &command));
             let lease = steady.leases().next().filter(|_| expires && index % 4 == 0);
             if let Some((lease, terms)) = lease {
@@ -109,9 +109,9 @@ proptest! {
 #[test]
 fn only_the_outermost_header_counts_and_none_gives_no_rights() {
     let mut store = store();
-    let forged = caller(false).sign(&caller(true).sign(&put(b"k0", ""), 0), 0);
+    let forged = caller(false).with_header(&caller(true).with_header(&put(b"k0", ""), 0), 0);
     assert_eq!(reply(store.execute(2, &forged)), Some(CommandAnswer::Refused(StoreRefusal::Malformed)));
-    let Response::Now(answer) = store.execute(3, &put(b"k1", "")) else { panic!("an answer") };
+    let MaybeAnswer::Now(answer) = store.execute(3, &put(b"k1", "")) else { panic!("an answer") };
     assert_eq!(StoreAnswer::denial(&answer), Some((Right::Write, "k1".into())));
 }
 
@@ -119,14 +119,14 @@ fn only_the_outermost_header_counts_and_none_gives_no_rights() {
 fn under_earlier_semantics_a_header_is_malformed_as_for_earlier_releases() {
     let mut store = Store::default();
     store.upgrade(3);
-    let answer = reply(store.execute(1, &caller(true).sign(&put(b"k1", ""), 0)));
+    let answer = reply(store.execute(1, &caller(true).with_header(&put(b"k1", ""), 0)));
     assert_eq!(answer, Some(CommandAnswer::Refused(StoreRefusal::Malformed)));
 }
 
 #[test]
 fn the_lines_of_the_trail_are_written_as_they_always_were() {
     let mut store = store();
-    store.execute(2, &caller(false).sign(&put(b"k0", ""), 1_924_991_940_120));
+    store.execute(2, &caller(false).with_header(&put(b"k0", ""), 1_924_991_940_120));
     let text = String::from_utf8(store.take_audit_lines().text).expect("text");
     let second = r#"{"line":2,"revision":2,"time":"2030-12-31T23:59:00.120Z","user":"ann","refused":"write","key":"k0","previous":"5bac118292338111ea86766f0545d2f6077e620ca02b54adb496549182d2e0fe"}"#;
     // The hash, by `sha256sum`, covers the first line.

@@ -1,4 +1,4 @@
-//! The judges find planted violations, and accept correct behaviour.
+//! The checkers find planted violations, and accept correct behaviour.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ fn violates(invariant: &str, verdict: Result<(), Violation>) {
     }
 }
 
-/// Returns a judge with this history: A leads term 1 and has committed two entries; B has both entries, C has
+/// Returns a checker with this history: A leads term 1 and has committed two entries; B has both entries, C has
 /// one.
 fn two_committed() -> ConsensusJudge {
     let mut judge = ConsensusJudge::default();

@@ -18,13 +18,13 @@ use coterie::cluster::store::{
     StoreAnswer, StoreCommand, StoreQuery, StoreRefusal,
 };
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Waits for the value that `call` passes to its continuation.
 fn wait<T: Send + 'static>(call: impl FnOnce(Box<dyn FnOnce(T) + Send>)) -> T {
     let (sender, receiver) = mpsc::channel();
     call(Box::new(move |value| drop(sender.send(value))));
-    receiver.recv_timeout(PATIENCE).expect("an answer in time")
+    receiver.recv_timeout(TIMEOUT).expect("an answer in time")
 }
 
 fn client(memory: &Arc<MemoryMember>) -> Client {
@@ -40,7 +40,7 @@ fn bytes(text: &str) -> Bytes {
 }
 
 fn run(client: &Client, command: &StoreCommand) -> Result<StoreAnswer, ClientFailure> {
-    wait(|done| client.command(command, PATIENCE, done))
+    wait(|done| client.command(command, TIMEOUT, done))
 }
 
 fn put(client: &Client, key: &str, value: &str) -> Revision {
@@ -48,7 +48,7 @@ fn put(client: &Client, key: &str, value: &str) -> Revision {
 }
 
 fn get(client: &Client, key: &str) -> Option<String> {
-    let answer = wait(|done| client.query(&StoreQuery::Range(RangeQuery::one(bytes(key))), PATIENCE, done));
+    let answer = wait(|done| client.query(&StoreQuery::Range(RangeQuery::one(bytes(key))), TIMEOUT, done));
     let Ok(StoreAnswer { reply: CommandAnswer::Done(OperationResult::Range { entries, .. }), .. }) = answer
     else {
         panic!("not a range: {answer:?}")
@@ -61,10 +61,10 @@ fn wanting(name: &str, wait: bool) -> AcquireOptions {
         purpose: QueuePurpose::Lock,
         name: bytes(name),
         value: Bytes::new(),
-        ttl: PATIENCE,
+        ttl: TIMEOUT,
         outlasts_outages: false,
         wait,
-        timeout: PATIENCE,
+        timeout: TIMEOUT,
     }
 }
 
@@ -75,14 +75,14 @@ fn acquire(client: &Client, name: &str, queues: bool) -> Option<HeldLock> {
 }
 
 fn release(held: HeldLock) -> bool {
-    wait(|done| held.release(PATIENCE, done)).expect("a release")
+    wait(|done| held.release(TIMEOUT, done)).expect("a release")
 }
 
 /// Returns how many places there are in the queue of the lock "lock".
 fn places(client: &Client) -> u64 {
     let range =
         RangeQuery { count_only: true, ..RangeQuery::of(KeyRange::prefix(bytes("\0queue/lock/lock\0"))) };
-    let answer = wait(|done| client.query(&StoreQuery::Range(range), PATIENCE, done)).expect("a count");
+    let answer = wait(|done| client.query(&StoreQuery::Range(range), TIMEOUT, done)).expect("a count");
     let CommandAnswer::Done(OperationResult::Range { count, .. }) = answer.reply else {
         panic!("{answer:?}")
     };
@@ -112,7 +112,7 @@ fn thousands_of_commands_in_flight_are_each_applied_once() {
     for n in 0..10_000 {
         let sender = sender.clone();
         let command = StoreCommand::Put(Put::new(bytes("k"), bytes(&n.to_string())));
-        client.command(&command, PATIENCE, move |answer| drop(sender.send(answer)));
+        client.command(&command, TIMEOUT, move |answer| drop(sender.send(answer)));
     }
     drop(sender);
     let revisions: BTreeSet<Revision> =
@@ -143,7 +143,7 @@ fn memories_of_one_name_are_one_and_others_are_their_own() {
         client.close(move || {
             let _ = done.send(());
         });
-        closed.recv_timeout(PATIENCE).expect("closed");
+        closed.recv_timeout(TIMEOUT).expect("closed");
     }
     let anew = client(&MemoryMember::named("shared by a test").expect("a thread"));
     assert_eq!(get(&anew, "k"), None, "what it kept is gone with its last client");
@@ -194,7 +194,7 @@ fn a_lock_is_handed_on_in_the_order_of_asking() {
     }
     assert!(release(first));
     for expected in 0..20 {
-        let (n, held) = receiver.recv_timeout(PATIENCE).expect("the next one");
+        let (n, held) = receiver.recv_timeout(TIMEOUT).expect("the next one");
         assert_eq!(n, expected);
         assert!(release(held.expect("held").expect("held")));
     }
@@ -252,7 +252,7 @@ fn a_lock_is_lost_when_its_lease_ends_and_the_next_one_gets_it() {
     });
     assert!(receiver.recv_timeout(Duration::from_millis(700)).is_err(), "it is renewed");
     run(&other, &StoreCommand::Revoke { lease: held.lease() }).expect("an operator may");
-    receiver.recv_timeout(PATIENCE).expect("it is lost");
+    receiver.recv_timeout(TIMEOUT).expect("it is lost");
     assert!(held.lost().is_lost());
     let next = acquire(&other, "lock", true).expect("it is free");
     assert!(next.token() > held.token());
@@ -281,7 +281,7 @@ fn locks_of_a_client_that_goes_without_goodbye_are_free_soon() {
     // The lease lives for ten seconds, so it cannot have expired within half of that time.
     let (sender, receiver) = mpsc::channel();
     other.acquire(wanting("lock", true), move |held| drop(sender.send(held.map(|held| held.is_some()))));
-    assert_eq!(receiver.recv_timeout(PATIENCE / 2), Ok(Ok(true)));
+    assert_eq!(receiver.recv_timeout(TIMEOUT / 2), Ok(Ok(true)));
 }
 
 #[test]
@@ -294,7 +294,7 @@ fn closing_gives_back_and_ends_what_waits() {
     wait(|done| one.close(move || done(())));
     assert!(held.lost().is_lost());
     assert!(acquire(&other, "lock", false).is_some());
-    let ended = receiver.recv_timeout(PATIENCE).expect("who waits hears of it");
+    let ended = receiver.recv_timeout(TIMEOUT).expect("who waits hears of it");
     assert!(ended.is_err(), "{ended:?}");
     let late = run(&one, &StoreCommand::Put(Put::new(bytes("k"), bytes("v"))));
     assert!(matches!(late, Err(ClientFailure::Stopped(_))), "{late:?}");

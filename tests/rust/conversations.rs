@@ -1,7 +1,7 @@
-//! Replays the conversations of `tests/scripts`, which are commands to a small cluster with their expected
+//! Replays the conversations of `tests/raft-scenarios`, which are commands to a small cluster with their expected
 //! output.
 //!
-//! `tests/scripts/README.md` describes the language. `COTERIE_REWRITE=1 cargo test conversations` writes the
+//! `tests/raft-scenarios/README.md` describes the language. `COTERIE_REWRITE=1 cargo test conversations` writes the
 //! expected output anew. Review the differences afterwards: the new output shows what members do now, which
 //! may be wrong.
 
@@ -44,10 +44,10 @@ fn conversations_go_as_they_are_written() {
 }
 
 fn scripts() -> Vec<PathBuf> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
-    let mut paths: Vec<PathBuf> = fs::read_dir(folder)
-        .expect("tests/scripts")
-        .map(|entry| entry.expect("an entry of tests/scripts").path())
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/raft-scenarios");
+    let mut paths: Vec<PathBuf> = fs::read_dir(directory)
+        .expect("tests/raft-scenarios")
+        .map(|entry| entry.expect("an entry of tests/raft-scenarios").path())
         .filter(|path| path.extension().is_some_and(|extension| extension == "txt"))
         .collect();
     paths.sort();

@@ -50,7 +50,7 @@ struct Sum {
 
 impl Sum {
     /// Returns whether the gaps are short enough for elections. An election takes messages and syncs, and a
-    /// few pauses when votes are split, but no member waits for a time-out.
+    /// few pauses when votes are split, but no member waits for a timeout.
     fn costs_an_election(&self) -> bool {
         self.gap_usual <= Duration::from_millis(50) && self.gap_most <= settings().election_timeout
     }
@@ -76,7 +76,7 @@ fn over_seeds(settings: &raft::RaftSettings) -> Sum {
     sum
 }
 
-/// Fail-over does not wait for an election time-out (300 ms here). It waits only for the lease, if one was
+/// Fail-over does not wait for an election timeout (300 ms here). It waits only for the lease, if one was
 /// granted.
 #[test]
 fn a_leader_that_dies_is_replaced_within_milliseconds() {
@@ -143,7 +143,7 @@ fn mutants_that_mix_the_two_promises_are_found() {
     println!("in world {worlds}: {}", failure.violation);
 }
 
-/// This bug is slow but safe, so no judge finds a violation.
+/// This bug is slow but safe, so no checker finds a violation.
 #[cfg(feature = "mutants")]
 #[test]
 fn a_mutant_whose_false_evidence_costs_more_than_an_election_is_found() {

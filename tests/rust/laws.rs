@@ -200,7 +200,7 @@ enum Kind {
     Checkpoint,
 }
 
-/// Returns the part of a journal that `start` gets: the records from the last checkpoint on.
+/// Returns the part of a write-ahead log that `start` gets: the records from the last checkpoint on.
 fn records_of<R: Clone>(journal: &[(R, Kind)]) -> Vec<R> {
     let start = journal.iter().rposition(|(_, kind)| *kind == Kind::Checkpoint).unwrap_or(0);
     journal[start..].iter().map(|(record, _)| record.clone()).collect()

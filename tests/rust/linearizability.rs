@@ -1,4 +1,4 @@
-//! Compares the judge of histories with a naive search, and with known verdicts.
+//! Compares the checker of histories with a naive search, and with known verdicts.
 
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -139,7 +139,7 @@ fn history<O: Object>(
     operations
 }
 
-/// Checks that the judge agrees with the naive search and that a conflict, if the judge finds one, has the
+/// Checks that the checker agrees with the naive search and that a conflict, if the checker finds one, has the
 /// properties that it claims.
 fn agree<O: Object, M: Model<Action = O::Action> + Clone>(
     model: &M,

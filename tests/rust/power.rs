@@ -1,4 +1,4 @@
-//! Power loss: worlds of a store with real journals hold, and disks and drivers that do not sync are found.
+//! Power loss: worlds of a store with real write-ahead logs hold, and disks and drivers that do not sync are found.
 
 use std::cell::Cell;
 
@@ -38,7 +38,7 @@ fn a_disk_that_never_syncs_is_found() {
 
 #[test]
 fn a_folder_that_is_never_synced_is_found() {
-    found_by_everybody(FileAction::SyncFolder);
+    found_by_everybody(FileAction::SyncDirectory);
 }
 
 #[test]
@@ -47,7 +47,7 @@ fn a_snapshot_that_is_not_durable_when_the_journal_forgets_is_found() {
     println!("the snapshot: in world {worlds}: {}", failure.violation);
 }
 
-/// Checks that a bug is found in two ways: by the journal's witness, which knows what was durable, and by
+/// Checks that a bug is found in two ways: by the write-ahead log's witness, which knows what was durable, and by
 /// judges that see only members and clients.
 fn found_by_everybody(ignored: FileAction) {
     for is_watched in [true, false] {
@@ -71,7 +71,7 @@ where
 }
 
 thread_local! {
-    /// What the disks of `Lying` leave out, and whether the journal's witness compares what recovery finds with what was
+    /// What the disks of `Lying` leave out, and whether the write-ahead log's witness compares what recovery finds with what was
     /// durable. As parameters of the type, each choice would compile all of a world once more.
     static LIE: Cell<(FileAction, bool)> = const { Cell::new((FileAction::Sync, true)) };
 }
@@ -114,19 +114,19 @@ where
 /// A planted bug: a driver that reports a snapshot as durable before it has synced the snapshot. A crash may
 /// lose the newest snapshot since the last start.
 struct Careless {
-    keeper: StoreHost,
+    replicator: StoreHost,
     kept: Vec<SnapshotId>,
 }
 
 impl AsRef<Machine<Store>> for Careless {
     fn as_ref(&self) -> &Machine<Store> {
-        self.keeper.as_ref()
+        self.replicator.as_ref()
     }
 }
 
 impl Application<Replica> for Careless {
     fn hear(&mut self, event: ReplicaEvent) -> Vec<ReplicaRequest> {
-        Application::<Replica>::hear(&mut self.keeper, event)
+        Application::<Replica>::hear(&mut self.replicator, event)
     }
 }
 
@@ -135,11 +135,11 @@ impl SimulatedHost<Replica> for Careless {
 
     fn open(id: NodeId, disk: Disk) -> Self {
         let kept = disk.snapshots.names().collect();
-        Self { keeper: SimulatedHost::<Replica>::open(id, disk), kept }
+        Self { replicator: SimulatedHost::<Replica>::open(id, disk), kept }
     }
 
     fn crash(self, random: &mut Random) -> Disk {
-        let mut disk = SimulatedHost::<Replica>::crash(self.keeper, random);
+        let mut disk = SimulatedHost::<Replica>::crash(self.replicator, random);
         let snapshots = &mut disk.snapshots;
         if random.below(2) == 0
             && let Some(newest) = snapshots.names().max()

@@ -14,7 +14,7 @@ use coterie::cluster::replica::{
     ReplicaMessage, ReplicaRequest, ReplicaSettings, ReplicaTimer, RequestToken, SessionId, SessionLimits,
     SessionStamp, SnapshotStore, StateMachine,
 };
-use coterie::cluster::store::Response;
+use coterie::cluster::store::MaybeAnswer;
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
@@ -36,13 +36,13 @@ const fn ms(milliseconds: u64) -> Duration {
 struct Text(String);
 
 impl StateMachine for Text {
-    fn apply(&mut self, _: Index, command: &Bytes) -> Response {
+    fn apply(&mut self, _: Index, command: &Bytes) -> MaybeAnswer {
         self.0.push_str(&String::from_utf8_lossy(command));
-        Response::Now(Bytes::new())
+        MaybeAnswer::Now(Bytes::new())
     }
 
-    fn query(&mut self, _: RequestToken, _: &Bytes) -> Response {
-        Response::Now(self.0.clone().into())
+    fn query(&mut self, _: RequestToken, _: &Bytes) -> MaybeAnswer {
+        MaybeAnswer::Now(self.0.clone().into())
     }
 
     fn snapshot(&self) -> Vec<u8> {
@@ -967,7 +967,7 @@ fn braft_461_a_snapshot_is_kept_until_the_journal_has_forgotten_it() {
     let mut names = 0;
     for n in 0..200 {
         world.append(A, &format!("{n},"), None, ms(1_000));
-        // Whenever the power fails, the snapshot that the journal names must exist.
+        // Whenever the power fails, the snapshot that the write-ahead log names must exist.
         for _ in 0..50 {
             world.run(Duration::from_micros(100));
             let member = &world.members[&A];

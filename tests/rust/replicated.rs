@@ -1,4 +1,4 @@
-//! Standard worlds of a replica hold, and their judge finds planted bugs.
+//! Standard worlds of a replica hold, and their checker finds planted bugs.
 
 use bytes::Bytes;
 use std::cell::Cell;
@@ -167,14 +167,14 @@ fn a_compare_and_swap_that_lies_is_seen() {
 
 #[test]
 fn a_machine_that_does_not_know_a_duplicate_is_seen() {
-    // The judge sees either an answer that names the second entry, or a state with both effects.
+    // The checker sees either an answer that names the second entry, or a state with both effects.
     let name = seen(with_bug(STAMPLESS));
     assert!(["no acknowledged write lost", "state-machine safety"].contains(&name), "{name}");
 }
 
 #[test]
 fn a_member_that_forgets_sessions_is_seen() {
-    // The judge sees either the answer that an open session has expired, or a state that lacks its commands.
+    // The checker sees either the answer that an open session has expired, or a state that lacks its commands.
     let name = seen(with_bug(AMNESIAC));
     assert!(["a closed session stays closed", "state-machine safety"].contains(&name), "{name}");
 }

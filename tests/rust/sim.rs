@@ -14,7 +14,7 @@ use coterie::verification::sim::{
     Fault, FaultKind, FaultPlan, LEADER, Latency, Links, NoApplication, ProcessView, Swarm, TraceVerb, VOTER,
     World, WorldSettings, WorldWatch, replay,
 };
-use toys::{Keep, Keeper, PING_INTERVAL, Pinger};
+use toys::{Keep, Replicator, PING_INTERVAL, Pinger};
 
 const fn ms(milliseconds: u64) -> Duration {
     Duration::from_millis(milliseconds)
@@ -25,9 +25,9 @@ fn pingers(settings: WorldSettings) -> World<Pinger> {
     World::new(settings, move |id| Pinger::new(id, members))
 }
 
-fn keepers(settings: WorldSettings) -> World<Keeper> {
+fn replicators(settings: WorldSettings) -> World<Replicator> {
     let members = settings.members;
-    World::new(settings, move |id| Keeper::new(id, members))
+    World::new(settings, move |id| Replicator::new(id, members))
 }
 
 pub(crate) fn swarm(seed: u64, members: u64) -> WorldSettings {
@@ -63,7 +63,7 @@ fn a_heal_ends_a_partition_that_is_due_but_has_not_begun() {
 
 #[test]
 fn what_is_kept_by_all_is_answered_once() {
-    let mut world = keepers(WorldSettings::new(2, 3));
+    let mut world = replicators(WorldSettings::new(2, 3));
     let ids: Vec<_> = (0..20).map(|value| world.request(NodeId(1), 100 + value)).collect();
     let refused = world.request(NodeId(2), 7);
     world.run(ms(100)).expect("nothing breaks");
@@ -80,7 +80,7 @@ fn what_is_kept_by_all_is_answered_once() {
 fn the_same_seed_tells_the_same_story_and_another_seed_another() {
     let mut digests: Vec<u64> = (0..20)
         .map(|seed| {
-            replay(|| keepers(swarm(seed, 3)), ms(3_000)).unwrap_or_else(|differs| panic!("{differs}"))
+            replay(|| replicators(swarm(seed, 3)), ms(3_000)).unwrap_or_else(|differs| panic!("{differs}"))
         })
         .collect();
     digests.sort_unstable();
@@ -127,7 +127,7 @@ pub(crate) struct Durable {
     pub(crate) lives: u64,
 }
 
-impl WorldWatch<Keeper, NoApplication> for Durable {
+impl WorldWatch<Replicator, NoApplication> for Durable {
     fn recovered(&mut self, _at: Instant, node: NodeId, records: &[u64]) -> Result<(), Violation> {
         self.acknowledged.resize(self.acknowledged.len().max(node.0 as usize + 1), 0);
         self.lives += 1;
@@ -143,7 +143,7 @@ impl WorldWatch<Keeper, NoApplication> for Durable {
 
     fn promised(
         &mut self,
-        seen: &ProcessView<'_, Keeper, NoApplication>,
+        seen: &ProcessView<'_, Replicator, NoApplication>,
         _to: NodeId,
         message: &Keep,
     ) -> Result<(), Violation> {
@@ -160,8 +160,8 @@ impl WorldWatch<Keeper, NoApplication> for Durable {
 
     fn effect(
         &mut self,
-        seen: &ProcessView<'_, Keeper, NoApplication>,
-        effect: &Effect<Keeper>,
+        seen: &ProcessView<'_, Replicator, NoApplication>,
+        effect: &Effect<Replicator>,
     ) -> Result<(), Violation> {
         // The planted bug uses `Send` for a message that must be a promise.
         if let Effect::Send(_, Keep::Kept(count)) = effect {
@@ -171,18 +171,18 @@ impl WorldWatch<Keeper, NoApplication> for Durable {
     }
 }
 
-fn watched_keepers(seed: u64, hasty: bool) -> World<Keeper, NoApplication, Durable> {
+fn watched_replicators(seed: u64, hasty: bool) -> World<Replicator, NoApplication, Durable> {
     let members = 3;
     let make = move |id| {
-        let mut keeper = Keeper::new(id, members);
-        keeper.hasty = hasty;
-        keeper
+        let mut replicator = Replicator::new(id, members);
+        replicator.hasty = hasty;
+        replicator
     };
     World::with(swarm(seed, members), make, Durable::default(), ())
 }
 
 fn run_with_requests(
-    world: &mut World<Keeper, NoApplication, Durable>,
+    world: &mut World<Replicator, NoApplication, Durable>,
 ) -> Result<(), coterie::verification::sim::WorldFailure> {
     for value in 0..300 {
         world.request(NodeId(1), value);
@@ -195,7 +195,7 @@ fn run_with_requests(
 fn a_promise_never_leaves_before_its_records_are_durable() {
     let (mut promised, mut lives) = (0, 0);
     for seed in 0..60 {
-        let mut world = watched_keepers(seed, false);
+        let mut world = watched_replicators(seed, false);
         run_with_requests(&mut world).unwrap_or_else(|failure| panic!("{failure}"));
         promised += world.watch().promised;
         lives += world.watch().lives - 3;
@@ -206,13 +206,13 @@ fn a_promise_never_leaves_before_its_records_are_durable() {
 
 #[test]
 fn an_acknowledgement_before_the_disk_is_found() {
-    let failures = (0..60).filter(|&seed| run_with_requests(&mut watched_keepers(seed, true)).is_err()).count();
+    let failures = (0..60).filter(|&seed| run_with_requests(&mut watched_replicators(seed, true)).is_err()).count();
     assert!(failures > 5, "found in {failures} of 60 worlds");
 }
 
 #[test]
 fn promises_to_oneself_come_back_in_order() {
-    let mut world = keepers(WorldSettings::new(3, 3));
+    let mut world = replicators(WorldSettings::new(3, 3));
     for value in 0..200 {
         world.request(NodeId(1), value);
         world.run(Duration::from_micros(30)).expect("nothing breaks");
@@ -231,11 +231,11 @@ struct Cuts {
     cut: Vec<(usize, usize)>,
 }
 
-impl WorldWatch<Keeper, NoApplication> for Cuts {
+impl WorldWatch<Replicator, NoApplication> for Cuts {
     fn handled(
         &mut self,
-        _seen: &ProcessView<'_, Keeper, NoApplication>,
-        effects: &[Effect<Keeper>],
+        _seen: &ProcessView<'_, Replicator, NoApplication>,
+        effects: &[Effect<Replicator>],
     ) -> Result<(), Violation> {
         (self.planned, self.done) = (effects.len(), 0);
         Ok(())
@@ -243,8 +243,8 @@ impl WorldWatch<Keeper, NoApplication> for Cuts {
 
     fn effect(
         &mut self,
-        _seen: &ProcessView<'_, Keeper, NoApplication>,
-        _effect: &Effect<Keeper>,
+        _seen: &ProcessView<'_, Replicator, NoApplication>,
+        _effect: &Effect<Replicator>,
     ) -> Result<(), Violation> {
         self.done += 1;
         Ok(())
@@ -263,8 +263,8 @@ fn a_crash_falls_between_any_two_effects() {
         let mut settings = WorldSettings::new(seed, 3);
         let crash = Fault::new(ms(12), ms(5), FaultKind::Crash { node: NodeId(1) });
         settings.faults = FaultPlan::new([crash]);
-        let mut world: World<Keeper, NoApplication, Cuts> =
-            World::with(settings, |id| Keeper::new(id, 3), Cuts::default(), ());
+        let mut world: World<Replicator, NoApplication, Cuts> =
+            World::with(settings, |id| Replicator::new(id, 3), Cuts::default(), ());
         world.run(ms(30)).expect("nothing is judged");
         // The outbox of the primary's alarm: two messages, two alarms set, and one cancelled.
         assert_eq!(world.watch().cut.len(), 1);
@@ -280,7 +280,7 @@ fn a_crash_falls_between_any_two_effects() {
 fn a_cancelled_alarm_never_rings_and_one_set_anew_rings_once() {
     let mut settings = WorldSettings::new(4, 3);
     settings.record = true;
-    let mut world = keepers(settings);
+    let mut world = replicators(settings);
     world.run(ms(1_000)).expect("nothing breaks");
     let rung: Vec<_> = world.trace().rows().filter(|row| row.verb == TraceVerb::Expire).collect();
     assert!(rung.iter().all(|row| row.text == "0"), "alarm 1 was cancelled");
@@ -346,7 +346,7 @@ fn now_never_goes_back_whatever_clocks_do() {
     for seed in 0..30 {
         let mut settings = swarm(seed, 3);
         settings.clock.drift_ppm_max = 100_000;
-        let mut world = keepers(settings);
+        let mut world = replicators(settings);
         latest.fill(Instant::ZERO);
         for _ in 0..3_000 {
             world.run(ms(1)).expect("nothing is watched");
@@ -438,7 +438,7 @@ fn disks_that_do_not_answer_hold_back_promises_until_they_do() {
     ] {
         let mut settings = WorldSettings::new(10, 3);
         settings.faults = FaultPlan::new([Fault::new(ms(0), ms(100), kind.clone())]);
-        let mut world = keepers(settings);
+        let mut world = replicators(settings);
         world.run(ms(10)).expect("nothing breaks");
         let id = world.request(NodeId(1), 5);
         world.run(ms(85)).expect("nothing breaks");
@@ -452,7 +452,7 @@ fn disks_that_do_not_answer_hold_back_promises_until_they_do() {
 fn a_failed_sync_ends_the_life_and_keeps_its_promises_back() {
     let mut settings = WorldSettings::new(11, 3);
     settings.faults = FaultPlan::new([Fault::new(ms(5), ms(50), FaultKind::FailSync { node: NodeId(2) })]);
-    let mut world = keepers(settings);
+    let mut world = replicators(settings);
     world.run(ms(10)).expect("nothing breaks");
     let id = world.request(NodeId(1), 5);
     world.run(ms(20)).expect("nothing breaks");
@@ -481,7 +481,7 @@ fn peers_hear_of_crashes_and_of_false_ones() {
 fn a_process_takes_several_inputs_before_it_flushes() {
     let mut settings = WorldSettings::new(13, 2);
     settings.poll = ms(4);
-    let mut world = keepers(settings);
+    let mut world = replicators(settings);
     for value in 0..100 {
         world.request(NodeId(1), value);
     }
@@ -537,7 +537,7 @@ struct Pointer {
     crashed: Vec<NodeId>,
 }
 
-impl WorldWatch<Keeper, NoApplication> for Pointer {
+impl WorldWatch<Replicator, NoApplication> for Pointer {
     fn target(&self, whom: NodeId) -> Option<NodeId> {
         [(LEADER, NodeId(2)), (VOTER, NodeId(3))]
             .into_iter()
@@ -556,7 +556,7 @@ fn a_fault_may_befall_whoever_leads_at_the_moment() {
     let mut settings = WorldSettings::new(5, 3);
     let crash = |at, node| Fault::new(ms(at), ms(5), FaultKind::Crash { node });
     settings.faults = FaultPlan::new([crash(10, LEADER), crash(50, VOTER)]);
-    let mut world: World<_, _, _, _> = World::with(settings, |id| Keeper::new(id, 3), Pointer::default(), ());
+    let mut world: World<_, _, _, _> = World::with(settings, |id| Replicator::new(id, 3), Pointer::default(), ());
     world.run(ms(100)).expect("nothing is judged");
     assert_eq!(world.watch().crashed, [NodeId(2), NodeId(3)]);
     assert!(world.nodes().all(|node| world.machine(node).is_some()), "they came back");
@@ -569,7 +569,7 @@ fn a_fault_that_finds_no_leader_draws_one() {
             let mut settings = WorldSettings::new(seed, 3);
             settings.faults =
                 FaultPlan::new([Fault::new(ms(10), Fault::FOR_EVER, FaultKind::Crash { node: LEADER })]);
-            let mut world = keepers(settings);
+            let mut world = replicators(settings);
             world.run(ms(60)).expect("nothing is watched");
             let down: Vec<_> = world.nodes().filter(|&node| world.machine(node).is_none()).collect();
             assert_eq!(down.len(), 1, "{down:?}");

@@ -8,7 +8,7 @@ use coterie::base::wire::{Decode, Encode, VERSION};
 use coterie::cluster::replica::{SnapshotPieces as _, StateMachine as _};
 use coterie::cluster::store::{
     CommandAnswer, Compare, ComparedValue, Comparison, EntryField, EventKind, HistoryExcess, KeyEntry,
-    KeyRange, LeaseTerms, OperationResult, Put, PutLease, QueuePurpose, RangeQuery, ReadAt, Response,
+    KeyRange, LeaseTerms, OperationResult, Put, PutLease, QueuePurpose, RangeQuery, ReadAt, MaybeAnswer,
     SEMANTICS, Sort, SortDirection, Store, StoreAnswer, StoreCommand, StoreLimits, StoreOperation,
     StoreQuery, StoreRefusal, WatchQuery, lock_key, place_key,
 };
@@ -267,8 +267,8 @@ impl Twins {
         }
         self.index += 1;
         let answer = match self.store.execute(self.index, &command.to_bytes()) {
-            Response::Now(answer) => Some(StoreAnswer::from_bytes(answer, VERSION).expect("an answer")),
-            Response::Later => None,
+            MaybeAnswer::Now(answer) => Some(StoreAnswer::from_bytes(answer, VERSION).expect("an answer")),
+            MaybeAnswer::Later => None,
         };
         assert_eq!(answer, self.plain.operate(self.index, command), "{command:?}");
     }
@@ -291,8 +291,8 @@ impl Twins {
             watch.from = self.plain.revision() + 1;
         }
         match self.store.watch(self.last_token, watch.clone()) {
-            Response::Now(answer) => self.watched(&watch, &answer),
-            Response::Later => {
+            MaybeAnswer::Now(answer) => self.watched(&watch, &answer),
+            MaybeAnswer::Later => {
                 assert!(watch.wait);
                 self.watches.push((self.last_token, watch));
             }
@@ -396,7 +396,7 @@ proptest! {
         comes_back(&command);
         comes_back(&query);
         let mut store = Store::default();
-        if let Response::Now(answer) = store.operate(1, command) {
+        if let MaybeAnswer::Now(answer) = store.operate(1, command) {
             comes_back(&answer);
         }
         comes_back(&store.query(&query));
@@ -409,7 +409,7 @@ proptest! {
         let before = store.contents();
         if let Err(refused) = StoreCommand::from_bytes(noise.clone().into(), VERSION) {
             let answer = StoreAnswer { revision: 1, reply: CommandAnswer::Refused(StoreRefusal::Malformed) };
-            prop_assert_eq!(store.execute(1, &noise.clone().into()), Response::Now(answer.to_bytes()), "{}", refused);
+            prop_assert_eq!(store.execute(1, &noise.clone().into()), MaybeAnswer::Now(answer.to_bytes()), "{}", refused);
             prop_assert_eq!(store.contents(), before);
         } else {
             store.execute(1, &noise.clone().into());
@@ -469,12 +469,12 @@ impl Log {
     #[track_caller]
     fn run(&mut self, command: StoreCommand) -> CommandAnswer {
         match self.give(command) {
-            Response::Now(answer) => answer.reply,
-            Response::Later => panic!("it waits"),
+            MaybeAnswer::Now(answer) => answer.reply,
+            MaybeAnswer::Later => panic!("it waits"),
         }
     }
 
-    fn give(&mut self, command: StoreCommand) -> Response<StoreAnswer> {
+    fn give(&mut self, command: StoreCommand) -> MaybeAnswer<StoreAnswer> {
         self.index += 1;
         self.store.operate(self.index, command)
     }
@@ -499,8 +499,8 @@ impl Log {
     fn acquire(&mut self, name: &str, lease: u64) -> Option<CommandAnswer> {
         let (name, value) = (bytes(name), Bytes::new());
         match self.give(StoreCommand::Acquire { name, lease, value, wait: true }) {
-            Response::Now(answer) => Some(answer.reply),
-            Response::Later => None,
+            MaybeAnswer::Now(answer) => Some(answer.reply),
+            MaybeAnswer::Later => None,
         }
     }
 
@@ -809,7 +809,7 @@ fn jepsen_a_watch_from_revision_0_begins_with_what_comes_next() {
     log.put("k", "before");
     let watch =
         WatchQuery { keys: KeyRange::One(bytes("k")), from: 0, previous: true, wait: true, places: true };
-    assert_eq!(log.store.watch(1, watch.clone()), Response::Later);
+    assert_eq!(log.store.watch(1, watch.clone()), MaybeAnswer::Later);
     log.put("other", "");
     assert_eq!(log.store.take_watched(), []);
     log.put("k", "after");
@@ -820,7 +820,7 @@ fn jepsen_a_watch_from_revision_0_begins_with_what_comes_next() {
     assert_eq!(events.len(), 1);
     assert_eq!(events[0].entry.value, "after");
     assert_eq!(events[0].previous.as_ref().map(|entry| &entry.value[..]), Some(&b"before"[..]));
-    assert_eq!((log.store.watch(1, watch), log.store.watches()), (Response::Later, 1));
+    assert_eq!((log.store.watch(1, watch), log.store.watches()), (MaybeAnswer::Later, 1));
     log.store.forget(1);
     assert_eq!(log.store.watches(), 0);
 }
@@ -872,7 +872,7 @@ fn what_is_too_large_is_refused_and_history_is_bounded() {
         Log::with(StoreLimits { request_bytes_max: 100, revisions_max: 10, ..StoreLimits::default() });
     let large = StoreCommand::Put(Put::new(bytes("k"), bytes(&"x".repeat(100))));
     let size = large.to_bytes().len() as u64;
-    let Response::Now(refused) = log.store.execute(1, &large.to_bytes()) else { panic!("it does not wait") };
+    let MaybeAnswer::Now(refused) = log.store.execute(1, &large.to_bytes()) else { panic!("it does not wait") };
     let refused = StoreAnswer::from_bytes(refused, VERSION).expect("an answer");
     assert_eq!(refused.refusal(), Some(StoreRefusal::TooLarge { bytes: size, limit: 100 }));
     for n in 0..100 {
@@ -918,10 +918,10 @@ fn version_1_of_the_store_is_written_as_it_always_was() {
     for (name, command) in examples_of_commands() {
         written.insert(format!("command {name}"), hexadecimal(&command.to_bytes()));
         match log.give(command) {
-            Response::Now(answer) => {
+            MaybeAnswer::Now(answer) => {
                 written.insert(format!("answer {name}"), hexadecimal(&answer.to_bytes()));
             }
-            Response::Later => assert_eq!(name, "acquire, and wait"),
+            MaybeAnswer::Later => assert_eq!(name, "acquire, and wait"),
         }
     }
     for (name, query) in examples_of_queries() {

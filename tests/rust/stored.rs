@@ -1,4 +1,4 @@
-//! Standard worlds of a store hold, and their judge finds planted bugs. Further tests check single guarantees
+//! Standard worlds of a store hold, and their checker finds planted bugs. Further tests check single guarantees
 //! for clients.
 
 use bytes::Bytes;

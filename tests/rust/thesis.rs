@@ -2,7 +2,7 @@
 //!
 //! Each test drives a single member and compares its effects as text, in the notation of
 //! `src/cluster/raft/display.rs`: `→2 …` is sent at once, and `⇒2 …` once the disk has what was persisted before.
-//! Tests that need several members are in `tests/scripts`.
+//! Tests that need several members are in `tests/raft-scenarios`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -885,7 +885,7 @@ mod clients {
         assert!(leader.now - begun <= ELECTION * 2);
     }
 
-    /// A large message can take longer than any time-out. Meanwhile the network reports signs of life.
+    /// A large message can take longer than any timeout. Meanwhile the network reports signs of life.
     #[test]
     fn outlive_a_message_that_takes_long() {
         let mut leader = Member::leading(3, 2, &[1]);
@@ -963,7 +963,7 @@ mod pre_vote {
         assert_eq!(member.hears(3, yes)[0], "Persist HardState term=2 vote=1");
     }
 
-    /// §9.6: the answer to a pre-vote binds the voter to nothing: its term, vote and journal stay as they
+    /// §9.6: the answer to a pre-vote binds the voter to nothing: its term, vote and write-ahead log stay as they
     /// are.
     #[test]
     fn changes_nothing_at_the_voter() {

@@ -1,13 +1,13 @@
 //! Upgrades from one release to the next. Data of version 1 can be read by this build, and by a build with a
 //! raised version (`make test-upgrade`). Data of a later version are refused, with an error that says so.
 //!
-//! `tests/data/member-v1.json` has what a member of version 1 leaves on its disk: the files of its journal,
+//! `tests/data/member-v1.json` has what a member of version 1 leaves on its disk: the files of its write-ahead log,
 //! and a snapshot. `member-v2.json` has the same for version 2.
 
 use bytes::Bytes;
 use coterie::base::id::NodeId;
 use coterie::base::protocol::Application;
-use coterie::base::wal::{FolderAccess, MemoryFiles, Wal, WalError, WalSettings};
+use coterie::base::wal::{DirectoryAccess, MemoryFiles, Wal, WalError, WalSettings};
 use coterie::base::wire::frame::{self, BadFrame};
 use coterie::base::wire::{Decode, Encode, VERSION, VERSION_MIN};
 use coterie::cluster::raft::{
@@ -42,7 +42,7 @@ fn version_2_of_a_member_is_written_as_it_always_was() {
 
 #[test]
 fn a_journal_of_version_1_is_read_and_goes_on() {
-    let mut files = folder(&journal_of_version_1());
+    let mut files = directory(&journal_of_version_1());
     let (mut wal, recovery) = Wal::open(&mut files, SETTINGS).expect("a journal of version 1");
     assert_eq!(recovery.decode::<RaftRecord>(), Ok(records()));
     assert!(recovery.records.iter().all(|stored| stored.version == FIRST));
@@ -89,7 +89,7 @@ fn messages_of_version_1_are_read_from_their_frames() {
 }
 
 /// Except for the version, this build writes what version 1 wrote, with three additions: a mark at the end of
-/// each file of the journal, the owners of sessions, and the semantics by which the store works. Therefore the tests
+/// each file of the write-ahead log, the owners of sessions, and the semantics by which the store works. Therefore the tests
 /// below, in which this build refuses a later version, also show how a build of version 1 refuses data of this build.
 #[test]
 fn what_this_build_writes_is_what_version_1_wrote_but_for_the_version() {
@@ -123,7 +123,7 @@ fn a_later_version_is_refused_with_an_error_that_says_so() {
     let (name, newest) = files.iter_mut().next_back().expect("a segment");
     say_another_version(newest, later);
     let segment = name.clone();
-    let mut files = folder(&files);
+    let mut files = directory(&files);
     let before = files.clone().used();
     let error = Wal::open(&mut files, SETTINGS).expect_err("a later version");
     assert_eq!(error, WalError::UnknownVersion { segment: segment.clone(), version: later });
@@ -150,7 +150,7 @@ fn a_later_version_is_refused_with_an_error_that_says_so() {
 
 // ── What a member leaves on its disk ───────────────────────────────────────────────────────────────────────
 
-/// Returns the records that the journal has in the end: a checkpoint, and the records after it.
+/// Returns the records that the write-ahead log has in the end: a checkpoint, and the records after it.
 fn records() -> Vec<RaftRecord> {
     let pins = pinned("wire");
     ["record Checkpoint", "record HardState", "record Append"]
@@ -159,7 +159,7 @@ fn records() -> Vec<RaftRecord> {
         .collect()
 }
 
-/// Returns the files of a journal as this build writes them in a version.
+/// Returns the files of a write-ahead log as this build writes them in a version.
 fn journal(version: u16) -> BTreeMap<String, Vec<u8>> {
     let pins = pinned("wire");
     let identity = RaftRecord::from_bytes(bytes_of(&pins["record Identity"]), FIRST).expect("a record");
@@ -188,15 +188,15 @@ fn journal_of_version_1() -> BTreeMap<String, Vec<u8>> {
     files
 }
 
-fn folder(files: &BTreeMap<String, Vec<u8>>) -> MemoryFiles {
-    let mut folder = MemoryFiles::new();
+fn directory(files: &BTreeMap<String, Vec<u8>>) -> MemoryFiles {
+    let mut directory = MemoryFiles::new();
     for (name, bytes) in files {
-        folder.create(name, 0).expect("it is not there");
-        folder.write(name, 0, bytes).expect("the disk has room");
-        folder.sync(name).expect("the disk is sound");
+        directory.create(name, 0).expect("it is not there");
+        directory.write(name, 0, bytes).expect("the disk has room");
+        directory.sync(name).expect("the disk is sound");
     }
-    folder.sync_folder().expect("the disk is sound");
-    folder
+    directory.sync_directory().expect("the disk is sound");
+    directory
 }
 
 /// Returns the machine of a member that has executed all pinned commands of the store, with a session and

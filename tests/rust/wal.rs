@@ -1,9 +1,9 @@
-//! After any crash the journal has everything that was synced, and damage is reported.
+//! After any crash the write-ahead log has everything that was synced, and damage is reported.
 
 use coterie::base::id::NodeId;
 use coterie::base::random::Random;
 use coterie::base::wal::{
-    FileAction, FileError, FileErrorReason, FileOperation, FolderAccess, MemoryFiles, Recovery, SyncPlan,
+    FileAction, FileError, FileErrorReason, FileOperation, DirectoryAccess, MemoryFiles, Recovery, SyncPlan,
     Wal, WalError, WalSettings,
 };
 use coterie::base::wire::{Encode, VERSION};
@@ -61,7 +61,7 @@ fn rot_is_an_error_or_harmless_and_never_a_shorter_journal() {
 }
 
 #[test]
-fn an_empty_folder_is_an_empty_journal() {
+fn an_empty_directory_is_an_empty_journal() {
     let mut files = MemoryFiles::new();
     let (mut wal, recovery) = open(&mut files);
     assert_eq!(recovery, Recovery::default());
@@ -179,8 +179,8 @@ fn rebello_2020_after_a_failed_sync_a_restart_writes_again_what_only_the_page_ca
         }
         files.fail_next(FileAction::Sync);
         wal.end_sync(failing.run(&mut files)).expect_err("the sync failed");
-        // Sync the names in the folder, which are not part of this test.
-        files.sync_folder().expect("synced");
+        // Sync the names in the directory, which are not part of this test.
+        files.sync_directory().expect("synced");
         let mut without_power = files.clone();
         without_power.crash(|bound| bound - 1);
         without_power.crash(|bound| bound - 1);
@@ -257,8 +257,8 @@ fn a_missing_segment_is_an_error() {
     assert_eq!(error, WalError::Missing { segment: "0000000000000003.wal".to_owned() });
 }
 
-/// The numbers of segments are limited. If the files of a journal are renumbered to the last numbers, the
-/// journal can be read, but accepts no record that the next start would not find.
+/// The numbers of segments are limited. If the files of a write-ahead log are renumbered to the last numbers, the
+/// write-ahead log can be read, but accepts no record that the next start would not find.
 #[test]
 fn whoever_renumbers_a_journal_to_the_end_of_numbers_gets_nothing_written_that_is_lost() {
     let last: u64 = 1 << 62;
@@ -300,7 +300,7 @@ fn renumber(files: &mut MemoryFiles, number: u64) {
     files.create(&file, 0).expect("it is not there");
     files.write(&file, 0, &bytes).expect("the disk has room");
     files.sync(&file).expect("the disk is sound");
-    files.sync_folder().expect("the disk is sound");
+    files.sync_directory().expect("the disk is sound");
 }
 
 #[test]
@@ -314,8 +314,8 @@ fn stale_bytes_of_another_segment_are_never_read() {
         }
         (files, wal)
     };
-    // The disk had an older journal before it was wiped. The third batch of that journal's first segment now
-    // lies right behind the new journal's checkpoint, and has the number that is expected there.
+    // The disk had an older write-ahead log before it was wiped. The third batch of that log's first segment now
+    // lies right behind the new write-ahead log's checkpoint, and has the number that is expected there.
     let (mut wiped, _) = journal(&[b"one", b"two", b"stale"]);
     let old = wiped.read("0000000000000001.wal").expect("three batches");
     // In the old file, a mark follows the batch.
@@ -495,7 +495,7 @@ fn files_of_others_are_left_alone() {
     assert_eq!(files.list().expect("listed").len(), 5);
 }
 
-/// The fuzz target `a_folder_of_segments` has found this case.
+/// The fuzz target `a_directory_of_segments` has found this case.
 #[test]
 fn numbers_that_no_journal_reaches_are_none_of_ours() {
     let (files, _) = with_an_old_journal();
@@ -577,7 +577,7 @@ fn braft_461_462_disk_full_while_the_checkpoint_is_written_keeps_the_old_log() {
         let (_, recovery) = open(&mut files);
         assert_eq!(bytes(&recovery), OLD);
     }
-    // Without a power loss the journal is the same. Recovery has deleted the file that was begun, so there is
+    // Without a power loss the write-ahead log is the same. Recovery has deleted the file that was begun, so there is
     // room again.
     let (mut wal, recovery) = open(&mut files);
     assert_eq!(bytes(&recovery), OLD);
@@ -702,7 +702,7 @@ fn bytes(recovery: &Recovery) -> Vec<Vec<u8>> {
     recovery.records.iter().map(|record| record.bytes.to_vec()).collect()
 }
 
-/// A simple model of the journal that keeps all records in memory. The test compares the journal with it.
+/// A simple model of the write-ahead log that keeps all records in memory. The test compares the real one with it.
 #[derive(Default)]
 struct Journal {
     /// All records that were written and not lost. `true` marks a checkpoint.
@@ -713,12 +713,12 @@ struct Journal {
 }
 
 impl Journal {
-    /// Runs one process: opens the journal (sometimes with crashes meanwhile), writes to it, and ends with a
-    /// crash or a kill. Returns whether the journal had a torn end.
+    /// Runs one process: opens the write-ahead log (sometimes with crashes meanwhile), writes to it, and ends with a
+    /// crash or a kill. Returns whether the write-ahead log had a torn end.
     fn live(&mut self, files: &mut MemoryFiles, random: &mut Random, seed: u64) -> bool {
         while random.below(3) == 0 {
             files.halt_after(random.below(8));
-            // An error means that the process died while it opened the journal. Otherwise it dies without
+            // An error means that the process died while it opened the write-ahead log. Otherwise it dies without
             // having written anything.
             let died = Wal::open(files, SMALL);
             assert!(matches!(died, Ok(_) | Err(WalError::Disk(_))), "seed {seed}: {died:?}");

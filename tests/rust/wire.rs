@@ -305,7 +305,7 @@ enum Example {
     Record(RaftRecord),
     Value(WireValue),
     Frame(Frame),
-    /// The first segment of a journal with these records, each synced.
+    /// The first segment of a write-ahead log with these records, each synced.
     Segment(Vec<RaftRecord>),
 }
 
@@ -341,9 +341,9 @@ impl Example {
             }
             Self::Segment(records) => {
                 let mut files = MemoryFiles::new();
-                coterie::base::wal::FolderAccess::create(&mut files, "0000000000000001.wal", 0)
+                coterie::base::wal::DirectoryAccess::create(&mut files, "0000000000000001.wal", 0)
                     .expect("created");
-                coterie::base::wal::FolderAccess::write(&mut files, "0000000000000001.wal", 0, &bytes)
+                coterie::base::wal::DirectoryAccess::write(&mut files, "0000000000000001.wal", 0, &bytes)
                     .expect("written");
                 let (_, recovery) = Wal::open(&mut files, WalSettings::default()).expect("a sound journal");
                 assert_eq!(recovery.decode::<RaftRecord>().as_ref(), Ok(records), "{name}");

@@ -54,7 +54,7 @@ fn a_follower_whose_next_entry_is_compacted_gets_the_snapshot() {
     }
 }
 
-/// Followers that were away need new snapshots, and members restart from journals that have more than their memory had.
+/// Followers that were away need new snapshots, and members restart from write-ahead logs that have more than their memory had.
 #[test]
 fn standard_worlds_hold_though_members_keep_little_of_the_log_in_memory() {
     let mut shorter = 0;

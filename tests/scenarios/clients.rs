@@ -34,8 +34,8 @@ pub struct RaftClientScript {
     operations: u64,
 }
 
-/// The shortest time-out of a calm client.
-const PATIENCE: Duration = Duration::from_millis(500);
+/// The shortest timeout of a calm client.
+const CALM_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 /// A command without a meaning.
 const BALLAST: [u8; 15] = [0; 15];
 
@@ -84,7 +84,7 @@ impl SimulatedClient for RaftClient {
         let drawn = NodeId(1 + self.random.below(script.members));
         // One request in ten goes to any member, so that followers are asked, too.
         let node = self.leader.filter(|_| self.random.below(10) > 0).unwrap_or(drawn);
-        let timeout = if is_calm { workload.timeout.max(PATIENCE) } else { workload.timeout };
+        let timeout = if is_calm { workload.timeout.max(CALM_TIMEOUT_MIN) } else { workload.timeout };
         let deadline = asks.clock(node) + timeout;
         let key = self.random.below(workload.keys);
         let reads = if is_calm { workload.reads.min(500) } else { workload.reads };
@@ -94,7 +94,7 @@ impl SimulatedClient for RaftClient {
             script.operations += 1;
             let put = PutKey { operation: script.operations, key };
             let ballast = if is_calm { 0 } else { self.random.below(workload.ballast + 1) };
-            // Ballast is one byte too short for a `PutKey`, so the application and the judge skip it.
+            // Ballast is one byte too short for a `PutKey`, so the application and the checker skip it.
             let ballast = std::iter::repeat_n(&BALLAST[..], ballast as usize);
             let mut put = put.to_bytes().to_vec();
             put.resize(put.len().max(workload.put_bytes), 0);

@@ -1,4 +1,4 @@
-//! The judge of the standard world. It passes events to the judges of `check`, as plain values.
+//! The checker of the standard world. It passes events to the checkers of `check`, as plain values.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +38,7 @@ enum Operation {
 }
 
 impl StandardJudge {
-    /// Returns the judge of a new world. From `whole` on, a quorum is healthy and progress is expected.
+    /// Returns the checker of a new world. From `whole` on, a quorum is healthy and progress is expected.
     pub fn new(whole: Option<Instant>) -> Self {
         let mut progress = ProgressJudge::new(PROGRESS_BOUND);
         if let Some(whole) = whole {

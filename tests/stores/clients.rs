@@ -622,7 +622,7 @@ impl StoreClient {
         self.watch = Some(Watching { id: None, keys, from, checks: false, places });
     }
 
-    /// Handles an answer. After a time-out, the outcome is unknown.
+    /// Handles an answer. After a timeout, the outcome is unknown.
     fn learn(&mut self, intent: Intent, answer: Result<replica::MemberAnswer, ReplicaError>) {
         match (intent, answer) {
             (Intent::Session, Ok(replica::MemberAnswer::Session(session))) => {

@@ -1,6 +1,6 @@
-//! The judge of a store's world.
+//! The checker of a store's world.
 //!
-//! The judge of all replicated stores applies the log to a reference store, which is like those of the members. This
+//! The checker of all replicated stores applies the log to a reference store, which is like those of the members. This
 //! one applies the log to a plain store as well (`Plain`), which defines the meaning of each entry. From time to time
 //! the two stores are compared in full. Locks, leases, watches and sessions are judged by what their holders believe.
 

@@ -168,8 +168,8 @@ impl Scenario {
         let operator = self.orders.map(|orders| Operator::new(seed, members, orders));
         let patrons = clients::patrons(seed, members, self.clients.clone(), operator);
         // Allow for elections, and for clients that wait in vain.
-        let patience = (self.replica.raft.election_timeout * 20).max(self.clients.timeout * 12);
-        let judge = Judge::new(&self, PROGRESS_BOUND.max(patience));
+        let recovery_time = (self.replica.raft.election_timeout * 20).max(self.clients.timeout * 12);
+        let judge = Judge::new(&self, PROGRESS_BOUND.max(recovery_time));
         let settings = self.replica;
         let make = move |id| Replica::new(id, settings.clone()).expect("settings that work");
         World::with(self.world, make, judge, patrons)

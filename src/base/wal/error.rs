@@ -1,9 +1,9 @@
-//! The errors of a journal, and how to recover from them.
+//! The errors of a write-ahead log, and how to recover from them.
 
 use super::FileError;
 use crate::base::wire::{Malformed, VERSION, VERSION_MIN};
 
-/// Why a journal cannot be opened, or cannot be used any more.
+/// Why a write-ahead log cannot be opened, or cannot be used any more.
 ///
 /// After any error but [`WalError::TooLarge`], the member must stop. Records that were durable are not
 /// changed.
@@ -18,7 +18,7 @@ pub enum WalError {
     /// promises.
     ///
     /// To recover, if a majority of the other members is intact, remove this member from the cluster and add
-    /// it again with an empty folder; it receives all data from them. Otherwise restore the file from a copy
+    /// it again with an empty directory; it receives all data from them. Otherwise restore the file from a copy
     /// of the disk.
     #[error(
         "{segment} is damaged at byte {offset}, where there should be {what}; remove this member from the \
@@ -32,7 +32,7 @@ pub enum WalError {
         /// What was expected at this offset.
         what: &'static str,
     },
-    /// A file of the journal is missing. Recover as from [`WalError::Rotten`].
+    /// A file of the write-ahead log is missing. Recover as from [`WalError::Rotten`].
     #[error(
         "{segment} is missing; remove this member from the cluster and add it again with an empty folder, or \
          restore the file"
@@ -72,7 +72,7 @@ pub enum WalError {
         /// The greatest number of bytes that may be queued.
         limit: usize,
     },
-    /// The greatest number of a segment or a batch is reached. No journal gets there by writing, so files
+    /// The greatest number of a segment or a batch is reached. No write-ahead log gets there by writing, so files
     /// were renamed. Recover as from [`WalError::Rotten`].
     #[error(
         "the journal's files have numbers that are too large, probably because files were renamed; remove \

@@ -1,14 +1,14 @@
-//! Access to the folder of a journal.
+//! Access to the directory of a write-ahead log.
 
 use bytes::Bytes;
 use std::fmt;
 
-/// A folder of files. Calls may block. Only [`Wal::open`](super::Wal::open),
+/// A directory of files. Calls may block. Only [`Wal::open`](super::Wal::open),
 /// [`Wal::accept_loss`](super::Wal::accept_loss) and a running [`SyncPlan`](super::SyncPlan) make them.
 ///
 /// The contents of a file survive a power failure once the file was synced; the creation and the removal of a
-/// file do once the folder was synced.
-pub trait FolderAccess {
+/// file do once the directory was synced.
+pub trait DirectoryAccess {
     /// Returns the names of all files.
     fn list(&mut self) -> Result<Vec<String>, FileError>;
 
@@ -29,7 +29,7 @@ pub trait FolderAccess {
     fn sync(&mut self, file: &str) -> Result<(), FileError>;
 
     /// Makes the creation and the removal of files durable.
-    fn sync_folder(&mut self) -> Result<(), FileError>;
+    fn sync_directory(&mut self) -> Result<(), FileError>;
 
     /// Removes a file.
     fn remove(&mut self, file: &str) -> Result<(), FileError>;
@@ -38,19 +38,19 @@ pub trait FolderAccess {
 /// The kind of an operation on files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FileAction {
-    /// [`FolderAccess::list`].
+    /// [`DirectoryAccess::list`].
     List,
-    /// [`FolderAccess::read`].
+    /// [`DirectoryAccess::read`].
     Read,
-    /// [`FolderAccess::create`].
+    /// [`DirectoryAccess::create`].
     Create,
-    /// [`FolderAccess::write`].
+    /// [`DirectoryAccess::write`].
     Write,
-    /// [`FolderAccess::sync`].
+    /// [`DirectoryAccess::sync`].
     Sync,
-    /// [`FolderAccess::sync_folder`].
-    SyncFolder,
-    /// [`FolderAccess::remove`].
+    /// [`DirectoryAccess::sync_directory`].
+    SyncDirectory,
+    /// [`DirectoryAccess::remove`].
     Remove,
 }
 
@@ -71,7 +71,7 @@ pub enum FileErrorReason {
 pub struct FileError {
     /// The operation that failed.
     pub action: FileAction,
-    /// The name of the file; empty for the folder.
+    /// The name of the file; empty for the directory.
     pub file: String,
     /// Why the operation has failed.
     pub reason: FileErrorReason,
@@ -85,7 +85,7 @@ impl fmt::Display for FileAction {
             Self::Create => "create",
             Self::Write => "write",
             Self::Sync => "sync",
-            Self::SyncFolder => "sync the folder",
+            Self::SyncDirectory => "sync the folder",
             Self::Remove => "remove",
         })
     }

@@ -1,10 +1,10 @@
-//! A simulated folder in memory, which loses data in a crash as a real disk does.
+//! A simulated directory in memory, which loses data in a crash as a real disk does.
 
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::segment::SECTOR;
-use super::{FileAction, FileError, FileErrorReason, FolderAccess};
+use super::{FileAction, FileError, FileErrorReason, DirectoryAccess};
 
 /// Files in memory that separate durable data from data that is not synced yet, and simulate the faults of
 /// disks.
@@ -18,7 +18,7 @@ pub struct MemoryFiles {
     durable: BTreeMap<String, FileId>,
     /// The present names.
     names: BTreeMap<String, FileId>,
-    /// The changes of names since the folder was last synced: the file that was created, or `None` for a
+    /// The changes of names since the directory was last synced: the file that was created, or `None` for a
     /// removal.
     name_changes: Vec<(String, Option<FileId>)>,
     born: u64,
@@ -59,19 +59,19 @@ struct FileWrite {
 }
 
 impl MemoryFiles {
-    /// Returns an empty folder.
+    /// Returns an empty directory.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Returns an empty folder on a disk that allocates the space of its files in advance.
+    /// Returns an empty directory on a disk that allocates the space of its files in advance.
     pub fn preallocating() -> Self {
         Self { preallocates: true, ..Self::default() }
     }
 
     /// Simulates a power failure. A random part of the data that was not synced survives: of each file,
     /// either a prefix of the writes with the last one torn, or any sectors of any writes; of the changes of
-    /// names, any. (A killed process loses nothing: to simulate that, just drop the journal.)
+    /// names, any. (A killed process loses nothing: to simulate that, just drop the write-ahead log.)
     pub fn crash(&mut self, mut below: impl FnMut(u64) -> u64) {
         for file in self.files.values_mut() {
             file.lose(&mut below);
@@ -149,7 +149,7 @@ impl MemoryFiles {
     }
 
     /// Makes the disk report success for operations of this kind without doing them. Affects only
-    /// [`FileAction::Sync`] and [`FileAction::SyncFolder`], because other omissions are noticed at once. This
+    /// [`FileAction::Sync`] and [`FileAction::SyncDirectory`], because other omissions are noticed at once. This
     /// lets a test check that its own checks notice lost data.
     pub fn ignore(&mut self, action: FileAction) {
         self.ignored.insert(action);
@@ -205,7 +205,7 @@ impl MemoryFiles {
     }
 }
 
-impl FolderAccess for MemoryFiles {
+impl DirectoryAccess for MemoryFiles {
     fn list(&mut self) -> Result<Vec<String>, FileError> {
         self.begin(FileAction::List, "")?;
         Ok(self.names.keys().cloned().collect())
@@ -273,9 +273,9 @@ impl FolderAccess for MemoryFiles {
         Ok(())
     }
 
-    fn sync_folder(&mut self) -> Result<(), FileError> {
-        self.begin(FileAction::SyncFolder, "")?;
-        if self.ignored.contains(&FileAction::SyncFolder) {
+    fn sync_directory(&mut self) -> Result<(), FileError> {
+        self.begin(FileAction::SyncDirectory, "")?;
+        if self.ignored.contains(&FileAction::SyncDirectory) {
             return Ok(());
         }
         for (name, file) in std::mem::take(&mut self.name_changes) {

@@ -1,5 +1,5 @@
-//! The journal: a write-ahead log that survives crashes. It consists of segments of checksummed batches,
-//! which it reads and writes through a small [`FolderAccess`] trait. The journal itself opens no files and
+//! The write-ahead log, which survives crashes. It consists of segments of checksummed batches,
+//! which it reads and writes through a small [`DirectoryAccess`] trait. The write-ahead log itself opens no files and
 //! never blocks.
 //!
 //! ```text
@@ -9,12 +9,12 @@
 //!   durable: 1 … n  ◄── end_sync ─┘        what it covered is safe: promises may leave
 //! ```
 //!
-//! **Operations are values.** After [`Wal::open`], the journal itself never touches a file.
+//! **Operations are values.** After [`Wal::open`], the write-ahead log itself never touches a file.
 //! [`Wal::begin_sync`] takes all queued records (group commit) and returns a [`SyncPlan`]: the operations
 //! that make them durable, in order. A member's sync thread runs the plan; a simulated disk runs it step by
 //! step, chooses how long each step takes, and may crash between any two steps. Only one plan runs at a time.
 //! A failed plan is never retried, because after a failed fsync the contents of the disk are unknown (Rebello
-//! and others, "Can Applications Recover from fsync Failures?", ATC 2020). The journal is then
+//! and others, "Can Applications Recover from fsync Failures?", ATC 2020). The write-ahead log is then
 //! [poisoned](WalError::Poisoned), and only a restart can read what is on the disk.
 //!
 //! # On disk
@@ -45,8 +45,8 @@
 //! - a file that ends directly after its last batch, or earlier, was cut short. (Files of version 1 may be
 //!   that short.)
 //!
-//! A checkpoint opens a new segment. Older segments are removed once the checkpoint is durable and the folder
-//! is synced, so one complete journal exists at every moment, the old or the new. Recovery begins at the
+//! A checkpoint opens a new segment. Older segments are removed once the checkpoint is durable and the directory
+//! is synced, so one complete write-ahead log exists at every moment, the old or the new. Recovery begins at the
 //! newest valid checkpoint. Before it returns the records, it writes the last batch again and syncs it,
 //! because the batch may exist only in the page cache: a killed process may not have synced it, or its sync
 //! may have failed.
@@ -59,7 +59,7 @@ mod segment;
 mod sync;
 
 pub use error::WalError;
-pub use files::{FileAction, FileError, FileErrorReason, FolderAccess};
+pub use files::{FileAction, FileError, FileErrorReason, DirectoryAccess};
 pub use memory::MemoryFiles;
 pub use recovery::{Recovery, StoredRecord, TornEnd};
 pub use sync::{FileOperation, SyncPlan};
@@ -71,7 +71,7 @@ use segment::{BatchHeader, SegmentHeader};
 /// The greatest size of the queue, in bytes, because the length of a batch must fit its header.
 const QUEUE_BYTES_MAX: usize = 1 << 30;
 
-/// The settings of the journal's files.
+/// The settings of the write-ahead log's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WalSettings {
     /// The size at which the next segment is begun, in bytes, which is also allocated for each segment in
@@ -88,13 +88,13 @@ impl Default for WalSettings {
     }
 }
 
-/// A journal. An appended record is durable once a [`SyncPlan`] that covers it is done.
+/// A write-ahead log. An appended record is durable once a [`SyncPlan`] that covers it is done.
 #[derive(Debug)]
 pub struct Wal {
     settings: WalSettings,
     disk: DiskContents,
     queue: NextBatch,
-    /// The number of records that were appended since the journal was opened.
+    /// The number of records that were appended since the write-ahead log was opened.
     appended: u64,
     /// The number of these records that are durable.
     durable: u64,
@@ -103,7 +103,7 @@ pub struct Wal {
     poisoned: bool,
 }
 
-/// The extent of the journal on the disk, including the running sync.
+/// The extent of the write-ahead log on the disk, including the running sync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct DiskContents {
     /// The oldest segment.
@@ -128,9 +128,9 @@ struct NextBatch {
 }
 
 impl Wal {
-    /// Opens a journal: reads its records, repairs a torn tail, and makes sure that all returned records are
+    /// Opens a write-ahead log: reads its records, repairs a torn tail, and makes sure that all returned records are
     /// durable. For this it writes the last batch again, because its sync may never have finished.
-    pub fn open(files: &mut impl FolderAccess, settings: WalSettings) -> Result<(Self, Recovery), WalError> {
+    pub fn open(files: &mut impl DirectoryAccess, settings: WalSettings) -> Result<(Self, Recovery), WalError> {
         let (disk, recovery) = recovery::recover(files, settings.version)?;
         let wal = Self {
             settings,
@@ -145,14 +145,14 @@ impl Wal {
     }
 
     /// Discards everything after the first damage, so that [`Wal::open`] can succeed with the records before
-    /// it. Promises are lost by this. Returns where the journal was cut off, or `None` if nothing is damaged.
+    /// it. Promises are lost by this. Returns where the write-ahead log was cut off, or `None` if nothing is damaged.
     /// Fails if nothing usable would be left.
-    pub fn accept_loss(files: &mut impl FolderAccess) -> Result<Option<TornEnd>, WalError> {
+    pub fn accept_loss(files: &mut impl DirectoryAccess) -> Result<Option<TornEnd>, WalError> {
         recovery::accept_loss(files)
     }
 
     /// Queues a record. Returns its position: the record is durable once [`Wal::durable`] has reached this
-    /// position. Positions count from 1 each time the journal is opened.
+    /// position. Positions count from 1 each time the write-ahead log is opened.
     pub fn append(&mut self, record: &[u8]) -> Result<u64, WalError> {
         self.push(record.len(), |out| out.extend_from_slice(record))
     }
@@ -174,7 +174,7 @@ impl Wal {
     }
 
     /// Returns the operations that make all queued records durable. Returns `None` if the queue is empty,
-    /// another sync is running, or the journal is poisoned.
+    /// another sync is running, or the write-ahead log is poisoned.
     pub fn begin_sync(&mut self) -> Option<SyncPlan> {
         // One plan at a time: recovery relies on a batch being written only when all before it are durable.
         if self.poisoned || self.under_way.is_some() || self.queue.count == 0 {
@@ -201,10 +201,10 @@ impl Wal {
         sync.push(FileOperation::Write { file: name.clone(), offset: self.disk.end, bytes: batch });
         sync.push(FileOperation::Sync { file: name.clone() });
         if opens {
-            // Without its name in the folder, a power failure may lose the new file although it was synced.
-            sync.push(FileOperation::SyncFolder);
+            // Without its name in the directory, a power failure may lose the new file although it was synced.
+            sync.push(FileOperation::SyncDirectory);
         }
-        // The order matters: the checkpoint must be durable, and its name in the folder, before the old
+        // The order matters: the checkpoint must be durable, and its name in the directory, before the old
         // segments go.
         if checkpoint && before.newest > 0 {
             for old in before.oldest..=before.newest {
@@ -221,7 +221,7 @@ impl Wal {
         Some(sync)
     }
 
-    /// Handles the outcome of the running sync. Returns [`Wal::durable`]. An error poisons the journal for
+    /// Handles the outcome of the running sync. Returns [`Wal::durable`]. An error poisons the write-ahead log for
     /// good.
     pub fn end_sync(&mut self, outcome: Result<(), FileError>) -> Result<u64, WalError> {
         if self.poisoned {
@@ -299,7 +299,7 @@ impl Wal {
         // was certainly cut.
         sync.push(FileOperation::Sync { file: file.clone() });
         sync.push(FileOperation::Write { file, offset: 0, bytes: header.to_bytes() });
-        // A new journal has no oldest segment until here.
+        // A new write-ahead log has no oldest segment until here.
         self.disk.oldest = self.disk.oldest.max(1);
         self.disk.newest = segment;
         self.disk.end = SegmentHeader::SIZE;

@@ -1,4 +1,4 @@
-//! Recovery: reads and repairs a journal after a crash.
+//! Recovery: reads and repairs a write-ahead log after a crash.
 
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -8,10 +8,10 @@ use std::sync::Arc;
 use super::segment::{
     MARK_BYTES, RecordBatch, SegmentHeader, has_later, is_torn, length_min, mark, name, number,
 };
-use super::{DiskContents, FolderAccess, WalError};
+use super::{DiskContents, DirectoryAccess, WalError};
 use crate::base::wire::{Decode, VERSION, VERSION_MIN};
 
-/// The records of a journal that was opened.
+/// The records of a write-ahead log that was opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recovery {
     /// The records from the newest checkpoint on, in order, including the checkpoint. All are durable.
@@ -20,7 +20,7 @@ pub struct Recovery {
     pub repaired: Option<TornEnd>,
 }
 
-/// A record that was written before the journal was opened.
+/// A record that was written before the write-ahead log was opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredRecord {
     /// The version of the encoding in which it was written.
@@ -33,7 +33,7 @@ pub struct StoredRecord {
     pub bytes: Bytes,
 }
 
-/// The incomplete end of a journal, whose write a crash has interrupted. None of it was promised.
+/// The incomplete end of a write-ahead log, whose write a crash has interrupted. None of it was promised.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornEnd {
     /// The file.
@@ -60,9 +60,9 @@ impl StoredRecord {
     }
 }
 
-/// Reads the journal, repairs a torn end, and makes the records durable.
+/// Reads the write-ahead log, repairs a torn end, and makes the records durable.
 pub(super) fn recover(
-    files: &mut impl FolderAccess,
+    files: &mut impl DirectoryAccess,
     version: u16,
 ) -> Result<(DiskContents, Recovery), WalError> {
     let present: BTreeSet<u64> = files.list()?.iter().filter_map(|file| number(file)).collect();
@@ -78,9 +78,9 @@ pub(super) fn recover(
     if let Some(tail) = &walk.tail {
         write_again(files, &chain[tail.position], tail, walk.batch)?;
     }
-    // A killed process may have created the newest segment without syncing the folder.
+    // A killed process may have created the newest segment without syncing the directory.
     if !present.is_empty() {
-        files.sync_folder()?;
+        files.sync_directory()?;
     }
     // Removes the segments that the checkpoint has replaced. Only now is the checkpoint certainly durable.
     for old in present.range(..oldest) {
@@ -91,7 +91,7 @@ pub(super) fn recover(
 
 /// Overwrites a torn end with zeros. The file keeps its length, because a shorter file would be taken for one
 /// that was cut short.
-fn zero_torn_end(files: &mut impl FolderAccess, torn: &TornEnd) -> Result<(), WalError> {
+fn zero_torn_end(files: &mut impl DirectoryAccess, torn: &TornEnd) -> Result<(), WalError> {
     match torn.offset {
         0 => files.remove(&torn.segment)?,
         offset => {
@@ -104,7 +104,7 @@ fn zero_torn_end(files: &mut impl FolderAccess, torn: &TornEnd) -> Result<(), Wa
 }
 
 /// See [`Wal::accept_loss`](super::Wal::accept_loss).
-pub(super) fn accept_loss(files: &mut impl FolderAccess) -> Result<Option<TornEnd>, WalError> {
+pub(super) fn accept_loss(files: &mut impl DirectoryAccess) -> Result<Option<TornEnd>, WalError> {
     let present: BTreeSet<u64> = files.list()?.iter().filter_map(|file| number(file)).collect();
     let mut chain = chain(files, &present)?;
     let mut lost = None;
@@ -122,20 +122,20 @@ pub(super) fn accept_loss(files: &mut impl FolderAccess) -> Result<Option<TornEn
         }
         let torn = TornEnd { segment, offset: if is_first_batch { 0 } else { offset } };
         // The later segments depend on the lost records, so they are removed, too: the newest first, each for good,
-        // because no later run accepts a journal with a gap.
+        // because no later run accepts a write-ahead log with a gap.
         for later in chain.drain(position + 1..).rev() {
             files.remove(&name(later.number))?;
-            files.sync_folder()?;
+            files.sync_directory()?;
         }
         zero_torn_end(files, &torn)?;
         if torn.offset > 0 {
             files.sync(&torn.segment)?;
         }
-        files.sync_folder()?;
+        files.sync_directory()?;
         // The repaired segment is read again, and the next round checks the result.
         let damaged = chain.remove(position);
         if torn.offset > 0 {
-            chain.push(FoundSegment::read(files, damaged.number)?);
+            chain.push(StoredSegment::read(files, damaged.number)?);
         }
         lost = Some(torn);
     }
@@ -146,8 +146,8 @@ pub(super) fn accept_loss(files: &mut impl FolderAccess) -> Result<Option<TornEn
 /// batch was read from the page cache (Rebello and others, ATC 2020, §3.4). The batches before it were synced
 /// before it was begun. A torn write of the same bytes over themselves changes nothing.
 fn write_again(
-    files: &mut impl FolderAccess,
-    segment: &FoundSegment,
+    files: &mut impl DirectoryAccess,
+    segment: &StoredSegment,
     tail: &SoundTail,
     next: u64,
 ) -> Result<(), WalError> {
@@ -160,7 +160,7 @@ fn write_again(
 }
 
 /// A segment that was read from the disk.
-struct FoundSegment {
+struct StoredSegment {
     number: u64,
     bytes: Bytes,
     /// The length of the file, with the zeros at its end.
@@ -168,8 +168,8 @@ struct FoundSegment {
     header: Option<SegmentHeader>,
 }
 
-impl FoundSegment {
-    fn read(files: &mut impl FolderAccess, number: u64) -> Result<Self, WalError> {
+impl StoredSegment {
+    fn read(files: &mut impl DirectoryAccess, number: u64) -> Result<Self, WalError> {
         let (bytes, length) = (files.read(&name(number))?, files.length(&name(number))?);
         let header = SegmentHeader::read(&bytes, number);
         if let Some(SegmentHeader { version, .. }) = header
@@ -223,8 +223,8 @@ impl FoundSegment {
 }
 
 /// Returns the segments from the newest checkpoint on, or all segments if there is no checkpoint.
-fn chain(files: &mut impl FolderAccess, present: &BTreeSet<u64>) -> Result<Vec<FoundSegment>, WalError> {
-    let mut chain: Vec<FoundSegment> = Vec::new();
+fn chain(files: &mut impl DirectoryAccess, present: &BTreeSet<u64>) -> Result<Vec<StoredSegment>, WalError> {
+    let mut chain: Vec<StoredSegment> = Vec::new();
     // The search goes backwards, so that segments before the newest checkpoint are never read. They may be
     // damaged or partly removed.
     for &segment in present.iter().rev() {
@@ -233,14 +233,14 @@ fn chain(files: &mut impl FolderAccess, present: &BTreeSet<u64>) -> Result<Vec<F
         {
             return Err(WalError::Missing { segment: name(later.number - 1) });
         }
-        chain.push(FoundSegment::read(files, segment)?);
-        if chain.last().is_some_and(FoundSegment::begins_with_checkpoint) {
+        chain.push(StoredSegment::read(files, segment)?);
+        if chain.last().is_some_and(StoredSegment::begins_with_checkpoint) {
             break;
         }
     }
     chain.reverse();
     match chain.first() {
-        // Older segments are removed only once a checkpoint is durable, so without one the journal begins
+        // Older segments are removed only once a checkpoint is durable, so without one the write-ahead log begins
         // with the first segment.
         Some(first) if first.number > 1 && !first.begins_with_checkpoint() => {
             Err(first.rotten(0, "a checkpoint, because nothing before it is there"))
@@ -259,7 +259,7 @@ struct ChainWalk {
     torn: Option<TornEnd>,
 }
 
-/// The last valid batch of a journal.
+/// The last valid batch of a write-ahead log.
 struct SoundTail {
     /// The index in the chain of the last segment that is kept.
     position: usize,
@@ -271,7 +271,7 @@ struct SoundTail {
 }
 
 impl ChainWalk {
-    fn over(chain: &[FoundSegment]) -> Result<Self, WalError> {
+    fn over(chain: &[StoredSegment]) -> Result<Self, WalError> {
         let first = chain.first().and_then(|segment| segment.header);
         // The first segment always begins with batch 1. For a later one, only its header can tell.
         let batch = first.filter(|header| header.segment > 1).map_or(1, |header| header.first);
@@ -305,7 +305,7 @@ impl ChainWalk {
     }
 
     /// Adds the records of the valid batches of a segment. Returns the range of the last valid batch.
-    fn read(&mut self, segment: &FoundSegment, header: SegmentHeader) -> Range<usize> {
+    fn read(&mut self, segment: &StoredSegment, header: SegmentHeader) -> Range<usize> {
         let file: Arc<str> = name(segment.number).into();
         let (mut start, mut at) = (0, SegmentHeader::SIZE as usize);
         while let Some(batch) = segment.batch(at, self.batch) {
@@ -328,7 +328,7 @@ impl ChainWalk {
     }
 
     /// Examines the rest of the last segment after its valid batches: unused space, a torn batch, or damage.
-    fn end(&mut self, segment: &FoundSegment, end: usize) -> Result<(), WalError> {
+    fn end(&mut self, segment: &StoredSegment, end: usize) -> Result<(), WalError> {
         if segment.has_later(end, self.batch) {
             // A later batch or mark is written only when this batch is durable, so it is not torn.
             return Err(segment.rotten(end, "a batch, because a later one is there"));
@@ -349,9 +349,9 @@ impl ChainWalk {
     /// segment was begun.
     fn check_complete(
         &self,
-        segment: &FoundSegment,
+        segment: &StoredSegment,
         end: usize,
-        next: &FoundSegment,
+        next: &StoredSegment,
         next_is_last: bool,
     ) -> Result<(), WalError> {
         let whole = match next.header {
@@ -365,7 +365,7 @@ impl ChainWalk {
         if whole { Ok(()) } else { Err(segment.rotten(end, "a batch, because a later segment is there")) }
     }
 
-    fn disk(&self, oldest: u64, chain: &[FoundSegment], version: u16) -> DiskContents {
+    fn disk(&self, oldest: u64, chain: &[StoredSegment], version: u16) -> DiskContents {
         match &self.tail {
             Some(tail) => DiskContents {
                 oldest,

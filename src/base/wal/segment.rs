@@ -14,7 +14,7 @@ const EXTENSION: &str = ".wal";
 /// The bit of a batch's `count` that marks its first record as a checkpoint.
 const CHECKPOINT: u32 = 1 << 31;
 
-/// The greatest number of a segment or a batch. No journal reaches it by writing, so greater numbers are
+/// The greatest number of a segment or a batch. No write-ahead log reaches it by writing, so greater numbers are
 /// treated as damage, which also keeps the numbers from overflowing. For the same reason nothing is written
 /// beyond it: it could not be read.
 pub(super) const NUMBER_MAX: u64 = 1 << 62;
@@ -24,7 +24,7 @@ pub(super) fn name(segment: u64) -> String {
     format!("{segment:016x}{EXTENSION}")
 }
 
-/// Returns the number of the segment in a file, or `None` if the file does not belong to the journal.
+/// Returns the number of the segment in a file, or `None` if the file does not belong to the write-ahead log.
 pub(super) fn number(file: &str) -> Option<u64> {
     let segment = u64::from_str_radix(file.strip_suffix(EXTENSION)?, 16).ok()?;
     // `from_str_radix` also accepts a sign, capitals and fewer digits, which would give a segment two names.

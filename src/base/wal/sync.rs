@@ -3,19 +3,19 @@
 use bytes::Bytes;
 use std::collections::VecDeque;
 
-use super::{FileError, FolderAccess};
+use super::{FileError, DirectoryAccess};
 
-/// One operation on the journal's files.
+/// One operation on the write-ahead log's files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FileOperation {
-    /// [`FolderAccess::create`].
+    /// [`DirectoryAccess::create`].
     Create {
         /// The file's name.
         file: String,
         /// The expected size of the file, in bytes.
         room: u64,
     },
-    /// [`FolderAccess::write`].
+    /// [`DirectoryAccess::write`].
     Write {
         /// The file's name.
         file: String,
@@ -24,12 +24,12 @@ pub enum FileOperation {
         /// The bytes to write.
         bytes: Bytes,
     },
-    /// [`FolderAccess::sync`].
+    /// [`DirectoryAccess::sync`].
     Sync {
         /// The file's name.
         file: String,
     },
-    /// [`FolderAccess::write`] of a mark, whose failure is ignored. Without the mark, a damaged batch is
+    /// [`DirectoryAccess::write`] of a mark, whose failure is ignored. Without the mark, a damaged batch is
     /// harder to tell from a torn one.
     Mark {
         /// The file's name.
@@ -39,9 +39,9 @@ pub enum FileOperation {
         /// The bytes to write.
         bytes: Bytes,
     },
-    /// [`FolderAccess::sync_folder`].
-    SyncFolder,
-    /// [`FolderAccess::remove`].
+    /// [`DirectoryAccess::sync_directory`].
+    SyncDirectory,
+    /// [`DirectoryAccess::remove`].
     Remove {
         /// The file's name.
         file: String,
@@ -77,7 +77,7 @@ impl SyncPlan {
     }
 
     /// Runs the next operation. Returns whether there are more.
-    pub fn step(&mut self, files: &mut impl FolderAccess) -> Result<bool, FileError> {
+    pub fn step(&mut self, files: &mut impl DirectoryAccess) -> Result<bool, FileError> {
         if let Some(operation) = self.operations.pop_front() {
             operation.run(files)?;
         }
@@ -85,14 +85,14 @@ impl SyncPlan {
     }
 
     /// Runs all remaining operations.
-    pub fn run(mut self, files: &mut impl FolderAccess) -> Result<(), FileError> {
+    pub fn run(mut self, files: &mut impl DirectoryAccess) -> Result<(), FileError> {
         while self.step(files)? {}
         Ok(())
     }
 }
 
 impl FileOperation {
-    fn run(&self, files: &mut impl FolderAccess) -> Result<(), FileError> {
+    fn run(&self, files: &mut impl DirectoryAccess) -> Result<(), FileError> {
         match self {
             Self::Create { file, room } => files.create(file, *room),
             Self::Write { file, offset, bytes } => files.write(file, *offset, bytes),
@@ -101,7 +101,7 @@ impl FileOperation {
                 Ok(())
             }
             Self::Sync { file } => files.sync(file),
-            Self::SyncFolder => files.sync_folder(),
+            Self::SyncDirectory => files.sync_directory(),
             Self::Remove { file } => files.remove(file),
         }
     }

@@ -214,7 +214,7 @@ fn failed(py: Python<'_>, failure: &MemberFailure) -> PyErr {
     }
 }
 
-/// Discard everything behind the first damage in a member's journal. Return where that was, if anywhere.
+/// Discard everything behind the first damage in a member's write-ahead log. Return where that was, if anywhere.
 #[shielded]
 #[pyfunction]
 pub(in crate::bindings) fn accept_loss(
@@ -224,7 +224,7 @@ pub(in crate::bindings) fn accept_loss(
     py.detach(|| node::accept_loss(&data_dir)).map_err(|error| start_error(py, &error))
 }
 
-/// The data of a stopped member, read from its folder.
+/// The data of a stopped member, read from its directory.
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(in crate::bindings) struct StoppedMember(node::StoppedMember);
 
@@ -238,12 +238,12 @@ impl StoppedMember {
             .map_err(|error| start_error(py, &error))
     }
 
-    /// Return whether the folder says under which quota its log is applied.
+    /// Return whether the directory says under which quota its log is applied.
     fn knows_quota(&self) -> bool {
         self.0.knows_quota
     }
 
-    /// Return the member's name, whether its folder has all acknowledged writes, the term and the index of its
+    /// Return the member's name, whether its directory has all acknowledged writes, the term and the index of its
     /// last entry, and the revision.
     fn describe(&self) -> (&str, bool, u64, u64, u64) {
         let member = &self.0;
@@ -257,7 +257,7 @@ impl StoppedMember {
     }
 }
 
-/// Create a member's folder from a backup, and return the revision at which the member begins.
+/// Create a member's directory from a backup, and return the revision at which the member begins.
 #[shielded]
 #[pyfunction]
 pub(in crate::bindings) fn restore(

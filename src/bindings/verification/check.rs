@@ -158,7 +158,7 @@ impl CheckHistory {
     where
         M::Action: Send,
     {
-        // Detached from the start: a new judge sorts the operations, which takes a while for a long history.
+        // Detached from the start: a new checker sorts the operations, which takes a while for a long history.
         let (mut judge, mut progress) = py.detach(|| {
             let mut judge = Judge::new(model, operations, budget.limits);
             let progress = judge.advance(SLICE);
@@ -185,7 +185,7 @@ impl CheckHistory {
                     return Ok(("unknown", Some(explanation(reason)), None));
                 }
                 JudgeProgress::Done(Verdict::Violation { position }) => {
-                    // The judge has sorted the operations, but the position of a call still names its record.
+                    // The checker has sorted the operations, but the position of a call still names its record.
                     let records = judge.part().iter().map(|it| self.table.record_at(it.call)).collect();
                     return Ok(("violation", None, Some(CheckPart { records, position })));
                 }

@@ -568,7 +568,7 @@ impl SimOutbox {
         self.push(py, Effect::Promise(self.receiver(to)?, self.message(message)?))
     }
 
-    /// Append a record to the journal, without waiting until the record is durable.
+    /// Append a record to the write-ahead log, without waiting until the record is durable.
     ///
     /// Parameters
     /// ----------

@@ -199,7 +199,7 @@ impl RaftNode {
     /// seed : int
     ///     The seed for random election timeouts.
     /// records : sequence of coterie.raft.records.Record, default ()
-    ///     The records that the journal kept of earlier runs; none at the first start.
+    ///     The records that the write-ahead log kept of earlier runs; none at the first start.
     ///
     /// Returns
     /// -------

@@ -55,7 +55,7 @@ pub(super) struct ClientInner {
 }
 
 /// The callback that receives the result of a command or query.
-pub(super) type OnReply<T> = Box<dyn FnOnce(Result<T, ClientFailure>) + Send>;
+pub(super) type OnAnswer<T> = Box<dyn FnOnce(Result<T, ClientFailure>) + Send>;
 
 #[derive(Default)]
 struct ClientSessions {
@@ -99,7 +99,7 @@ struct PendingCommand {
     /// Whether the outcome of an earlier attempt is unknown. The command may have been applied then, so that
     /// an error of a later attempt does not mean that it was not.
     uncertain: bool,
-    done: OnReply<store::StoreAnswer>,
+    done: OnAnswer<store::StoreAnswer>,
 }
 
 /// The maximum distance between a session's latest command and its oldest unanswered one. Beyond it, the
@@ -275,7 +275,7 @@ impl ClientInner {
         self: &Arc<Self>,
         command: &StoreCommand,
         deadline: Instant,
-        done: OnReply<store::StoreAnswer>,
+        done: OnAnswer<store::StoreAnswer>,
     ) {
         if self.is_closed() {
             done(Err(self.stopped()));
@@ -290,7 +290,7 @@ impl ClientInner {
         query: &StoreQuery,
         consistency: Consistency,
         deadline: Instant,
-        done: OnReply<store::StoreAnswer>,
+        done: OnAnswer<store::StoreAnswer>,
     ) {
         if self.is_closed() {
             done(Err(self.stopped()));
@@ -314,7 +314,7 @@ impl ClientInner {
         consistency: Consistency,
         deadline: Instant,
         refusals: u32,
-        done: OnReply<store::StoreAnswer>,
+        done: OnAnswer<store::StoreAnswer>,
     ) {
         let ask = MemberRequest::Query { query: query.clone(), consistency };
         let inner = Arc::clone(self);
@@ -649,7 +649,7 @@ impl ConnectionObserver for ClientInner {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::client::{MemberConnection, ReplyHandler};
+    use crate::cluster::client::{MemberConnection, AnswerHandler};
     use crate::cluster::store::Put;
     use std::sync::mpsc;
 
@@ -657,7 +657,7 @@ mod tests {
     struct ScriptedMember(Mutex<VecDeque<ReplicaError>>);
 
     impl Transport for ScriptedMember {
-        fn submit(&self, _timeout: Duration, ask: MemberRequest, respond: ReplyHandler) {
+        fn submit(&self, _timeout: Duration, ask: MemberRequest, respond: AnswerHandler) {
             respond(match ask {
                 MemberRequest::OpenSession => Ok(asks::MemberAnswer::Session(7)),
                 MemberRequest::Command { .. } => {
@@ -686,12 +686,12 @@ mod tests {
     /// A member that keeps its requests, so that the test can answer them later.
     #[derive(Default)]
     struct SlowMember {
-        openings: Mutex<VecDeque<ReplyHandler>>,
+        openings: Mutex<VecDeque<AnswerHandler>>,
         commands: Mutex<Vec<(SessionStamp, Bytes)>>,
     }
 
     impl Transport for SlowMember {
-        fn submit(&self, _timeout: Duration, ask: MemberRequest, respond: ReplyHandler) {
+        fn submit(&self, _timeout: Duration, ask: MemberRequest, respond: AnswerHandler) {
             match ask {
                 MemberRequest::OpenSession => locked(&self.openings).push_back(respond),
                 MemberRequest::Command { stamp: Some(stamp), command } => {

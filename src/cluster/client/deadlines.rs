@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::calls::locked;
 use super::now;
-use super::transport::ReplyHandler;
+use super::transport::AnswerHandler;
 use crate::base::time::Instant;
 use crate::cluster::replica::asks::{MemberRequest, MemberResult, ReplicaError};
 
@@ -26,7 +26,7 @@ struct SharedDeadlines {
 #[derive(Default)]
 struct WaitingCaller {
     /// Each callback with the error for a missing reply, by deadline and in the order of the requests.
-    all: BTreeMap<(Instant, u64), (ReplyHandler, ReplicaError)>,
+    all: BTreeMap<(Instant, u64), (AnswerHandler, ReplicaError)>,
     count: u64,
     is_running: bool,
     is_closed: bool,
@@ -42,7 +42,7 @@ impl Deadlines {
         &self,
         timeout: Duration,
         ask: &MemberRequest,
-        respond: ReplyHandler,
+        respond: AnswerHandler,
     ) -> impl FnOnce(MemberResult) + Send + use<> {
         let error = if ask.only_reads() { ReplicaError::TimedOut } else { ReplicaError::Unknown };
         let mut waiting = locked(&self.shared.waiting);
@@ -113,7 +113,7 @@ mod tests {
     fn each_hears_once_in_time_or_that_it_is_late() {
         let deadlines = Deadlines::default();
         let (sender, heard) = mpsc::channel();
-        let respond = |name: &'static str| -> ReplyHandler {
+        let respond = |name: &'static str| -> AnswerHandler {
             let sender = sender.clone();
             Box::new(move |reply| drop(sender.send((name, reply))))
         };

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::calls::locked;
 use super::deadlines::Deadlines;
-use super::transport::{ConnectionObserver, MemberConnection, ReplyHandler, Transport};
+use super::transport::{ConnectionObserver, MemberConnection, AnswerHandler, Transport};
 use crate::cluster::node::Member;
 use crate::cluster::replica::asks::{MemberRequest, ReplicaError};
 use crate::cluster::store::{StoreAnswer, StoreQuery};
@@ -20,7 +20,7 @@ pub struct Local {
 }
 
 impl Transport for Local {
-    fn submit(&self, timeout: Duration, ask: MemberRequest, respond: ReplyHandler) {
+    fn submit(&self, timeout: Duration, ask: MemberRequest, respond: AnswerHandler) {
         if self.closed.load(Ordering::Acquire) {
             respond(Err(ReplicaError::Stopped("the client is closed".into())));
         } else {

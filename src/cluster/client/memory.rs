@@ -1,5 +1,5 @@
 //! `memory:`: a cluster of one member, which runs in a thread of this process. The member has the same state
-//! machine as other members, but no journal on disk. Its data are gone with its last client.
+//! machine as other members, but no write-ahead log on disk. Its data are gone with its last client.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::calls::locked;
 use super::now;
-use super::transport::{MemberConnection, ReplyHandler, Transport};
+use super::transport::{MemberConnection, AnswerHandler, Transport};
 use crate::base::executor::{Executor, ExecutorTask, NoJournal};
 use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::Application;
@@ -49,7 +49,7 @@ struct MemoryUsers {
 }
 
 enum MemoryInput {
-    Ask { connection: u64, deadline: Instant, ask: MemberRequest, respond: ReplyHandler },
+    Ask { connection: u64, deadline: Instant, ask: MemberRequest, respond: AnswerHandler },
     Closed(u64),
     Stop,
 }
@@ -125,7 +125,7 @@ impl Drop for MemoryMember {
 }
 
 impl Transport for MemoryConnection {
-    fn submit(&self, timeout: Duration, ask: MemberRequest, respond: ReplyHandler) {
+    fn submit(&self, timeout: Duration, ask: MemberRequest, respond: AnswerHandler) {
         let ask = MemoryInput::Ask { connection: self.number, deadline: now() + timeout, ask, respond };
         if let Err(SendError(MemoryInput::Ask { respond, .. })) = self.memory.inputs.send(ask) {
             respond(Err(STOPPED));
@@ -156,7 +156,7 @@ struct MemoryDriver {
     executor: Executor<Replica, NoJournal>,
     machine: Machine<Store>,
     asked: RequestId,
-    responders: BTreeMap<RequestId, (u64, ReplyHandler)>,
+    responders: BTreeMap<RequestId, (u64, AnswerHandler)>,
     /// The leases of each connection.
     holds: BTreeMap<u64, ConnectionLeases>,
 }
@@ -182,7 +182,7 @@ impl MemoryDriver {
         let time = now();
         // Any seed will do: random timeouts only matter between members, and there is no other member.
         self.executor.start(time, Random::new(1), Vec::new());
-        // The member campaigns at once, so that the first request does not wait for an election time-out.
+        // The member campaigns at once, so that the first request does not wait for an election timeout.
         for request in [raft::RaftRequest::Bootstrap(Membership::of([MEMBER])), raft::RaftRequest::Campaign] {
             self.asked.0 += 1;
             self.executor.request_later(self.asked, ReplicaRequest::Raft(request));
@@ -216,7 +216,7 @@ impl MemoryDriver {
         connection: u64,
         deadline: Instant,
         ask: MemberRequest,
-        respond: ReplyHandler,
+        respond: AnswerHandler,
     ) {
         match ask.into_request(deadline) {
             Ok(request) => {

@@ -45,6 +45,6 @@ pub use locks::{AcquireOptions, Acquisition, HeldLock};
 pub use lost::Lost;
 pub use memory::MemoryMember;
 pub use network::{ClientNetwork, Endpoints};
-pub use transport::{ConnectionObserver, MemberConnection, ReplyHandler, Transport, WatchHandler};
+pub use transport::{ConnectionObserver, MemberConnection, AnswerHandler, Transport, WatchHandler};
 pub use turns::{WaitingCall, park};
 pub use watch::{EventBatch, Watcher};

@@ -24,7 +24,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use super::calls::locked;
-use super::transport::{ConnectionObserver, MemberConnection, ReplyHandler, Transport, WatchHandler};
+use super::transport::{ConnectionObserver, MemberConnection, AnswerHandler, Transport, WatchHandler};
 use super::turns::Turns;
 use super::{WaitingCall, now, socket};
 use crate::base::id::NodeId;
@@ -70,7 +70,7 @@ pub struct ClientNetwork {
 
 #[derive(Default)]
 struct SharedConnection {
-    inbox: Mutex<ReplyInbox>,
+    inbox: Mutex<RequestInbox>,
     wakeup: Notify,
     connection: Mutex<Option<LiveConnection>>,
     trouble: Mutex<ConnectionTrouble>,
@@ -101,26 +101,26 @@ struct ConnectionTrouble {
 }
 
 #[derive(Default)]
-struct ReplyInbox {
-    asks: Vec<PendingReply>,
+struct RequestInbox {
+    asks: Vec<WaitingRequest>,
     /// The numbers of the watches that the client has closed.
     unwatched: Vec<u64>,
     closed: bool,
 }
 
 /// A request that waits for its reply.
-struct PendingReply {
+struct WaitingRequest {
     deadline: Instant,
     ask: MemberRequest,
-    hears: ReplyListener,
+    hears: AnswerListener,
     asked: Instant,
     /// The number of connections on which the request was sent.
     sent: u32,
 }
 
 /// The callback that receives the reply to a request.
-enum ReplyListener {
-    Once(ReplyHandler),
+enum AnswerListener {
+    Once(AnswerHandler),
     /// The number of a watch, and the callback that receives each of its replies.
     Each(u64, WatchHandler),
 }
@@ -208,7 +208,7 @@ impl ClientNetwork {
 }
 
 impl Transport for ClientNetwork {
-    fn submit(&self, timeout: Duration, ask: MemberRequest, respond: ReplyHandler) {
+    fn submit(&self, timeout: Duration, ask: MemberRequest, respond: AnswerHandler) {
         // A forked child has no thread that would answer, and may have inherited the inbox's lock while it
         // was taken.
         if self.is_of_the_parent() {
@@ -224,14 +224,14 @@ impl Transport for ClientNetwork {
             respond(Err(ReplicaError::TooLarge { bytes: bytes as u64, limit: limit as u64 }));
             return;
         }
-        self.shared.submit(now() + timeout, ask, ReplyListener::Once(respond));
+        self.shared.submit(now() + timeout, ask, AnswerListener::Once(respond));
     }
 
     fn watch(&self, number: u64, watch: &WatchQuery, hear: WatchHandler) -> bool {
         let is_ours = !self.is_of_the_parent();
         if is_ours {
             let ask = MemberRequest::Watch { watch: watch.to_bytes() };
-            self.shared.submit(Instant::NEVER, ask, ReplyListener::Each(number, hear));
+            self.shared.submit(Instant::NEVER, ask, AnswerListener::Each(number, hear));
         }
         is_ours
     }
@@ -294,13 +294,13 @@ impl Drop for ClientNetwork {
     }
 }
 
-impl PendingReply {
+impl WaitingRequest {
     fn stop(self) {
         self.hears.last(Err(ReplicaError::Stopped("the client is closed".into())));
     }
 
     const fn is_watch(&self) -> bool {
-        matches!(self.hears, ReplyListener::Each(..))
+        matches!(self.hears, AnswerListener::Each(..))
     }
 
     /// When the client gives the request up.
@@ -328,7 +328,7 @@ impl PendingReply {
     }
 }
 
-impl ReplyListener {
+impl AnswerListener {
     /// Calls the callback with the last reply.
     fn last(self, reply: MemberResult) {
         match self {
@@ -345,7 +345,7 @@ struct NetworkTask {
     endpoints: Arc<Endpoints>,
     waits: bool,
     shared: Arc<SharedConnection>,
-    waiting: BTreeMap<u64, PendingReply>,
+    waiting: BTreeMap<u64, WaitingRequest>,
     deadlines: BTreeSet<(Instant, u64)>,
     next: u64,
     /// The request id of each watch, by the watch's number.
@@ -472,7 +472,7 @@ impl NetworkTask {
         self.shared.report_down();
         // Every request gets a reply, also one that the task has not taken from the inbox yet.
         let late = std::mem::take(&mut locked(&self.shared.inbox).asks);
-        std::mem::take(&mut self.waiting).into_values().chain(late).for_each(PendingReply::stop);
+        std::mem::take(&mut self.waiting).into_values().chain(late).for_each(WaitingRequest::stop);
     }
 
     /// Dials all endpoints until one answers. Returns `None` if the client is closed.
@@ -842,7 +842,7 @@ impl NetworkTask {
 
     /// Returns since when a large request is under way, if there is one.
     fn uploading_since(&self) -> Option<Instant> {
-        let large = |pending: &&PendingReply| pending.sent > 0 && weight(&pending.ask) >= LARGE;
+        let large = |pending: &&WaitingRequest| pending.sent > 0 && weight(&pending.ask) >= LARGE;
         self.waiting.values().find(large).map(|pending| pending.asked)
     }
 
@@ -865,7 +865,7 @@ impl NetworkTask {
                     .last(Err(ReplicaError::Overloaded { limit: "the limit of waiting requests".into() }));
                 continue;
             }
-            if let ReplyListener::Each(number, _) = pending.hears {
+            if let AnswerListener::Each(number, _) = pending.hears {
                 self.watches.insert(number, self.next);
             }
             self.deadlines.insert((pending.deadline, self.next));
@@ -927,10 +927,10 @@ impl NetworkTask {
     }
 
     /// Removes the waiting request with this id and returns it.
-    fn remove(&mut self, id: u64) -> Option<PendingReply> {
+    fn remove(&mut self, id: u64) -> Option<WaitingRequest> {
         let pending = self.waiting.remove(&id)?;
         self.deadlines.remove(&(pending.deadline, id));
-        if let ReplyListener::Each(number, _) = pending.hears {
+        if let AnswerListener::Each(number, _) = pending.hears {
             self.watches.remove(&number);
         }
         Some(pending)
@@ -940,7 +940,7 @@ impl NetworkTask {
     /// stays, to be sent to another member.
     fn answer(&mut self, id: u64, reply: MemberResult) -> bool {
         // A watch stays in `waiting` for further replies, until an error or its listener ends it.
-        if let Some(PendingReply { hears: ReplyListener::Each(_, hear), .. }) = self.waiting.get_mut(&id)
+        if let Some(WaitingRequest { hears: AnswerListener::Each(_, hear), .. }) = self.waiting.get_mut(&id)
             && reply.is_ok()
         {
             if !hear(reply) {
@@ -972,7 +972,7 @@ impl NetworkTask {
     fn forget_what_cannot_be_repeated(&mut self) {
         // A watch may have received events. Only its watcher knows from which revision to continue.
         let ends =
-            |pending: &PendingReply| pending.sent > 0 && (pending.is_watch() || !pending.ask.is_repeatable());
+            |pending: &WaitingRequest| pending.sent > 0 && (pending.is_watch() || !pending.ask.is_repeatable());
         let gone: Vec<u64> =
             self.waiting.iter().filter(|(_, pending)| ends(pending)).map(|(id, _)| *id).collect();
         // Subscriptions end with their connection, so the next member need not be told.
@@ -1008,8 +1008,8 @@ impl NetworkTask {
 
 impl SharedConnection {
     /// Hands a request to the client's thread.
-    fn submit(&self, deadline: Instant, ask: MemberRequest, hears: ReplyListener) {
-        let pending = PendingReply { deadline, ask, hears, asked: now(), sent: 0 };
+    fn submit(&self, deadline: Instant, ask: MemberRequest, hears: AnswerListener) {
+        let pending = WaitingRequest { deadline, ask, hears, asked: now(), sent: 0 };
         let mut inbox = locked(&self.inbox);
         if inbox.closed {
             drop(inbox);

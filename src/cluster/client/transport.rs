@@ -9,10 +9,10 @@ use crate::cluster::replica::asks::{MemberRequest, MemberResult};
 use crate::cluster::store::{Revision, StoreAnswer, StoreQuery, WatchQuery};
 
 /// The callback that receives the one reply to a request, on a thread of the transport. It must not block.
-pub type ReplyHandler = Box<dyn FnOnce(MemberResult) + Send>;
+pub type AnswerHandler = Box<dyn FnOnce(MemberResult) + Send>;
 
 /// The callback that receives each reply to a watch, and returns whether it wants another. An error is the
-/// last reply. It is called like a [`ReplyHandler`].
+/// last reply. It is called like a [`AnswerHandler`].
 pub type WatchHandler = Box<dyn FnMut(MemberResult) -> bool + Send>;
 
 /// A connection to a member.
@@ -53,7 +53,7 @@ pub trait Transport: Send + Sync {
     /// and any other request fails with
     /// [`ReplicaError::Unknown`](crate::cluster::replica::asks::ReplicaError::Unknown). All other errors mean that
     /// nothing happened, however often the request was sent.
-    fn submit(&self, timeout: Duration, ask: MemberRequest, respond: ReplyHandler);
+    fn submit(&self, timeout: Duration, ask: MemberRequest, respond: AnswerHandler);
 
     /// Watches keys: `hear` receives all replies to this one request until the connection ends. `number`
     /// identifies the watch, and no other watch may have had it. Returns `false` if this transport supports

@@ -286,7 +286,7 @@ impl Watcher {
     /// request waits for events or only asks how far history has come.
     fn answered(self: &Arc<Self>, waited: bool, answer: Result<StoreAnswer, ClientFailure>) -> Option<bool> {
         let mut progress = locked(&self.progress);
-        // A time-out does not end the wait for the first revision, because the watch asks again.
+        // A timeout does not end the wait for the first revision, because the watch asks again.
         let begun =
             if matches!(answer, Err(ClientFailure::Unavailable(_))) { None } else { progress.begun.take() };
         if let Some(begun) = begun {

@@ -292,7 +292,7 @@ pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
         let word: HandshakeVerdict = decode(receive(stream).await?)?;
         let proved = accepted.iter().find(|secret| secret.verify(DIALS, said, &word.proof));
         let unproved = secret.filter(|_| proved.is_none());
-        // The judge comes last: its reasons, such as a name that is taken, are only for ends that know the
+        // The checker comes last: its reasons, such as a name that is taken, are only for ends that know the
         // secret.
         let refusal = stranger
             .or_else(|| unproved.map(|_| HandshakeRefusal::Secret))

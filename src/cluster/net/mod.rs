@@ -1,4 +1,4 @@
-//! Authenticated connections that carry the frames of [`crate::base::wire`] over TCP. Time-outs and bounds keep
+//! Authenticated connections that carry the frames of [`crate::base::wire`] over TCP. Timeouts and bounds keep
 //! either end from blocking the other for ever.
 //!
 //! ```text
@@ -64,7 +64,7 @@ pub const MESSAGE: u8 = 1;
 /// hear before that frame has arrived. It may hold a grace ([`ping`]).
 pub const PING: u8 = 2;
 /// A frame with the members that a peer knows ([`KnownMember`]).
-pub const DIRECTORY: u8 = 3;
+pub const ADDRESS_BOOK: u8 = 3;
 /// A frame with a part of a large frame. The payloads of all parts together are the large frame. Other frames may
 /// come between them.
 const PART: u8 = 4;

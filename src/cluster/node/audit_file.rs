@@ -2,7 +2,7 @@
 //!
 //! A member that starts applies entries again whose lines the file has already, and one that loads a snapshot never sees
 //! some lines. The numbers of the lines tell both. The file is synced before a snapshot is, so whatever a crash takes from
-//! its end is written again from the journal.
+//! its end is written again from the write-ahead log.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead as _, BufReader, Seek as _, SeekFrom, Write as _};
@@ -10,7 +10,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use super::MemberFailure;
-use super::folder::{open_private, sync_parent, try_lock};
+use super::directory::{open_private, sync_parent, try_lock};
 use crate::cluster::net::OwnedSocket;
 use crate::cluster::store::{AuditHead, AuditLines};
 
@@ -19,19 +19,19 @@ pub(super) struct AuditFile {
     file: OwnedSocket<File>,
     /// The end of the trail after the last line of the file.
     head: AuditHead,
-    /// The member's folder, and the file in it that has the number of the last line that was written. A new audit file goes
+    /// The member's directory, and the file in it that has the number of the last line that was written. A new audit file goes
     /// on from there, because the lines before are in one that was moved away.
-    folder: PathBuf,
+    directory: PathBuf,
     written: File,
     begins_after: u64,
 }
 
 /// A line of the file, without its line break, and the offset behind it.
-type FoundLine = (Vec<u8>, u64);
+type LineWithEnd = (Vec<u8>, u64);
 
 impl AuditFile {
     /// Opens or creates the file, and removes an incomplete line from its end.
-    pub(super) fn open(path: &Path, folder: &Path) -> io::Result<Self> {
+    pub(super) fn open(path: &Path, directory: &Path) -> io::Result<Self> {
         // The path is opened again after a rotation, when the program may have another working directory.
         let path = std::path::absolute(path)?;
         let file = OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(&path)?;
@@ -44,12 +44,12 @@ impl AuditFile {
             return Err(io::Error::other("another member writes it: each needs a file of its own"));
         }
         sync_parent(&path)?;
-        let written = open_private(&folder.join("audited"))?;
+        let written = open_private(&directory.join("audited"))?;
         let mut number = [0; 8];
         let is_new = file.metadata()?.len() == 0 && written.read_exact_at(&mut number, 0).is_ok();
         let begins_after = if is_new { u64::from_le_bytes(number) } else { 0 };
-        let (file, head, folder) = (OwnedSocket::new(file), AuditHead::default(), folder.to_owned());
-        let mut opened = Self { path, file, head, folder, written, begins_after };
+        let (file, head, directory) = (OwnedSocket::new(file), AuditHead::default(), directory.to_owned());
+        let mut opened = Self { path, file, head, directory, written, begins_after };
         let (line, end) = opened.last_line(|_| true)?.unwrap_or_default();
         let mut rest = Vec::new();
         opened.reader(end)?.read_until(b'\n', &mut rest)?;
@@ -83,7 +83,7 @@ impl AuditFile {
         if !fs::metadata(&self.path).is_ok_and(|named| (named.dev(), named.ino()) == (open.dev(), open.ino()))
         {
             self.file.sync_data()?;
-            *self = Self::open(&self.path, &self.folder)?;
+            *self = Self::open(&self.path, &self.directory)?;
         } else if open.len() == 0 {
             self.head = AuditHead::default();
         }
@@ -130,7 +130,7 @@ impl AuditFile {
     }
 
     /// Returns the last complete line for which `is_early` holds, by bisection: it must hold for all lines before.
-    fn last_line(&self, is_early: impl Fn(&[u8]) -> bool) -> io::Result<Option<FoundLine>> {
+    fn last_line(&self, is_early: impl Fn(&[u8]) -> bool) -> io::Result<Option<LineWithEnd>> {
         let (mut last, mut low, mut high) = (None, 0, self.file.metadata()?.len());
         while low < high {
             let middle = low.midpoint(high);
@@ -143,7 +143,7 @@ impl AuditFile {
     }
 
     /// Returns the first complete line that begins at `offset` or later.
-    fn line_from(&self, offset: u64) -> io::Result<Option<FoundLine>> {
+    fn line_from(&self, offset: u64) -> io::Result<Option<LineWithEnd>> {
         // Reading from one byte earlier finds a line that begins exactly at `offset`, too.
         let mut reader = self.reader(offset.saturating_sub(1))?;
         if offset > 0 {

@@ -1,5 +1,5 @@
-//! Backup files: written while the cluster is running, or from the folder of a stopped member, and restored into
-//! the folders of new members.
+//! Backup files: written while the cluster is running, or from the directory of a stopped member, and restored into
+//! the directories of new members.
 
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::config::cluster_id;
-use super::folder::{DataFolder, MemberIdentity, create_private, sync_parent};
+use super::directory::{DataDirectory, MemberIdentity, create_private, sync_parent};
 use super::{ConfigError, MemberFailure, StartError, snapshots};
 use crate::base::id::NodeId;
 use crate::base::protocol::{Application, Effect, Outbox, Protocol};
@@ -121,39 +121,39 @@ impl Drop for BackupWriter {
 /// The number of keys that are requested at once. The answer may have fewer.
 const PAGE: u64 = 10_000;
 
-/// The data of a stopped member, read from its folder. When a majority of the members is lost for good, this is
+/// The data of a stopped member, read from its directory. When a majority of the members is lost for good, this is
 /// what a new cluster can begin with.
 pub struct StoppedMember {
     /// The member's name.
     pub name: String,
-    /// The last entry of the member's log. Of several folders, the one with the greatest position has most.
+    /// The last entry of the member's log. Of several directories, the one with the greatest position has most.
     pub last: Position,
-    /// Whether the folder has all acknowledged writes, because no other member votes. Other voters may have
+    /// Whether the directory has all acknowledged writes, because no other member votes. Other voters may have
     /// acknowledged writes that this member has never received.
     pub is_complete: bool,
-    /// Whether the folder says under which quota its log is applied. That of an earlier release does not, before its
+    /// Whether the directory says under which quota its log is applied. That of an earlier release does not, before its
     /// first snapshot.
     pub knows_quota: bool,
     store: Store,
 }
 
 impl StoppedMember {
-    /// Reads the folder of a stopped member. Applies all entries of its log, because those that it does not
-    /// know to be committed may have been acknowledged, too. `quota` is the one with which the member ran, for a folder that does not say.
+    /// Reads the directory of a stopped member. Applies all entries of its log, because those that it does not
+    /// know to be committed may have been acknowledged, too. `quota` is the one with which the member ran, for a directory that does not say.
     pub fn read(data_dir: &Path, quota: Option<u64>) -> Result<Self, StartError> {
-        let folder = DataFolder::find(data_dir)?;
-        let unusable = |complaint: &str| MemberFailure::damaged(folder.path(), None, complaint);
-        let card = folder.read_identity()?.ok_or_else(|| unusable("has no data: its member never ran"))?;
-        let journal = |error| MemberFailure::journal(&folder.wal(), &error);
+        let directory = DataDirectory::find(data_dir)?;
+        let unusable = |complaint: &str| MemberFailure::damaged(directory.path(), None, complaint);
+        let identity = directory.read_identity()?.ok_or_else(|| unusable("has no data: its member never ran"))?;
+        let journal = |error| MemberFailure::journal(&directory.wal(), &error);
         let (_, recovery) =
-            Wal::open(&mut folder.journal_files(), WalSettings::default()).map_err(journal)?;
-        let settings = RaftSettings { cluster: cluster_id(&card.cluster), ..RaftSettings::default() };
+            Wal::open(&mut directory.journal_files(), WalSettings::default()).map_err(journal)?;
+        let settings = RaftSettings { cluster: cluster_id(&identity.cluster), ..RaftSettings::default() };
         // Raft is started only to rebuild its log from the records. Nothing that it wants to send or to write
         // is carried out.
-        let mut raft = Raft::new(card.id, settings).map_err(|invalid| unusable(invalid.complaint))?;
+        let mut raft = Raft::new(identity.id, settings).map_err(|invalid| unusable(invalid.complaint))?;
         let mut out = Outbox::new();
         raft.start(Instant::ZERO, Random::new(0), recovery.decode().map_err(journal)?, &mut out);
-        let (recorded, limits) = (folder.read_initial_quota()?, StoreLimits::default());
+        let (recorded, limits) = (directory.read_initial_quota()?, StoreLimits::default());
         // A snapshot carries the store's limits.
         let knows_quota = recorded.is_some() || raft.snapshot().is_some();
         if knows_quota && quota.is_some() {
@@ -161,11 +161,11 @@ impl StoppedMember {
             return Err(ConfigError { setting: "quota", complaint }.into());
         }
         let store = Store::new(StoreLimits { quota: recorded.or(quota).unwrap_or(limits.quota), ..limits });
-        let mut machine = Machine::open(card.id, store, SessionLimits::default(), SnapshotStore::new());
+        let mut machine = Machine::open(identity.id, store, SessionLimits::default(), SnapshotStore::new());
         for effect in out.drain() {
             match effect {
                 Effect::Notify(RaftEvent::Restore(snapshot)) => {
-                    machine.install(&snapshot, snapshots::load(&folder.snapshots(), &snapshot)?);
+                    machine.install(&snapshot, snapshots::load(&directory.snapshots(), &snapshot)?);
                 }
                 Effect::Notify(RaftEvent::Halted(why)) => return Err(unusable(why).into()),
                 _ => {}
@@ -178,14 +178,14 @@ impl StoppedMember {
         }
         machine.hear(ReplicaEvent::Apply { entries, wanted: false });
         let membership = raft.membership();
-        let is_complete = membership.voters().len() == 1 && membership.is_voter(card.id);
+        let is_complete = membership.voters().len() == 1 && membership.is_voter(identity.id);
         let damage = machine
             .damage()
             .or_else(|| (last.index == 0).then_some("its member has never been part of a cluster"));
         if let Some(damage) = damage {
             return Err(unusable(&format!("cannot be used: {damage}")).into());
         }
-        Ok(Self { name: card.name, last, is_complete, knows_quota, store: machine.into_state() })
+        Ok(Self { name: identity.name, last, is_complete, knows_quota, store: machine.into_state() })
     }
 
     /// The revision of the store.
@@ -204,7 +204,7 @@ impl StoppedMember {
 /// The member for which a backup is restored.
 #[derive(Clone, Debug)]
 pub struct RestoreTarget {
-    /// The member's data folder, which must be empty or must not exist.
+    /// The member's data directory, which must be empty or must not exist.
     pub data_dir: PathBuf,
     /// The name of the cluster.
     pub cluster: String,
@@ -216,14 +216,14 @@ pub struct RestoreTarget {
     pub quota: u64,
 }
 
-/// Returns the fingerprint of the backup that a member was restored from; `None` if it began with an empty folder, or
+/// Returns the fingerprint of the backup that a member was restored from; `None` if it began with an empty directory, or
 /// was restored by an earlier release. The ids of those are odd. An even id has the fingerprint in its upper half, so
 /// members compare their backups by the ids in their handshakes.
 pub(super) const fn backup_of(id: NodeId) -> Option<u64> {
     if id.0 & 1 == 0 { Some(id.0 >> 32) } else { None }
 }
 
-/// Returns a new id for a restored member: see [`backup_of`]. The rest is random, because each folder has its own
+/// Returns a new id for a restored member: see [`backup_of`]. The rest is random, because each directory has its own
 /// votes and log, and so must never be taken for another one that was restored with the same arguments.
 fn restored_id(backup: &[u8], member: &RestoreTarget) -> Result<NodeId, MemberFailure> {
     // Members with other quotas would refuse other writes, and with other peers two could form a cluster each.
@@ -235,8 +235,8 @@ fn restored_id(backup: &[u8], member: &RestoreTarget) -> Result<NodeId, MemberFa
     Ok(NodeId(fingerprint << 32 | u64::from(u32::from_le_bytes(random).max(2) & !1)))
 }
 
-/// Creates the data folder of a member from a backup. The members that are restored from one backup with the
-/// same `peers` form a new cluster when all of them run, as those with empty folders do. Returns the revision at
+/// Creates the data directory of a member from a backup. The members that are restored from one backup with the
+/// same `peers` form a new cluster when all of them run, as those with empty directories do. Returns the revision at
 /// which they begin.
 pub fn restore(file: &Path, member: &RestoreTarget) -> Result<u64, StartError> {
     let wrong = |setting, complaint| ConfigError { setting, complaint };
@@ -245,7 +245,7 @@ pub fn restore(file: &Path, member: &RestoreTarget) -> Result<u64, StartError> {
     if !peers.is_empty() && !peers.contains_key(name) {
         return Err(wrong("peers", format!("{name:?} is not among them")).into());
     }
-    // A restored member is a new one. An old journal in its folder would bring back the old id and log.
+    // A restored member is a new one. An old write-ahead log in its directory would bring back the old id and log.
     // A fresh ext4 volume has `lost+found`.
     let is_empty = fs::read_dir(data_dir).map_or(true, |mut entries| {
         entries.all(|entry| entry.is_ok_and(|it| it.file_name() == "lost+found"))
@@ -269,11 +269,11 @@ pub fn restore(file: &Path, member: &RestoreTarget) -> Result<u64, StartError> {
     let snapshot =
         Snapshot { id: SnapshotId { last, by: id }, membership: alone, length: bytes.len() as u64 };
 
-    let folder = DataFolder::open(data_dir, WalSettings::default().segment_bytes)?;
-    // The snapshot must be durable before the journal's checkpoint, which refers to it.
-    snapshots::save(&folder.snapshots(), &snapshot, &bytes)?;
-    let journal = |error| MemberFailure::journal(&folder.wal(), &error);
-    let mut files = folder.journal_files();
+    let directory = DataDirectory::open(data_dir, WalSettings::default().segment_bytes)?;
+    // The snapshot must be durable before the write-ahead log's checkpoint, which refers to it.
+    snapshots::save(&directory.snapshots(), &snapshot, &bytes)?;
+    let journal = |error| MemberFailure::journal(&directory.wal(), &error);
+    let mut files = directory.journal_files();
     let (mut wal, _) = Wal::open(&mut files, WalSettings::default()).map_err(journal)?;
     let checkpoint = Checkpoint {
         cluster: cluster_id(cluster),
@@ -288,14 +288,14 @@ pub fn restore(file: &Path, member: &RestoreTarget) -> Result<u64, StartError> {
     if let Some(sync) = wal.begin_sync() {
         wal.end_sync(sync.run(&mut files)).map_err(journal)?;
     }
-    let card = MemberIdentity::new(cluster, name, id);
+    let identity = MemberIdentity::new(cluster, name, id);
     let initial = peers.iter().map(|(name, address)| KnownMember {
         id: NodeId(0),
         name: name.clone(),
         address: address.clone(),
         life: 0,
     });
-    folder.write_restored(&MemberIdentity { members: initial.collect(), ..card.clone() })?;
-    folder.write_card(&card, VERSION)?;
+    directory.write_restored(&MemberIdentity { members: initial.collect(), ..identity.clone() })?;
+    directory.write_identity(&identity, VERSION)?;
     Ok(revision)
 }

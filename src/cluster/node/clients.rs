@@ -35,7 +35,7 @@ pub(super) struct ServedConnection {
     /// The version of the frames in which large replies are sent in parts, if the client can read parts.
     parts: Option<u16>,
     /// The replies from the present batch of inputs.
-    replies: Mutex<BatchReplies>,
+    replies: Mutex<BatchAnswers>,
     /// See [`Agreement::reads_large_replies`].
     pub(super) reads_large_replies: bool,
     lease_count: Mutex<LeaseCount>,
@@ -54,7 +54,7 @@ pub(super) struct ServedConnection {
 }
 
 #[derive(Default)]
-struct BatchReplies {
+struct BatchAnswers {
     urgent: Vec<AnswerEnvelope>,
     bulk: Vec<AnswerEnvelope>,
     bytes: usize,

@@ -28,7 +28,7 @@ pub struct Config {
     /// cluster is formed; later the log determines the members. Empty: the member forms a cluster alone. A
     /// member that is to be added to an existing cluster lists the members of that cluster.
     pub peers: BTreeMap<String, String>,
-    /// The folder for the member's journal and snapshots. Each member needs its own.
+    /// The directory for the member's write-ahead log and snapshots. Each member needs its own.
     pub data_dir: PathBuf,
     /// The file to which the member appends the audit trail.
     pub audit: Option<PathBuf>,
@@ -60,7 +60,7 @@ pub struct Config {
     /// The greatest size of the store, in bytes, which this member sets for the cluster while it leads. `None`: the
     /// cluster keeps its quota, and a new one has 2 GiB.
     pub quota: Option<u64>,
-    /// The size of a segment of the journal, in bytes. Default 64 MiB.
+    /// The size of a segment of the write-ahead log, in bytes. Default 64 MiB.
     pub segment_bytes: u64,
     /// The number of log entries after which a snapshot is made. Default 100,000.
     pub snapshot_entries: u64,
@@ -138,7 +138,7 @@ pub(super) struct Checked {
 const NAME_BYTES_MAX: usize = 64;
 
 impl Config {
-    /// Returns the default settings for a member with this name and data folder.
+    /// Returns the default settings for a member with this name and data directory.
     pub fn new(name: impl Into<String>, data_dir: impl Into<PathBuf>) -> Self {
         let (raft, replica) = (raft::RaftSettings::default(), replica::ReplicaSettings::default());
         Self {
@@ -279,7 +279,7 @@ impl Config {
     }
 }
 
-/// Returns the id of a cluster in journals, which is a hash of the cluster's name.
+/// Returns the id of a cluster in write-ahead logs, which is a hash of the cluster's name.
 pub(super) fn cluster_id(name: &str) -> u64 {
     xxhash_rust::xxh3::xxh3_64(name.as_bytes())
 }

@@ -25,7 +25,7 @@ use self::reads::ReadLanes;
 use self::report::Observations;
 use super::clients::ServedConnection;
 use super::clock::{self, ThreadAlarm};
-use super::folder::{DataFolder, MemberIdentity};
+use super::directory::{DataDirectory, MemberIdentity};
 use super::inbox::{Inbox, MemberInput, RequestSource};
 use super::log::LogLevel;
 use super::network::MemberNetwork;
@@ -55,8 +55,8 @@ pub(super) struct Driver {
     pub(super) shared: Arc<PublishedStatus>,
     pub(super) inbox: Arc<Inbox>,
     pub(super) network: Rc<MemberNetwork>,
-    pub(super) folder: DataFolder,
-    pub(super) card: MemberIdentity,
+    pub(super) directory: DataDirectory,
+    pub(super) identity: MemberIdentity,
     pub(super) syncs: mpsc::Sender<wal::SyncPlan>,
     pub(super) jobs: mpsc::Sender<SnapshotJob>,
     /// The number of pieces of this member's own snapshot that wait to be written to disk.
@@ -201,8 +201,8 @@ impl Driver {
         let now = clock::now();
         self.work.observations.started = now;
         self.work.own_caller = Caller { name: self.config.name.clone(), is_trusted: true };
-        let (address, folder) = (self.network.address(), self.folder.path().display());
-        self.log(LogLevel::Info, format!("starts at {address}, with the data in {folder}"));
+        let (address, directory) = (self.network.address(), self.directory.path().display());
+        self.log(LogLevel::Info, format!("starts at {address}, with the data in {directory}"));
         self.executor.start(now, random, records);
         self.begin_quota();
         self.run_effects(now);
@@ -223,10 +223,10 @@ impl Driver {
             MemberInput::Message(_, ReplicaMessage::Raft(ref message))
                 if self.replica().raft().is_contradicted_by(message) =>
             {
-                let (name, folder) = (&self.config.name, self.folder.path().display());
+                let (name, directory) = (&self.config.name, self.directory.path().display());
                 let complaint = format!(
                     "{name:?} has committed writes that the leader lacks, as after `coterie accept-loss` on the others. \
-                     Save them with `coterie backup {folder} FILE --accept-loss`. Then restore that file on all \
+                     Save them with `coterie backup {directory} FILE --accept-loss`. Then restore that file on all \
                      members, or remove {name:?} from the cluster and add it again with an empty folder"
                 );
                 self.fail(MemberFailure::Refused { complaint });
@@ -244,7 +244,7 @@ impl Driver {
             MemberInput::PeerGrace(member, grace) => self.ask([ReplicaRequest::Grace { member, grace }]),
             MemberInput::ClientGrace(client, grace) => self.grant_grace(&client, grace),
             MemberInput::Met(agreement) => self.handle_handshake(now, agreement),
-            MemberInput::Told(members) => self.learn(members),
+            MemberInput::KnownMembers(members) => self.learn(members),
             MemberInput::Refused(refusal) => self.be_refused(refusal),
             MemberInput::Synced(outcome) => self.synced(now, outcome),
             MemberInput::Ask(asker, timeout, ask) => self.take_ask(now, asker, timeout, ask),
@@ -261,7 +261,7 @@ impl Driver {
         }
     }
 
-    /// Performs all effects that the replica asks for. The journal is synced at once, unless there are messages to send
+    /// Performs all effects that the replica asks for. The write-ahead log is synced at once, unless there are messages to send
     /// first.
     fn run_effects(&mut self, now: Instant) {
         if !self.work.abandoned.is_empty() {
@@ -281,7 +281,7 @@ impl Driver {
             self.inbox.wake();
         }
         // Each message takes a system call. So clients come first, because they wait for their replies; then the other
-        // members, which have yet to sync what they receive; and the own journal last.
+        // members, which have yet to sync what they receive; and the own write-ahead log last.
         for connection in self.work.replied.drain(..) {
             connection.send_replies();
         }
@@ -300,16 +300,16 @@ impl Driver {
             match self.executor.next(now) {
                 Ok(Some(task)) => self.perform(task),
                 Ok(None) => break,
-                Err(error) => self.fail(MemberFailure::journal(&self.folder.wal(), &error)),
+                Err(error) => self.fail(MemberFailure::journal(&self.directory.wal(), &error)),
             }
         }
         self.queue_woken_watches();
     }
 
-    /// Starts a sync of the journal, if it holds new records and no other sync is running.
+    /// Starts a sync of the write-ahead log, if it holds new records and no other sync is running.
     fn start_sync(&mut self) {
         if let Some(sync) = self.executor.journal.begin_sync() {
-            // The journal's thread ends early only after it has reported its error, so this result can be
+            // The write-ahead log's thread ends early only after it has reported its error, so this result can be
             // ignored.
             let _ = self.syncs.send(sync);
             self.work.observations.syncing = Some(clock::now());
@@ -359,7 +359,7 @@ impl Driver {
                 // The promises that have waited for this sync leave with the effects of this batch.
                 self.executor.synced();
             }
-            Err(error) => self.fail(MemberFailure::journal(&self.folder.wal(), &error)),
+            Err(error) => self.fail(MemberFailure::journal(&self.directory.wal(), &error)),
         }
     }
 
@@ -469,8 +469,8 @@ impl Driver {
         };
         match event {
             RaftEvent::Restore(snapshot) => {
-                // The journal names one snapshot. All other files are left over from earlier runs.
-                if let Err(failure) = snapshots::tidy(&self.folder.snapshots(), Some(snapshot.id)) {
+                // The write-ahead log names one snapshot. All other files are left over from earlier runs.
+                if let Err(failure) = snapshots::tidy(&self.directory.snapshots(), Some(snapshot.id)) {
                     self.fail(failure);
                 }
                 self.install(&snapshot);
@@ -505,7 +505,7 @@ impl Driver {
             RaftEvent::Halted(why) => {
                 let remedy = "remove this member from the cluster and add it again with an empty folder";
                 let complaint = format!("cannot be used: {why}; {remedy}");
-                self.fail(MemberFailure::damaged(self.folder.path(), None, complaint));
+                self.fail(MemberFailure::damaged(self.directory.path(), None, complaint));
             }
             RaftEvent::Committed(_) => self.pass_to_store(ReplicaEvent::Raft(event)),
         }
@@ -572,7 +572,7 @@ impl Driver {
     }
 
     fn install(&mut self, snapshot: &Snapshot) {
-        let bytes = match snapshots::load(&self.folder.snapshots(), snapshot) {
+        let bytes = match snapshots::load(&self.directory.snapshots(), snapshot) {
             Ok(bytes) => bytes,
             Err(failure) => return self.fail(failure),
         };

@@ -12,7 +12,7 @@ pub enum MemberFailure {
     /// The disk has failed, or its data is damaged. The member has acknowledged only what it had stored.
     #[error("{} {complaint}", path.display())]
     Storage {
-        /// The file, or the folder.
+        /// The file, or the directory.
         path: PathBuf,
         /// The offset in the file, if it is known.
         offset: Option<u64>,
@@ -43,7 +43,7 @@ impl MemberFailure {
         Self::Storage { path: path.into(), offset: None, complaint: format!("{what}: {error}{advice}"), full }
     }
 
-    /// Returns the failure for a file or folder whose contents cannot be used.
+    /// Returns the failure for a file or directory whose contents cannot be used.
     pub(super) fn damaged(
         path: impl Into<PathBuf>,
         offset: Option<u64>,
@@ -53,54 +53,54 @@ impl MemberFailure {
     }
 
     /// Returns the failure of a member that has used its reserve of disk space to close in order.
-    pub(super) fn crowded(folder: &Path) -> Self {
+    pub(super) fn crowded(directory: &Path) -> Self {
         let complaint = "is on a full disk: the member has completed its writes, transferred its leadership and stopped; free \
                          disk space and start it again";
-        Self::Storage { path: folder.into(), offset: None, complaint: complaint.to_owned(), full: true }
+        Self::Storage { path: directory.into(), offset: None, complaint: complaint.to_owned(), full: true }
     }
 
-    /// Returns the failure for an error of the journal in `folder`.
-    pub(super) fn journal(folder: &Path, error: &WalError) -> Self {
+    /// Returns the failure for an error of the write-ahead log in `directory`.
+    pub(super) fn journal(directory: &Path, error: &WalError) -> Self {
         match error {
-            WalError::Disk(error) => Self::disk(folder, error),
+            WalError::Disk(error) => Self::disk(directory, error),
             WalError::Rotten { segment, offset, what } => {
                 let complaint = format!(
                     "is damaged at byte {offset}, where there should be {what}: while a majority of the other members \
                      works, remove this member from the cluster and add it again with an empty folder. Otherwise restore all \
                      members from a backup, best one of an intact member's folder, or accept the loss of all later writes: coterie accept-loss {}",
-                    folder.parent().unwrap_or(folder).display()
+                    directory.parent().unwrap_or(directory).display()
                 );
-                Self::damaged(folder.join(segment), Some(*offset), complaint)
+                Self::damaged(directory.join(segment), Some(*offset), complaint)
             }
             WalError::Missing { segment } => {
                 let complaint = "is missing: remove this member from the cluster and add it again with an empty folder, or \
                                  put this very file back; an older copy would lose acknowledged writes";
-                Self::damaged(folder.join(segment), None, complaint)
+                Self::damaged(directory.join(segment), None, complaint)
             }
             WalError::UnknownVersion { segment, version } => {
                 let complaint =
                     format!("is of version {version}, which this build cannot read: start a build that can");
-                Self::damaged(folder.join(segment), Some(0), complaint)
+                Self::damaged(directory.join(segment), Some(0), complaint)
             }
             WalError::Malformed { segment, offset, malformed } => {
                 let complaint = format!(
                     "has a record at byte {offset} that cannot be read ({malformed}): remove this member \
                      from the cluster and add it again with an empty folder"
                 );
-                Self::damaged(folder.join(segment), Some(*offset), complaint)
+                Self::damaged(directory.join(segment), Some(*offset), complaint)
             }
-            WalError::Exhausted => Self::damaged(folder, None, error.to_string()),
+            WalError::Exhausted => Self::damaged(directory, None, error.to_string()),
             WalError::TooLarge { .. } | WalError::Poisoned => Self::Internal { complaint: error.to_string() },
         }
     }
 
-    fn disk(folder: &Path, error: &FileError) -> Self {
+    fn disk(directory: &Path, error: &FileError) -> Self {
         let advice = match error.reason {
             FileErrorReason::Full => "free disk space",
             FileErrorReason::Failed(_) => "check the disk",
         };
         Self::Storage {
-            path: folder.join(&error.file),
+            path: directory.join(&error.file),
             offset: None,
             complaint: format!("failed ({error}): the member has stopped; {advice} and start it again"),
             full: error.reason == FileErrorReason::Full,

@@ -1,4 +1,4 @@
-//! The journal's folder on a real disk.
+//! The write-ahead log's directory on a real disk.
 
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -8,19 +8,19 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 
-use super::folder::sync_folder;
+use super::directory::sync_directory;
 use super::reserve::Reserve;
 use super::snapshots::SnapshotJob;
-use crate::base::wal::{FileAction, FileError, FileErrorReason, FolderAccess};
+use crate::base::wal::{FileAction, FileError, FileErrorReason, DirectoryAccess};
 use crate::cluster::net::OwnedSocket;
 
-/// Access to the files of the journal.
+/// Access to the files of the write-ahead log.
 #[derive(Debug)]
-pub(super) struct FolderFiles {
+pub(super) struct WalFiles {
     path: PathBuf,
     /// The files that are open for writing, usually one or two.
     open: BTreeMap<String, OwnedSocket<File>>,
-    /// The thread that removes files, so that the journal does not wait for it.
+    /// The thread that removes files, so that the write-ahead log does not wait for it.
     remover: Option<mpsc::Sender<SnapshotJob>>,
     reserve: Arc<Reserve>,
 }
@@ -28,7 +28,7 @@ pub(super) struct FolderFiles {
 /// The greatest number of open files. Older ones are closed, and opened again when they are needed.
 const OPEN_MAX: usize = 4;
 
-impl FolderFiles {
+impl WalFiles {
     pub(super) const fn new(path: PathBuf, reserve: Arc<Reserve>) -> Self {
         Self { path, open: BTreeMap::new(), remover: None, reserve }
     }
@@ -55,12 +55,12 @@ impl FolderFiles {
     }
 }
 
-impl FolderAccess for FolderFiles {
+impl DirectoryAccess for WalFiles {
     fn list(&mut self) -> Result<Vec<String>, FileError> {
         let list = || {
             let mut names = Vec::new();
             for entry in fs::read_dir(&self.path)? {
-                // The journal has no file whose name is not valid UTF-8.
+                // The write-ahead log has no file whose name is not valid UTF-8.
                 names.extend(entry?.file_name().into_string());
             }
             Ok(names)
@@ -116,8 +116,8 @@ impl FolderAccess for FolderFiles {
         synced.map_err(|error| refused(FileAction::Sync, file, &error))
     }
 
-    fn sync_folder(&mut self) -> Result<(), FileError> {
-        sync_folder(&self.path).map_err(|error| refused(FileAction::SyncFolder, "", &error))
+    fn sync_directory(&mut self) -> Result<(), FileError> {
+        sync_directory(&self.path).map_err(|error| refused(FileAction::SyncDirectory, "", &error))
     }
 
     fn remove(&mut self, file: &str) -> Result<(), FileError> {
@@ -238,7 +238,7 @@ mod tests {
         fs::create_dir_all(&path).expect("a folder");
         let settings = WalSettings { segment_bytes: 1 << 16, ..WalSettings::default() };
         let reserve = Arc::new(Reserve::take(&scratch, 1 << 16).expect("room"));
-        let mut files = FolderFiles::new(path.clone(), Arc::clone(&reserve));
+        let mut files = WalFiles::new(path.clone(), Arc::clone(&reserve));
         let (mut wal, recovery) = Wal::open(&mut files, settings).expect("a journal");
         assert!(recovery.records.is_empty());
         for number in 0..40u8 {
@@ -248,14 +248,14 @@ mod tests {
         }
         assert!(files.list().expect("names").len() > 2, "several segments");
         drop((wal, files));
-        let newest = FolderFiles::new(path.clone(), Arc::clone(&reserve))
+        let newest = WalFiles::new(path.clone(), Arc::clone(&reserve))
             .list()
             .expect("names")
             .into_iter()
             .max()
             .expect("one");
         // The remains of a batch that a crash has cut off.
-        let mut files = FolderFiles::new(path.clone(), reserve);
+        let mut files = WalFiles::new(path.clone(), reserve);
         let (wal, recovery) = Wal::open(&mut files, settings).expect("a journal");
         assert_eq!(recovery.records.len(), 40);
         assert_eq!(recovery.records[39].bytes, [39; 4000][..]);

@@ -17,12 +17,12 @@ use crate::cluster::replica::asks::{MemberRequest, MemberResult};
 use crate::cluster::store::LeaseId;
 
 /// Receives the reply to a request from this process. Called on the member's thread, so it must not block.
-pub(super) type ReplyResponder = Box<dyn FnOnce(MemberResult) + Send>;
+pub(super) type AnswerCallback = Box<dyn FnOnce(MemberResult) + Send>;
 
 /// The source of a request, which receives the reply.
 pub(super) enum RequestSource {
     /// A caller in this process.
-    Local(ReplyResponder),
+    Local(AnswerCallback),
     /// A connected client, with the client's id for the request.
     Client(Arc<ServedConnection>, u64),
     /// A connected client that has subscribed to a watch, with the client's id for the watch.
@@ -58,10 +58,10 @@ pub(super) enum MemberInput {
     /// The handshake with a peer is complete.
     Met(Agreement),
     /// A peer has sent its directory of members.
-    Told(Vec<KnownMember>),
+    KnownMembers(Vec<KnownMember>),
     /// A peer has refused this member's connection.
     Refused(HandshakeRefusal),
-    /// A sync of the journal is done or has failed.
+    /// A sync of the write-ahead log is done or has failed.
     Synced(Result<(), FileError>),
     /// A request of a client.
     Ask(RequestSource, Duration, MemberRequest),

@@ -12,8 +12,8 @@ use std::time::Duration;
 use super::audit_file::AuditFile;
 use super::config::{Checked, cluster_id};
 use super::driver::{Driver, MemberWork};
-use super::files::FolderFiles;
-use super::folder::{DataFolder, MemberIdentity};
+use super::files::WalFiles;
+use super::directory::{DataDirectory, MemberIdentity};
 use super::inbox::{Inbox, MemberInput, RequestSource};
 use super::network::MemberNetwork;
 use super::shared::{NodeStatus, PublishedStatus};
@@ -62,45 +62,45 @@ struct MemberEnd {
     known: Condvar,
 }
 
-/// Discards the part of a member's journal that comes after the first damage. The member forgets what it has
+/// Discards the part of a member's write-ahead log that comes after the first damage. The member forgets what it has
 /// promised in that part. Returns the file and the offset at which it was cut off, or `None` if nothing is
 /// damaged.
 pub fn accept_loss(data_dir: &Path) -> Result<Option<(PathBuf, u64)>, StartError> {
-    let folder = DataFolder::find(data_dir)?;
-    let journal = |error| MemberFailure::journal(&folder.wal(), &error);
-    let lost = Wal::accept_loss(&mut folder.journal_files()).map_err(journal)?;
-    Ok(lost.map(|torn| (folder.wal().join(torn.segment), torn.offset)))
+    let directory = DataDirectory::find(data_dir)?;
+    let journal = |error| MemberFailure::journal(&directory.wal(), &error);
+    let lost = Wal::accept_loss(&mut directory.journal_files()).map_err(journal)?;
+    Ok(lost.map(|torn| (directory.wal().join(torn.segment), torn.offset)))
 }
 
 impl Member {
-    /// Checks the settings, opens the folder, reads the journal, listens, and starts the member's threads. A member of a
+    /// Checks the settings, opens the directory, reads the write-ahead log, listens, and starts the member's threads. A member of a
     /// cluster that is not formed yet waits for the others.
     pub fn start(config: &Config) -> Result<Self, StartError> {
         let checked = config.check()?;
         open_files::raise_limit(config.clients_max);
-        // The folder is locked before anything in it is read, and before the port is taken.
-        let folder = DataFolder::open(&config.data_dir, config.segment_bytes)?;
-        let mut opened = OpenedFolder::open(&folder, &checked)?;
+        // The directory is locked before anything in it is read, and before the port is taken.
+        let directory = DataDirectory::open(&config.data_dir, config.segment_bytes)?;
+        let mut opened = OpenedDirectory::open(&directory, &checked)?;
         let listener = opened.listen(&checked.config)?;
         let address = listener.local_addr().map_err(|error| unusable(&checked.config.listen, &error))?;
-        opened.card.listen = address.to_string();
+        opened.identity.listen = address.to_string();
         // The number of this start is durable before any peer hears it. Peers tell the newer of two addresses
         // by it, so it must not be used twice.
-        folder.write_card(&opened.card, checked.config.format_version)?;
-        let quota = opened.settle_initial_quota(&folder, &checked.config)?;
-        Self::spawn(checked, folder, (opened, quota), listener, address)
+        directory.write_identity(&opened.identity, checked.config.format_version)?;
+        let quota = opened.settle_initial_quota(&directory, &checked.config)?;
+        Self::spawn(checked, directory, (opened, quota), listener, address)
     }
 
     fn spawn(
         checked: Checked,
-        folder: DataFolder,
-        (opened, quota): (OpenedFolder, u64),
+        directory: DataDirectory,
+        (opened, quota): (OpenedDirectory, u64),
         listener: StdListener,
         address: SocketAddr,
     ) -> Result<Self, StartError> {
-        let OpenedFolder { mut files, wal, records, card, mut random, audit } = opened;
+        let OpenedDirectory { mut files, wal, records, identity, mut random, audit } = opened;
         let Checked { config, replica, secret, tls, .. } = checked;
-        let (id, name) = (card.id, config.name.clone());
+        let (id, name) = (identity.id, config.name.clone());
         let executor = Executor::new(id, Replica::new(id, replica).map_err(ConfigError::from)?, wal);
         let limits = StoreLimits { quota, ..StoreLimits::default() };
         let mut store = Store::new(limits);
@@ -115,10 +115,10 @@ impl Member {
         let (syncs, to_sync) = mpsc::channel();
         let (jobs, to_do) = mpsc::channel();
         files.removes_by(jobs.clone());
-        let own = first_hello(&config, &card, &address);
+        let own = first_hello(&config, &identity, &address);
 
         let mut threads = Vec::new();
-        let (snap, reserve) = (folder.snapshots(), Arc::clone(folder.reserve()));
+        let (snap, reserve) = (directory.snapshots(), Arc::clone(directory.reserve()));
         threads.push(spawn(&name, "journal", {
             let inbox = Arc::clone(&inbox);
             move || run_journal(files, &to_sync, &inbox)
@@ -134,7 +134,7 @@ impl Member {
             let network = MemberNetwork::new(own, &config, (secret, tls), handles.clone(), random.split());
             let ((inbox, shared), work) = (handles, MemberWork::default());
             let driver =
-                Driver { config, executor, shared, inbox, network, folder, card, syncs, jobs, pieces, work };
+                Driver { config, executor, shared, inbox, network, directory, identity, syncs, jobs, pieces, work };
             driver.run(listener, random, records)
         };
         threads.push(spawn(&name, "member", {
@@ -217,7 +217,7 @@ impl Member {
         waited.unwrap_or_else(PoisonError::into_inner).0.is_some()
     }
 
-    /// Closes the member in order: transfers its leadership to another member, makes its journal durable and
+    /// Closes the member in order: transfers its leadership to another member, makes its write-ahead log durable and
     /// sends the remaining replies. Each stage has a time limit, but the member waits for as long as its
     /// clients keep moving to the leader. Returns when the member's threads have ended.
     pub fn close(&self) {
@@ -289,31 +289,31 @@ impl MemberEnd {
     }
 }
 
-/// The state that a starting member has read from its folder.
-struct OpenedFolder {
-    files: FolderFiles,
+/// The state that a starting member has read from its directory.
+struct OpenedDirectory {
+    files: WalFiles,
     wal: Wal,
     records: Vec<RaftRecord>,
-    card: MemberIdentity,
+    identity: MemberIdentity,
     random: Random,
     audit: Option<AuditFile>,
 }
 
-impl OpenedFolder {
-    fn open(folder: &DataFolder, checked: &Checked) -> Result<Self, StartError> {
+impl OpenedDirectory {
+    fn open(directory: &DataDirectory, checked: &Checked) -> Result<Self, StartError> {
         let config = &checked.config;
-        let card = folder.read_identity()?;
-        if let Some(card) = &card {
-            card.check(config)?;
+        let identity = directory.read_identity()?;
+        if let Some(identity) = &identity {
+            identity.check(config)?;
         }
         let open_audit = |path: &PathBuf| {
             let complain =
                 |error| ConfigError { setting: "audit", complaint: format!("{}: {error}", path.display()) };
-            AuditFile::open(path, folder.path()).map_err(complain)
+            AuditFile::open(path, directory.path()).map_err(complain)
         };
         let audit = config.audit.as_ref().map(open_audit).transpose()?;
-        let journal = |error| MemberFailure::journal(&folder.wal(), &error);
-        let mut files = folder.journal_files();
+        let journal = |error| MemberFailure::journal(&directory.wal(), &error);
+        let mut files = directory.journal_files();
         let (mut wal, recovery) = Wal::open(&mut files, checked.wal).map_err(journal)?;
         let mut records: Vec<RaftRecord> = recovery.decode().map_err(journal)?;
         if let Some(torn) = &recovery.repaired {
@@ -327,24 +327,24 @@ impl OpenedFolder {
         let seed =
             random_bytes().map_err(|error| MemberFailure::Internal { complaint: error.to_string() })?;
         let mut random = Random::new(u64::from_le_bytes(seed));
-        let id = match (identity(&records), &card) {
+        let id = match (identity_in(&records), &identity) {
             (Some((cluster, _)), _) if cluster != cluster_id(&config.cluster) => {
                 let complaint = format!(
                     "the folder {} belongs to another cluster, not to {:?}",
-                    folder.path().display(),
+                    directory.path().display(),
                     config.cluster
                 );
                 return Err(ConfigError { setting: "cluster", complaint }.into());
             }
-            // The journal decides, because a crash at the first start may have come before the identity file
+            // The write-ahead log decides, because a crash at the first start may have come before the identity file
             // was written.
             (Some((_, id)), _) => id,
-            // The identity file is written after the first record of the journal. So the journal was lost,
+            // The identity file is written after the first record of the write-ahead log. So that log was lost,
             // and with it the votes and entries that this member has promised to keep.
             (None, Some(_)) => {
                 let complaint = "has no journal any more, though the member had one: remove this member \
                                  from the cluster and add it again with an empty folder";
-                return Err(MemberFailure::damaged(folder.wal(), None, complaint).into());
+                return Err(MemberFailure::damaged(directory.wal(), None, complaint).into());
             }
             (None, None) => {
                 // The id is made durable before any other member learns it. A member that forgot its id would
@@ -360,35 +360,35 @@ impl OpenedFolder {
                 id
             }
         };
-        let before = card.unwrap_or_else(|| MemberIdentity::new(&config.cluster, &config.name, id));
-        let card = MemberIdentity { id, life: before.life + 1, ..before };
-        // If the journal names a snapshot, the driver tidies the folder when it restores that one.
+        let before = identity.unwrap_or_else(|| MemberIdentity::new(&config.cluster, &config.name, id));
+        let identity = MemberIdentity { id, life: before.life + 1, ..before };
+        // If the write-ahead log names a snapshot, the driver tidies the directory when it restores that one.
         if !records.iter().any(
             |record| matches!(record, RaftRecord::Checkpoint(checkpoint) if checkpoint.snapshot.is_some()),
         ) {
-            snapshots::tidy(&folder.snapshots(), None)?;
+            snapshots::tidy(&directory.snapshots(), None)?;
         }
-        Ok(Self { files, wal, records, card, random, audit })
+        Ok(Self { files, wal, records, identity, random, audit })
     }
 
     /// Returns the quota under which the log began, and must be applied again. The setting counts only if there is no log
     /// yet, or if an earlier release has written it, and is recorded then.
-    fn settle_initial_quota(&self, folder: &DataFolder, config: &Config) -> Result<u64, MemberFailure> {
+    fn settle_initial_quota(&self, directory: &DataDirectory, config: &Config) -> Result<u64, MemberFailure> {
         let has_log = self
             .records
             .iter()
             .any(|record| matches!(record, RaftRecord::Append(_) | RaftRecord::Checkpoint(_)));
-        if let Some(quota) = folder.read_initial_quota()?.filter(|_| has_log) {
+        if let Some(quota) = directory.read_initial_quota()?.filter(|_| has_log) {
             return Ok(quota);
         }
         let quota = config.quota.unwrap_or_else(|| StoreLimits::default().quota);
-        folder.write_initial_quota(quota)?;
+        directory.write_initial_quota(quota)?;
         Ok(quota)
     }
 
     /// Listens at the address in the settings. If their port is 0, uses the port of the first start.
     fn listen(&self, config: &Config) -> Result<StdListener, ConfigError> {
-        let address = match (config.listen.rsplit_once(':'), self.card.listen.rsplit_once(':')) {
+        let address = match (config.listen.rsplit_once(':'), self.identity.listen.rsplit_once(':')) {
             (Some((host, "0")), Some((_, port))) => format!("{host}:{port}"),
             _ => config.listen.clone(),
         };
@@ -426,8 +426,8 @@ impl MemberIdentity {
     }
 }
 
-/// Returns the cluster and the member to which a journal belongs.
-fn identity(records: &[RaftRecord]) -> Option<(u64, NodeId)> {
+/// Returns the cluster and the member to which a write-ahead log belongs.
+fn identity_in(records: &[RaftRecord]) -> Option<(u64, NodeId)> {
     records.iter().find_map(|record| match record {
         RaftRecord::Identity { cluster, id } => Some((*cluster, *id)),
         RaftRecord::Checkpoint(checkpoint) => Some((checkpoint.cluster, checkpoint.id)),
@@ -435,10 +435,10 @@ fn identity(records: &[RaftRecord]) -> Option<(u64, NodeId)> {
     })
 }
 
-fn first_hello(config: &Config, card: &MemberIdentity, address: &SocketAddr) -> Hello {
-    let (id, name, address) = (card.id, config.name.clone(), advertised(config, address));
-    let itself = KnownMember { id, name: name.clone(), address: address.clone(), life: card.life };
-    let members = card.members.iter().filter(|known| known.id != id).cloned().chain([itself]).collect();
+fn first_hello(config: &Config, identity: &MemberIdentity, address: &SocketAddr) -> Hello {
+    let (id, name, address) = (identity.id, config.name.clone(), advertised(config, address));
+    let itself = KnownMember { id, name: name.clone(), address: address.clone(), life: identity.life };
+    let members = identity.members.iter().filter(|known| known.id != id).cloned().chain([itself]).collect();
     let (cluster, observes) = (config.cluster.clone(), config.observer);
     Hello { party: ConnectionParty::Peer, cluster, id, name, address, formed: false, observes, members }
 }

@@ -15,12 +15,12 @@
 //!   or alarm.
 //! - `network`: connections to peers, from peers and from clients; `clients`: the requests on a client's
 //!   connection.
-//! - `files`, `folder`, `snapshots`: the disk. A write or a sync that fails ends the member and is never
+//! - `files`, `directory`, `snapshots`: the disk. A write or a sync that fails ends the member and is never
 //!   retried.
 //! - `log`, `audit_file`: what the member tells its operators.
 //! - `member`: the handle. Everything else is private.
 //!
-//! **Identity.** A member chooses a random id at its first start, and makes it durable in the journal before
+//! **Identity.** A member chooses a random id at its first start, and makes it durable in the write-ahead log before
 //! it tells any other member. The member whose name sorts first learns the ids of all members in its `peers`,
 //! and forms the cluster with them, unless one of them belongs to a cluster already. From then on the log
 //! determines the members; names and addresses are hints that members exchange.
@@ -33,7 +33,7 @@ mod config;
 mod driver;
 mod failure;
 mod files;
-mod folder;
+mod directory;
 mod inbox;
 mod latency;
 mod lease_count;

@@ -34,7 +34,7 @@ use crate::base::time::Instant;
 use crate::base::wire::frame::{self, Frame};
 use crate::base::wire::{Encode, Malformed, VERSION_MIN};
 use crate::cluster::net::{
-    Agreement, ConnectionParty, Counters, DIRECTORY, FrameReader, HANDSHAKE_TIMEOUT, HANDSHAKES_MAX,
+    Agreement, ConnectionParty, Counters, ADDRESS_BOOK, FrameReader, HANDSHAKE_TIMEOUT, HANDSHAKES_MAX,
     HandshakeError, HandshakeRefusal, Hello, INITIAL_QUOTA, KnownMember, MESSAGE, MarkedDescriptor,
     NetworkStream, OutgoingBytes, PEER_PAYLOAD_MAX, PING, PING_EVERY, PresentedCertificate, Priority,
     Receiving, SILENCE_MAX, Secret, Sending, StreamEnd, Tls, accept, connect, dial_in, ping, prepare,
@@ -60,8 +60,8 @@ pub(super) struct MemberNetwork {
     inbox: Arc<Inbox>,
     shared: Arc<PublishedStatus>,
     /// The known members with their names and addresses, by id. This member is always among them.
-    directory: RefCell<BTreeMap<NodeId, KnownMember>>,
-    /// The addresses in the settings, by name. They are tried in turn with those of the directory, because all
+    address_book: RefCell<BTreeMap<NodeId, KnownMember>>,
+    /// The addresses in the settings, by name. They are tried in turn with those of the address book, because all
     /// members may have moved while none of them ran.
     given: BTreeMap<String, String>,
     /// The members that the log names.
@@ -149,7 +149,7 @@ impl MemberNetwork {
         (inbox, shared): (Arc<Inbox>, Arc<PublishedStatus>),
         random: Random,
     ) -> Rc<Self> {
-        let directory = own.members.iter().map(|known| (known.id, known.clone())).collect();
+        let address_book = own.members.iter().map(|known| (known.id, known.clone())).collect();
         Rc::new(Self {
             log: MemberLog::new(own.name.clone()),
             trust: MemberTrust::default(),
@@ -161,7 +161,7 @@ impl MemberNetwork {
             tls,
             inbox,
             shared,
-            directory: RefCell::new(directory),
+            address_book: RefCell::new(address_book),
             given: config.peers.clone(),
             members: RefCell::default(),
             peers: RefCell::default(),
@@ -231,12 +231,12 @@ impl MemberNetwork {
 
     /// Returns all known members.
     pub(super) fn known(&self) -> Vec<KnownMember> {
-        self.directory.borrow().values().cloned().collect()
+        self.address_book.borrow().values().cloned().collect()
     }
 
     /// Returns the name and the address of a member, if they are known.
     pub(super) fn find(&self, id: NodeId) -> Option<KnownMember> {
-        self.directory.borrow().get(&id).cloned()
+        self.address_book.borrow().get(&id).cloned()
     }
 
     /// For tests: drops all messages to and from a peer silently.
@@ -264,20 +264,20 @@ impl MemberNetwork {
         self.dial_members();
     }
 
-    /// Adds members to the directory, or updates them. Returns whether anything was new.
+    /// Adds members to the address book, or updates them. Returns whether anything was new.
     pub(super) fn learn(self: &Rc<Self>, announced: impl IntoIterator<Item = KnownMember>) -> bool {
         let mut news = false;
         for known in announced {
             let own = known.id == self.own.borrow().id;
-            let mut directory = self.directory.borrow_mut();
+            let mut address_book = self.address_book.borrow_mut();
             // Peers pass on old entries, too. One replaces the known entry only if it is from a later start
             // of its member, and says something else.
-            let newer = directory.get(&known.id).is_none_or(|before| {
+            let newer = address_book.get(&known.id).is_none_or(|before| {
                 before.life < known.life && (before.address != known.address || before.name != known.name)
             });
             // This member knows its own address better than any peer.
             if newer && !own && !known.address.is_empty() {
-                directory.insert(known.id, known);
+                address_book.insert(known.id, known);
                 news = true;
             }
         }
@@ -285,7 +285,7 @@ impl MemberNetwork {
             // Only news is passed on, so the exchange ends when all members know the same.
             let members = self.known();
             self.tell_peers(|version, out| {
-                frame::write_in(version, DIRECTORY, 0, out, |payload| members.encode(payload));
+                frame::write_in(version, ADDRESS_BOOK, 0, out, |payload| members.encode(payload));
             });
             self.own.borrow_mut().members = members;
             self.dial_members();
@@ -386,7 +386,7 @@ impl MemberNetwork {
                 }
                 Err(HandshakeError::Network(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
                     // No process listens there, so the peer's process has ended. Reported once, this lets the
-                    // others elect a leader without waiting for a time-out.
+                    // others elect a leader without waiting for a timeout.
                     if let Some(id) = peer.id.get().filter(|_| !refused) {
                         self.inbox.push(MemberInput::Link(id, PeerLink::Refused));
                     }
@@ -514,7 +514,7 @@ impl MemberNetwork {
     /// Waits until a connection ends that this member has dialled. The peer sends nothing on it.
     async fn await_end(&self, receiving: &mut Receiving, version: u16) {
         let mut frames = FrameReader::new(receiving, 0, version);
-        // Silence is normal here, so the time-out is endless. TCP notices a lost peer by the data that this
+        // Silence is normal here, so the timeout is endless. TCP notices a lost peer by the data that this
         // member sends.
         while frames.fill(Duration::from_secs(1 << 30), &self.shared.counters).await.is_ok() {
             if !matches!(frames.take(), Ok(None)) {
@@ -635,10 +635,10 @@ impl MemberNetwork {
             ConnectionParty::Peer if version < self.version_min.get() => Some(self.too_old()),
             ConnectionParty::Peer => {
                 let members = self.members.borrow();
-                let directory = self.directory.borrow();
+                let address_book = self.address_book.borrow();
                 // A member that has lost its data comes back with its old name and a new id. It has forgotten
                 // its votes and its log, and must not take the place of the old member.
-                let namesake = directory.values().find(|known| {
+                let namesake = address_book.values().find(|known| {
                     known.name == hello.name && known.id != hello.id && members.contains(known.id)
                 });
                 namesake.map(|known| HandshakeRefusal::NameTaken { name: hello.name.clone(), id: known.id })
@@ -728,7 +728,7 @@ impl MemberNetwork {
     fn take_frame(&self, from: NodeId, frame: Frame) -> Result<(), Malformed> {
         match frame.kind {
             MESSAGE => self.inbox.push(MemberInput::Message(from, frame.decode()?)),
-            DIRECTORY => self.inbox.push(MemberInput::Told(frame.decode()?)),
+            ADDRESS_BOOK => self.inbox.push(MemberInput::KnownMembers(frame.decode()?)),
             INITIAL_QUOTA => self.inbox.push(MemberInput::InitialQuota(from, frame.decode()?)),
             PING => {
                 self.inbox.push(MemberInput::Heard(from));

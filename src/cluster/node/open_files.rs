@@ -1,4 +1,4 @@
-//! The process's limit of open files, of which connections must leave some to the journal and the snapshots.
+//! The process's limit of open files, of which connections must leave some to the write-ahead log and the snapshots.
 //!
 //! The kernel gives out the lowest free descriptor. So while no connection keeps one of the highest, files find those
 //! free, and nothing needs to be counted: not even what other members and the program itself have opened.

@@ -9,7 +9,7 @@ use std::sync::{Mutex, PoisonError};
 
 use super::MemberFailure;
 use super::files::{allocate, is_full};
-use super::folder::open_private;
+use super::directory::open_private;
 use crate::base::random::Random;
 
 /// A file that occupies the reserved space until the space is needed.
@@ -23,10 +23,10 @@ pub(super) struct Reserve {
 const BYTES_MAX: u64 = 16 << 20;
 
 impl Reserve {
-    /// Reserves space in a folder: the size of a segment of the journal, but 16 MiB at most. Uses the file of
+    /// Reserves space in a directory: the size of a segment of the write-ahead log, but 16 MiB at most. Uses the file of
     /// an earlier run if there is one.
-    pub(super) fn take(folder: &Path, segment_bytes: u64) -> Result<Self, MemberFailure> {
-        let path = folder.join("reserve");
+    pub(super) fn take(directory: &Path, segment_bytes: u64) -> Result<Self, MemberFailure> {
+        let path = directory.join("reserve");
         let bytes = segment_bytes.min(BYTES_MAX);
         if let Err(error) = take(&path, bytes) {
             // A partial reserve would only take the last free space.
@@ -108,7 +108,7 @@ fn fill(file: &File, bytes: u64) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn folder(name: &str) -> PathBuf {
+    fn directory(name: &str) -> PathBuf {
         let path = std::env::temp_dir().join(format!("coterie-reserve-{name}-{}", std::process::id()));
         fs::create_dir_all(&path).expect("a folder");
         path
@@ -116,7 +116,7 @@ mod tests {
 
     #[test]
     fn it_is_given_up_once_and_what_found_no_room_is_done_again() {
-        let path = folder("once");
+        let path = directory("once");
         let reserve = Reserve::take(&path, 1 << 20).expect("room");
         let held = fs::metadata(path.join("reserve")).expect("there").len();
         assert_eq!(held, 1 << 20);
@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn it_holds_as_much_as_it_says_and_not_what_an_earlier_life_wanted() {
-        let path = folder("length");
+        let path = directory("length");
         for segment_bytes in [1 << 20, 1 << 16, 1 << 32] {
             Reserve::take(&path, segment_bytes).expect("room");
             let held = fs::metadata(path.join("reserve")).expect("there").len();

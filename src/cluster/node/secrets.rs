@@ -19,7 +19,7 @@ const BYTES: usize = 32;
 /// Why the secret of a user is not available.
 #[derive(Debug, thiserror::Error)]
 pub enum SecretError {
-    /// The user's folder for the secret cannot be determined.
+    /// The user's directory for the secret cannot be determined.
     #[error("neither XDG_STATE_HOME nor HOME is set, so there is no folder for the secret; give `secret`")]
     Homeless,
     /// Other users can read or write the file.
@@ -65,8 +65,8 @@ pub fn in_file(path: &Path) -> io::Result<Vec<u8>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         result => return result,
     }
-    if let Some(folder) = path.parent() {
-        DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+    if let Some(directory) = path.parent() {
+        DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     }
     // The secret is written to another file, which is then linked to the path. So no process ever reads half
     // of it, and if two processes create it at once, both use the same secret.
@@ -103,23 +103,23 @@ mod tests {
 
     #[test]
     fn all_who_come_find_the_same_and_nobody_else_can_read_it() {
-        let folder = env::temp_dir().join(format!("coterie-secret-{}", std::process::id()));
-        let path = folder.join("coterie").join("ours.secret");
+        let directory = env::temp_dir().join(format!("coterie-secret-{}", std::process::id()));
+        let path = directory.join("coterie").join("ours.secret");
         let made = in_file(&path).expect("a secret");
         assert_eq!(made.len(), 2 * BYTES);
         assert_eq!(in_file(&path).expect("the same"), made);
         assert_eq!(fs::metadata(&path).expect("there").mode() & 0o777, 0o600);
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).expect("allowed");
         assert_eq!(in_file(&path).expect_err("exposed").kind(), io::ErrorKind::PermissionDenied);
-        fs::remove_dir_all(&folder).expect("removed");
+        fs::remove_dir_all(&directory).expect("removed");
     }
 
     #[test]
     #[expect(clippy::disallowed_methods, reason = "the threads must race")]
     fn threads_that_create_it_at_once_find_the_same() {
-        let folder = env::temp_dir().join(format!("coterie-secrets-{}", std::process::id()));
+        let directory = env::temp_dir().join(format!("coterie-secrets-{}", std::process::id()));
         for round in 0..20 {
-            let (path, together) = (folder.join(format!("{round}.secret")), std::sync::Barrier::new(4));
+            let (path, together) = (directory.join(format!("{round}.secret")), std::sync::Barrier::new(4));
             let create = || {
                 together.wait();
                 in_file(&path).expect("a secret")
@@ -130,6 +130,6 @@ mod tests {
                 assert!(secrets.iter().all(|secret| secret.len() == 2 * BYTES && *secret == secrets[0]));
             });
         }
-        fs::remove_dir_all(&folder).expect("removed");
+        fs::remove_dir_all(&directory).expect("removed");
     }
 }

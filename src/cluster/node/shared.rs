@@ -44,7 +44,7 @@ pub struct NodeStatus {
     pub connected: Vec<NodeId>,
     /// The revision of the member's store.
     pub revision: Revision,
-    /// The number of syncs of the journal since the member was started.
+    /// The number of syncs of the write-ahead log since the member was started.
     pub syncs: u64,
     /// The statistics of the network: connections, bytes and refusals.
     pub network: Statistics,

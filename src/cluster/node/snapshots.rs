@@ -2,7 +2,7 @@
 //!
 //! A complete snapshot has the extension `.snap`, an incomplete one `.part`; the name consists of the last
 //! log position and the member that made the snapshot. To complete a snapshot, its file is synced and
-//! renamed, and the folder is synced, before the replica is told. Incomplete files are removed when the
+//! renamed, and the directory is synced, before the replica is told. Incomplete files are removed when the
 //! member starts.
 
 use bytes::Bytes;
@@ -16,7 +16,7 @@ use std::sync::{Arc, mpsc};
 
 use super::MemberFailure;
 use super::audit_file::AuditFile;
-use super::folder::{create_private, sync_folder};
+use super::directory::{create_private, sync_directory};
 use super::inbox::{Inbox, MemberInput};
 use super::reserve::Reserve;
 use crate::base::id::NodeId;
@@ -35,8 +35,8 @@ pub(super) enum SnapshotJob {
     Read { id: SnapshotId, offset: u64, length: u64, to: NodeId, version: u16 },
     /// Deletes a snapshot that is not needed any more.
     Discard(SnapshotId),
-    /// Deletes a file of the journal that is not needed any more. This is done here because the deletion of a
-    /// large file takes milliseconds and would delay the journal.
+    /// Deletes a file of the write-ahead log that is not needed any more. This is done here because the deletion of a
+    /// large file takes milliseconds and would delay the write-ahead log.
     Remove(PathBuf),
     /// Returns free memory to the system. This is done here because it takes milliseconds, too.
     TrimMemory,
@@ -101,7 +101,7 @@ pub(super) fn save(path: &Path, snapshot: &Snapshot, bytes: &[u8]) -> Result<(),
     let saved = (|| {
         fs::write(&file, bytes)?;
         File::open(&file)?.sync_all()?;
-        sync_folder(path)
+        sync_directory(path)
     })();
     saved.map_err(|error: io::Error| MemberFailure::storage(file, "could not be written", &error))
 }
@@ -225,7 +225,7 @@ impl SnapshotFiles {
     }
 
     /// Appends to an incomplete snapshot and returns its length. Before the snapshot is complete, no sync is needed,
-    /// because a start removes the file; but a single sync of the whole file would delay the journal's syncs for as
+    /// because a start removes the file; but a single sync of the whole file would delay the write-ahead log's syncs for as
     /// long as it takes.
     fn append(&mut self, id: SnapshotId, data: &[u8]) -> io::Result<u64> {
         let reserve = Arc::clone(&self.reserve);
@@ -253,7 +253,7 @@ impl SnapshotFiles {
         // The contents are durable before the name is, so a file with the final name is always complete.
         file.sync_all()?;
         fs::rename(self.path.join(name(id, PART)), self.path.join(name(id, FINISHED)))?;
-        sync_folder(&self.path)
+        sync_directory(&self.path)
     }
 
     /// Returns the version of a snapshot, which its first bytes contain, and a range of its bytes.

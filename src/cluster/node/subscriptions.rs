@@ -29,7 +29,7 @@ impl Subscription {
     /// store is current, so that a member that lags behind or has just started does not go by old roles.
     pub(super) fn request(&self, caller: &Caller) -> ReplicaRequest {
         let query = StoreQuery::Watch(WatchQuery { wait: true, ..self.watch.clone() }).to_bytes();
-        let query = if caller.is_trusted { query } else { caller.sign(&query, 0) };
+        let query = if caller.is_trusted { query } else { caller.with_header(&query, 0) };
         let consistency =
             if caller.is_trusted || self.has_begun { Consistency::Stale } else { Consistency::Lease };
         ReplicaRequest::Query { query, consistency, deadline: Instant::NEVER }

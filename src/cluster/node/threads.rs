@@ -10,7 +10,7 @@ use tokio::runtime;
 use tokio::task::{LocalSet, spawn_local};
 
 use super::MemberFailure;
-use super::files::FolderFiles;
+use super::files::WalFiles;
 use super::inbox::{Inbox, MemberInput};
 use crate::base::wal::{FileOperation, SyncPlan};
 use crate::cluster::net::MarkedDescriptor;
@@ -26,9 +26,9 @@ pub(super) fn spawn(
     })
 }
 
-/// Writes and syncs the batches of the journal in a thread of its own, so that the member's thread never
+/// Writes and syncs the batches of the write-ahead log in a thread of its own, so that the member's thread never
 /// waits for the disk.
-pub(super) fn run_journal(mut files: FolderFiles, syncs: &mpsc::Receiver<SyncPlan>, inbox: &Inbox) {
+pub(super) fn run_journal(mut files: WalFiles, syncs: &mpsc::Receiver<SyncPlan>, inbox: &Inbox) {
     let is_mark = |operation: &FileOperation| matches!(operation, FileOperation::Mark { .. });
     for mut sync in syncs {
         let mut outcome = Ok(());

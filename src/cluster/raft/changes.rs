@@ -195,7 +195,7 @@ impl Raft {
     /// whole log.
     pub(super) fn begin_transfer(&mut self, to: NodeId, request: Option<RequestId>, out: &mut Outbox<Self>) {
         self.transfer = Some(Transfer { to, request, sent_timeout_now: false });
-        // Proposals are refused meanwhile, so the transfer gets only one election time-out (§3.10).
+        // Proposals are refused meanwhile, so the transfer gets only one election timeout (§3.10).
         self.set(RaftTimer::Transfer, self.now + self.settings.election_timeout, out);
         self.target_may_be_ready(to, out);
     }

@@ -35,7 +35,7 @@ impl LeasePromise {
 }
 
 impl Raft {
-    /// Draws how long this member waits for a leader: one to two election time-outs, and up to one more for a
+    /// Draws how long this member waits for a leader: one to two election timeouts, and up to one more for a
     /// voter of low weight.
     fn election_wait(&mut self) -> Duration {
         let timeout = self.settings.election_timeout.max(self.vote_round()).as_nanos() as u64;
@@ -50,13 +50,13 @@ impl Raft {
         Duration::from_nanos(drawn + lightness)
     }
 
-    /// Draws a back-off: a sixtieth to a fifteenth of an election time-out (5 to 20 ms of 300), doubled after
+    /// Draws a back-off: a sixtieth to a fifteenth of an election timeout (5 to 20 ms of 300), doubled after
     /// each attempt. On slow disks another candidate may be about to win, so the time of a vote is added.
     fn backoff(&mut self) -> Duration {
         let timeout = self.settings.election_timeout.as_nanos() as u64;
         let (least, most) = (timeout / 60, timeout / 15);
         let drawn = least + self.random.below(most - least);
-        // Five doublings take the longest draw to about two time-outs, which is also the cap.
+        // Five doublings take the longest draw to about two timeouts, which is also the cap.
         Duration::from_nanos((drawn << self.attempts.min(5)).min(timeout * 2)) + self.vote_round()
     }
 
@@ -87,7 +87,7 @@ impl Raft {
     }
 
     /// Lets a deposed leader campaign again soon. It may be the only member that can win at once: its
-    /// followers have heard from it lately, so that they vote for nobody else for an election time-out
+    /// followers have heard from it lately, so that they vote for nobody else for an election timeout
     /// (§4.2.3), and the candidate that opened the new term cannot win. If there is a new leader, the
     /// followers hear that leader, and refuse the pre-vote.
     pub(super) fn seek_office_again(&mut self, out: &mut Outbox<Self>) {
@@ -210,7 +210,7 @@ impl Raft {
         if early {
             self.note_vote(self.id, true);
         }
-        // Waits half an election time-out to a whole one, and longer after each attempt, because disks and
+        // Waits half an election timeout to a whole one, and longer after each attempt, because disks and
         // links may be slow.
         let half = self.settings.election_timeout.as_nanos() as u64 / 2;
         let wait = (half + self.random.below(half)) << self.attempts.min(3);
@@ -255,7 +255,7 @@ impl Raft {
             // An election is lost only once, whatever answers arrive later.
             VoteResult::Lost if self.lost_term == self.hard.term => {}
             VoteResult::Lost => {
-                // The vote is split: campaign again soon, not after a whole time-out.
+                // The vote is split: campaign again soon, not after a whole timeout.
                 self.lost_term = self.hard.term;
                 self.attempts += 1;
                 let pause = self.backoff();

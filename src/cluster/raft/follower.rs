@@ -133,7 +133,7 @@ impl Raft {
             self.tell_membership(out);
         }
         if !fresh.is_empty() {
-            // The term is persisted first: no journal may hold an entry of a term that its member seems not
+            // The term is persisted first: no write-ahead log may hold an entry of a term that its member seems not
             // to have reached.
             self.persist_hard_state(out);
             out.persist(RaftRecord::Append(fresh));

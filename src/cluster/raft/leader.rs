@@ -78,7 +78,7 @@ impl Raft {
         // Entries of earlier terms are committed only by an entry of the leader's own term (§3.6.2), so the
         // leader appends one at once.
         self.append_entry(RunPayload::Blank, out);
-        // The first check comes after a whole time-out, so that the peers have time to answer.
+        // The first check comes after a whole timeout, so that the peers have time to answer.
         self.set(RaftTimer::Quorum, self.now + self.settings.election_timeout, out);
         self.send_heartbeats(out);
         // These reads waited for a leader. They need the new `term_start`, so they come last.
@@ -543,7 +543,7 @@ impl Raft {
         }
     }
 
-    /// Hands leadership over if the own disk has not answered for an election time-out, although a majority
+    /// Hands leadership over if the own disk has not answered for an election timeout, although a majority
     /// has stored the same entries without it. Where all disks are as slow, another leader would fare no
     /// better.
     fn hand_over_if_the_disk_stalls(&mut self, out: &mut Outbox<Self>) {

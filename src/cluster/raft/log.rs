@@ -1,4 +1,4 @@
-//! The log in memory: the runs of entries that are not compacted. The journal may hold older ones.
+//! The log in memory: the runs of entries that are not compacted. The write-ahead log may hold older ones.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -39,7 +39,7 @@ pub struct Raft {
     pub(super) now: Instant,
     halted: Option<&'static str>,
 
-    // Persistent state, which the journal holds.
+    // Persistent state, which the write-ahead log holds.
     pub(super) hard: HardState,
     /// Whether `hard` has changed and is not yet in the outbox.
     hard_changed: bool,
@@ -345,7 +345,7 @@ impl Protocol for Raft {
         self.forwarded_reads = FollowerReads::new(random.word(), mutant!(self, ReusedReadRound));
         self.random = random;
         if records.is_empty() {
-            // With another member's journal, this member would take over votes and acknowledgements that are
+            // With another member's write-ahead log, this member would take over votes and acknowledgements that are
             // not its own. The first record lets each later start refuse that.
             out.persist(RaftRecord::Identity { cluster: self.settings.cluster, id: self.id });
         }
@@ -356,7 +356,7 @@ impl Protocol for Raft {
                 return;
             }
         }
-        // The journal does not hold the commit index: only the snapshot is known to be committed.
+        // The write-ahead log does not hold the commit index: only the snapshot is known to be committed.
         self.commit = self.snapshot.as_ref().map_or(self.log.base().index, |snapshot| snapshot.id.last.index);
         self.last_applied = self.commit;
         // A restored term is no change of role, so the first input reports none.
@@ -698,7 +698,7 @@ impl Raft {
         }
     }
 
-    /// Restores the state from one journal record.
+    /// Restores the state from one record of the write-ahead log.
     fn recall(&mut self, record: RaftRecord) -> Result<(), &'static str> {
         match record {
             RaftRecord::Identity { cluster, id } => self.recall_identity(cluster, id),
@@ -732,7 +732,7 @@ impl Raft {
         if !entries.well_formed() || first <= self.log.base().index || first > self.log.last().index + 1 {
             return Err("the journal has a gap");
         }
-        // The journal has no record for a truncation: an append replaces all entries from its first index on.
+        // The write-ahead log has no record for a truncation: an append replaces all entries from its first index on.
         self.truncate(first);
         for run in entries {
             self.note_membership(&run);
@@ -828,7 +828,7 @@ impl Raft {
     }
 
     /// Returns the greatest size of the log in memory, in bytes. It grows no further than half of what a record of the
-    /// journal may have, because the checkpoint after a snapshot contains all entries that came meanwhile.
+    /// write-ahead log may have, because the checkpoint after a snapshot contains all entries that came meanwhile.
     pub(super) fn log_bytes_max(&self) -> usize {
         let limit = self.settings.log_bytes_max;
         limit.max(self.scaled(limit).min(GIBIBYTE / 2))

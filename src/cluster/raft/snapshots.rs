@@ -74,7 +74,7 @@ impl Raft {
         late.min(older.unwrap_or(late)).max(self.log.base().index)
     }
 
-    /// Removes applied entries from memory; the journal keeps them until the next checkpoint, for a restart. A
+    /// Removes applied entries from memory; the write-ahead log keeps them until the next checkpoint, for a restart. A
     /// follower that needs removed ones gets a whole new snapshot instead. So the newest ones stay, up to a sixteenth
     /// of the size of a snapshot, and those that a follower lacks, up to half of the log's limit.
     pub(super) fn release_applied(&mut self) {
@@ -110,7 +110,7 @@ impl Raft {
         latest.or_else(|| self.memberships.front()).cloned().unwrap_or_default()
     }
 
-    /// Replaces all records of the journal by one checkpoint of the persistent state.
+    /// Replaces all records of the write-ahead log by one checkpoint of the persistent state.
     fn checkpoint(&self, out: &mut Outbox<Self>) {
         let base = self.log.base();
         let checkpoint = Checkpoint {

@@ -72,7 +72,7 @@ impl PendingAnswers {
         completion: Completion,
         out: &mut Outbox<Replica>,
     ) {
-        // Waiters stay in their parcels after a time-out, next to their commands. The mark keeps them from
+        // Waiters stay in their parcels after a timeout, next to their commands. The mark keeps them from
         // getting a second answer when the entry is applied after all.
         match std::mem::replace(&mut waiter.asker, CommandSource::Gone) {
             CommandSource::Gone => return,
@@ -167,7 +167,7 @@ fn client_answer(outcome: EntryAnswer) -> Result<MemberAnswer, ReplicaError> {
     }
 }
 
-/// Returns the reply for the member that forwarded the command. `None` after a time-out, because that member
+/// Returns the reply for the member that forwarded the command. `None` after a timeout, because that member
 /// keeps its own deadline.
 fn peer_reply(completion: Completion) -> Option<ForwardReply> {
     match completion {

@@ -105,7 +105,7 @@ enum CommandRoute {
 const DEADLINE_GRID: u64 = 1_000_000;
 
 /// The greatest exponent of the back-off: an unanswered command is sent again after at most 2^6 election
-/// time-outs.
+/// timeouts.
 const BACKOFF_MAX: u8 = 6;
 
 impl Replica {

@@ -13,7 +13,7 @@ use crate::base::id::NodeId;
 use crate::base::protocol::Application;
 use crate::base::wire::{Decode, Encode, Malformed, WireReader};
 use crate::cluster::raft::{self, Entries, Index, Position, RunPayload, Snapshot, SnapshotId};
-use crate::cluster::state::{HistoryExcess, LeaseChange, LeaseId, Response, Revision, SNAPSHOT_LAYOUT};
+use crate::cluster::state::{HistoryExcess, LeaseChange, LeaseId, MaybeAnswer, Revision, SNAPSHOT_LAYOUT};
 
 /// A deterministic state machine to replicate. An implementation reads no clock, draws no random numbers and
 /// depends on no hash order, so that all members that have applied the same commands have the same state.
@@ -23,11 +23,11 @@ use crate::cluster::state::{HistoryExcess, LeaseChange, LeaseId, Response, Revis
 pub trait StateMachine {
     /// Applies the command of the entry at `index`. Every member must do the same, even for malformed bytes.
     /// If the result comes with a later entry, [`StateMachine::take_woken`] returns it with `index`.
-    fn apply(&mut self, index: Index, command: &Bytes) -> Response;
+    fn apply(&mut self, index: Index, command: &Bytes) -> MaybeAnswer;
 
     /// Answers a query from the current state, without changing it. If the answer comes later,
     /// [`StateMachine::take_watched`] returns it with `token`.
-    fn query(&mut self, token: RequestToken, query: &Bytes) -> Response;
+    fn query(&mut self, token: RequestToken, query: &Bytes) -> MaybeAnswer;
 
     /// Returns the whole state as bytes.
     fn snapshot(&self) -> Vec<u8>;
@@ -206,8 +206,8 @@ impl<S: StateMachine> Application<Replica> for Machine<S> {
         match event {
             ReplicaEvent::Apply { entries, wanted } => self.apply(&entries, wanted),
             ReplicaEvent::Query { token, query } => match self.state.query(token, &query) {
-                Response::Now(result) => vec![ReplicaRequest::Queried { token, result }],
-                Response::Later => vec![ReplicaRequest::Held { token }],
+                MaybeAnswer::Now(result) => vec![ReplicaRequest::Queried { token, result }],
+                MaybeAnswer::Later => vec![ReplicaRequest::Held { token }],
             },
             ReplicaEvent::Forget(token) => {
                 self.state.forget(token);
@@ -220,7 +220,7 @@ impl<S: StateMachine> Application<Replica> for Machine<S> {
                 self.become_snapshot(&snapshot)
             }
             ReplicaEvent::Raft(raft::RaftEvent::Install(snapshot)) => {
-                // Complete snapshots stay until Raft discards them: the journal may still name one of them.
+                // Complete snapshots stay until Raft discards them: the write-ahead log may still name one of them.
                 self.snapshots.discard_parts_before(snapshot.id.last);
                 self.become_snapshot(&snapshot)
             }
@@ -299,8 +299,8 @@ impl<S: StateMachine> Machine<S> {
         match LogCommand::decode(entry) {
             // `slice_ref` shares the memory of the entry, so the command is not copied.
             Some(LogCommand::Plain(command)) => match self.state.apply(index, &entry.slice_ref(command)) {
-                Response::Now(result) => EntryAnswer::Result { index, result },
-                Response::Later => EntryAnswer::Waiting { ticket: index },
+                MaybeAnswer::Now(result) => EntryAnswer::Result { index, result },
+                MaybeAnswer::Later => EntryAnswer::Waiting { ticket: index },
             },
             // The ids of sessions are easy to guess, and a session keeps results that others may not read.
             Some(LogCommand::Stamped(stamp, command))
@@ -312,11 +312,11 @@ impl<S: StateMachine> Machine<S> {
                 // The outcome is known without applying the command, for example because it is a duplicate.
                 StampVerdict::Known(outcome) => outcome,
                 StampVerdict::Fresh => match self.state.apply(index, &entry.slice_ref(command)) {
-                    Response::Now(result) => {
+                    MaybeAnswer::Now(result) => {
                         self.sessions.keep(index, stamp, result.clone());
                         EntryAnswer::Result { index, result }
                     }
-                    Response::Later => {
+                    MaybeAnswer::Later => {
                         self.sessions.keep_waiting(index, stamp);
                         EntryAnswer::Waiting { ticket: index }
                     }

@@ -57,11 +57,11 @@ struct ClientSession {
     owner: u64,
     /// The results of applied commands that the client may ask for again, in the order of the sequence
     /// numbers.
-    results: VecDeque<KeptResult>,
+    results: VecDeque<KeptAnswer>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct KeptResult {
+struct KeptAnswer {
     sequence: u64,
     /// The index of the command's entry, with the bit [`WAITING`] set while the result is still to come.
     index: Index,
@@ -123,8 +123,8 @@ impl SessionTable {
     pub fn close(&mut self, session: SessionId) -> EntryAnswer {
         if let Some(closed) = self.open.remove(&session) {
             self.uses.remove(&closed.queued_at);
-            self.result_bytes -= closed.results.iter().map(KeptResult::weight).sum::<usize>();
-            for waiting in closed.results.iter().filter_map(KeptResult::ticket) {
+            self.result_bytes -= closed.results.iter().map(KeptAnswer::weight).sum::<usize>();
+            for waiting in closed.results.iter().filter_map(KeptAnswer::ticket) {
                 self.waiting.remove(&waiting);
             }
         }
@@ -180,7 +180,7 @@ impl SessionTable {
     /// [`StampVerdict::Fresh`].
     pub fn keep(&mut self, index: Index, stamp: SessionStamp, result: Bytes) {
         if let Some(session) = self.open.get_mut(&stamp.session) {
-            let kept = KeptResult { sequence: stamp.sequence, index, result };
+            let kept = KeptAnswer { sequence: stamp.sequence, index, result };
             self.result_bytes += kept.weight();
             session.insert(kept);
         }
@@ -241,7 +241,7 @@ impl SessionTable {
 }
 
 impl ClientSession {
-    fn find(&self, sequence: u64) -> Option<&KeptResult> {
+    fn find(&self, sequence: u64) -> Option<&KeptAnswer> {
         // Usually the command is newer than all kept results.
         if self.results.back().is_none_or(|last| last.sequence < sequence) {
             return None;
@@ -250,7 +250,7 @@ impl ClientSession {
         self.results.get(at)
     }
 
-    fn insert(&mut self, kept: KeptResult) {
+    fn insert(&mut self, kept: KeptAnswer) {
         // Commands usually arrive in the order of their numbers, which saves the search.
         let at = if self.results.back().is_none_or(|last| last.sequence < kept.sequence) {
             self.results.len()
@@ -261,7 +261,7 @@ impl ClientSession {
     }
 }
 
-impl KeptResult {
+impl KeptAnswer {
     /// Returns the index of the command's entry, if the result is still to come.
     fn ticket(&self) -> Option<Index> {
         (self.index & WAITING != 0).then_some(self.index & !WAITING)
@@ -329,7 +329,7 @@ impl Decode for SessionTable {
         for _ in 0..input.count(ClientSession::SIZE_MIN)? {
             let id = input.u64()?;
             let session = ClientSession::decode(input)?;
-            sessions.result_bytes += session.results.iter().map(KeptResult::weight).sum::<usize>();
+            sessions.result_bytes += session.results.iter().map(KeptAnswer::weight).sum::<usize>();
             for kept in &session.results {
                 if let Some(ticket) = kept.ticket()
                     && sessions.waiting.insert(ticket, (id, kept.sequence)).is_some()
@@ -355,11 +355,11 @@ impl ClientSession {
     fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
         let (last_used, answered_below) = (input.u64()?, input.u64()?);
         let owner = if input.version() >= OWNERS_FROM { input.u64()? } else { 0 };
-        let mut results: VecDeque<KeptResult> = VecDeque::new();
+        let mut results: VecDeque<KeptAnswer> = VecDeque::new();
         for _ in 0..input.count(2 * u64::SIZE_MIN + Bytes::SIZE_MIN)? {
             let (sequence, index, result) = (input.u64()?, input.u64()?, input.range()?);
             // Copied: a slice would keep the whole snapshot in memory.
-            let kept = KeptResult { sequence, index, result: Bytes::copy_from_slice(&result) };
+            let kept = KeptAnswer { sequence, index, result: Bytes::copy_from_slice(&result) };
             // Results are found by binary search.
             if results.back().is_some_and(|last| last.sequence >= kept.sequence) {
                 return Err(input.malformed("results in the order of their sequence before this"));

@@ -11,7 +11,7 @@ use crate::cluster::state::SEMANTICS;
 #[derive(Clone, Debug, PartialEq)]
 pub struct ReplicaSettings {
     /// The settings of the inner Raft machine. Refused requests are sent again after a heartbeat interval.
-    /// Unanswered requests that may be sent twice are sent again after an election time-out, then after two,
+    /// Unanswered requests that may be sent twice are sent again after an election timeout, then after two,
     /// four, and so on.
     pub raft: raft::RaftSettings,
     /// The greatest number of pending requests, including those of other members; beyond it, requests are

@@ -1,4 +1,4 @@
-//! The storage of a member's snapshots, which survives a crash like the journal.
+//! The storage of a member's snapshots, which survives a crash like the write-ahead log.
 
 use bytes::Bytes;
 use std::collections::BTreeMap;

@@ -70,7 +70,7 @@ impl UserId {
 
 impl Caller {
     /// Returns a command or a query behind the header that names this caller.
-    pub fn sign(&self, request: &[u8], milliseconds: u64) -> Bytes {
+    pub fn with_header(&self, request: &[u8], milliseconds: u64) -> Bytes {
         let name = self.short_name();
         let head = [MARK, u8::from(self.is_trusted)];
         [&head[..], &milliseconds.to_le_bytes(), &[name.len() as u8], name, request].concat().into()

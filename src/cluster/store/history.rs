@@ -406,7 +406,7 @@ impl StoreHistory {
 
     /// Returns the greatest revision that set a key which still exists.
     #[cfg(feature = "mutants")]
-    pub(super) fn revision_found(&self) -> Revision {
+    pub(super) fn latest_mod_revision(&self) -> Revision {
         self.present(&KeyRange::all()).map(|key_id| self.slot(key_id).latest.mod_revision).max().unwrap_or(1)
     }
 }

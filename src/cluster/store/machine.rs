@@ -17,7 +17,7 @@ use super::watches::WaitingWatches;
 use super::{
     AuditLines, CALLERS_FROM, CommandAnswer, CommandTicket, Compare, ComparedValue, Comparison, Contents,
     EntryField, KeyEntry, KeyEvent, KeyRange, LOGGED_QUOTA_FROM, LeaseChange, LeaseId, LeaseTerms,
-    OperationResult, Put, PutLease, QueuePurpose, ROLES_KEY, RangeQuery, ReadAt, Response, Revision,
+    OperationResult, Put, PutLease, QueuePurpose, ROLES_KEY, RangeQuery, ReadAt, MaybeAnswer, Revision,
     SEMANTICS, SortDirection, StoreAnswer, StoreCommand, StoreLimits, StoreOperation, StoreQuery,
     StoreRefusal, StoreStatus, WatchQuery, WatchToken,
 };
@@ -168,7 +168,7 @@ impl Store {
 
     /// Executes the encoded command at `index` of the log. Malformed and oversized commands are refused, on
     /// every member alike.
-    pub fn execute(&mut self, index: CommandTicket, command: &Bytes) -> Response {
+    pub fn execute(&mut self, index: CommandTicket, command: &Bytes) -> MaybeAnswer {
         let (caller, rest) = self.header_of(command).unzip();
         let command = rest.map_or_else(|| command.clone(), |rest| command.slice_ref(rest));
         // Once members name callers, a command without one has no rights: its member had not learnt of that yet. `memory:`
@@ -188,7 +188,7 @@ impl Store {
             // Rights are checked here, when the entry is applied, so all members use the roles of the same
             // revision.
             Some(command) => match self.deny_command(&command) {
-                Some(reply) => Response::Now(StoreAnswer { revision: self.revision(), reply }),
+                Some(reply) => MaybeAnswer::Now(StoreAnswer { revision: self.revision(), reply }),
                 None => self.operate(index, command),
             },
         };
@@ -196,7 +196,7 @@ impl Store {
         // rights.
         self.served = ServedUser::default();
         if is_named {
-            if let Response::Now(answer) = &response {
+            if let MaybeAnswer::Now(answer) = &response {
                 self.audit.note_answer(&answer.reply, decode);
             }
             // Also for a command that waits: it has created its place, and that gets a line.
@@ -213,12 +213,12 @@ impl Store {
     }
 
     /// Executes the command at `index` of the log.
-    pub fn operate(&mut self, index: CommandTicket, command: StoreCommand) -> Response<StoreAnswer> {
+    pub fn operate(&mut self, index: CommandTicket, command: StoreCommand) -> MaybeAnswer<StoreAnswer> {
         // One commit for the whole command gives all its changes one revision. It comes before the answer,
         // which carries that revision.
         let reply = self.carry_out(index, command).transpose();
         self.commit();
-        reply.map_or(Response::Later, |reply| Response::Now(self.answer(reply)))
+        reply.map_or(MaybeAnswer::Later, |reply| MaybeAnswer::Now(self.answer(reply)))
     }
 
     /// Makes the changes of a command, without committing them. Returns `None` if the command waits for a lock.
@@ -272,7 +272,7 @@ impl Store {
     }
 
     /// Answers an encoded query.
-    pub fn ask(&mut self, token: WatchToken, query: &Bytes) -> Response {
+    pub fn ask(&mut self, token: WatchToken, query: &Bytes) -> MaybeAnswer {
         // A query is answered by this member alone, so its header does not depend on the semantics.
         let (user, rest) = CallerHeader::split(query)
             .map_or((self.served, &query[..]), |(caller, rest)| (caller.served(), rest));
@@ -283,7 +283,7 @@ impl Store {
                 self.refuse(StoreRefusal::Malformed)
             }
             Ok(StoreQuery::Watch(watch)) => self.watch(token, watch),
-            Ok(query) => Response::Now(self.query(&query)),
+            Ok(query) => MaybeAnswer::Now(self.query(&query)),
             Err(_) => self.refuse(StoreRefusal::Malformed),
         };
         self.served = ServedUser::default();
@@ -328,7 +328,7 @@ impl Store {
 
     /// Answers with the events of some keys. If there are none and the query asks to wait, keeps the watch
     /// until there are some.
-    pub fn watch(&mut self, token: WatchToken, mut watch: WatchQuery) -> Response<StoreAnswer> {
+    pub fn watch(&mut self, token: WatchToken, mut watch: WatchQuery) -> MaybeAnswer<StoreAnswer> {
         if watch.from == 0 {
             // The revision is fixed here. A waiting watch may be asked again later, when "the next revision"
             // would skip the events in between.
@@ -337,14 +337,14 @@ impl Store {
         if watch.wait && watch.from <= self.revision() && self.watches.is_paced() {
             let from = watch.from;
             self.watches.add_ready(token, watch, self.served, from);
-            return Response::Later;
+            return MaybeAnswer::Later;
         }
         let answer = self.query(&StoreQuery::Watch(watch.clone()));
         if watch.wait && matches!(&answer.reply, CommandAnswer::Events { events, .. } if events.is_empty()) {
             self.watches.add(token, watch, self.served);
-            return Response::Later;
+            return MaybeAnswer::Later;
         }
-        Response::Now(answer)
+        MaybeAnswer::Now(answer)
     }
 
     /// Takes the answers of the commands that have stopped waiting.
@@ -374,8 +374,8 @@ impl Store {
         std::mem::take(&mut self.watched)
     }
 
-    fn refuse(&self, refusal: StoreRefusal) -> Response<StoreAnswer> {
-        Response::Now(self.answer(Err(refusal)))
+    fn refuse(&self, refusal: StoreRefusal) -> MaybeAnswer<StoreAnswer> {
+        MaybeAnswer::Now(self.answer(Err(refusal)))
     }
 
     #[inline]
@@ -1112,10 +1112,10 @@ impl Store {
 }
 
 #[inline]
-fn encoded(response: Response<StoreAnswer>) -> Response {
+fn encoded(response: MaybeAnswer<StoreAnswer>) -> MaybeAnswer {
     match response {
-        Response::Now(answer) => Response::Now(answer.to_bytes()),
-        Response::Later => Response::Later,
+        MaybeAnswer::Now(answer) => MaybeAnswer::Now(answer.to_bytes()),
+        MaybeAnswer::Later => MaybeAnswer::Later,
     }
 }
 

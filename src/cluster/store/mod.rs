@@ -65,7 +65,7 @@ mod watches;
 pub const VERSION: u16 = 1;
 
 pub use crate::cluster::state::{
-    HistoryExcess, LOGGED_QUOTA_FROM, LeaseChange, LeaseId, LeaseTerms, Response, Revision, SEMANTICS,
+    HistoryExcess, LOGGED_QUOTA_FROM, LeaseChange, LeaseId, LeaseTerms, MaybeAnswer, Revision, SEMANTICS,
 };
 pub use audit::{AuditHead, AuditLines, write_json_text};
 pub use backup::{

@@ -224,7 +224,7 @@ impl Store {
         }
         #[cfg(feature = "mutants")]
         if mutant!(store, RestartFindsTheRevision) {
-            store.history.revision = store.history.revision_found();
+            store.history.revision = store.history.latest_mod_revision();
             store.history.compacted = compacted.min(store.history.revision);
         }
         Ok(store)

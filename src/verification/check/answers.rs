@@ -24,12 +24,12 @@ pub struct Asked<T> {
     pub node: NodeId,
     /// When the request was made.
     pub at: Instant,
-    /// The request, as the judge remembers it.
+    /// The request, as the checker remembers it.
     pub what: T,
 }
 
 impl<T: Debug> AnswerJudge<T> {
-    /// Creates a judge that expects an answer within `bound` from each member in `core`; an empty `core` means all
+    /// Creates a checker that expects an answer within `bound` from each member in `core`; an empty `core` means all
     /// members.
     pub const fn new(core: Vec<NodeId>, bound: Duration) -> Self {
         Self { pending: BTreeMap::new(), core, bound }

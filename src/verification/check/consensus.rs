@@ -1,6 +1,6 @@
 //! Consensus on a log: the properties in the figures of Raft's papers, and those that every replicated log must have.
 //!
-//! The judge mirrors each member's log with one word per entry: a *chain*, the digest of the entry and all entries
+//! The checker mirrors each member's log with one word per entry: a *chain*, the digest of the entry and all entries
 //! before it. Two logs are equal up to an entry if their chains there are equal, so each rule costs one comparison
 //! per entry.
 

@@ -2,7 +2,7 @@
 //! longer than a quorum has promised.
 //!
 //! All times are simulated time. The members' clocks run at different speeds, and the members allow for that. The
-//! judge reports a violation only if no clock within a tenth of the right speed can explain it.
+//! checker reports a violation only if no clock within a tenth of the right speed can explain it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -16,7 +16,7 @@ pub struct ProgressJudge {
 }
 
 impl ProgressJudge {
-    /// Creates a judge that expects progress at least once per `bound`, after a call of
+    /// Creates a checker that expects progress at least once per `bound`, after a call of
     /// [`expect_from`](Self::expect_from).
     pub const fn new(bound: Duration) -> Self {
         Self { bound, from: None, last: Instant::ZERO, longest: Duration::ZERO }

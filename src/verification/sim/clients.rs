@@ -17,7 +17,7 @@ pub struct ClientWorkload {
     /// waits between a quarter of this time and twice this time; then it asks another member, with the same command
     /// under the same stamp or with a new operation. Default 500 ms.
     pub timeout: Duration,
-    /// The most values that a client sets after a time-out, at the member that did not answer and without waiting. A
+    /// The most values that a client sets after a timeout, at the member that did not answer and without waiting. A
     /// leader without followers then gets a longer log than the members that left it. Default 0.
     pub insistence: u64,
 }

@@ -10,10 +10,10 @@ use crate::verification::check::Violation;
 pub trait Medium<P: Protocol> {
     /// A message on its way.
     type Parcel: Clone;
-    /// The journal of a process; it outlives the process.
+    /// The write-ahead log of a process; it outlives the process.
     type Journal: SimulatedJournal<P>;
 
-    /// Creates an empty journal. Properties that differ between journals follow from `word`.
+    /// Creates an empty write-ahead log. Properties that differ between write-ahead logs follow from `word`.
     fn journal(word: u64) -> Self::Journal;
 
     /// Packs a message for the network.
@@ -33,7 +33,7 @@ pub trait Medium<P: Protocol> {
     fn damage(parcel: Self::Parcel, word: u64) -> Option<Self::Parcel>;
 }
 
-/// The journal of a process. A sync covers all records that were appended before it began; the world decides when a
+/// The write-ahead log of a process. A sync covers all records that were appended before it began; the world decides when a
 /// sync begins and ends.
 pub trait SimulatedJournal<P: Protocol> {
     /// Appends a record, which is not durable yet.
@@ -63,12 +63,12 @@ pub trait SimulatedJournal<P: Protocol> {
     fn recover(&mut self, random: &mut Random) -> Result<Vec<P::Record>, Damage>;
 }
 
-/// The journal's disk has failed. The sync is not retried: the driver drops the machine.
+/// The write-ahead log's disk has failed. The sync is not retried: the driver drops the machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the disk has failed")]
 pub struct DiskFailed;
 
-/// A message that differs from what was sent, or a journal that differs from what was written.
+/// A message that differs from what was sent, or a write-ahead log that differs from what was written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Damage {
     /// The damage was noticed, as it must be: the message is lost, or the process stays down.
@@ -107,7 +107,7 @@ impl<P: Protocol> Medium<P> for ValueMedium {
     }
 }
 
-/// A journal that keeps records by value.
+/// A write-ahead log that keeps records by value.
 #[derive(Clone, Debug)]
 pub struct ValueJournal<R> {
     pub(super) durable: Vec<R>,

@@ -39,7 +39,7 @@ pub(super) struct SimulatedProcess<P: Protocol, H: SimulatedHost<P>, M: Medium<P
     pub(super) doomed: Option<u64>,
     /// The faults that no longer affect the process.
     pub(super) healed: HealedFaults,
-    /// Whether the journal is unreadable, so that the process never starts again.
+    /// Whether the write-ahead log is unreadable, so that the process never starts again.
     pub(super) damaged: bool,
     /// The last role that the process reported.
     pub(super) part: Option<ProcessRole>,

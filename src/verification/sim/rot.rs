@@ -12,7 +12,7 @@ const SHARE: f64 = 0.5;
 impl FaultPlan {
     /// Adds bit rot to a plan of `members` processes that heals a core of them.
     ///
-    /// A process with a rotten journal never starts again, so only processes outside the core are affected, each with
+    /// A process with a rotten write-ahead log never starts again, so only processes outside the core are affected, each with
     /// a probability of one half: the core must make progress in the end. Half of the time a crash follows soon,
     /// because only a start reveals rot. A plan that heals no core, or all processes, stays unchanged.
     pub fn add_rot(&mut self, members: u64, horizon: Duration, seed: u64) {

@@ -21,7 +21,7 @@ pub struct WorldStatistics {
     pub disturbed: u64,
     /// Inputs of processes that were down, and messages to processes that do not exist.
     pub astray: u64,
-    /// Records that were appended to journals.
+    /// Records that were appended to write-ahead logs.
     pub records: u64,
     /// Syncs that ended, successfully or not.
     pub syncs: u64,
@@ -35,9 +35,9 @@ pub struct WorldStatistics {
     pub starts: u64,
     /// Crashes of processes.
     pub crashes: u64,
-    /// Bits that flipped in journals.
+    /// Bits that flipped in write-ahead logs.
     pub rotted: u64,
-    /// Journals that were unreadable; their processes stay down.
+    /// Write-ahead logs that were unreadable; their processes stay down.
     pub damaged: u64,
     /// Faults that began, by [`FaultKind::number`].
     pub faults: [u64; FaultKind::NAMES.len()],

@@ -78,7 +78,7 @@ pub(super) enum Input {
 type Outcome = Result<(), String>;
 
 impl Cluster {
-    /// Adds a member whose journal has these records, and starts it.
+    /// Adds a member whose write-ahead log has these records, and starts it.
     pub(super) fn join(&mut self, id: NodeId, records: Vec<RaftRecord>) -> Outcome {
         if self.members.insert(id, Member::new(records)).is_some() {
             return Err(format!("{id} is here already"));

@@ -1,4 +1,4 @@
-//! The commands of a conversation. `tests/scripts/README.md` describes each of them.
+//! The commands of a conversation. `tests/raft-scenarios/README.md` describes each of them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -286,7 +286,7 @@ fn members(cluster: &mut Cluster, words: &Words) -> Outcome {
     Ok(())
 }
 
-/// Starts a member whose journal already has a term and entries.
+/// Starts a member whose write-ahead log already has a term and entries.
 fn given(cluster: &mut Cluster, words: &Words) -> Outcome {
     let id = words.id(0)?;
     let voters = words.list("members").map(self::id).collect::<Result<Vec<_>, _>>()?;

@@ -38,7 +38,7 @@ impl Member {
     }
 }
 
-/// A journal whose end may not be durable yet, and the promises that wait for it.
+/// A write-ahead log whose end may not be durable yet, and the promises that wait for it.
 #[derive(Default)]
 pub(super) struct Disk {
     pub(super) durable: Vec<RaftRecord>,

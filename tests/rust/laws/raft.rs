@@ -149,7 +149,7 @@ impl Subject for Raft {
     }
 }
 
-/// Returns the term, the vote and the last index of a journal.
+/// Returns the term, the vote and the last index of a write-ahead log.
 fn kept(records: &[RaftRecord]) -> (HardState, u64) {
     let (mut hard, mut last) = (HardState::default(), 0);
     for record in records {

@@ -13,7 +13,7 @@ use coterie::verification::sim::{
 };
 
 use super::toys::Pinger;
-use super::{keepers, ms, pingers, swarm};
+use super::{replicators, ms, pingers, swarm};
 
 type Said = (Option<NodeId>, Option<NodeId>, String);
 
@@ -37,7 +37,7 @@ fn a_message_that_arrives_knows_when_it_left() {
     for seed in 0..10 {
         let mut settings = swarm(seed, 4);
         settings.record = true;
-        let mut world = keepers(settings);
+        let mut world = replicators(settings);
         for value in 0..40 {
             world.request(NodeId(1), 100 + value);
             world.run(ms(40)).expect("nothing is watched");

@@ -108,7 +108,7 @@ impl Fingerprint for Pinger {
 /// A primary (process 1) numbers the values that it is given, and stores them. Each backup stores them too,
 /// and acknowledges them. When all have done so, the request is answered.
 #[derive(Debug, Default)]
-pub(crate) struct Keeper {
+pub(crate) struct Replicator {
     id: NodeId,
     members: u64,
     /// The stored values, in order.
@@ -131,7 +131,7 @@ pub(crate) enum Keep {
     Kept(u64),
 }
 
-impl Keeper {
+impl Replicator {
     pub(crate) fn new(id: NodeId, members: u64) -> Self {
         Self { id, members, ..Self::default() }
     }
@@ -163,7 +163,7 @@ impl Keeper {
     }
 }
 
-impl Protocol for Keeper {
+impl Protocol for Replicator {
     type Message = Keep;
     type Record = u64;
     type Timer = u8;
@@ -254,7 +254,7 @@ impl Decode for Keep {
     }
 }
 
-impl Fingerprint for Keeper {
+impl Fingerprint for Replicator {
     fn of_message(message: &Keep) -> u64 {
         of_hash(message)
     }

@@ -1,4 +1,4 @@
-//! What the judge accepts and what it reports, in short scenarios.
+//! What the checker accepts and what it reports, in short scenarios.
 
 use super::*;
 use coterie::cluster::raft::{CommandBatch, RunPayload};
@@ -9,7 +9,7 @@ const LOCK: Bytes = Bytes::from_static(b"l0");
 const MINE: LeaseId = NAMED;
 const YOURS: LeaseId = NAMED + 1;
 
-/// A judge, and the log that the test feeds to it.
+/// A checker, and the log that the test feeds to it.
 struct Story {
     judge: Judge,
     now: Instant,
@@ -97,7 +97,7 @@ fn a_release_that_comes_late_ends_the_section_of_who_asked_for_it() {
 fn who_is_told_that_he_holds_what_another_holds_is_seen() {
     let mut story = Story::new();
     story.does(&acquire(MINE)).expect("it was free");
-    // The keys of the lock are deleted by a command that no client of these worlds sends, so the judge does
+    // The keys of the lock are deleted by a command that no client of these worlds sends, so the checker does
     // not take it for a release.
     let keys = store::KeyRange::prefix(LOCK);
     let delete = StoreCommand::Delete { keys, previous: false };

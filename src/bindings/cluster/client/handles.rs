@@ -81,7 +81,7 @@ impl ClientHold {
         let heard = blocked.wait(py, deadline(timeout));
         // A holder may wait in a loop for months.
         lost.stop_listening(listener);
-        // After a time-out the clock is checked, because the thread that reports a loss may not have run yet.
+        // After a timeout the clock is checked, because the thread that reports a loss may not have run yet.
         convert::plain(py, heard?.is_some() || lost.is_lost())
     }
 

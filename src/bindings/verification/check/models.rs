@@ -317,7 +317,7 @@ impl Rows<'_> {
             if sign == 0 {
                 let answered = record.outcome == RecordOutcome::Ok;
                 let seen = answered.then(|| self.integer(py, index, record.result, "the result of a read"));
-                // The judge ignores a read without an answer, so any value will do for it.
+                // The checker ignores a read without an answer, so any value will do for it.
                 return Ok(CounterAction::Read(seen.transpose()?.unwrap_or(0)));
             }
             let one = record.value == NOTHING;

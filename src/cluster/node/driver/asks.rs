@@ -68,7 +68,7 @@ impl Driver {
             return self.reply(asker, Err(ReplicaError::Overloaded { limit: limit.into() }));
         }
         match ask.into_request(deadline) {
-            Ok(mut request) => match self.sign(&asker, &mut request) {
+            Ok(mut request) => match self.add_header(&asker, &mut request) {
                 Ok(()) => {
                     if let Some(connection) = asker.connection().filter(|_| kind == RequestKind::Grant) {
                         connection.lease_count().requested += 1;

@@ -123,7 +123,7 @@ impl Driver {
 
     /// Puts the header that names the caller before a command or a query.
     #[inline]
-    pub(super) fn sign(
+    pub(super) fn add_header(
         &self,
         asker: &RequestSource,
         request: &mut ReplicaRequest,
@@ -143,13 +143,13 @@ impl Driver {
                 }
                 // Under earlier semantics, some member may not understand the header.
                 if self.work.semantics >= CALLERS_FROM {
-                    *command = caller.sign(command, clock::since_1970().as_millis() as u64);
+                    *command = caller.with_header(command, clock::since_1970().as_millis() as u64);
                 }
             }
             // A query is not written to the log, so only the limits of the roles need its caller, and no
             // time.
             ReplicaRequest::Query { query, consistency, .. } if !caller.is_trusted => {
-                *query = caller.sign(query, 0);
+                *query = caller.with_header(query, 0);
                 // A stale store has stale roles.
                 if *consistency == Consistency::Stale {
                     *consistency = Consistency::Lease;

@@ -1,4 +1,4 @@
-//! Closes a member in order: transfers its leadership, lets its clients move to the leader, makes its journal
+//! Closes a member in order: transfers its leadership, lets its clients move to the leader, makes its write-ahead log
 //! durable, and then ends its connections.
 
 use std::sync::Arc;
@@ -25,7 +25,7 @@ pub(super) enum ClosingStage {
     /// members would soon end its leases. The clients are told again at `again`. `left` of them still hold leases by
     /// their connections to this member. `round` counts how often they were looked at.
     MovingClients { until: Instant, again: Instant, left: usize, round: usize },
-    /// The journal is being made durable.
+    /// The write-ahead log is being made durable.
     Flushing { until: Instant },
     /// The member has closed.
     Over,
@@ -88,7 +88,7 @@ impl Driver {
     /// Begins to close the member if the disk is full. The reserve that was freed then has room for the
     /// requests in progress and for the transfer of the leadership.
     pub(super) fn check_disk_space(&mut self, now: Instant) {
-        if self.work.closing.is_none() && self.folder.reserve().is_given_up() {
+        if self.work.closing.is_none() && self.directory.reserve().is_given_up() {
             self.log(LogLevel::Error, "the disk is full: handing over, then stopping".to_owned());
             self.work.is_disk_full = true;
             self.begin_closing(now);
@@ -133,7 +133,7 @@ impl Driver {
             {
                 self.work.closing = Some(ClosingStage::Over);
                 if self.work.is_disk_full {
-                    self.fail(MemberFailure::crowded(self.folder.path()));
+                    self.fail(MemberFailure::crowded(self.directory.path()));
                 }
             }
             _ => {}

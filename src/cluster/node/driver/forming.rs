@@ -43,7 +43,7 @@ impl Driver {
     /// Makes the peers of a restore the initial members. The settings only correct their addresses.
     fn adopt_restored_peers(&mut self) -> Result<(), MemberFailure> {
         if self.backup().is_some() {
-            let mut initial = self.folder.read_restored()?;
+            let mut initial = self.directory.read_restored()?;
             for peer in &mut initial {
                 if let Some(address) = self.config.peers.get(&peer.name) {
                     peer.address.clone_from(address);
@@ -102,11 +102,11 @@ impl Driver {
             if let Ok(Some((name, address, hello))) = shown
                 && self.is_of_another_cluster(&hello)
             {
-                let (own, folder) = (&self.config.name, self.folder.path().display());
+                let (own, directory) = (&self.config.name, self.directory.path().display());
                 let complaint = format!(
                     "{own:?} is a cluster of its own since it was first started without `peers`, and so is \
                      {name:?} at {address}. Choose the cluster whose data to keep, start each other member \
-                     with an empty folder (this member's is {folder}), and add it there: \
+                     with an empty folder (this member's is {directory}), and add it there: \
                      `client.members.add(name, address)`"
                 );
                 return Some(MemberFailure::Refused { complaint });
@@ -209,7 +209,7 @@ impl Driver {
         }
         self.log(LogLevel::Info, "forms the cluster".to_owned());
         self.request(now, RequestSource::Nobody, ReplicaRequest::Raft(RaftRequest::Bootstrap(membership)));
-        // No other member can lead yet, so there is no reason to wait for an election time-out.
+        // No other member can lead yet, so there is no reason to wait for an election timeout.
         self.request(now, RequestSource::Nobody, ReplicaRequest::Raft(RaftRequest::Campaign));
         self.run_effects(now);
     }
@@ -229,7 +229,7 @@ impl Driver {
             let complaint = format!(
                 "{name:?} is a member of the cluster already, with the id {id}, and {} does not have its \
                  data: start it with its own data, or remove {name:?} from the cluster and add it again{after_restore}",
-                self.folder.path().display()
+                self.directory.path().display()
             );
             self.fail(MemberFailure::Refused { complaint });
         }
@@ -240,9 +240,9 @@ impl Driver {
         let mut members = self.network.known();
         members.sort_by(|one, other| one.name.cmp(&other.name));
         // The file is synced on this thread, which is acceptable only because the members rarely change.
-        if self.card.members != members {
-            self.card.members = members;
-            if let Err(failure) = self.folder.write_card(&self.card, self.config.format_version) {
+        if self.identity.members != members {
+            self.identity.members = members;
+            if let Err(failure) = self.directory.write_identity(&self.identity, self.config.format_version) {
                 self.fail(failure);
             }
         }

@@ -1,7 +1,7 @@
 //! The quota, which is replicated state: a member's setting takes effect only through an entry of the log.
 //!
 //! Commands before the first such entry, which clusters of earlier formats have written, are applied under the *initial*
-//! quota. The folder records it, and a new member takes it over from the peer that sends it the log.
+//! quota. The directory records it, and a new member takes it over from the peer that sends it the log.
 
 use std::collections::BTreeMap;
 
@@ -44,7 +44,7 @@ impl Driver {
             && bytes != self.work.quota.present
         {
             // It is durable before the entries are, so that a restart applies them in the same way.
-            if let Err(failure) = self.folder.write_initial_quota(bytes) {
+            if let Err(failure) = self.directory.write_initial_quota(bytes) {
                 return self.fail(failure);
             }
             self.with_machine(|machine| machine.state_mut().set_quota(bytes));

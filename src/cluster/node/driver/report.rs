@@ -12,7 +12,7 @@ use super::Driver;
 use crate::base::id::NodeId;
 use crate::base::time::Instant;
 use crate::cluster::node::clock;
-use crate::cluster::node::folder::quoted;
+use crate::cluster::node::directory::quoted;
 use crate::cluster::node::latency::{BUCKET_BOUNDS, LatencyHistogram};
 use crate::cluster::node::open_files::soft_limit;
 use crate::cluster::node::requests::RequestKind;
@@ -22,7 +22,7 @@ use crate::cluster::store::Caller;
 #[derive(Default)]
 pub(super) struct Observations {
     pub(super) started: Instant,
-    /// When the running sync of the journal began.
+    /// When the running sync of the write-ahead log began.
     pub(super) syncing: Option<Instant>,
     /// When the last syncs ended, and how long they took.
     syncs: VecDeque<(Instant, Duration)>,
@@ -104,14 +104,14 @@ impl Driver {
         object([
             ("id", own.0.to_string()),
             ("name", quoted(&config.name)),
-            ("start", self.card.life.to_string()),
+            ("start", self.identity.life.to_string()),
             ("process", std::process::id().to_string()),
             ("time", time.to_string()),
             ("format", config.format_version.to_string()),
             ("semantics", semantics.to_string()),
-            ("folder", quoted(self.folder.path().as_os_str().as_bytes())),
-            ("disk_free", optional(free_bytes(self.folder.path()))),
-            // The next file of the journal, and the next snapshot.
+            ("folder", quoted(self.directory.path().as_os_str().as_bytes())),
+            ("disk_free", optional(free_bytes(self.directory.path()))),
+            // The next file of the write-ahead log, and the next snapshot.
             ("disk_needed", (config.segment_bytes + bytes).to_string()),
             ("sync_seconds", optional(seen.sync_time(now).map(|took| took.as_secs_f64()))),
             ("syncing_for", optional(seen.syncing.map(age))),
@@ -147,9 +147,9 @@ fn optional(value: Option<impl Display>) -> String {
     value.map_or_else(|| "null".to_owned(), |value| value.to_string())
 }
 
-/// Returns the space that this user may still fill on the disk of a folder.
-fn free_bytes(folder: &Path) -> Option<u128> {
-    let (path, mut disk) = (CString::new(folder.as_os_str().as_bytes()).ok()?, MaybeUninit::uninit());
+/// Returns the space that this user may still fill on the disk of a directory.
+fn free_bytes(directory: &Path) -> Option<u128> {
+    let (path, mut disk) = (CString::new(directory.as_os_str().as_bytes()).ok()?, MaybeUninit::uninit());
     // SAFETY: the path ends with a zero, and the call fills the structure if it succeeds.
     let disk = unsafe { (libc::statvfs(path.as_ptr(), disk.as_mut_ptr()) == 0).then(|| disk.assume_init()) }?;
     Some(u128::from(disk.f_bavail) * u128::from(disk.f_frsize))

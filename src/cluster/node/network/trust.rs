@@ -22,7 +22,7 @@ pub(super) struct MemberTrust {
     knows_roles: Cell<bool>,
     /// The owners of the certificates of the members that this one has dialled.
     pub(super) dialled: RefCell<BTreeMap<NodeId, CertificateOwner>>,
-    /// Former members. They stay in the directory, as do members that were added while this one was away.
+    /// Former members. They stay in the address book, as do members that were added while this one was away.
     pub(super) removed: RefCell<BTreeSet<NodeId>>,
     /// The initial members of a restored cluster, whose roles are on before it is formed.
     expected: RefCell<Vec<KnownMember>>,
@@ -60,12 +60,12 @@ impl MemberNetwork {
     /// Notes that this member has applied all entries that were committed when it started.
     pub(in crate::cluster::node) fn confirm_roles(&self) {
         self.trust.knows_roles.set(true);
-        // Its membership is current now, so all others in the directory are former members.
+        // Its membership is current now, so all others in the address book are former members.
         let members = self.members.borrow();
         self.trust
             .removed
             .borrow_mut()
-            .extend(self.directory.borrow().keys().filter(|id| !members.contains(**id)));
+            .extend(self.address_book.borrow().keys().filter(|id| !members.contains(**id)));
         self.trust.changed.notify_waiters();
     }
 
@@ -80,11 +80,11 @@ impl MemberNetwork {
         &self,
         certificate: Option<&PresentedCertificate>,
     ) -> bool {
-        let (dialled, directory) = (self.trust.dialled.borrow(), self.directory.borrow());
+        let (dialled, address_book) = (self.trust.dialled.borrow(), self.address_book.borrow());
         certificate.zip(self.tls.as_ref()).is_none_or(|(certificate, tls)| {
             let has_it = |id| {
                 dialled.get(&id) == Some(&certificate.owner)
-                    || directory.get(&id).is_some_and(|known| known.name == certificate.name())
+                    || address_book.get(&id).is_some_and(|known| known.name == certificate.name())
             };
             certificate.owner == tls.owner() || self.members.borrow().each().any(has_it)
         })
@@ -105,7 +105,7 @@ impl MemberNetwork {
             }
         };
         self.is_of_a_member(Some(certificate))
-            || self.directory.borrow().values().any(|known| !self.is_removed(known.id) && has_it(known))
+            || self.address_book.borrow().values().any(|known| !self.is_removed(known.id) && has_it(known))
             || (self.members.borrow().is_empty() && self.trust.expected.borrow().iter().any(has_it))
             // If all others were replaced meanwhile, only the settings can name them.
             || (!self.knows_roles() && self.given.contains_key(certificate.name()))

@@ -1,4 +1,4 @@
-//! The judge of a history: it decides one object after the other, by the object's values or by the search.
+//! The checker of a history: it decides one object after the other, by the object's values or by the search.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -7,10 +7,10 @@ use super::plan::HistoryPlan;
 use super::search::{Search, SearchProgress};
 use super::{Model, Operation};
 
-/// The limits of a judge.
+/// The limits of a checker.
 #[derive(Clone, Copy, Debug)]
 pub struct JudgeLimits {
-    /// The most memory that the judge may use, in bytes; approximate.
+    /// The most memory that the checker may use, in bytes; approximate.
     pub memory: usize,
 }
 
@@ -31,14 +31,14 @@ pub enum Verdict {
         /// found it.
         position: Option<u32>,
     },
-    /// The judge gave up.
+    /// The checker gave up.
     Unknown(UnknownReason),
 }
 
-/// Why a judge gave up.
+/// Why a checker gave up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UnknownReason {
-    /// The judge would have exceeded its memory limit.
+    /// The checker would have exceeded its memory limit.
     Memory,
     /// More operations that may change the state are pending at once, or have unknown outcomes, than the search can
     /// distinguish.
@@ -55,9 +55,9 @@ pub enum UnknownReason {
 /// The result of a slice of work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JudgeProgress {
-    /// The judge needs another call.
+    /// The checker needs another call.
     Working,
-    /// The judge is done, with this verdict.
+    /// The checker is done, with this verdict.
     Done(Verdict),
 }
 
@@ -206,7 +206,7 @@ struct JudgeTurn<A> {
 const FIRST_TURN: u64 = 4_096;
 
 impl<M: Model> Judge<M> {
-    /// Creates a judge of `operations`. Operations that failed, and so have not happened, must be left out.
+    /// Creates a checker of `operations`. Operations that failed, and so have not happened, must be left out.
     pub fn new(model: M, mut operations: Vec<Operation<M::Action>>, limits: JudgeLimits) -> Self {
         // A single operation on a whole object, such as a read of all members of a set, ties the parts
         // together.

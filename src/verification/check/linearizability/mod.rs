@@ -11,7 +11,7 @@
 //!    [`Model::by_values`].
 //! 3. Otherwise a search looks for an order, and remembers the configurations that it has visited: `search`.
 //!
-//! Nothing here reads a clock. A judge works in slices ([`Judge::advance`]), so that the caller can check the time in
+//! Nothing here reads a clock. A checker works in slices ([`Judge::advance`]), so that the caller can check the time in
 //! between.
 
 mod bits;

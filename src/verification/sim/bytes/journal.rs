@@ -1,4 +1,4 @@
-//! The journal of a process as files on a simulated disk, with lost writes, torn writes and bit rot.
+//! The write-ahead log of a process as files on a simulated disk, with lost writes, torn writes and bit rot.
 
 use std::marker::PhantomData;
 use xxhash_rust::xxh3::xxh3_64;
@@ -7,13 +7,13 @@ use super::super::medium::{Damage, DiskFailed, SimulatedJournal, ValueJournal};
 use crate::base::protocol::Protocol;
 use crate::base::random::{Random, mix, scale};
 use crate::base::wal::{
-    FileAction, FileError, FileOperation, FolderAccess, MemoryFiles, Recovery, SyncPlan, Wal, WalError,
+    FileAction, FileError, FileOperation, DirectoryAccess, MemoryFiles, Recovery, SyncPlan, Wal, WalError,
     WalSettings,
 };
 use crate::base::wire::{Decode, Encode};
 use crate::verification::check::Violation;
 
-/// The journal of [`wal`](crate::base::wal) on files in memory.
+/// The write-ahead log of [`wal`](crate::base::wal) on files in memory.
 ///
 /// The file operations of a sync are done when the sync ends. If a crash comes first, a drawn number of them has been
 /// done. The recovered records are compared with those that were written: all durable records must be there, then
@@ -40,7 +40,7 @@ const KILLS: u64 = 4;
 const INTERRUPTIONS: u64 = 8;
 
 impl<R> ByteJournal<R> {
-    /// Creates an empty journal, whose segment size follows from `word`.
+    /// Creates an empty write-ahead log, whose segment size follows from `word`.
     pub fn new(word: u64) -> Self {
         // The log must recover from files that grow and from files with preallocated space.
         let files = if word & 1 == 0 { MemoryFiles::new() } else { MemoryFiles::preallocating() };
@@ -58,7 +58,7 @@ impl<R> ByteJournal<R> {
         }
     }
 
-    /// Returns the files in which the journal is stored.
+    /// Returns the files in which the write-ahead log is stored.
     pub const fn files(&mut self) -> &mut MemoryFiles {
         &mut self.files
     }
@@ -68,10 +68,10 @@ impl<R> ByteJournal<R> {
         self.witness = None;
     }
 
-    /// Opens the journal. Sometimes a crash interrupts a first attempt.
+    /// Opens the write-ahead log. Sometimes a crash interrupts a first attempt.
     fn open(&mut self, random: &mut Random) -> Result<(Wal, Recovery), WalError> {
         if random.below(INTERRUPTIONS) == 0 {
-            // Recovery changes files, too, so a crash after any of its first operations must leave a journal
+            // Recovery changes files, too, so a crash after any of its first operations must leave a write-ahead log
             // that can be recovered.
             self.files.halt_after(random.below(8));
             let begun = Wal::open(&mut self.files, self.settings);
@@ -83,7 +83,7 @@ impl<R> ByteJournal<R> {
         Wal::open(&mut self.files, self.settings)
     }
 
-    /// Classifies the error of an unreadable journal: noticed damage if a bit flipped in its files, otherwise a bug.
+    /// Classifies the error of an unreadable write-ahead log: noticed damage if a bit flipped in its files, otherwise a bug.
     fn unreadable(&mut self, error: &WalError) -> Damage {
         // A rotten file that a checkpoint has removed since then is no excuse.
         let files = self.files.list().unwrap_or_default();
@@ -96,7 +96,7 @@ impl<R> ByteJournal<R> {
 }
 
 impl<R: Encode> ByteJournal<R> {
-    /// Appends a record to the log. Only a journal whose disk has failed refuses a record, which then never becomes
+    /// Appends a record to the log. Only a write-ahead log whose disk has failed refuses a record, which then never becomes
     /// durable.
     fn write(
         &mut self,
@@ -168,7 +168,7 @@ where
     }
 
     fn recover(&mut self, random: &mut Random) -> Result<Vec<P::Record>, Damage> {
-        // A record that cannot be decoded makes the journal unreadable, like a wrong checksum.
+        // A record that cannot be decoded makes the write-ahead log unreadable, like a wrong checksum.
         let opened = self.open(random).and_then(|(wal, recovery)| Ok((wal, recovery.decode()?, recovery)));
         let (wal, records, recovery) = opened.map_err(|error| self.unreadable(&error))?;
         if let Some(witness) = &mut self.witness {
@@ -204,7 +204,7 @@ const fn action(operation: &FileOperation) -> FileAction {
         FileOperation::Create { .. } => FileAction::Create,
         FileOperation::Write { .. } | FileOperation::Mark { .. } => FileAction::Write,
         FileOperation::Sync { .. } => FileAction::Sync,
-        FileOperation::SyncFolder => FileAction::SyncFolder,
+        FileOperation::SyncDirectory => FileAction::SyncDirectory,
         FileOperation::Remove { .. } => FileAction::Remove,
     }
 }

@@ -114,7 +114,7 @@ pub struct LoadGenerator<C: SimulatedClient> {
 }
 
 // The tokens of wake-ups. The token for a client's next request is the client's number. The token of a
-// time-out or of a client's own alarm consists of a marking bit, the client's number and the request's id.
+// timeout or of a client's own alarm consists of a marking bit, the client's number and the request's id.
 const OPERATOR: u64 = 1 << 32;
 const TIMEOUT: u64 = 1 << 63;
 const OWN: u64 = 1 << 62;

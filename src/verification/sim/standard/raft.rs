@@ -17,7 +17,7 @@ use crate::cluster::raft::{
 };
 use crate::verification::check::{ConsensusJudge, LeaseJudge, LogEntryDigest, Violation, VoteJudge};
 
-/// Reports the actions of each member's Raft to the judges in `check`, as plain values.
+/// Reports the actions of each member's Raft to the checkers in `check`, as plain values.
 #[derive(Clone, Debug, Default)]
 pub struct RaftJudge {
     /// Checks the properties that Raft guarantees.
@@ -202,7 +202,7 @@ impl RaftJudge {
             self.consensus.elected(node, term)?;
             self.leases.elected(node, term, at)?;
         } else if before.is_some_and(|before| before.commit < commit) {
-            // The judge knows the leader's log only up to the previous batch, but that includes all entries
+            // The checker knows the leader's log only up to the previous batch, but that includes all entries
             // that a quorum stores.
             self.consensus.counted(node, commit)?;
         }
@@ -297,7 +297,7 @@ pub(super) fn wrote(
         RaftRecord::Checkpoint(checkpoint) => {
             let base = checkpoint.base;
             consensus.compacted(node, base.index, base.term)?;
-            // The checkpoint replaces the whole journal, so the mirrored log must end where its entries end.
+            // The checkpoint replaces the whole write-ahead log, so the mirrored log must end where its entries end.
             let last = checkpoint.entries.last().map_or(base.index, |last| last.index);
             consensus.appended(node, last + 1, [])
         }
@@ -354,7 +354,7 @@ pub(super) fn recall<'a>(
     (base, log)
 }
 
-/// Converts entries to the digests that the judges take.
+/// Converts entries to the digests that the checkers take.
 fn plain(entries: &Entries) -> impl Iterator<Item = LogEntryDigest> + '_ {
     entries.runs().iter().flat_map(|run: &Arc<Run>| {
         let term = run.term;

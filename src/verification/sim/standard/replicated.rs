@@ -1,4 +1,4 @@
-//! The standard world of a replica: a store, and clients with sessions and time-outs.
+//! The standard world of a replica: a store, and clients with sessions and timeouts.
 
 mod client;
 mod judge;
@@ -98,7 +98,7 @@ impl ReplicatedScenario {
         };
         let each = client::clients(seed, self.clients.count);
         let callers = StoreClients::new(each, script, Duration::from_nanos(interval), members, operator);
-        // Elections and time-outs delay progress, so long ones raise the bound.
+        // Elections and timeouts delay progress, so long ones raise the bound.
         let longest_wait = (self.replica.raft.election_timeout * 20).max(self.clients.timeout * 12);
         let bound = PROGRESS_BOUND.max(longest_wait);
         let (from, core) = heals(&self.world.faults);
@@ -199,7 +199,7 @@ impl RaftInside for Replica {
     }
 }
 
-/// Lets the judge read the application of a member. A test may wrap it.
+/// Lets the checker read the application of a member. A test may wrap it.
 impl<S> AsRef<Self> for Machine<S> {
     fn as_ref(&self) -> &Self {
         self

@@ -33,7 +33,7 @@ impl SpeaksRaft for Raft {
     }
 }
 
-/// Reports events of Raft to the judge of consensus.
+/// Reports events of Raft to the checker of consensus.
 #[derive(Debug, Default)]
 pub struct RaftWatcher {
     consensus: ConsensusJudge,

@@ -16,7 +16,7 @@ where
     M: Medium<P>,
 {
     /// Starts a process from what its last life left on the disk, unless it runs, a fault keeps it down or its
-    /// journal is damaged.
+    /// write-ahead log is damaged.
     pub(super) fn begin_life(&mut self, node: usize) {
         let process = &mut self.processes[node];
         if process.alive.is_some() || process.outages > 0 || process.damaged {
@@ -38,7 +38,7 @@ where
         let verdict = self.watch.recovered(Instant::from_nanos(self.now), id, &records);
         self.judge(node, verdict);
         let process = &mut self.processes[node];
-        // A new machine for each life: only the journal and the application's disk outlive a crash.
+        // A new machine for each life: only the write-ahead log and the application's disk outlive a crash.
         process.alive = Some(((self.factory)(id), H::open(id, process.host_disk.clone())));
         let now = self.clocks[node].read(self.now);
         let mut out = std::mem::take(&mut self.outbox);
@@ -52,7 +52,7 @@ where
         self.announce_up(node);
     }
 
-    /// Keeps a process down for good because its journal is unreadable: a restart would forget promises.
+    /// Keeps a process down for good because its write-ahead log is unreadable: a restart would forget promises.
     fn keep_down(&mut self, node: usize, damage: Damage) {
         let process = &mut self.processes[node];
         process.damaged = true;

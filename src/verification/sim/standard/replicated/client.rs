@@ -21,7 +21,7 @@ use crate::cluster::store::{
 /// The length from which on an appended value begins anew, in bytes.
 const APPENDED_MAX: usize = 64;
 
-/// A client with sessions and time-outs.
+/// A client with sessions and timeouts.
 #[derive(Clone, Debug)]
 pub struct StoreClient {
     random: Random,
@@ -41,7 +41,7 @@ pub struct StoreClient {
 /// The state that all clients of a world share.
 #[derive(Clone, Debug)]
 pub struct StoreClientScript {
-    /// The operations, keys and time-outs of the clients.
+    /// The operations, keys and timeouts of the clients.
     pub clients: ClientWorkload,
     /// The number of members.
     pub members: u64,
@@ -249,7 +249,7 @@ impl StoreClient {
         SessionStamp { session, sequence, answered_below }
     }
 
-    /// Updates the client's state with an answer. A time-out counts as the error `Unknown`.
+    /// Updates the client's state with an answer. A timeout counts as the error `Unknown`.
     fn learn(&mut self, intent: StoreIntent, answer: Result<MemberAnswer, ReplicaError>) {
         match (intent, answer) {
             (StoreIntent::Session, Ok(MemberAnswer::Session(session))) => {

@@ -1,4 +1,4 @@
-//! The judge of a replicated store: the checks for Raft, and the guarantees that clients have.
+//! The checker of a replicated store: the checks for Raft, and the guarantees that clients have.
 
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -73,7 +73,7 @@ pub struct JudgedCounts {
 }
 
 impl ReplicatedJudge {
-    /// Creates the judge of stores with these limits. A request to one of the members in `core` (all if empty) must be
+    /// Creates the checker of stores with these limits. A request to one of the members in `core` (all if empty) must be
     /// answered within `answer`.
     pub fn new(limits: StoreLimits, progress: ProgressJudge, core: Vec<NodeId>, answer: Duration) -> Self {
         let reference = Machine::open(NodeId(0), Store::new(limits), LIMITS, SnapshotStore::new());
@@ -337,7 +337,7 @@ impl ReplicatedJudge {
     }
 }
 
-/// Returns the number of a command for the judge of requests. Retries of a session's command have the same number.
+/// Returns the number of a command for the checker of requests. Retries of a session's command have the same number.
 fn name_of(stamp: Option<SessionStamp>, command: &[u8]) -> u64 {
     xxh3_64_with_seed(command, stamp.map_or(0, |stamp| mix(stamp.session ^ stamp.sequence.rotate_left(32))))
 }

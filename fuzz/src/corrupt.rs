@@ -47,14 +47,14 @@ pub enum Edit {
 }
 
 /// Applies all edits in order.
-pub fn spoil(bytes: &mut Vec<u8>, edits: &[Edit]) {
+pub fn corrupt(bytes: &mut Vec<u8>, edits: &[Edit]) {
     for edit in edits {
-        edit.spoil(bytes);
+        edit.corrupt(bytes);
     }
 }
 
 impl Edit {
-    fn spoil(&self, bytes: &mut Vec<u8>) {
+    fn corrupt(&self, bytes: &mut Vec<u8>) {
         match self {
             Self::Set { at, byte } => {
                 if let Some(offset) = offset_in(*at, bytes.len()) {

@@ -1,4 +1,4 @@
-//! The data folder of a member.
+//! The data directory of a member.
 //!
 //! ```text
 //!   LOCK            flock, and the process that holds it
@@ -6,7 +6,7 @@
 //!   member.json     the same for people; nobody reads it back
 //!   restored        like `member`, with the peers that a restore was given: read until they have formed the cluster
 //!   quota           the quota under which the log began, checksummed; earlier releases did not write it
-//!   wal/            the journal, which rules
+//!   wal/            the write-ahead log, which is authoritative
 //!   snap/           snapshots
 //!   audited         the number of the last line in the audit file, if there is one
 //!   reserve         room for the end, should the disk be full
@@ -21,7 +21,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::files::FolderFiles;
+use super::files::WalFiles;
 use super::reserve::Reserve;
 use super::{ConfigError, MemberFailure, StartError};
 use crate::base::id::NodeId;
@@ -29,21 +29,21 @@ use crate::base::wire::{Decode, Encode, VERSION, VERSION_MIN};
 use crate::cluster::net::{KnownMember, OwnedSocket};
 use crate::cluster::store::write_json_text;
 
-/// A locked data folder, which only this process uses.
+/// A locked data directory, which only this process uses.
 #[derive(Debug)]
-pub(super) struct DataFolder {
+pub(super) struct DataDirectory {
     path: PathBuf,
     reserve: Arc<Reserve>,
     /// The open lock file, which holds the lock.
     _lock: OwnedSocket<File>,
 }
 
-/// The identity file of a member, which the member keeps next to its journal.
+/// The identity file of a member, which the member keeps next to its write-ahead log.
 #[derive(Clone, Debug, PartialEq, Eq, Wire)]
 pub(super) struct MemberIdentity {
     /// The name of the cluster.
     pub(super) cluster: String,
-    /// The member's id, as in its journal.
+    /// The member's id, as in its write-ahead log.
     pub(super) id: NodeId,
     /// The member's name.
     pub(super) name: String,
@@ -57,22 +57,22 @@ pub(super) struct MemberIdentity {
 
 const DAMAGED: &str = "is damaged; remove this member and add it again with an empty folder";
 const MAGIC: &[u8; 8] = b"coterimb";
-const CARD: &str = "member";
+const IDENTITY: &str = "member";
 const RESTORED: &str = "restored";
 const QUOTA: &str = "quota";
 
-impl DataFolder {
-    /// Opens and locks a folder, and reserves disk space in it. Creates the folder if it does not exist.
+impl DataDirectory {
+    /// Opens and locks a directory, and reserves disk space in it. Creates the directory if it does not exist.
     pub(super) fn open(path: &Path, segment_bytes: u64) -> Result<Self, StartError> {
         let complain = |error: io::Error| ConfigError {
             setting: "data_dir",
             complaint: format!("{}: {error}", path.display()),
         };
-        let new: Vec<&Path> = path.ancestors().take_while(|folder| !folder.exists()).collect();
-        for folder in [path.to_owned(), path.join("wal"), path.join("snap")] {
-            DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(complain)?;
+        let new: Vec<&Path> = path.ancestors().take_while(|directory| !directory.exists()).collect();
+        for directory in [path.to_owned(), path.join("wal"), path.join("snap")] {
+            DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(complain)?;
         }
-        // A new folder whose parent was not synced may be lost in a power failure, with everything in it.
+        // A new directory whose parent was not synced may be lost in a power failure, with everything in it.
         for made in new.into_iter().chain([path]) {
             sync_parent(made).map_err(complain)?;
         }
@@ -94,7 +94,7 @@ impl DataFolder {
         Ok(Self { path, reserve, _lock: lock })
     }
 
-    /// Opens an existing folder.
+    /// Opens an existing directory.
     pub(super) fn find(path: &Path) -> Result<Self, StartError> {
         if path.join("wal").is_dir() {
             // The reserve keeps its present size.
@@ -113,9 +113,9 @@ impl DataFolder {
         self.path.join("wal")
     }
 
-    /// Returns access to the files of the journal.
-    pub(super) fn journal_files(&self) -> FolderFiles {
-        FolderFiles::new(self.wal(), Arc::clone(&self.reserve))
+    /// Returns access to the files of the write-ahead log.
+    pub(super) fn journal_files(&self) -> WalFiles {
+        WalFiles::new(self.wal(), Arc::clone(&self.reserve))
     }
 
     pub(super) fn snapshots(&self) -> PathBuf {
@@ -129,7 +129,7 @@ impl DataFolder {
 
     /// Reads the identity file. Returns `None` if it was never written.
     pub(super) fn read_identity(&self) -> Result<Option<MemberIdentity>, MemberFailure> {
-        self.read_as_card(CARD)
+        self.read_identity_from(IDENTITY)
     }
 
     /// Returns the initial members of a restored cluster, without their ids.
@@ -137,28 +137,28 @@ impl DataFolder {
         let missing = || {
             MemberFailure::damaged(self.path.join(RESTORED), None, "is missing: restore this member again")
         };
-        Ok(self.read_as_card(RESTORED)?.ok_or_else(missing)?.members)
+        Ok(self.read_identity_from(RESTORED)?.ok_or_else(missing)?.members)
     }
 
-    /// Writes durably what [`DataFolder::read_restored`] returns.
-    pub(super) fn write_restored(&self, card: &MemberIdentity) -> Result<(), MemberFailure> {
-        self.replace(RESTORED, &encode_card(card, VERSION))
+    /// Writes durably what [`DataDirectory::read_restored`] returns.
+    pub(super) fn write_restored(&self, identity: &MemberIdentity) -> Result<(), MemberFailure> {
+        self.replace(RESTORED, &encode_identity(identity, VERSION))
     }
 
-    fn read_as_card(&self, name: &str) -> Result<Option<MemberIdentity>, MemberFailure> {
+    fn read_identity_from(&self, name: &str) -> Result<Option<MemberIdentity>, MemberFailure> {
         let path = self.path.join(name);
         let bytes = match fs::read(&path) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(MemberFailure::storage(path, "could not be read", &error)),
         };
-        read_card(&bytes).map(Some).map_err(|complaint| MemberFailure::damaged(path, Some(0), complaint))
+        decode_identity(&bytes).map(Some).map_err(|complaint| MemberFailure::damaged(path, Some(0), complaint))
     }
 
     /// Writes the identity file durably.
-    pub(super) fn write_card(&self, card: &MemberIdentity, version: u16) -> Result<(), MemberFailure> {
-        self.replace(CARD, &encode_card(card, version))?;
-        self.replace("member.json", card.to_json(version).as_bytes())
+    pub(super) fn write_identity(&self, identity: &MemberIdentity, version: u16) -> Result<(), MemberFailure> {
+        self.replace(IDENTITY, &encode_identity(identity, version))?;
+        self.replace("member.json", identity.to_json(version).as_bytes())
     }
 
     /// Reads the quota under which the log began. Returns `None` if it was never written.
@@ -191,14 +191,14 @@ impl DataFolder {
             file.write_all(bytes)?;
             file.sync_all()?;
             fs::rename(&beside, &path)?;
-            sync_folder(&self.path)
+            sync_directory(&self.path)
         });
         written.map_err(|error: io::Error| MemberFailure::storage(path, "could not be written", &error))
     }
 }
 
-fn encode_card(card: &MemberIdentity, version: u16) -> Vec<u8> {
-    let body = card.to_bytes();
+fn encode_identity(identity: &MemberIdentity, version: u16) -> Vec<u8> {
+    let body = identity.to_bytes();
     let mut bytes = MAGIC.to_vec();
     version.encode(&mut bytes);
     crc32c::crc32c(&body).encode(&mut bytes);
@@ -207,7 +207,7 @@ fn encode_card(card: &MemberIdentity, version: u16) -> Vec<u8> {
 }
 
 /// Decodes the identity file, or returns what is wrong with it.
-fn read_card(bytes: &[u8]) -> Result<MemberIdentity, String> {
+fn decode_identity(bytes: &[u8]) -> Result<MemberIdentity, String> {
     let parts = || {
         let rest = bytes.strip_prefix(MAGIC)?;
         let (version, rest) = rest.split_first_chunk()?;
@@ -258,8 +258,8 @@ pub(super) fn open_private(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)
 }
 
-/// Syncs a folder, so that the names of its files survive a power failure.
-pub(super) fn sync_folder(path: &Path) -> io::Result<()> {
+/// Syncs a directory, so that the names of its files survive a power failure.
+pub(super) fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
@@ -269,7 +269,7 @@ pub(super) fn sync_parent(path: &Path) -> io::Result<()> {
         Some(parent) => parent,
         None => return Ok(()),
     };
-    match sync_folder(parent) {
+    match sync_directory(parent) {
         // A process that may not read the parent has not created a name in it either.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         done => done,
@@ -293,13 +293,13 @@ mod tests {
     #[test]
     fn one_opener_at_a_time_and_what_it_wrote_is_read_back() {
         let path = std::env::temp_dir().join(format!("coterie-folder-{}", std::process::id()));
-        let folder = DataFolder::open(&path, 1 << 16).expect("a folder");
-        let Err(StartError::Config(refused)) = DataFolder::open(&path, 1 << 16) else { panic!("in use") };
+        let directory = DataDirectory::open(&path, 1 << 16).expect("a folder");
+        let Err(StartError::Config(refused)) = DataDirectory::open(&path, 1 << 16) else { panic!("in use") };
         assert!(refused.complaint.ends_with(&format!("in use by process {}", std::process::id())));
-        assert_eq!(folder.read_identity().expect("readable"), None);
+        assert_eq!(directory.read_identity().expect("readable"), None);
         let known =
             KnownMember { id: NodeId(7), name: "b \"c\"\n".to_owned(), address: "h:1".to_owned(), life: 2 };
-        let card = MemberIdentity {
+        let identity = MemberIdentity {
             cluster: "ours".to_owned(),
             id: NodeId(9),
             name: "a".to_owned(),
@@ -307,22 +307,22 @@ mod tests {
             life: 3,
             members: vec![known.clone(), known],
         };
-        folder.write_card(&card, VERSION).expect("written");
-        assert_eq!(folder.read_identity().expect("readable"), Some(card));
+        directory.write_identity(&identity, VERSION).expect("written");
+        assert_eq!(directory.read_identity().expect("readable"), Some(identity));
         let json = fs::read_to_string(path.join("member.json")).expect("there");
         let value: serde_json::Value = serde_json::from_str(&json).expect("JSON");
         assert_eq!(value["members"][1]["name"], "b \"c\"\n");
-        drop(folder);
-        let sound = fs::read(path.join(CARD)).expect("there");
+        drop(directory);
+        let sound = fs::read(path.join(IDENTITY)).expect("there");
         let mut later = sound.clone();
         later[MAGIC.len()] += 1;
-        let complaint = read_card(&later).expect_err("of a later version");
+        let complaint = decode_identity(&later).expect_err("of a later version");
         assert!(complaint.contains("start the build that wrote it"), "{complaint}");
         let mut damaged = sound;
         *damaged.last_mut().expect("bytes") ^= 1;
-        fs::write(path.join(CARD), damaged).expect("written");
-        let folder = DataFolder::open(&path, 1 << 16).expect("free again");
-        assert!(matches!(folder.read_identity(), Err(MemberFailure::Storage { .. })));
+        fs::write(path.join(IDENTITY), damaged).expect("written");
+        let directory = DataDirectory::open(&path, 1 << 16).expect("free again");
+        assert!(matches!(directory.read_identity(), Err(MemberFailure::Storage { .. })));
         fs::remove_dir_all(&path).expect("removed");
     }
 }
