@@ -17,7 +17,6 @@ use std::error::Error;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command as Process, Stdio};
-use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -158,7 +157,7 @@ fn get(consistency: Consistency) -> MemberRequest {
 }
 
 fn ask(member: &Member, ask: MemberRequest) -> MemberResult {
-    let (sender, receiver) = mpsc::sync_channel(1);
+    let (sender, receiver) = crossbeam_channel::bounded(1);
     member.submit(TIMEOUT, ask, move |reply| {
         let _ = sender.send(reply);
     });
@@ -191,7 +190,7 @@ fn one_at_a_time(cluster: &Cluster) -> Outcome {
 }
 
 fn in_flight(cluster: &Cluster, window: usize) -> Outcome {
-    let (sender, receiver) = mpsc::channel();
+    let (sender, receiver) = crossbeam_channel::unbounded();
     let submit = |number: usize| {
         let (sender, begun) = (sender.clone(), Instant::now());
         cluster.member.submit(TIMEOUT, put(number as u64), move |reply| {
@@ -223,10 +222,7 @@ fn in_flight(cluster: &Cluster, window: usize) -> Outcome {
 
 /// The CPU time of this process so far. On a shared machine, it says more than the wall clock.
 fn cpu_time() -> Duration {
-    // SAFETY: a timespec is plain numbers, and it is written by the call.
-    let mut time: libc::timespec = unsafe { std::mem::zeroed() };
-    // SAFETY: `time` is a place to write to.
-    unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &raw mut time) };
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 

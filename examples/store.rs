@@ -9,7 +9,7 @@ use bytes::Bytes;
 use coterie::base::random::Random;
 use coterie::base::wire::Encode;
 use coterie::cluster::store::{
-    KeyRange, Put, PutLease, RangeQuery, MaybeAnswer, Store, StoreCommand, StoreLimits, StoreOperation,
+    KeyRange, MaybeAnswer, Put, PutLease, RangeQuery, Store, StoreCommand, StoreLimits, StoreOperation,
     StoreQuery, WatchQuery,
 };
 use std::time::{Duration, Instant};

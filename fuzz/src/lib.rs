@@ -1,13 +1,13 @@
 //! What the fuzz targets share: valid bytes, ways to damage them, and a limit for the memory that reading
 //! takes.
 
+mod corrupt;
 mod examples;
 mod memory;
-mod corrupt;
 
+pub use corrupt::{Edit, corrupt, number};
 pub use examples::{all, examples};
 pub use memory::bounded;
-pub use corrupt::{Edit, number, corrupt};
 
 use bytes::Bytes;
 use coterie::base::wire::{Decode, Encode, VERSION};

@@ -5,7 +5,7 @@ use bolero::TypeGenerator;
 use bytes::Bytes;
 use coterie::base::wire::value::WireValue;
 use coterie::cluster::{raft, replica, store};
-use fuzz::{Edit, all, one_way_to_write_it, corrupt};
+use fuzz::{Edit, all, corrupt, one_way_to_write_it};
 
 /// Bytes to read.
 #[derive(Clone, Debug, TypeGenerator)]

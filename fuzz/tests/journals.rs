@@ -3,7 +3,7 @@
 use bolero::TypeGenerator;
 use coterie::base::wal::{DirectoryAccess, MemoryFiles, Recovery, Wal, WalError, WalSettings};
 use coterie::cluster::raft::RaftRecord;
-use fuzz::{Edit, bounded, number, corrupt};
+use fuzz::{Edit, bounded, corrupt, number};
 
 const SETTINGS: WalSettings = WalSettings { segment_bytes: 1024, version: coterie::base::wire::VERSION };
 
@@ -185,7 +185,9 @@ fn a_version_that_is_not_ours() {
         let known = (coterie::base::wire::VERSION_MIN..=coterie::base::wire::VERSION).contains(version);
         match Wal::open(&mut files, SETTINGS) {
             Ok(_) => assert!(known, "version {version}"),
-            Err(WalError::UnknownVersion { version: reported, .. }) => assert!(!known && reported == *version),
+            Err(WalError::UnknownVersion { version: read, .. }) => {
+                assert!(!known && read == *version);
+            }
             Err(other) => panic!("version {version}: {other}"),
         }
     });

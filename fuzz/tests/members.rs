@@ -9,7 +9,7 @@ use coterie::base::time::Instant;
 use coterie::base::wire::{Decode, VERSION};
 use coterie::cluster::raft::{self, Membership};
 use coterie::cluster::replica::{Replica, ReplicaMessage, ReplicaRequest, ReplicaSettings};
-use fuzz::{Edit, examples, corrupt};
+use fuzz::{Edit, corrupt, examples};
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::time::Duration;

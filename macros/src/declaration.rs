@@ -94,8 +94,9 @@ impl Variant {
     /// Returns the only literal in the attribute `#[name(literal)]`.
     pub(crate) fn literal(&self, name: &str) -> Result<Lit> {
         let attribute = self.attributes.iter().find(|attribute| attribute.path().is_ident(name));
-        let attribute = attribute.ok_or_else(|| Error::new(self.name.span(), format!("#[{name}(…)] is missing")))?;
-        attribute.parse_args()
+        attribute
+            .ok_or_else(|| Error::new(self.name.span(), format!("#[{name}(…)] is missing")))?
+            .parse_args()
     }
 }
 

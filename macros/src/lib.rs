@@ -4,6 +4,8 @@
 //!
 //! The generated code names modules of `coterie`, and therefore works only there.
 
+#![forbid(unsafe_code)]
+
 mod dataclass;
 mod declaration;
 mod line;

@@ -31,7 +31,7 @@ pub fn reached_by_majority<V: Ord + Copy>(
 ) -> Option<V> {
     const STACK: usize = 9;
     let count = voters.len();
-    // In ascending order, the values from this place on are those of a majority. Without voters, the
+    // In ascending order, the values from this rank on are those of a majority. Without voters, the
     // subtraction fails.
     let rank = count.checked_sub(majority(count))?;
     if count <= STACK {

@@ -52,7 +52,7 @@ mod _coterie {
     #[pymodule_export]
     use super::cluster::member::{
         MemberCore, StoppedMember, accept_loss, compare_backups, make_authority, make_certificate,
-        named_secret, restore,
+        named_secret, read_certificates, restore,
     };
     #[cfg(any(target_os = "linux", target_os = "macos"))]
     #[pymodule_export]

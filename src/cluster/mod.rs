@@ -19,6 +19,8 @@
 //!   wal       writes it and syncs, on each member ─────────────► raft      commits it: a majority has it on disk
 //! ```
 
+#![forbid(unsafe_code)]
+
 #[cfg(feature = "member")]
 pub mod client;
 pub(crate) mod lease;

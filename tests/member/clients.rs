@@ -9,11 +9,11 @@ use coterie::cluster::net::Secret;
 use coterie::cluster::store::{
     CommandAnswer, KeyRange, OperationResult, Put, RangeQuery, StoreAnswer, StoreCommand, StoreQuery,
 };
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 fn wait<T: Send + 'static>(call: impl FnOnce(Box<dyn FnOnce(T) + Send>)) -> T {
-    let (sender, receiver) = mpsc::channel();
+    let (sender, receiver) = crossbeam_channel::unbounded();
     call(Box::new(move |value| drop(sender.send(value))));
     receiver.recv_timeout(TIMEOUT * 2).expect("an answer in time")
 }
@@ -97,7 +97,7 @@ fn nothing_is_done_twice_and_nothing_is_lost_when_leaders_are_killed_under_load(
     let mut group = Group::start(3);
     let (client, _) = connect(&group);
     put(&client, "first", "0").expect("written");
-    let (sender, receiver) = mpsc::channel();
+    let (sender, receiver) = crossbeam_channel::unbounded();
     let mut asked = 0;
     for round in 0..3 {
         for _ in 0..200 {

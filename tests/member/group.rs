@@ -8,36 +8,12 @@ use coterie::cluster::replica::asks::{MemberAnswer, MemberRequest, MemberResult,
 use coterie::cluster::store::{self, OperationResult, Put, RangeQuery, StoreCommand, StoreQuery};
 use std::collections::BTreeMap;
 use std::net::TcpListener;
-use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc;
 use std::time::{Duration, Instant};
+use tempfile::TempDir;
 
 /// A timeout for everything that should succeed, which is much longer than any success takes.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
-
-/// A directory that is deleted when this value is dropped.
-pub(crate) struct Scratch(PathBuf);
-
-impl Scratch {
-    pub(crate) fn new(what: &str) -> Self {
-        static COUNT: AtomicU64 = AtomicU64::new(0);
-        let count = COUNT.fetch_add(1, Ordering::Relaxed);
-        let path = std::env::temp_dir().join(format!("coterie-{what}-{}-{count}", std::process::id()));
-        std::fs::create_dir_all(&path).expect("a folder");
-        Self(path)
-    }
-
-    pub(crate) fn path(&self) -> &Path {
-        &self.0
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
-}
 
 /// Addresses on which nothing listens. Their ports lie below those that systems give to outgoing connections, so
 /// that no connection takes one before a member listens there, or while it restarts.
@@ -57,7 +33,7 @@ pub(crate) fn free_peers(count: usize) -> BTreeMap<String, String> {
 
 /// Members with the names a, b, c …
 pub(crate) struct Group {
-    pub(crate) scratch: Scratch,
+    pub(crate) scratch: TempDir,
     pub(crate) members: BTreeMap<String, Member>,
     pub(crate) peers: BTreeMap<String, String>,
     pub(crate) change: Box<dyn Fn(&mut Config) + Send + Sync>,
@@ -77,7 +53,7 @@ impl Group {
 
     /// Prepares members, each with a port of its own, without starting them.
     pub(crate) fn prepare(count: usize) -> Self {
-        let (scratch, peers) = (Scratch::new("group"), free_peers(count));
+        let (scratch, peers) = (TempDir::new().expect("a directory"), free_peers(count));
         Self { scratch, members: BTreeMap::new(), peers, change: Box::new(|_| {}) }
     }
 
@@ -148,7 +124,7 @@ pub(crate) fn ask(member: &Member, ask: MemberRequest) -> MemberResult {
 }
 
 pub(crate) fn ask_within(member: &Member, timeout: Duration, ask: MemberRequest) -> MemberResult {
-    let (sender, receiver) = mpsc::channel();
+    let (sender, receiver) = crossbeam_channel::unbounded();
     member.submit(timeout, ask, move |reply| {
         let _ = sender.send(reply);
     });

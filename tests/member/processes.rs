@@ -1,12 +1,13 @@
 //! Members in processes of their own, which are killed or stopped, or whose disk is full.
 
 use crate::client::{Client, Persistent, SECRET};
-use crate::group::{Scratch, eventually, free_peers, get_request, put_command, value};
+use crate::group::{eventually, free_peers, get_request, put_command, value};
 use crate::upgrade::writes_are_kept;
 use coterie::cluster::node::{Config, Member, SecretSource};
 use coterie::cluster::raft::RaftRole;
 use coterie::cluster::replica::Consistency;
 use coterie::cluster::replica::asks::{MemberAnswer, MemberRequest, MemberStatus};
+use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeMap;
 use std::env;
 use std::io::{Read, Write};
@@ -14,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
+use tempfile::TempDir;
 
 const MEMBER: &str = "COTERIE_TEST_MEMBER";
 
@@ -22,7 +24,9 @@ const MEMBER: &str = "COTERIE_TEST_MEMBER";
 #[test]
 fn a_member_in_a_process_of_its_own() {
     let Ok(settings) = env::var(MEMBER) else { return };
-    let [name, directory, peers] = settings.splitn(3, '|').collect::<Vec<_>>()[..] else { panic!("{settings}") };
+    let [name, directory, peers] = settings.splitn(3, '|').collect::<Vec<_>>()[..] else {
+        panic!("{settings}")
+    };
     let peers: BTreeMap<String, String> = peers
         .split(',')
         .filter_map(|peer| peer.split_once('='))
@@ -57,7 +61,7 @@ fn a_member_in_a_process_of_its_own() {
 }
 
 pub(crate) struct Processes {
-    scratch: Scratch,
+    scratch: TempDir,
     pub(crate) peers: BTreeMap<String, String>,
     children: BTreeMap<String, Child>,
     /// By member: the test binary of another build that runs the member.
@@ -76,7 +80,7 @@ impl Processes {
     /// Prepares members without starting them.
     pub(crate) fn prepare(count: usize) -> Self {
         let (children, builds) = (BTreeMap::new(), BTreeMap::new());
-        Self { scratch: Scratch::new("processes"), peers: free_peers(count), children, builds }
+        Self { scratch: TempDir::new().expect("a directory"), peers: free_peers(count), children, builds }
     }
 
     pub(crate) fn start_one(&mut self, name: &str) {
@@ -117,11 +121,8 @@ impl Processes {
         child.wait().expect("gone");
     }
 
-    fn signal(&self, name: &str, signal: libc::c_int) {
-        let process = self.children[name].id() as libc::pid_t;
-        // SAFETY: it is a child process that has not been waited for, so its number belongs to no other
-        // process.
-        assert_eq!(unsafe { libc::kill(process, signal) }, 0);
+    fn signal(&self, name: &str, signal: Signal) {
+        kill_process(Pid::from_child(&self.children[name]), signal).expect("a child");
     }
 
     fn client(&self) -> Persistent {
@@ -187,12 +188,12 @@ fn a_leader_that_stood_still_reads_nothing_old_when_it_goes_on() {
     client.command(&put_command("x", "1"));
     let leader = group.leader("");
     let mut stopped = Client::connect(&group.peers[&leader]).expect("a connection");
-    group.signal(&leader, libc::SIGSTOP);
+    group.signal(&leader, Signal::STOP);
     let others = group.peers.iter().filter(|(name, _)| **name != leader).map(|(_, address)| address.clone());
     let mut others = Persistent::new(others);
     others.command(&put_command("x", "2"));
     assert_ne!(group.leader(&leader), leader);
-    group.signal(&leader, libc::SIGCONT);
+    group.signal(&leader, Signal::CONT);
     for consistency in [Consistency::Lease, Consistency::Linearizable] {
         let answer = stopped.ask(get_request("x", consistency)).expect("up").expect("read");
         assert_eq!(value(answer).as_deref(), Some("2"), "{consistency:?}");

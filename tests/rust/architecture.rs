@@ -14,7 +14,7 @@ const LEVELS: &[&[&str]] = &[
 
 /// The modules that consist of rooms, with these.
 const GROUPS: &[(&str, &str)] = &[
-    ("base", "id time random quorum declaration descriptors line protocol wire wal executor"),
+    ("base", "id time random quorum declaration descriptors system line protocol wire wal executor"),
     ("cluster", "raft state lease replica store net node client"),
     ("textbook", "paxos commit gossip election replication ledger"),
     ("verification", "check sim"),
@@ -30,6 +30,7 @@ const MAY_IMPORT: &[(&str, &str)] = &[
     ("quorum", "id"),
     ("declaration", ""),
     ("descriptors", ""),
+    ("system", "time"),
     ("line", "id time"),
     ("protocol", "id time random"),
     ("wire", "id"),
@@ -51,12 +52,12 @@ const MAY_IMPORT: &[(&str, &str)] = &[
     // The standard worlds pass plain values to `check`, so only they need to know replicas.
     ("sim/standard", "protocol check wire wal id time random raft replica store"),
     ("sim/standard/fingerprint", "raft replica paxos commit election gossip replication ledger"),
-    ("net", "descriptors wire id time random"),
-    ("node", "executor protocol raft replica store wal net wire id time random"),
-    ("client", "net wire store replica id time random"),
-    ("client/local", "node net store replica id time"),
+    ("net", "system descriptors wire id time random"),
+    ("node", "system executor protocol raft replica store wal net wire id time random"),
+    ("client", "system net wire store replica id time random"),
+    ("client/local", "system node net store replica id time"),
     // The in-memory member (`memory:`) drives a replica of its own.
-    ("client/memory", "executor protocol raft store replica id time random"),
+    ("client/memory", "system executor protocol raft store replica id time random"),
     ("ring", "id time random"),
     ("balance", "ring id time random"),
     ("proxy", "balance descriptors"),
@@ -66,12 +67,12 @@ const MAY_IMPORT: &[(&str, &str)] = &[
     (
         "bindings",
         "id time random quorum protocol wire wal raft paxos commit gossip election replication ledger store replica \
-         check sim descriptors executor net node client ring balance proxy pool array bag",
+         check sim descriptors system executor net node client ring balance proxy pool array bag",
     ),
 ];
 
 /// The rooms that may read a clock, open files and sockets, and start threads.
-const IMPURE: &[&str] = &["net", "node", "client", "proxy", "pool", "array", "bindings"];
+const IMPURE: &[&str] = &["system", "net", "node", "client", "proxy", "pool", "array", "bindings"];
 
 /// The start of the names of files in these rooms that may not.
 const PURE_PART: &str = "pool/scheduler";

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::wire::hexadecimal;
 use bytes::Bytes;
 use coterie::base::id::NodeId;
 use coterie::base::time::Instant;
@@ -191,12 +192,4 @@ fn replied() -> impl Strategy<Value = AnswerEnvelope> {
             .prop_map(|(index, result)| Ok(MemberAnswer::Result { index, result: result.into() })),
     ];
     (any::<u64>(), reply).prop_map(|(id, reply)| AnswerEnvelope { id, reply })
-}
-
-fn hexadecimal(bytes: &[u8]) -> String {
-    use std::fmt::Write;
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
 }

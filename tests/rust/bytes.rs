@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use crate::helpers::ms;
 use crate::scenarios::{self, Standard, StandardScenario};
 use coterie::base::id::NodeId;
 use coterie::base::protocol::Protocol;
@@ -14,19 +15,17 @@ use coterie::verification::sim::{
     SentFrame, SimulatedJournal, TraceVerb, World, WorldFailure, WorldSettings, replay,
 };
 
-use crate::sim::toys::{Keep, Replicator, Ping, Pinger};
+use crate::sim::toys::{Keep, Ping, Pinger, Replicator};
 use crate::sim::{Durable, swarm};
-
-const fn ms(milliseconds: u64) -> Duration {
-    Duration::from_millis(milliseconds)
-}
 
 fn pingers(settings: WorldSettings) -> World<Pinger, NoApplication, (), (), ByteMedium> {
     let members = settings.members;
     World::with(settings, move |id| Pinger::new(id, members), (), ())
 }
 
-fn replicators<M: Medium<Replicator>>(settings: WorldSettings) -> World<Replicator, NoApplication, Durable, (), M> {
+fn replicators<M: Medium<Replicator>>(
+    settings: WorldSettings,
+) -> World<Replicator, NoApplication, Durable, (), M> {
     let members = settings.members;
     World::with(settings, move |id| Replicator::new(id, members), Durable::default(), ())
 }

@@ -5,8 +5,8 @@ use bytes::Bytes;
 use coterie::base::wire::{Decode, Encode, VERSION};
 use coterie::cluster::replica::{EntryAnswer, SessionLimits, SessionTable, StateMachine as _};
 use coterie::cluster::store::{
-    AuditHead, Caller, CommandAnswer, KeyEntry, OperationResult, Put, ROLES_KEY, MaybeAnswer, Right, SEMANTICS,
-    Store, StoreAnswer, StoreCommand, StoreRefusal,
+    AuditHead, Caller, CommandAnswer, KeyEntry, MaybeAnswer, OperationResult, Put, ROLES_KEY, Right,
+    SEMANTICS, Store, StoreAnswer, StoreCommand, StoreRefusal,
 };
 use proptest::collection::vec;
 use proptest::prelude::*;

@@ -4,11 +4,12 @@
 #![expect(clippy::disallowed_methods, reason = "clients are used from threads")]
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
+use crate::helpers::bytes;
 use bytes::Bytes;
 use coterie::cluster::client::{
     AcquireOptions, Client, ClientFailure, ClientSettings, EventBatch, HeldLock, MemoryMember, Watcher,
@@ -22,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Waits for the value that `call` passes to its continuation.
 fn wait<T: Send + 'static>(call: impl FnOnce(Box<dyn FnOnce(T) + Send>)) -> T {
-    let (sender, receiver) = mpsc::channel();
+    let (sender, receiver) = crossbeam_channel::unbounded();
     call(Box::new(move |value| drop(sender.send(value))));
     receiver.recv_timeout(TIMEOUT).expect("an answer in time")
 }
@@ -33,10 +34,6 @@ fn client(memory: &Arc<MemoryMember>) -> Client {
 
 fn memory() -> Arc<MemoryMember> {
     MemoryMember::start().expect("a thread")
-}
-
-fn bytes(text: &str) -> Bytes {
-    Bytes::copy_from_slice(text.as_bytes())
 }
 
 fn run(client: &Client, command: &StoreCommand) -> Result<StoreAnswer, ClientFailure> {
@@ -108,7 +105,7 @@ fn what_one_client_puts_another_one_gets() {
 fn thousands_of_commands_in_flight_are_each_applied_once() {
     let memory = memory();
     let client = client(&memory);
-    let (sender, receiver) = mpsc::channel();
+    let (sender, receiver) = crossbeam_channel::unbounded();
     for n in 0..10_000 {
         let sender = sender.clone();
         let command = StoreCommand::Put(Put::new(bytes("k"), bytes(&n.to_string())));
@@ -139,7 +136,7 @@ fn memories_of_one_name_are_one_and_others_are_their_own() {
     assert_eq!(get(&other, "k").as_deref(), Some("v"));
     assert_eq!(get(&client(&MemoryMember::named("another").expect("a thread")), "k"), None);
     for client in [one, other] {
-        let (done, closed) = mpsc::channel();
+        let (done, closed) = crossbeam_channel::unbounded();
         client.close(move || {
             let _ = done.send(());
         });
@@ -186,7 +183,7 @@ fn a_lock_is_handed_on_in_the_order_of_asking() {
     let memory = memory();
     let client = client(&memory);
     let first = acquire(&client, "lock", true).expect("it is free");
-    let (sender, receiver) = mpsc::channel();
+    let (sender, receiver) = crossbeam_channel::unbounded();
     for n in 0..20 {
         let sender = sender.clone();
         client.acquire(wanting("lock", true), move |held| drop(sender.send((n, held))));
@@ -246,7 +243,7 @@ fn a_lock_is_lost_when_its_lease_ends_and_the_next_one_gets_it() {
     let acquire_shortly = AcquireOptions { ttl: Duration::from_millis(300), ..wanting("lock", true) };
     let held: Result<Option<HeldLock>, ClientFailure> = wait(|done| drop(one.acquire(acquire_shortly, done)));
     let held = held.expect("an answer").expect("it is free");
-    let (sender, receiver) = mpsc::channel();
+    let (sender, receiver) = crossbeam_channel::unbounded();
     held.lost().listen(move || {
         let _ = sender.send(());
     });
@@ -279,7 +276,7 @@ fn locks_of_a_client_that_goes_without_goodbye_are_free_soon() {
     held.keep();
     drop((held, one));
     // The lease lives for ten seconds, so it cannot have expired within half of that time.
-    let (sender, receiver) = mpsc::channel();
+    let (sender, receiver) = crossbeam_channel::unbounded();
     other.acquire(wanting("lock", true), move |held| drop(sender.send(held.map(|held| held.is_some()))));
     assert_eq!(receiver.recv_timeout(TIMEOUT / 2), Ok(Ok(true)));
 }
@@ -289,7 +286,7 @@ fn closing_gives_back_and_ends_what_waits() {
     let memory = memory();
     let (one, other) = (client(&memory), client(&memory));
     let held = acquire(&one, "lock", true).expect("it is free");
-    let (sender, receiver) = mpsc::channel();
+    let (sender, receiver) = crossbeam_channel::unbounded();
     one.acquire(wanting("lock", true), move |held| drop(sender.send(held.map(|held| held.is_some()))));
     wait(|done| one.close(move || done(())));
     assert!(held.lost().is_lost());

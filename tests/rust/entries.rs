@@ -183,7 +183,7 @@ mod runs {
     fn are_ordered_like_logs_that_are_compared_by_a_voter() {
         // §3.6.1: the log with the later last term is more up-to-date; if the terms are equal, the longer log
         // is.
-        let position = |term, index| Position { term, index };
-        assert!(position(2, 1) > position(1, 9) && position(2, 2) > position(2, 1) && position(0, 0) < position(1, 1));
+        let at = |term, index| Position { term, index };
+        assert!(at(2, 1) > at(1, 9) && at(2, 2) > at(2, 1) && at(0, 0) < at(1, 1));
     }
 }

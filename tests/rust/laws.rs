@@ -41,7 +41,7 @@ pub(crate) trait Subject: Protocol + Clone + Debug + PartialEq + Promises {
     /// Law 3: checks that the records contain what the promise says. Records before the last checkpoint do
     /// not count.
     fn backs(records: &[Self::Record], to: NodeId, promise: &Self::Message) -> Result<(), String>;
-    /// Law 4: returns the decisions in an event, by place. No two members may decide differently.
+    /// Law 4: returns the decisions in an event, by slot. No two members may decide differently.
     fn decided(event: &Self::Event) -> Vec<(u64, String)>;
 }
 
@@ -106,7 +106,8 @@ fn the_laws_see_planted_bugs() {
     ];
     let mut unseen = Vec::new();
     for mutant in visible {
-        let number = RaftMutant::ALL.iter().position(|other| *other == mutant).expect("one of all") as u64 + 1;
+        let number =
+            RaftMutant::ALL.iter().position(|other| *other == mutant).expect("one of all") as u64 + 1;
         let breaks = |seed: &u64| {
             let run = || {
                 let mut world = World::<coterie::cluster::raft::Raft>::new(number << 32 | seed);

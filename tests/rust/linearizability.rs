@@ -732,7 +732,7 @@ proptest! {
 fn counters(drawn: &[Drawn<CounterAction>], silent: u8) -> Vec<Operation<CounterAction>> {
     let mut operations = history::<PlainCounter>(drawn, |answer| match answer {
         CounterAction::Read(value) => CounterAction::Read(value - 1),
-        CounterAction::Add(amount, reported) => CounterAction::Add(amount, reported.map(|reported| reported + 1)),
+        CounterAction::Add(amount, reported) => CounterAction::Add(amount, reported.map(|it| it + 1)),
     });
     hide_results(&mut operations, silent, |action| match action {
         CounterAction::Add(amount, _) => CounterAction::Add(amount, None),
@@ -745,7 +745,7 @@ fn sets(drawn: &[Drawn<SetAction>], silent: u8) -> Vec<Operation<SetAction>> {
     let mut operations = history::<PlainSet>(drawn, |answer| match answer {
         SetAction::Members(bits) => SetAction::Members((bits + 1) % 8),
         SetAction::Contains(element, reported) => SetAction::Contains(element, !reported),
-        SetAction::Remove(element, reported) => SetAction::Remove(element, reported.map(|reported| !reported)),
+        SetAction::Remove(element, reported) => SetAction::Remove(element, reported.map(|it| !it)),
         other @ SetAction::Insert(..) => other,
     });
     hide_results(&mut operations, silent, |action| match action {

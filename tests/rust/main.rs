@@ -14,6 +14,7 @@ mod conversations;
 mod declarations;
 mod entries;
 mod evidence;
+mod helpers;
 mod laws;
 mod linearizability;
 mod locks;

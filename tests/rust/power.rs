@@ -37,7 +37,7 @@ fn a_disk_that_never_syncs_is_found() {
 }
 
 #[test]
-fn a_folder_that_is_never_synced_is_found() {
+fn a_directory_that_is_never_synced_is_found() {
     found_by_everybody(FileAction::SyncDirectory);
 }
 
@@ -114,19 +114,19 @@ where
 /// A planted bug: a driver that reports a snapshot as durable before it has synced the snapshot. A crash may
 /// lose the newest snapshot since the last start.
 struct Careless {
-    replicator: StoreHost,
+    host: StoreHost,
     kept: Vec<SnapshotId>,
 }
 
 impl AsRef<Machine<Store>> for Careless {
     fn as_ref(&self) -> &Machine<Store> {
-        self.replicator.as_ref()
+        self.host.as_ref()
     }
 }
 
 impl Application<Replica> for Careless {
     fn hear(&mut self, event: ReplicaEvent) -> Vec<ReplicaRequest> {
-        Application::<Replica>::hear(&mut self.replicator, event)
+        Application::<Replica>::hear(&mut self.host, event)
     }
 }
 
@@ -135,11 +135,11 @@ impl SimulatedHost<Replica> for Careless {
 
     fn open(id: NodeId, disk: Disk) -> Self {
         let kept = disk.snapshots.names().collect();
-        Self { replicator: SimulatedHost::<Replica>::open(id, disk), kept }
+        Self { host: SimulatedHost::<Replica>::open(id, disk), kept }
     }
 
     fn crash(self, random: &mut Random) -> Disk {
-        let mut disk = SimulatedHost::<Replica>::crash(self.replicator, random);
+        let mut disk = SimulatedHost::<Replica>::crash(self.host, random);
         let snapshots = &mut disk.snapshots;
         if random.below(2) == 0
             && let Some(newest) = snapshots.names().max()

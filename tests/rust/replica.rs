@@ -1,5 +1,6 @@
 //! Replicas in a small simulated world, whose network and disks the tests control.
 
+use crate::helpers::ms;
 use bytes::Bytes;
 use coterie::base::id::{NodeId, RequestId};
 use coterie::base::protocol::{Application, Effect, Outbox, PeerLink, Protocol};
@@ -24,10 +25,6 @@ use std::time::Duration;
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
 const C: NodeId = NodeId(3);
-
-const fn ms(milliseconds: u64) -> Duration {
-    Duration::from_millis(milliseconds)
-}
 
 // ── The world ──────────────────────────────────────────────────────────────────────────────────────────────
 

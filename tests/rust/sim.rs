@@ -5,6 +5,7 @@ pub(crate) mod toys;
 
 use std::time::Duration;
 
+use crate::helpers::ms;
 use coterie::base::id::NodeId;
 use coterie::base::protocol::{Effect, PeerLink, Protocol};
 use coterie::base::random::Random;
@@ -14,11 +15,7 @@ use coterie::verification::sim::{
     Fault, FaultKind, FaultPlan, LEADER, Latency, Links, NoApplication, ProcessView, Swarm, TraceVerb, VOTER,
     World, WorldSettings, WorldWatch, replay,
 };
-use toys::{Keep, Replicator, PING_INTERVAL, Pinger};
-
-const fn ms(milliseconds: u64) -> Duration {
-    Duration::from_millis(milliseconds)
-}
+use toys::{Keep, PING_INTERVAL, Pinger, Replicator};
 
 fn pingers(settings: WorldSettings) -> World<Pinger> {
     let members = settings.members;
@@ -206,7 +203,8 @@ fn a_promise_never_leaves_before_its_records_are_durable() {
 
 #[test]
 fn an_acknowledgement_before_the_disk_is_found() {
-    let failures = (0..60).filter(|&seed| run_with_requests(&mut watched_replicators(seed, true)).is_err()).count();
+    let failures =
+        (0..60).filter(|&seed| run_with_requests(&mut watched_replicators(seed, true)).is_err()).count();
     assert!(failures > 5, "found in {failures} of 60 worlds");
 }
 
@@ -556,7 +554,8 @@ fn a_fault_may_befall_whoever_leads_at_the_moment() {
     let mut settings = WorldSettings::new(5, 3);
     let crash = |at, node| Fault::new(ms(at), ms(5), FaultKind::Crash { node });
     settings.faults = FaultPlan::new([crash(10, LEADER), crash(50, VOTER)]);
-    let mut world: World<_, _, _, _> = World::with(settings, |id| Replicator::new(id, 3), Pointer::default(), ());
+    let mut world: World<_, _, _, _> =
+        World::with(settings, |id| Replicator::new(id, 3), Pointer::default(), ());
     world.run(ms(100)).expect("nothing is judged");
     assert_eq!(world.watch().crashed, [NodeId(2), NodeId(3)]);
     assert!(world.nodes().all(|node| world.machine(node).is_some()), "they came back");

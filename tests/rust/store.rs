@@ -1,6 +1,7 @@
 //! Compares the store with a simple model, repeats the bugs of other implementations, and checks its
 //! encoding.
 
+use crate::helpers::bytes;
 use crate::stores::Plain;
 use crate::wire::{bytes_of, hexadecimal};
 use bytes::Bytes;
@@ -8,7 +9,7 @@ use coterie::base::wire::{Decode, Encode, VERSION};
 use coterie::cluster::replica::{SnapshotPieces as _, StateMachine as _};
 use coterie::cluster::store::{
     CommandAnswer, Compare, ComparedValue, Comparison, EntryField, EventKind, HistoryExcess, KeyEntry,
-    KeyRange, LeaseTerms, OperationResult, Put, PutLease, QueuePurpose, RangeQuery, ReadAt, MaybeAnswer,
+    KeyRange, LeaseTerms, MaybeAnswer, OperationResult, Put, PutLease, QueuePurpose, RangeQuery, ReadAt,
     SEMANTICS, Sort, SortDirection, Store, StoreAnswer, StoreCommand, StoreLimits, StoreOperation,
     StoreQuery, StoreRefusal, WatchQuery, lock_key, place_key,
 };
@@ -18,10 +19,6 @@ use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::time::Duration;
-
-fn bytes(text: &str) -> Bytes {
-    Bytes::copy_from_slice(text.as_bytes())
-}
 
 // ── Random commands and queries ────────────────────────────────────────────────────────────────────────────
 
@@ -226,12 +223,12 @@ struct Twins {
     index: u64,
     /// The watches that wait, by token.
     watches: Vec<(u64, WatchQuery)>,
-    last_token: u64,
+    token: u64,
 }
 
 impl Twins {
     fn new(limits: StoreLimits) -> Self {
-        Self { store: Store::new(limits), plain: Plain::new(limits), index: 0, watches: Vec::new(), last_token: 0 }
+        Self { store: Store::new(limits), plain: Plain::new(limits), index: 0, watches: Vec::new(), token: 0 }
     }
 
     fn take(&mut self, step: Step) {
@@ -286,15 +283,15 @@ impl Twins {
     }
 
     fn watch(&mut self, mut watch: WatchQuery) {
-        self.last_token += 1;
+        self.token += 1;
         if watch.from == 0 {
             watch.from = self.plain.revision() + 1;
         }
-        match self.store.watch(self.last_token, watch.clone()) {
+        match self.store.watch(self.token, watch.clone()) {
             MaybeAnswer::Now(answer) => self.watched(&watch, &answer),
             MaybeAnswer::Later => {
                 assert!(watch.wait);
-                self.watches.push((self.last_token, watch));
+                self.watches.push((self.token, watch));
             }
         }
     }
@@ -341,7 +338,11 @@ impl Twins {
             self.watched(&watch, &answer);
         }
         for (_, watch) in &self.watches {
-            assert_eq!(self.plain.events_of(watch, watch.from, u64::MAX, |_| true), [], "{watch:?} was not told");
+            assert_eq!(
+                self.plain.events_of(watch, watch.from, u64::MAX, |_| true),
+                [],
+                "{watch:?} was not told"
+            );
         }
         let leases: Vec<(u64, LeaseTerms)> = self.store.leases().collect();
         assert_eq!(leases, self.plain.leases().collect::<Vec<_>>());
@@ -872,7 +873,9 @@ fn what_is_too_large_is_refused_and_history_is_bounded() {
         Log::with(StoreLimits { request_bytes_max: 100, revisions_max: 10, ..StoreLimits::default() });
     let large = StoreCommand::Put(Put::new(bytes("k"), bytes(&"x".repeat(100))));
     let size = large.to_bytes().len() as u64;
-    let MaybeAnswer::Now(refused) = log.store.execute(1, &large.to_bytes()) else { panic!("it does not wait") };
+    let MaybeAnswer::Now(refused) = log.store.execute(1, &large.to_bytes()) else {
+        panic!("it does not wait")
+    };
     let refused = StoreAnswer::from_bytes(refused, VERSION).expect("an answer");
     assert_eq!(refused.refusal(), Some(StoreRefusal::TooLarge { bytes: size, limit: 100 }));
     for n in 0..100 {

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::helpers::{bytes, ms};
 use crate::stores::{self as stored, Scenario, StoreHost};
 use coterie::base::id::{NodeId, RequestId};
 use coterie::base::protocol::Application;
@@ -128,8 +129,8 @@ fn mutants_of_the_store_are_found() {
             let (worlds, failure) = caught.unwrap_or_else(|| panic!("{name} is not seen in {LIMIT} worlds"));
             println!("{name}: seen in world {worlds}: {}", failure.violation.invariant);
         };
-    for (position, mutant) in store::StoreMutant::ALL.iter().enumerate() {
-        find(format!("{mutant:?}"), &|scenario| stored::run_mutant(scenario, position + 1, HORIZON + EPILOGUE));
+    for (index, mutant) in store::StoreMutant::ALL.iter().enumerate() {
+        find(format!("{mutant:?}"), &|scenario| stored::run_mutant(scenario, index + 1, HORIZON + EPILOGUE));
     }
     for mutant in replica::ReplicaMutant::ALL {
         find(format!("{mutant:?}"), &|mut scenario: Scenario| {
@@ -146,14 +147,6 @@ type Small = World<Replica, StoreHost, (), ()>;
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
 const C: NodeId = NodeId(3);
-
-const fn ms(milliseconds: u64) -> Duration {
-    Duration::from_millis(milliseconds)
-}
-
-fn bytes(text: &str) -> Bytes {
-    Bytes::copy_from_slice(text.as_bytes())
-}
 
 /// Three members, one of which leads.
 struct Cluster {

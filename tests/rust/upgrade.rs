@@ -4,6 +4,7 @@
 //! `tests/data/member-v1.json` has what a member of version 1 leaves on its disk: the files of its write-ahead log,
 //! and a snapshot. `member-v2.json` has the same for version 2.
 
+use crate::wire::{bytes_of, hexadecimal};
 use bytes::Bytes;
 use coterie::base::id::NodeId;
 use coterie::base::protocol::Application;
@@ -289,21 +290,4 @@ fn pinned(name: &str) -> Pinned {
         other => panic!("no pins of {other}"),
     };
     serde_json::from_str(text).expect("names and hexadecimal bytes")
-}
-
-fn hexadecimal(bytes: &[u8]) -> String {
-    use std::fmt::Write as _;
-
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
-}
-
-fn bytes_of(digits: &str) -> Bytes {
-    let byte = |pair: &[u8]| {
-        let pair = std::str::from_utf8(pair).expect("ASCII");
-        u8::from_str_radix(pair, 16).expect("hexadecimal digits")
-    };
-    digits.as_bytes().chunks(2).map(byte).collect()
 }

@@ -3,7 +3,7 @@
 use coterie::base::id::NodeId;
 use coterie::base::random::Random;
 use coterie::base::wal::{
-    FileAction, FileError, FileErrorReason, FileOperation, DirectoryAccess, MemoryFiles, Recovery, SyncPlan,
+    DirectoryAccess, FileAction, FileError, FileErrorReason, FileOperation, MemoryFiles, Recovery, SyncPlan,
     Wal, WalError, WalSettings,
 };
 use coterie::base::wire::{Encode, VERSION};

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::segment::SECTOR;
-use super::{FileAction, FileError, FileErrorReason, DirectoryAccess};
+use super::{DirectoryAccess, FileAction, FileError, FileErrorReason};
 
 /// Files in memory that separate durable data from data that is not synced yet, and simulate the faults of
 /// disks.

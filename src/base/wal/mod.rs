@@ -59,7 +59,7 @@ mod segment;
 mod sync;
 
 pub use error::WalError;
-pub use files::{FileAction, FileError, FileErrorReason, DirectoryAccess};
+pub use files::{DirectoryAccess, FileAction, FileError, FileErrorReason};
 pub use memory::MemoryFiles;
 pub use recovery::{Recovery, StoredRecord, TornEnd};
 pub use sync::{FileOperation, SyncPlan};
@@ -130,7 +130,10 @@ struct NextBatch {
 impl Wal {
     /// Opens a write-ahead log: reads its records, repairs a torn tail, and makes sure that all returned records are
     /// durable. For this it writes the last batch again, because its sync may never have finished.
-    pub fn open(files: &mut impl DirectoryAccess, settings: WalSettings) -> Result<(Self, Recovery), WalError> {
+    pub fn open(
+        files: &mut impl DirectoryAccess,
+        settings: WalSettings,
+    ) -> Result<(Self, Recovery), WalError> {
         let (disk, recovery) = recovery::recover(files, settings.version)?;
         let wal = Self {
             settings,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::segment::{
     MARK_BYTES, RecordBatch, SegmentHeader, has_later, is_torn, length_min, mark, name, number,
 };
-use super::{DiskContents, DirectoryAccess, WalError};
+use super::{DirectoryAccess, DiskContents, WalError};
 use crate::base::wire::{Decode, VERSION, VERSION_MIN};
 
 /// The records of a write-ahead log that was opened.

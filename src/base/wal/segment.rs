@@ -207,7 +207,7 @@ pub(super) fn is_torn(segment: &[u8], at: usize, segment_number: u64, number: u6
     while start < end {
         let next = (start + 1).next_multiple_of(SECTOR).min(end);
         let is_blank = (start..next).all(|offset| byte(offset) == 0);
-        let is_marked = (start..next).all(|offset| byte(offset) == mark.get(offset - at).copied().unwrap_or(0));
+        let is_marked = (start..next).all(|each| byte(each) == mark.get(each - at).copied().unwrap_or(0));
         if is_blank || is_marked {
             return true;
         }

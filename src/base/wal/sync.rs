@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use std::collections::VecDeque;
 
-use super::{FileError, DirectoryAccess};
+use super::{DirectoryAccess, FileError};
 
 /// One operation on the write-ahead log's files.
 #[derive(Clone, Debug, PartialEq, Eq)]

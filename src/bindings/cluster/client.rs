@@ -14,9 +14,8 @@ mod handles;
 mod queue;
 
 use std::ffi::CString;
-use std::mem::ManuallyDrop;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -29,6 +28,7 @@ use pyo3::{Borrowed, IntoPyObjectExt as _, type_hint_union};
 
 use super::member;
 use crate::base::id::NodeId;
+use crate::base::system::{is_main_thread, locked};
 use crate::base::time::Instant;
 use crate::bindings::errors;
 use crate::bindings::errors::StoppedError;
@@ -111,38 +111,36 @@ fn show<T>(py: Python<'_>, finished: Finished<T>, view: AnswerView<T>) -> PyResu
 
 /// A value that only the process which created it may use.
 struct ProcessBound<T> {
-    thing: ManuallyDrop<T>,
+    /// `None` only while it is dropped.
+    value: Option<T>,
     /// The number of forks before this process.
     forks: u64,
 }
 
 impl<T> ProcessBound<T> {
-    fn new(thing: T) -> Self {
-        Self { thing: ManuallyDrop::new(thing), forks: forks() }
+    fn new(value: T) -> Self {
+        Self { value: Some(value), forks: forks() }
     }
 
     fn get(&self) -> PyResult<&T> {
-        if forks() == self.forks {
-            Ok(&self.thing)
-        } else {
-            Err(StoppedError::new_err(
+        self.value.as_ref().filter(|_| forks() == self.forks).ok_or_else(|| {
+            StoppedError::new_err(
                 "this client belongs to the process that this one was forked from; connect again",
-            ))
-        }
+            )
+        })
     }
 }
 
 impl<T> Drop for ProcessBound<T> {
     fn drop(&mut self) {
         // In a forked child, dropping could wait for threads that do not exist, or for locks that they held.
-        if forks() == self.forks {
-            // SAFETY: nobody uses it after this, and it is dropped here alone.
-            unsafe { ManuallyDrop::drop(&mut self.thing) }
+        if forks() != self.forks {
+            std::mem::forget(self.value.take());
         }
     }
 }
 
-/// The place where a blocked thread waits for the result of its call.
+/// The slot in which a blocked thread waits for the result of its call.
 struct BlockedCall<T>(Mutex<BlockedState<T>>);
 
 struct BlockedState<T> {
@@ -158,25 +156,15 @@ const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(150);
 /// How often other threads check. They run no signal handlers, and thousands of them may wait.
 const SIGNAL_CHECK_INTERVAL_LONG: Duration = Duration::from_secs(10);
 
-/// Whether this is the main thread, where Python runs the handlers of signals.
-fn is_main_thread() -> bool {
-    // SAFETY: plain system calls.
-    #[cfg(target_os = "linux")]
-    let is_main = unsafe { libc::gettid() == libc::getpid() };
-    #[cfg(not(target_os = "linux"))]
-    let is_main = unsafe { libc::pthread_main_np() != 0 };
-    is_main
-}
-
 impl<T: Send> BlockedCall<T> {
-    /// Returns an empty place, and the waiter that fills it.
+    /// Returns an empty slot, and the waiter that fills it.
     fn new() -> (Arc<Self>, CallWaiter<T>) {
         let blocked = Arc::new(Self(Mutex::new(BlockedState { finished: None, waker: None })));
         (Arc::clone(&blocked), CallWaiter::Thread(blocked))
     }
 
     fn lock(&self) -> MutexGuard<'_, BlockedState<T>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.0)
     }
 
     fn finish(&self, finished: Finished<T>) {

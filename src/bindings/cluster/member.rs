@@ -14,7 +14,7 @@ use pyo3::types::{PyBool, PyBytes, PyDict, PyList};
 use super::client::ClientCore;
 use crate::bindings::errors;
 use crate::cluster::client::{Endpoints, Local};
-use crate::cluster::net::{Authority, Pem};
+use crate::cluster::net::{Authority, CertificateSummary, Pem};
 use crate::cluster::node::{
     self, Certificates, Config, Member, MemberFailure, MemberPart, SecretSource, StartError,
 };
@@ -295,6 +295,15 @@ pub(in crate::bindings) fn make_certificate(
 ) -> PyResult<(String, String)> {
     let issued = py.detach(|| Authority::from_pem(certificate, key)?.issue(name, &hosts));
     issued.map(|issued| (issued.certificate, issued.key)).map_err(errors::config)
+}
+
+/// Return the encoded subject, the encoded issuer and the end, in seconds since 1970, of each certificate in PEM.
+///
+/// Nothing is verified. Damaged certificates, keys, revocation lists and comments are skipped.
+#[shielded]
+#[pyfunction]
+pub(in crate::bindings) fn read_certificates(pem: &[u8]) -> Vec<(Vec<u8>, Vec<u8>, i64)> {
+    CertificateSummary::all_in(pem).into_iter().map(|it| (it.subject, it.issuer, it.expires)).collect()
 }
 
 /// Return the named secret of a user, from the secret of the cluster.

@@ -1,5 +1,7 @@
 //! Clients and members.
 
+#![forbid(unsafe_code)]
+
 pub(super) mod backup;
 #[cfg(unix)]
 pub(super) mod client;

@@ -27,7 +27,7 @@ pub(in crate::bindings) struct CheckHistory {
     table: HistoryTable,
 }
 
-/// The operations on one object that no order explains, and the place in the history where the search ended.
+/// The operations on one object that no order explains, and the position in the history where the search ended.
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(in crate::bindings) struct CheckPart {
     /// The part's records, in the order of their calls.

@@ -1,5 +1,7 @@
 //! Simulated worlds and judges.
 
+#![forbid(unsafe_code)]
+
 pub(super) mod check;
 mod effects;
 mod faults;

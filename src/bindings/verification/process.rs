@@ -164,7 +164,8 @@ impl WorldShared {
     pub(in crate::bindings) fn stop(&self, py: Python<'_>, raised: &RaisedError) -> PyErr {
         if self.passed_on.swap(true, Ordering::Relaxed) {
             let RaisedError { node, verb, .. } = raised;
-            let message = format!("this world was interrupted in {verb}() of process {node}; create a new one");
+            let message =
+                format!("this world was interrupted in {verb}() of process {node}; create a new one");
             return errors::StoppedError::new_err(message);
         }
         raised.error.clone_ref(py)

@@ -3,13 +3,14 @@
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Duration;
 
 use super::leases::LeaseRenewer;
 use super::stamps::Stamps;
 use super::transport::{ConnectionObserver, MemberConnection, Transport};
 use super::{ClientFailure, WaitingCall, now};
+use crate::base::system::locked;
 use crate::base::time::Instant;
 use crate::base::wire::{Decode, Encode};
 use crate::cluster::replica::asks::{self, MemberRequest, MemberResult, ReplicaError};
@@ -225,12 +226,6 @@ impl Drop for CloseOnDrop {
             done();
         }
     }
-}
-
-/// Locks a mutex, even if it is poisoned: the panic was reported already, and the guarded data are consistent
-/// after each step.
-pub(super) fn locked<T>(lock: &Mutex<T>) -> MutexGuard<'_, T> {
-    lock.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl ClientInner {
@@ -649,9 +644,8 @@ impl ConnectionObserver for ClientInner {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::client::{MemberConnection, AnswerHandler};
+    use crate::cluster::client::{AnswerHandler, MemberConnection};
     use crate::cluster::store::Put;
-    use std::sync::mpsc;
 
     /// A member that answers commands with the given errors, in their order.
     struct ScriptedMember(Mutex<VecDeque<ReplicaError>>);
@@ -677,7 +671,7 @@ mod tests {
     fn put(answers: impl IntoIterator<Item = ReplicaError>) -> ClientFailure {
         let script = Arc::new(ScriptedMember(Mutex::new(answers.into_iter().collect())));
         let client = Client::new(script, ClientSettings::default());
-        let (sender, receiver) = mpsc::channel();
+        let (sender, receiver) = crossbeam_channel::unbounded();
         let put = StoreCommand::Put(Put::new(Bytes::from_static(b"x"), Bytes::new()));
         client.command(&put, Duration::from_secs(10), move |answer| drop(sender.send(answer)));
         receiver.recv_timeout(Duration::from_secs(10)).expect("an answer").expect_err("no result")
@@ -734,7 +728,7 @@ mod tests {
     #[test]
     fn a_command_in_back_off_fails_when_the_cluster_turns_out_to_be_restored() {
         let client = Client::new(Arc::new(SlowMember::default()), ClientSettings::default());
-        let (sender, receiver) = mpsc::channel();
+        let (sender, receiver) = crossbeam_channel::unbounded();
         // A command that an overloaded member has refused waits like this, but for milliseconds.
         client.inner.leases.run_later(&client.inner, Duration::from_secs(3600), move |inner| {
             let _ = sender.send(inner.is_closed());

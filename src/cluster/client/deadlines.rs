@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
-use super::calls::locked;
 use super::now;
 use super::transport::AnswerHandler;
+use crate::base::system::locked;
 use crate::base::time::Instant;
 use crate::cluster::replica::asks::{MemberRequest, MemberResult, ReplicaError};
 
@@ -107,12 +107,11 @@ impl SharedDeadlines {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::sync::mpsc;
 
     #[test]
     fn each_hears_once_in_time_or_that_it_is_late() {
         let deadlines = Deadlines::default();
-        let (sender, heard) = mpsc::channel();
+        let (sender, heard) = crossbeam_channel::unbounded();
         let respond = |name: &'static str| -> AnswerHandler {
             let sender = sender.clone();
             Box::new(move |reply| drop(sender.send((name, reply))))

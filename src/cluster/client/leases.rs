@@ -16,9 +16,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
-use super::calls::{ClientInner, CloseOnDrop, locked};
+use super::calls::{ClientInner, CloseOnDrop};
 use super::transport::MemberConnection;
 use super::{ClientFailure, Lost, now};
+use crate::base::system::locked;
 use crate::base::time::Instant;
 use crate::base::wire::Encode;
 use crate::cluster::replica::asks::{MemberAnswer, MemberRequest, ReplicaError};

@@ -4,9 +4,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use super::calls::locked;
 use super::deadlines::Deadlines;
-use super::transport::{ConnectionObserver, MemberConnection, AnswerHandler, Transport};
+use super::transport::{AnswerHandler, ConnectionObserver, MemberConnection, Transport};
+use crate::base::system::locked;
 use crate::cluster::node::Member;
 use crate::cluster::replica::asks::{MemberRequest, ReplicaError};
 use crate::cluster::store::{StoreAnswer, StoreQuery};

@@ -4,9 +4,10 @@ use bytes::Bytes;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use super::calls::{ClientInner, locked};
+use super::calls::ClientInner;
 use super::leases::LeaseKind;
 use super::{Client, ClientFailure, Lost, now};
+use crate::base::system::locked;
 use crate::base::time::Instant;
 use crate::cluster::store::{self, LeaseId, QueuePurpose, Revision, StoreCommand, StoreRefusal};
 

@@ -10,8 +10,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use super::calls::{ClientInner, locked};
+use super::calls::ClientInner;
 use super::{ClientFailure, now};
+use crate::base::system::locked;
 use crate::cluster::replica::Consistency;
 use crate::cluster::store::{
     CommandAnswer, LeaseId, OperationResult, RangeQuery, Revision, StoreAnswer, StoreQuery,

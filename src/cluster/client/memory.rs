@@ -1,21 +1,21 @@
 //! `memory:`: a cluster of one member, which runs in a thread of this process. The member has the same state
 //! machine as other members, but no write-ahead log on disk. Its data are gone with its last client.
 
+use crossbeam_channel::{Receiver, SendError, Sender};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{self, Receiver, SendError, Sender};
 use std::sync::{Arc, Mutex, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use super::calls::locked;
 use super::now;
-use super::transport::{MemberConnection, AnswerHandler, Transport};
+use super::transport::{AnswerHandler, MemberConnection, Transport};
 use crate::base::executor::{Executor, ExecutorTask, NoJournal};
 use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::Application;
 use crate::base::random::Random;
+use crate::base::system::locked;
 use crate::base::time::Instant;
 use crate::cluster::raft::{self, Membership};
 use crate::cluster::replica::asks::{MemberAnswer, MemberInfo, MemberRequest, ReplicaError};
@@ -66,7 +66,7 @@ static NAMED: Mutex<BTreeMap<(u32, String), Weak<MemoryMember>>> = Mutex::new(BT
 impl MemoryMember {
     /// Starts a member without a name, which only its caller can reach.
     pub fn start() -> std::io::Result<Arc<Self>> {
-        let (inputs, received) = mpsc::channel();
+        let (inputs, received) = crossbeam_channel::unbounded();
         let thread = std::thread::Builder::new().name("coterie-memory".to_owned());
         let thread = thread.spawn(move || MemoryDriver::new().drive(&received))?;
         Ok(Arc::new(Self { inputs, users: Mutex::default(), thread: Some(thread) }))

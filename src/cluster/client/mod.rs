@@ -21,7 +21,6 @@
 //! can have given the lock to another client.
 
 mod calls;
-mod clock;
 mod deadlines;
 mod failure;
 mod leases;
@@ -30,21 +29,20 @@ mod locks;
 mod lost;
 mod memory;
 mod network;
-mod socket;
 mod stamps;
 mod transfer;
 mod transport;
 mod turns;
 mod watch;
 
+pub use crate::base::system::now;
 pub use calls::{Client, ClientSettings};
-pub use clock::now;
 pub use failure::ClientFailure;
 pub use local::Local;
 pub use locks::{AcquireOptions, Acquisition, HeldLock};
 pub use lost::Lost;
 pub use memory::MemoryMember;
 pub use network::{ClientNetwork, Endpoints};
-pub use transport::{ConnectionObserver, MemberConnection, AnswerHandler, Transport, WatchHandler};
+pub use transport::{AnswerHandler, ConnectionObserver, MemberConnection, Transport, WatchHandler};
 pub use turns::{WaitingCall, park};
 pub use watch::{EventBatch, Watcher};

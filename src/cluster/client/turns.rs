@@ -13,8 +13,8 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
-use super::calls::locked;
 use super::now;
+use crate::base::system::locked;
 use crate::base::time::Instant;
 
 /// The longest pause between two calls, and the longest call, after which callers still run the tasks. Nobody attends
@@ -207,7 +207,7 @@ mod tests {
             assert!(now() < until, "no call of a minute");
         }
         // The task runs although nobody calls any more.
-        let (sender, heard) = std::sync::mpsc::channel();
+        let (sender, heard) = crossbeam_channel::unbounded();
         handle.spawn(async move { sender.send(current().id()) });
         let by = heard.recv_timeout(Duration::from_secs(60));
         assert_eq!(by, Ok(thread.thread().id()));

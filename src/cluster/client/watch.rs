@@ -8,8 +8,9 @@
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use super::calls::{ClientInner, locked};
+use super::calls::ClientInner;
 use super::{Client, ClientFailure, now};
+use crate::base::system::locked;
 use crate::base::time::Instant;
 use crate::cluster::replica::Consistency;
 use crate::cluster::replica::asks::{self, MemberResult};

@@ -33,12 +33,10 @@ pub use handshake::{
     Agreement, ConnectionParty, HandshakeError, HandshakeRefusal, Hello, KnownMember, accept, dial_in,
     with_each_secret,
 };
-pub use names::{CertificateOwner, PresentedCertificate};
+pub use names::{CertificateOwner, CertificateSummary, PresentedCertificate};
 pub use outgoing::{OutgoingBytes, Priority};
 pub use secret::{Secret, SecretFileError, random_bytes};
-pub use stream::{
-    FrameReader, NetworkStream, Receiving, Sending, StreamEnd, connect, prepare, reset_on_close,
-};
+pub use stream::{FrameReader, NetworkStream, Receiving, Sending, StreamEnd, connect, prepare};
 pub use tls::{Pem, Tls, TlsError};
 
 use std::time::Duration;

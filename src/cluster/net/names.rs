@@ -1,34 +1,27 @@
 //! What a certificate says about its owner.
 
+use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
+use x509_parser::asn1_rs::{Any, Tag};
+use x509_parser::oid_registry::OID_X509_EXT_SUBJECT_ALT_NAME;
+use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate, X509Name, X509Version};
 
 /// The organization in the certificates whose name [`Authority`](super::Authority) has written.
 pub(super) const ORGANIZATION: &str = "Coterie";
 /// The name of such an authority.
 pub(super) const AUTHORITY: &str = "Coterie authority";
 
-const COMMON_NAME: &[u8] = &[0x55, 4, 3];
-const ORGANIZATION_NAME: &[u8] = &[0x55, 4, 10];
-/// The tag of a certificate's version, which may be missing.
-const VERSION_TAG: u8 = 0xa0;
-/// The end of the certificates that this package issues.
-const FAR_FUTURE: &[u8] = b"40960101000000Z";
-/// The tag of a certificate's extensions.
-const EXTENSIONS_TAG: u8 = 0xa3;
-const SEQUENCE_TAG: u8 = 0x30;
-/// The tag of text in UTF-16.
-const BMP_STRING_TAG: u8 = 0x1e;
-const ALTERNATIVE_NAMES: &[u8] = &[0x55, 0x1d, 17];
-const EXTENDED_KEY_USAGE: &[u8] = &[0x55, 0x1d, 37];
-const CLIENT_AUTHENTICATION: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 3, 2];
+/// The end of the certificates that this package issues, in seconds since 1970: the year 4096.
+const FAR_FUTURE: i64 = 67_090_118_400;
 
 /// Whom a certificate was issued to. It stays the same when the certificate is renewed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CertificateOwner {
     /// The common name. It is empty for all certificates that earlier releases have issued.
     Named(String),
-    /// The encoded subject and alternative names of a certificate without a common name.
+    /// The encoded subject and alternative names of a certificate without a common name, or the whole of one
+    /// that cannot be parsed.
     Unnamed(Vec<u8>),
 }
 
@@ -67,102 +60,98 @@ impl PresentedCertificate {
     }
 }
 
+/// The position of a certificate in a chain, and its end.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CertificateSummary {
+    /// The encoded name of its owner.
+    pub subject: Vec<u8>,
+    /// The encoded name of its issuer.
+    pub issuer: Vec<u8>,
+    /// Its end, in seconds since 1970.
+    pub expires: i64,
+}
+
+impl CertificateSummary {
+    /// Reads the certificates in a text of PEM, without verifying them. Skips damaged ones, and everything else.
+    pub fn all_in(pem: &[u8]) -> Vec<Self> {
+        let summary = |der: CertificateDer<'_>| {
+            let certificate = parse(&der)?;
+            let (subject, issuer) = (encoded(certificate.subject())?, encoded(certificate.issuer())?);
+            let expires = certificate.validity().not_after.timestamp();
+            Some(Self { subject: subject.to_vec(), issuer: issuer.to_vec(), expires })
+        };
+        CertificateDer::pem_slice_iter(pem).flatten().filter_map(summary).collect()
+    }
+}
+
 /// Returns the host of `host:port`, as a certificate names it: an IPv6 address has no brackets there.
 pub(super) fn host_of(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host).trim_start_matches('[').trim_end_matches(']')
 }
 
 /// Returns whom a certificate was issued to (RFC 5280, section 4.1).
-pub(super) fn owner_of(certificate: &[u8]) -> CertificateOwner {
-    // The serial number and the algorithm come first.
-    let mut fields = signed_fields(certificate).filter(|(tag, _)| *tag != VERSION_TAG).skip(2);
-    let [issuer, validity, subject] = [(); 3].map(|()| fields.next().unwrap_or_default().1);
+pub(super) fn owner_of(der: &[u8]) -> CertificateOwner {
+    // The verifier may accept what this parser does not. Two such certificates must not share an owner.
+    let Some(certificate) = parse(der) else { return CertificateOwner::Unnamed(der.to_vec()) };
+    let subject = certificate.subject();
     // Earlier releases have written the first host there, which is the same for many certificates.
-    let is_of_earlier_release = attribute(issuer, COMMON_NAME).is_some_and(|name| name == AUTHORITY)
-        && validity.ends_with(FAR_FUTURE)
-        && attribute(subject, ORGANIZATION_NAME).is_none();
-    match attribute(subject, COMMON_NAME) {
+    let is_of_earlier_release = common_name(certificate.issuer()).is_some_and(|name| name == AUTHORITY)
+        && certificate.validity().not_after.timestamp() == FAR_FUTURE
+        && subject.iter_organization().next().is_none();
+    match common_name(subject) {
         _ if is_of_earlier_release => CertificateOwner::Named(String::new()),
         Some(name) if !name.is_empty() => CertificateOwner::Named(name),
-        _ => CertificateOwner::Unnamed(
-            [subject, extension(certificate, ALTERNATIVE_NAMES).unwrap_or_default()].concat(),
-        ),
+        _ => {
+            let hosts = certificate.iter_extensions().find(|it| it.oid == OID_X509_EXT_SUBJECT_ALT_NAME);
+            CertificateOwner::Unnamed([subject.as_raw(), hosts.map_or(&[], |it| it.value)].concat())
+        }
     }
 }
 
-/// Returns whether a certificate is of version 1 of X.509, which names no version.
-pub(super) fn is_version_1(certificate: &[u8]) -> bool {
-    signed_fields(certificate).next().is_some_and(|(tag, _)| tag != VERSION_TAG)
+/// Returns whether a certificate is of version 1 of X.509.
+pub(super) fn is_version_1(der: &[u8]) -> bool {
+    parse(der).is_some_and(|certificate| certificate.version() == X509Version::V1)
 }
 
 /// Returns whether a certificate may be used by the end that dials. One that names no usages may.
-pub(super) fn allows_clients(certificate: &[u8]) -> bool {
-    let usages = extension(certificate, EXTENDED_KEY_USAGE).and_then(|value| elements(value).next());
-    usages.is_none_or(|(_, usages)| elements(usages).any(|(_, usage)| usage == CLIENT_AUTHENTICATION))
-}
-
-/// Returns the encoded issuer of a revocation list, which follows its algorithm (RFC 5280, section 5.1).
-pub(super) fn issuer_of_list(list: &[u8]) -> Option<&[u8]> {
-    signed_fields(list).filter(|(tag, _)| *tag == SEQUENCE_TAG).nth(1).map(|(_, issuer)| issuer)
+pub(super) fn allows_clients(der: &[u8]) -> bool {
+    parse(der)
+        .is_none_or(|it| !matches!(it.extended_key_usage(), Ok(Some(usages)) if !usages.value.client_auth))
 }
 
 /// Returns whether a revocation list names a certificate. The list's signature is not checked.
-pub(super) fn revokes(list: &[u8], certificate: &[u8]) -> bool {
-    let mut fields = signed_fields(certificate).filter(|(tag, _)| *tag != VERSION_TAG);
-    let [serial, _, issuer] = [(); 3].map(|()| fields.next().unwrap_or_default().1);
-    // The entries follow the algorithm and the issuer, and each begins with a serial number.
-    let entries = signed_fields(list).filter(|(tag, _)| *tag == SEQUENCE_TAG).nth(2).unwrap_or_default().1;
-    issuer_of_list(list) == Some(issuer)
-        && elements(entries)
-            .any(|(_, entry)| elements(entry).next().is_some_and(|(_, number)| number == serial))
+pub(super) fn revokes(list: &CertificateRevocationList<'_>, certificate: &X509Certificate<'_>) -> bool {
+    list.issuer().as_raw() == certificate.issuer().as_raw()
+        && list.iter_revoked_certificates().any(|entry| entry.raw_serial() == certificate.raw_serial())
 }
 
-/// Returns the fields of a certificate or a revocation list: a sequence whose first element is the signed part.
-fn signed_fields(der: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
-    let signed = elements(der).next().and_then(|(_, whole)| elements(whole).next());
-    elements(signed.unwrap_or_default().1)
+/// Parses a certificate. Returns `None` if it is malformed.
+pub(super) fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
+    let (_, certificate) = X509Certificate::from_der(der).ok()?;
+    (encoded(certificate.subject()).is_some() && encoded(certificate.issuer()).is_some())
+        .then_some(certificate)
 }
 
-/// Returns the value of an extension of a certificate.
-fn extension<'a>(certificate: &'a [u8], wanted: &[u8]) -> Option<&'a [u8]> {
-    let (_, tagged) = signed_fields(certificate).find(|(tag, _)| *tag == EXTENSIONS_TAG)?;
-    elements(elements(tagged).next()?.1).find_map(|(_, extension)| {
-        let mut parts = elements(extension);
-        // Whether it is critical may stand between the id and the value.
-        parts.next().filter(|(_, id)| *id == wanted).and(parts.last()).map(|(_, value)| value)
-    })
+/// Parses a revocation list. Returns `None` if it is malformed.
+pub(super) fn parse_list(der: &[u8]) -> Option<CertificateRevocationList<'_>> {
+    let (_, list) = CertificateRevocationList::from_der(der).ok()?;
+    encoded(list.issuer()).is_some().then_some(list)
 }
 
-/// Returns the last value of an attribute of a distinguished name.
-fn attribute(name: &[u8], wanted: &[u8]) -> Option<String> {
-    let value = |(_, pair)| {
-        let mut parts = elements(pair);
-        parts.next().filter(|(_, id)| *id == wanted).and(parts.next())
-    };
-    let (tag, text) = elements(name).flat_map(|(_, set)| elements(set)).filter_map(value).last()?;
-    Some(if tag == BMP_STRING_TAG {
-        let units: Vec<u16> = text.as_chunks().0.iter().copied().map(u16::from_be_bytes).collect();
+/// Returns a name without its tag and length, as rustls keeps those of authorities. Returns `None` if a part of the
+/// name is malformed: the parser silently stops there, and the parts before it may name somebody else.
+pub(super) fn encoded<'a>(name: &X509Name<'a>) -> Option<&'a [u8]> {
+    Any::from_der(name.as_raw()).ok().map(|(_, sequence)| sequence.data)
+}
+
+/// Returns the last common name in a distinguished name.
+fn common_name(name: &X509Name<'_>) -> Option<String> {
+    let value = name.iter_common_name().last()?.attr_value();
+    Some(if value.tag() == Tag::BmpString {
+        let units: Vec<u16> = value.data.as_chunks().0.iter().copied().map(u16::from_be_bytes).collect();
         String::from_utf16_lossy(&units)
     } else {
-        String::from_utf8_lossy(text).into_owned()
-    })
-}
-
-/// Returns the tags and the contents of a row of DER values, up to the first malformed one.
-fn elements(mut bytes: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
-    std::iter::from_fn(move || {
-        let (&[tag, first], mut rest) = bytes.split_first_chunk()?;
-        let mut length = usize::from(first);
-        // In the long form, the low bits give the number of bytes of the length. Three are enough for any
-        // certificate.
-        if first > 127 {
-            let digits;
-            (digits, rest) = rest.split_at_checked(length - 128).filter(|(digits, _)| digits.len() < 4)?;
-            length = digits.iter().fold(0, |length, digit| length << 8 | usize::from(*digit));
-        }
-        let content;
-        (content, bytes) = rest.split_at_checked(length)?;
-        Some((tag, content))
+        String::from_utf8_lossy(value.data).into_owned()
     })
 }
 
@@ -171,7 +160,6 @@ mod tests {
     use super::*;
     use crate::cluster::net::Authority;
     use rcgen::{CertificateParams, DnType, KeyPair};
-    use rustls::pki_types::pem::PemObject;
 
     fn name_in(certificate: &[u8]) -> String {
         PresentedCertificate::new(&[certificate.to_vec().into()]).name().to_owned()
@@ -184,6 +172,32 @@ mod tests {
             CertificateDer::from_pem_slice(issued.expect("issued").certificate.as_bytes()).expect("PEM");
         assert_eq!(name_in(&der), "ann");
         (0..der.len()).for_each(|cut| assert_eq!(name_in(&der[..cut]), ""));
+    }
+
+    #[test]
+    fn a_certificate_with_a_malformed_name_is_nobody_else() {
+        let mut params = CertificateParams::new(Vec::new()).expect("parameters");
+        params.distinguished_name.push(DnType::CommonName, "ann");
+        params.distinguished_name.push(DnType::OrganizationName, "last");
+        let mut der =
+            params.self_signed(&KeyPair::generate().expect("a key")).expect("signed").der().to_vec();
+        // The tag of the set around the subject's last attribute.
+        let set = der.windows(4).rposition(|text| text == b"last").expect("the subject") - 11;
+        assert_eq!((name_in(&der).as_str(), der[set]), ("ann", 0x31));
+        der[set] = 0x04;
+        assert_eq!(owner_of(&der), CertificateOwner::Unnamed(der));
+    }
+
+    #[test]
+    fn a_chain_is_read_from_between_keys_and_damaged_certificates() {
+        let ours = Authority::new().expect("an authority");
+        let issued = ours.issue("ann", &[]).expect("issued");
+        let damaged =
+            ["!", "AAAA"].map(|it| format!("-----BEGIN CERTIFICATE-----\n{it}\n-----END CERTIFICATE-----\n"));
+        let pem = [&issued.certificate, &issued.key, &damaged.concat(), ours.certificate()].concat();
+        let [leaf, root] = &CertificateSummary::all_in(pem.as_bytes())[..] else { panic!("not two") };
+        assert_eq!((&leaf.issuer, leaf.expires), (&root.subject, FAR_FUTURE));
+        assert_ne!(leaf.subject, root.subject);
     }
 
     #[test]

@@ -2,11 +2,12 @@
 
 use bytes::Bytes;
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::Notify;
 
 use super::{Counters, PART};
+use crate::base::system::locked;
 use crate::base::wire::frame;
 
 /// The priority of a message, which selects its queue.
@@ -55,7 +56,7 @@ impl OutgoingBytes {
 
     /// Appends what `write` writes, unless the queue is full or closed. Returns whether it was appended.
     pub fn push(&self, priority: Priority, write: impl FnOnce(&mut Vec<u8>)) -> bool {
-        let mut queue = self.lock();
+        let mut queue = locked(&self.queue);
         if queue.closed || queue.len() > self.bytes_max {
             return false;
         }
@@ -81,7 +82,7 @@ impl OutgoingBytes {
 
     /// As [`OutgoingBytes::push`], for a bulk message whose `tail` is not copied, because other queues may have it, too.
     pub fn push_shared(&self, head: Vec<u8>, tail: Bytes) -> bool {
-        let mut queue = self.lock();
+        let mut queue = locked(&self.queue);
         if queue.closed || queue.len() > self.bytes_max {
             return false;
         }
@@ -95,19 +96,19 @@ impl OutgoingBytes {
 
     /// Returns the number of queued bytes.
     pub fn bytes(&self) -> usize {
-        let queue = self.lock();
+        let queue = locked(&self.queue);
         queue.len() + queue.large_bytes
     }
 
     /// Closes the queue: what it holds is still sent, and then the connection ends.
     pub fn close(&self) {
-        self.lock().closed = true;
+        locked(&self.queue).closed = true;
         self.news.notify_one();
     }
 
     /// Discards the queued bytes, because their connection has ended.
     pub fn clear(&self) {
-        let mut queue = self.lock();
+        let mut queue = locked(&self.queue);
         queue.urgent.clear();
         queue.bulk.clear();
         (queue.bulk_bytes, queue.large_bytes) = (0, 0);
@@ -147,7 +148,7 @@ impl OutgoingBytes {
     /// Moves the bytes to send next to `into`, which must be empty: urgent messages, and then a block of bulk data or
     /// the next part of `large`. Returns whether the queue is closed.
     fn take(&self, into: &mut Vec<u8>, parts: Option<u16>, large: &mut LargeBlock) -> bool {
-        let mut queue = self.lock();
+        let mut queue = locked(&self.queue);
         std::mem::swap(&mut queue.urgent, into);
         // Bulk data waits while much is urgent, and keeps its order: no block passes one that is sent in
         // parts.
@@ -181,11 +182,7 @@ impl OutgoingBytes {
 
     /// Whether the queue was closed.
     pub fn is_closed(&self) -> bool {
-        self.lock().closed
-    }
-
-    fn lock(&self) -> MutexGuard<'_, OutgoingQueue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.queue).closed
     }
 }
 

@@ -4,10 +4,11 @@ use bytes::Bytes;
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::{fmt, fs, io};
 
 use super::ConnectionParty;
+use crate::base::system::locked;
 
 /// The secret that the members and clients of a cluster share, or a named secret: that of one user, which members derive
 /// from theirs and the name.
@@ -67,14 +68,13 @@ impl Secret {
                 path.display()
             )));
         }
-        *latest.lock().unwrap_or_else(PoisonError::into_inner) = secret;
+        *locked(latest) = secret;
         Ok(())
     }
 
     /// Returns the secret as it was read last, followed by those that are accepted, too.
     pub fn accepted(&self) -> Vec<Self> {
-        let latest =
-            self.file.as_ref().map(|file| file.1.lock().unwrap_or_else(PoisonError::into_inner).clone());
+        let latest = self.file.as_ref().map(|file| locked(&file.1).clone());
         let mut first = latest.unwrap_or_else(|| self.clone());
         let others = std::mem::take(&mut first.others);
         std::iter::once(first).chain(others).collect()

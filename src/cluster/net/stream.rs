@@ -2,7 +2,6 @@
 
 use bytes::BytesMut;
 use std::io;
-use std::os::fd::{AsRawFd, RawFd};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -51,23 +50,12 @@ pub fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     #[cfg(target_os = "linux")]
     {
-        let timeout = UNACKNOWLEDGED_MAX.as_millis() as libc::c_uint;
-        set_option(stream, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, &timeout);
-        set_option(stream, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, &UNSENT_MAX);
+        // Errors are ignored, because the connection also works without these options.
+        let socket = socket2::SockRef::from(stream);
+        let _ = socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX));
+        let _ = socket.set_tcp_notsent_lowat(UNSENT_MAX);
     }
     Ok(())
-}
-
-/// Makes a connection end with a TCP reset when it is closed.
-pub fn reset_on_close(socket: RawFd) {
-    set_option(&socket, libc::SOL_SOCKET, libc::SO_LINGER, &libc::linger { l_onoff: 1, l_linger: 0 });
-}
-
-/// Sets an option of a socket. Errors are ignored, because the connection also works without these options.
-fn set_option<T>(socket: &impl AsRawFd, level: libc::c_int, option: libc::c_int, value: &T) {
-    let (value, size) = (std::ptr::from_ref(value).cast(), size_of::<T>() as libc::socklen_t);
-    // SAFETY: the call only reads `size` bytes of the value.
-    unsafe { libc::setsockopt(socket.as_raw_fd(), level, option, value, size) };
 }
 
 impl NetworkStream {

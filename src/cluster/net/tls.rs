@@ -10,11 +10,12 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::names::{self, CertificateOwner, PresentedCertificate};
+use crate::base::system::locked;
 
 /// An encrypted connection.
 pub(super) type TlsStream = tokio_rustls::TlsStream<TcpStream>;
@@ -50,6 +51,7 @@ struct LoadedTls {
 }
 
 const PARTS: [&str; 3] = ["the certificate", "the key", "the authority"];
+const UNUSABLE_LIST: &str = "has a revocation list that cannot be used: it must be complete (no delta), of version 2, and name its next update";
 const VERSION_1: &str =
     "is of X.509 version 1: issue it with extensions, such as subjectAltName, which make it version 3";
 
@@ -103,7 +105,7 @@ impl Tls {
     }
 
     fn loaded(&self) -> MutexGuard<'_, LoadedTls> {
-        self.loaded.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.loaded)
     }
 
     /// Loads the files if they have changed, and returns whether they have. After an error, such as for a new certificate
@@ -145,19 +147,21 @@ impl Tls {
         })?;
         let mut roots = RootCertStore::empty();
         let listed: Vec<_> = CertificateRevocationListDer::pem_slice_iter(&contents[2]).flatten().collect();
+        let listed: Vec<_> = listed.iter().filter_map(|list| names::parse_list(list)).collect();
+        let damaged = || authority.unreadable(PARTS[2], &"has a damaged certificate");
         for root in authority.certificates(PARTS[2], &contents[2])? {
             // An intermediate certificate in this file would be trusted without a look at the lists.
-            if listed.iter().any(|list| names::revokes(list, &root)) {
-                continue;
+            if !listed.is_empty() {
+                let parsed = names::parse(&root).ok_or_else(damaged)?;
+                if listed.iter().any(|list| names::revokes(list, &parsed)) {
+                    continue;
+                }
             }
-            roots.add(root).map_err(|_| authority.unreadable(PARTS[2], &"has a damaged certificate"))?;
+            roots.add(root).map_err(|_| damaged())?;
         }
         let (lists, roots) = (authority.revocation_lists(&contents[2], &roots)?, Arc::new(roots));
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let bad_list = |_| {
-            let why = "has a revocation list that cannot be used: it must be complete (no delta), of version 2, and name its next update";
-            authority.unreadable(PARTS[2], &why)
-        };
+        let bad_list = |_| authority.unreadable(PARTS[2], &UNUSABLE_LIST);
         // An authority without a list has revoked nothing.
         let of_servers =
             WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
@@ -252,7 +256,8 @@ impl Pem {
         let lists = lists
             .map_err(|_| self.unreadable(PARTS[2], &"has a revocation list that is damaged or cut off"))?;
         // The verifier would go by the first list of an issuer, and silently ignore the newer one.
-        let issuers: BTreeSet<_> = lists.iter().map(|list| names::issuer_of_list(list)).collect();
+        let issuers: BTreeSet<_> =
+            lists.iter().map(|list| names::encoded(&names::parse_list(list)?.tbs_cert_list.issuer)).collect();
         // It would also check a list with the key of any authority of that name, and then refuse all that it has issued.
         let has_namesakes = |issuer: Option<&[u8]>| {
             let named = roots.roots.iter().filter(|root| Some(&*root.subject) == issuer);
@@ -264,6 +269,8 @@ impl Pem {
             "has binary data: convert a revocation list to PEM with `openssl crl -inform DER`"
         } else if bytes.windows(label.len()).filter(|window| window == label).count() > lists.len() {
             "has a revocation list that does not begin at the start of a line"
+        } else if issuers.contains(&None) {
+            UNUSABLE_LIST
         } else if issuers.iter().copied().any(has_namesakes) {
             "has a revocation list, and two authorities of its issuer's name: give the new authority another name"
         } else if issuers.len() < lists.len() {

@@ -143,7 +143,8 @@ impl StoppedMember {
     pub fn read(data_dir: &Path, quota: Option<u64>) -> Result<Self, StartError> {
         let directory = DataDirectory::find(data_dir)?;
         let unusable = |complaint: &str| MemberFailure::damaged(directory.path(), None, complaint);
-        let identity = directory.read_identity()?.ok_or_else(|| unusable("has no data: its member never ran"))?;
+        let identity =
+            directory.read_identity()?.ok_or_else(|| unusable("has no data: its member never ran"))?;
         let journal = |error| MemberFailure::journal(&directory.wal(), &error);
         let (_, recovery) =
             Wal::open(&mut directory.journal_files(), WalSettings::default()).map_err(journal)?;

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -12,6 +12,7 @@ use tokio::time::timeout;
 use super::inbox::{Inbox, MemberInput, RequestSource};
 use super::lease_count::LeaseCount;
 use crate::base::id::RequestId;
+use crate::base::system::locked;
 use crate::base::wire::frame::{self, Frame};
 use crate::base::wire::{Decode, Encode, Malformed};
 use crate::cluster::net::{
@@ -110,7 +111,7 @@ impl ServedConnection {
 
     /// As [`ServedConnection::reply`], for a reply that ends no request. Those of one priority keep their order.
     pub(super) fn tell(&self, priority: Priority, id: u64, reply: MemberResult) -> bool {
-        let mut replies = self.replies.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut replies = locked(&self.replies);
         replies.bytes += size(&reply);
         let queue = if priority == Priority::Urgent { &mut replies.urgent } else { &mut replies.bulk };
         queue.push(AnswerEnvelope { id, reply });
@@ -119,7 +120,7 @@ impl ServedConnection {
 
     /// Returns the size of the replies that wait to be sent, in bytes; 0 once the connection is closed.
     pub(super) fn backlog(&self) -> usize {
-        let queued = || self.replies.lock().unwrap_or_else(PoisonError::into_inner).bytes + self.out.bytes();
+        let queued = || locked(&self.replies).bytes + self.out.bytes();
         if self.open.load(Relaxed) { queued() } else { 0 }
     }
 
@@ -139,12 +140,12 @@ impl ServedConnection {
 
     /// Returns the number of the client's subscriptions.
     pub(super) fn watch_count(&self) -> usize {
-        self.watches.lock().unwrap_or_else(PoisonError::into_inner).len()
+        locked(&self.watches).len()
     }
 
     /// Returns the leases that count towards the client's limit.
     pub(super) fn lease_count(&self) -> MutexGuard<'_, LeaseCount> {
-        self.lease_count.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.lease_count)
     }
 
     /// Notes that a request has become a watch. A watch may wait for ever, so it does not count towards the
@@ -156,7 +157,7 @@ impl ServedConnection {
     /// Sets the request that a watch is waiting for, or removes the watch if `request` is `None`. Returns the
     /// previous request.
     pub(super) fn watches(&self, watch: u64, request: Option<RequestId>) -> Option<RequestId> {
-        let mut watches = self.watches.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut watches = locked(&self.watches);
         match request {
             Some(request) => watches.insert(watch, request),
             None => watches.remove(&watch),
@@ -165,7 +166,7 @@ impl ServedConnection {
 
     /// Sends all queued replies, in as few frames as their size allows.
     pub(super) fn send_replies(&self) {
-        let replies = std::mem::take(&mut *self.replies.lock().unwrap_or_else(PoisonError::into_inner));
+        let replies = std::mem::take(&mut *locked(&self.replies));
         self.send(Priority::Urgent, &replies.urgent);
         self.send(Priority::Bulk, &replies.bulk);
         self.room.notify_one();
@@ -209,14 +210,14 @@ impl ServedConnection {
 
     /// Records that the holder of a lease uses this connection.
     pub(super) fn hold(&self, lease: LeaseId, attachment: u64, replica: &Replica) {
-        let mut holds = self.holds.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut holds = locked(&self.holds);
         holds.insert(lease, attachment, |lease, attachment| replica.is_outdated(lease, attachment));
         self.lease_count().add(lease, attachment, replica);
     }
 
     /// Whether the client holds a lease by this connection for which `is_attached` is true.
     pub(super) fn holds_any(&self, is_attached: impl Fn(LeaseId, u64) -> bool) -> bool {
-        let holds = self.holds.lock().unwrap_or_else(PoisonError::into_inner);
+        let holds = locked(&self.holds);
         holds.iter().any(|(lease, attachment)| is_attached(lease, attachment))
     }
 
@@ -288,7 +289,7 @@ pub(super) async fn serve(
     }
     connection.close();
     // However the connection has ended, the driver must learn which leases have lost their holder.
-    let holds = std::mem::take(&mut *connection.holds.lock().unwrap_or_else(PoisonError::into_inner));
+    let holds = std::mem::take(&mut *locked(&connection.holds));
     inbox.push(MemberInput::Gone(connection, holds.iter().collect()));
 }
 

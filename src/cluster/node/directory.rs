@@ -3,7 +3,7 @@
 //! ```text
 //!   LOCK            flock, and the process that holds it
 //!   member          who this is, and where others were last: checksummed, written beside and renamed
-//!   member.json     the same for people; nobody reads it back
+//!   member.json     the same for people and `coterie doctor`; no member reads it back
 //!   restored        like `member`, with the peers that a restore was given: read until they have formed the cluster
 //!   quota           the quota under which the log began, checksummed; earlier releases did not write it
 //!   wal/            the write-ahead log, which is authoritative
@@ -14,9 +14,10 @@
 
 use bytes::Bytes;
 use coterie_macros::Wire;
+use rustix::fs::{FlockOperation, flock};
+use serde_json::json;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -27,7 +28,6 @@ use super::{ConfigError, MemberFailure, StartError};
 use crate::base::id::NodeId;
 use crate::base::wire::{Decode, Encode, VERSION, VERSION_MIN};
 use crate::cluster::net::{KnownMember, OwnedSocket};
-use crate::cluster::store::write_json_text;
 
 /// A locked data directory, which only this process uses.
 #[derive(Debug)]
@@ -129,7 +129,7 @@ impl DataDirectory {
 
     /// Reads the identity file. Returns `None` if it was never written.
     pub(super) fn read_identity(&self) -> Result<Option<MemberIdentity>, MemberFailure> {
-        self.read_identity_from(IDENTITY)
+        self.read(IDENTITY, decode_identity)
     }
 
     /// Returns the initial members of a restored cluster, without their ids.
@@ -137,7 +137,7 @@ impl DataDirectory {
         let missing = || {
             MemberFailure::damaged(self.path.join(RESTORED), None, "is missing: restore this member again")
         };
-        Ok(self.read_identity_from(RESTORED)?.ok_or_else(missing)?.members)
+        Ok(self.read(RESTORED, decode_identity)?.ok_or_else(missing)?.members)
     }
 
     /// Writes durably what [`DataDirectory::read_restored`] returns.
@@ -145,42 +145,44 @@ impl DataDirectory {
         self.replace(RESTORED, &encode_identity(identity, VERSION))
     }
 
-    fn read_identity_from(&self, name: &str) -> Result<Option<MemberIdentity>, MemberFailure> {
-        let path = self.path.join(name);
-        let bytes = match fs::read(&path) {
-            Ok(bytes) => bytes,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(MemberFailure::storage(path, "could not be read", &error)),
-        };
-        decode_identity(&bytes).map(Some).map_err(|complaint| MemberFailure::damaged(path, Some(0), complaint))
-    }
-
     /// Writes the identity file durably.
-    pub(super) fn write_identity(&self, identity: &MemberIdentity, version: u16) -> Result<(), MemberFailure> {
+    pub(super) fn write_identity(
+        &self,
+        identity: &MemberIdentity,
+        version: u16,
+    ) -> Result<(), MemberFailure> {
         self.replace(IDENTITY, &encode_identity(identity, version))?;
         self.replace("member.json", identity.to_json(version).as_bytes())
     }
 
     /// Reads the quota under which the log began. Returns `None` if it was never written.
     pub(super) fn read_initial_quota(&self) -> Result<Option<u64>, MemberFailure> {
-        let path = self.path.join(QUOTA);
-        let bytes = match fs::read(&path) {
-            Ok(bytes) => bytes,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(MemberFailure::storage(path, "could not be read", &error)),
-        };
-        match bytes.split_first_chunk() {
+        self.read(QUOTA, |bytes| match bytes.split_first_chunk() {
             Some((quota, checksum)) if *checksum == crc32c::crc32c(quota).to_le_bytes() => {
-                Ok(Some(u64::from_le_bytes(*quota)))
+                Ok(u64::from_le_bytes(*quota))
             }
-            _ => Err(MemberFailure::damaged(path, Some(0), DAMAGED)),
-        }
+            _ => Err(DAMAGED.to_owned()),
+        })
     }
 
     /// Writes the quota under which the log begins, durably.
     pub(super) fn write_initial_quota(&self, quota: u64) -> Result<(), MemberFailure> {
         let quota = quota.to_le_bytes();
         self.replace(QUOTA, &[&quota[..], &crc32c::crc32c(&quota).to_le_bytes()].concat())
+    }
+
+    /// Reads and decodes a file. Returns `None` if it was never written.
+    fn read<T>(
+        &self,
+        name: &str,
+        decode: fn(&[u8]) -> Result<T, String>,
+    ) -> Result<Option<T>, MemberFailure> {
+        let path = self.path.join(name);
+        match fs::read(&path) {
+            Ok(bytes) => decode(&bytes).map(Some).map_err(|why| MemberFailure::damaged(path, Some(0), why)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(MemberFailure::storage(path, "could not be read", &error)),
+        }
     }
 
     fn replace(&self, name: &str, bytes: &[u8]) -> Result<(), MemberFailure> {
@@ -226,26 +228,19 @@ fn decode_identity(bytes: &[u8]) -> Result<MemberIdentity, String> {
 
 impl MemberIdentity {
     fn to_json(&self, version: u16) -> String {
-        let entry = |KnownMember { id, name, address, .. }: &KnownMember| {
-            let (name, address) = (quoted(name), quoted(address));
-            format!("\n    {{\"id\": \"{:016x}\", \"name\": {name}, \"address\": {address}}}", id.0)
-        };
-        let members = self.members.iter().map(entry).collect::<Vec<_>>().join(",");
-        let (cluster, name, listen) = (quoted(&self.cluster), quoted(&self.name), quoted(&self.listen));
-        let (cluster_id, id) = (super::config::cluster_id(&self.cluster), self.id.0);
-        format!(
-            "{{\n  \"format\": {version},\n  \"cluster\": {cluster},\n  \"cluster_id\": \"{cluster_id:016x}\",\n  \
-             \"member_id\": \"{id:016x}\",\n  \"name\": {name},\n  \"listen\": {listen},\n  \
-             \"members\": [{members}\n  ]\n}}\n"
-        )
+        let hexadecimal = |id: u64| format!("{id:016x}");
+        let entry = |known: &KnownMember| json!({"id": hexadecimal(known.id.0), "name": known.name, "address": known.address});
+        let identity = json!({
+            "format": version,
+            "cluster": self.cluster,
+            "cluster_id": hexadecimal(super::config::cluster_id(&self.cluster)),
+            "member_id": hexadecimal(self.id.0),
+            "name": self.name,
+            "listen": self.listen,
+            "members": self.members.iter().map(entry).collect::<Vec<_>>(),
+        });
+        format!("{identity:#}\n")
     }
-}
-
-/// Returns the text as a JSON string.
-pub(super) fn quoted(text: impl AsRef<[u8]>) -> String {
-    let mut out = Vec::new();
-    write_json_text(text.as_ref(), &mut out);
-    String::from_utf8_lossy(&out).into_owned()
 }
 
 /// Creates or empties a file. Only this user can read a new one.
@@ -278,12 +273,10 @@ pub(super) fn sync_parent(path: &Path) -> io::Result<()> {
 
 /// Locks a file until it is closed. Returns false if the lock is held already.
 pub(super) fn try_lock(file: &File) -> io::Result<bool> {
-    // SAFETY: the descriptor is open, and flock does not access this process's memory.
-    if unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } == 0 {
-        return Ok(true);
+    match flock(file, FlockOperation::NonBlockingLockExclusive) {
+        Err(rustix::io::Errno::WOULDBLOCK) => Ok(false),
+        result => Ok(result.map(|()| true)?),
     }
-    let error = io::Error::last_os_error();
-    if error.kind() == io::ErrorKind::WouldBlock { Ok(false) } else { Err(error) }
 }
 
 #[cfg(test)]
@@ -292,7 +285,8 @@ mod tests {
 
     #[test]
     fn one_opener_at_a_time_and_what_it_wrote_is_read_back() {
-        let path = std::env::temp_dir().join(format!("coterie-folder-{}", std::process::id()));
+        let scratch = tempfile::tempdir().expect("a directory");
+        let path = scratch.path().join("new");
         let directory = DataDirectory::open(&path, 1 << 16).expect("a folder");
         let Err(StartError::Config(refused)) = DataDirectory::open(&path, 1 << 16) else { panic!("in use") };
         assert!(refused.complaint.ends_with(&format!("in use by process {}", std::process::id())));
@@ -323,6 +317,5 @@ mod tests {
         fs::write(path.join(IDENTITY), damaged).expect("written");
         let directory = DataDirectory::open(&path, 1 << 16).expect("free again");
         assert!(matches!(directory.read_identity(), Err(MemberFailure::Storage { .. })));
-        fs::remove_dir_all(&path).expect("removed");
     }
 }

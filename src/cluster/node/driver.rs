@@ -9,10 +9,11 @@ mod quota;
 mod reads;
 mod report;
 
+use crossbeam_channel::Sender;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, PoisonError, mpsc};
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::task::{spawn_local, yield_now};
@@ -57,8 +58,8 @@ pub(super) struct Driver {
     pub(super) network: Rc<MemberNetwork>,
     pub(super) directory: DataDirectory,
     pub(super) identity: MemberIdentity,
-    pub(super) syncs: mpsc::Sender<wal::SyncPlan>,
-    pub(super) jobs: mpsc::Sender<SnapshotJob>,
+    pub(super) syncs: Sender<wal::SyncPlan>,
+    pub(super) jobs: Sender<SnapshotJob>,
     /// The number of pieces of this member's own snapshot that wait to be written to disk.
     pub(super) pieces: Arc<AtomicUsize>,
     pub(super) work: MemberWork,

@@ -1,17 +1,23 @@
 //! The write-ahead log's directory on a real disk.
 
 use bytes::Bytes;
+use crossbeam_channel::Sender;
+#[cfg(target_os = "linux")]
+use rustix::{
+    fs::{FallocateFlags, SeekFrom, fallocate},
+    io::Errno,
+};
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::PathBuf;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 
 use super::directory::sync_directory;
 use super::reserve::Reserve;
 use super::snapshots::SnapshotJob;
-use crate::base::wal::{FileAction, FileError, FileErrorReason, DirectoryAccess};
+use crate::base::wal::{DirectoryAccess, FileAction, FileError, FileErrorReason};
 use crate::cluster::net::OwnedSocket;
 
 /// Access to the files of the write-ahead log.
@@ -21,7 +27,7 @@ pub(super) struct WalFiles {
     /// The files that are open for writing, usually one or two.
     open: BTreeMap<String, OwnedSocket<File>>,
     /// The thread that removes files, so that the write-ahead log does not wait for it.
-    remover: Option<mpsc::Sender<SnapshotJob>>,
+    remover: Option<Sender<SnapshotJob>>,
     reserve: Arc<Reserve>,
 }
 
@@ -34,7 +40,7 @@ impl WalFiles {
     }
 
     /// Lets the thread that runs these jobs remove files from now on.
-    pub(super) fn removes_by(&mut self, jobs: mpsc::Sender<SnapshotJob>) {
+    pub(super) fn removes_by(&mut self, jobs: Sender<SnapshotJob>) {
         self.remover = Some(jobs);
     }
 
@@ -137,20 +143,11 @@ impl DirectoryAccess for WalFiles {
 /// if the file system cannot do this: the length is then unchanged, and the file grows as it is written.
 #[cfg(target_os = "linux")]
 pub(super) fn allocate(file: &File, room: u64) -> io::Result<bool> {
-    use std::os::fd::AsRawFd;
-    let length = libc::off_t::try_from(room).map_err(|_| io::Error::from(ErrorKind::FileTooLarge))?;
-    loop {
-        // SAFETY: the descriptor is open, and the call does not access this process's memory.
-        if unsafe { libc::fallocate(file.as_raw_fd(), 0, 0, length) } == 0 {
-            return Ok(true);
-        }
-        let error = io::Error::last_os_error();
-        match error.raw_os_error() {
-            Some(libc::EINTR) => {}
-            // The file system does not support this; the file then grows as it is written.
-            Some(libc::EOPNOTSUPP | libc::ENOSYS) => return Ok(false),
-            _ => return Err(error),
-        }
+    i64::try_from(room).map_err(|_| ErrorKind::FileTooLarge)?;
+    match rustix::io::retry_on_intr(|| fallocate(file, FallocateFlags::empty(), 0, room)) {
+        Ok(()) => Ok(true),
+        Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(false),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -158,30 +155,23 @@ pub(super) fn allocate(file: &File, room: u64) -> io::Result<bool> {
 /// be read.
 #[cfg(target_os = "linux")]
 fn written(file: &File) -> io::Result<u64> {
-    use std::os::fd::AsRawFd;
-    let length = file.metadata()?.len();
-    let seek = |from: u64, whence: libc::c_int| {
-        // SAFETY: the descriptor is open. Nothing depends on its position, because files are read and written
-        // at offsets.
-        let found = unsafe { libc::lseek(file.as_raw_fd(), from as libc::off_t, whence) };
-        u64::try_from(found).map_err(|_| io::Error::last_os_error())
-    };
-    Ok(end_of_data(length, seek))
+    // Nothing depends on the file's position, because files are read and written at offsets.
+    Ok(end_of_data(file.metadata()?.len(), |to| rustix::fs::seek(file, to)))
 }
 
 /// Returns the end of the last data in a file. Only the error `ENXIO` means that there is no more data. After
 /// any other error or an implausible answer, the whole file counts as data.
 #[cfg(target_os = "linux")]
-fn end_of_data(length: u64, seek: impl Fn(u64, libc::c_int) -> io::Result<u64>) -> u64 {
+fn end_of_data(length: u64, seek: impl Fn(SeekFrom) -> Result<u64, Errno>) -> u64 {
     let mut end = 0;
     while end < length {
-        match seek(end, libc::SEEK_DATA) {
-            Ok(data) if data >= end => match seek(data, libc::SEEK_HOLE) {
+        match seek(SeekFrom::Data(end)) {
+            Ok(data) if data >= end => match seek(SeekFrom::Hole(data)) {
                 // A file system without holes reports a hole at the end of the file.
                 Ok(hole) if hole > data => end = hole,
                 _ => return length,
             },
-            Err(error) if error.raw_os_error() == Some(libc::ENXIO) => return end,
+            Err(Errno::NXIO) => return end,
             _ => return length,
         }
     }
@@ -216,28 +206,28 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[test]
     fn only_one_error_means_that_there_is_no_more_data() {
-        let fails = |code| move |_: u64, _| Err(io::Error::from_raw_os_error(code));
-        assert_eq!(end_of_data(100, fails(libc::ENXIO)), 0);
-        for code in [libc::EINVAL, libc::EIO, libc::ENOSYS, libc::EBADF] {
+        let fails = |code| move |_| Err(code);
+        assert_eq!(end_of_data(100, fails(Errno::NXIO)), 0);
+        for code in [Errno::INVAL, Errno::IO, Errno::NOSYS, Errno::BADF] {
             assert_eq!(end_of_data(100, fails(code)), 100, "{code}");
         }
-        let holes = |from: u64, whence| match (from, whence) {
-            (0, libc::SEEK_DATA) => Ok(8),
-            (8, libc::SEEK_HOLE) => Ok(40),
-            _ => Err(io::Error::from_raw_os_error(libc::ENXIO)),
+        let holes = |to| match to {
+            SeekFrom::Data(0) => Ok(8),
+            SeekFrom::Hole(8) => Ok(40),
+            _ => Err(Errno::NXIO),
         };
         assert_eq!(end_of_data(100, holes), 40);
-        let senseless = |_, _| Ok(0);
+        let senseless = |_| Ok(0);
         assert_eq!(end_of_data(100, senseless), 100);
     }
 
     #[test]
     fn a_journal_on_disk_is_read_back_and_a_torn_end_is_cut_off() {
-        let scratch = std::env::temp_dir().join(format!("coterie-files-{}", std::process::id()));
-        let path = scratch.join("wal");
+        let scratch = tempfile::tempdir().expect("a directory");
+        let path = scratch.path().join("wal");
         fs::create_dir_all(&path).expect("a folder");
         let settings = WalSettings { segment_bytes: 1 << 16, ..WalSettings::default() };
-        let reserve = Arc::new(Reserve::take(&scratch, 1 << 16).expect("room"));
+        let reserve = Arc::new(Reserve::take(scratch.path(), 1 << 16).expect("room"));
         let mut files = WalFiles::new(path.clone(), Arc::clone(&reserve));
         let (mut wal, recovery) = Wal::open(&mut files, settings).expect("a journal");
         assert!(recovery.records.is_empty());
@@ -266,6 +256,5 @@ mod tests {
         let (_, recovery) = Wal::open(&mut files, settings).expect("repaired");
         assert_eq!(recovery.records.len(), 40);
         assert!(recovery.repaired.is_some());
-        fs::remove_dir_all(&scratch).expect("removed");
     }
 }

@@ -1,6 +1,6 @@
 //! The queue of inputs to a member's thread.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::Notify;
 
@@ -9,6 +9,7 @@ use super::clients::ServedConnection;
 use super::subscriptions::Subscription;
 use crate::base::id::NodeId;
 use crate::base::protocol::PeerLink;
+use crate::base::system::locked;
 use crate::base::wal::FileError;
 use crate::cluster::net::{Agreement, HandshakeRefusal, KnownMember};
 use crate::cluster::raft::{RaftRequest, SnapshotId};
@@ -104,7 +105,7 @@ impl Inbox {
 
     /// Adds an input. Returns it as an error if the member has ended.
     pub(super) fn offer(&self, input: MemberInput) -> Result<(), MemberInput> {
-        let mut queue = self.lock();
+        let mut queue = locked(&self.queue);
         if queue.closed {
             return Err(input);
         }
@@ -121,12 +122,12 @@ impl Inbox {
     /// Moves all inputs to `into`, which must be empty.
     pub(super) fn take(&self, into: &mut Vec<MemberInput>) {
         // The two vectors take turns, so that neither is allocated again.
-        std::mem::swap(&mut self.lock().inputs, into);
+        std::mem::swap(&mut locked(&self.queue).inputs, into);
     }
 
     /// Closes the queue and returns the remaining inputs.
     pub(super) fn close(&self) -> Vec<MemberInput> {
-        let mut queue = self.lock();
+        let mut queue = locked(&self.queue);
         queue.closed = true;
         std::mem::take(&mut queue.inputs)
     }
@@ -140,9 +141,5 @@ impl Inbox {
     /// Makes [`Inbox::news`] return even if there is no input.
     pub(super) fn wake(&self) {
         self.news.notify_one();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, InboxQueue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

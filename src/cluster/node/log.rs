@@ -8,7 +8,8 @@ use super::clock;
 use crate::base::time::Instant;
 
 /// How urgent a record is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
 pub(super) enum LogLevel {
     Debug,
     Info,

@@ -1,19 +1,18 @@
 //! The handle of a running member.
 
 use std::net::{SocketAddr, TcpListener as StdListener};
-use std::os::fd::AsRawFd;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use super::audit_file::AuditFile;
 use super::config::{Checked, cluster_id};
+use super::directory::{DataDirectory, MemberIdentity};
 use super::driver::{Driver, MemberWork};
 use super::files::WalFiles;
-use super::directory::{DataDirectory, MemberIdentity};
 use super::inbox::{Inbox, MemberInput, RequestSource};
 use super::network::MemberNetwork;
 use super::shared::{NodeStatus, PublishedStatus};
@@ -22,6 +21,7 @@ use super::{Config, ConfigError, MemberFailure, open_files, snapshots};
 use crate::base::executor::Executor;
 use crate::base::id::NodeId;
 use crate::base::random::Random;
+use crate::base::system::locked;
 use crate::base::wal::Wal;
 use crate::cluster::net::{ConnectionParty, Hello, KnownMember, forks, random_bytes};
 use crate::cluster::raft::RaftRecord;
@@ -112,8 +112,8 @@ impl Member {
         let shared = Arc::new(PublishedStatus::new(machine, first_status(&config, id, &address)));
         let inbox = Arc::new(Inbox::default());
         let end = Arc::new(MemberEnd::default());
-        let (syncs, to_sync) = mpsc::channel();
-        let (jobs, to_do) = mpsc::channel();
+        let (syncs, to_sync) = crossbeam_channel::unbounded();
+        let (jobs, to_do) = crossbeam_channel::unbounded();
         files.removes_by(jobs.clone());
         let own = first_hello(&config, &identity, &address);
 
@@ -133,8 +133,19 @@ impl Member {
         let life = move |listener| {
             let network = MemberNetwork::new(own, &config, (secret, tls), handles.clone(), random.split());
             let ((inbox, shared), work) = (handles, MemberWork::default());
-            let driver =
-                Driver { config, executor, shared, inbox, network, directory, identity, syncs, jobs, pieces, work };
+            let driver = Driver {
+                config,
+                executor,
+                shared,
+                inbox,
+                network,
+                directory,
+                identity,
+                syncs,
+                jobs,
+                pieces,
+                work,
+            };
             driver.run(listener, random, records)
         };
         threads.push(spawn(&name, "member", {
@@ -253,7 +264,7 @@ impl Member {
         // Set from here, so that no new connection is accepted while the input waits in the queue.
         self.shared.stopping.store(true, SeqCst);
         self.inbox.push(how);
-        let threads = std::mem::take(&mut *self.threads.lock().unwrap_or_else(PoisonError::into_inner));
+        let threads = std::mem::take(&mut *locked(&self.threads));
         for thread in threads {
             // A panic of the thread is recorded as the member's failure already.
             let _ = thread.join();
@@ -285,7 +296,7 @@ impl std::fmt::Debug for Member {
 
 impl MemberEnd {
     fn lock(&self) -> MutexGuard<'_, Option<Result<(), MemberFailure>>> {
-        self.how.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.how)
     }
 }
 
@@ -394,8 +405,8 @@ impl OpenedDirectory {
         };
         let listener = StdListener::bind(&address).map_err(|error| unusable(&address, &error))?;
         // All clients of a leader that ends come at once, and one that finds the backlog full waits for a second.
-        // SAFETY: the call takes no memory. On a socket that listens already, it only changes the backlog.
-        unsafe { libc::listen(listener.as_raw_fd(), config.clients_max.clamp(128, 65_535) as libc::c_int) };
+        // On a socket that listens already, this only changes the backlog.
+        let _ = rustix::net::listen(&listener, config.clients_max.clamp(128, 65_535) as i32);
         // Tokio requires this of a listener that it takes over.
         listener.set_nonblocking(true).map_err(|error| unusable(&address, &error))?;
         Ok(listener)

@@ -30,15 +30,16 @@ use super::shared::PublishedStatus;
 use crate::base::id::NodeId;
 use crate::base::protocol::PeerLink;
 use crate::base::random::Random;
+use crate::base::system::reset_on_close;
 use crate::base::time::Instant;
 use crate::base::wire::frame::{self, Frame};
 use crate::base::wire::{Encode, Malformed, VERSION_MIN};
 use crate::cluster::net::{
-    Agreement, ConnectionParty, Counters, ADDRESS_BOOK, FrameReader, HANDSHAKE_TIMEOUT, HANDSHAKES_MAX,
+    ADDRESS_BOOK, Agreement, ConnectionParty, Counters, FrameReader, HANDSHAKE_TIMEOUT, HANDSHAKES_MAX,
     HandshakeError, HandshakeRefusal, Hello, INITIAL_QUOTA, KnownMember, MESSAGE, MarkedDescriptor,
     NetworkStream, OutgoingBytes, PEER_PAYLOAD_MAX, PING, PING_EVERY, PresentedCertificate, Priority,
     Receiving, SILENCE_MAX, Secret, Sending, StreamEnd, Tls, accept, connect, dial_in, ping, prepare,
-    reset_on_close, with_each_secret,
+    with_each_secret,
 };
 use crate::cluster::raft::Membership;
 use crate::cluster::replica::ReplicaMessage;

@@ -3,13 +3,14 @@
 //! The kernel gives out the lowest free descriptor. So while no connection keeps one of the highest, files find those
 //! free, and nothing needs to be counted: not even what other members and the program itself have opened.
 
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::os::fd::AsRawFd;
 
 /// The number of descriptors that clients leave free, but at most a quarter of the limit. Peers and handshakes may take
 /// half of them.
-const RESERVE: libc::rlim_t = 64;
+const RESERVE: u64 = 64;
 /// The number of descriptors that the process should have besides those of clients.
-const SPARE: libc::rlim_t = 1024;
+const SPARE: u64 = 1024;
 
 /// For whom a new connection may be kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,9 +22,8 @@ pub(super) enum ConnectionRoom {
 
 /// Returns for whom a connection that was just accepted may be kept.
 pub(super) fn room_for(connection: &impl AsRawFd) -> ConnectionRoom {
-    let limit = soft_limit().unwrap_or(libc::RLIM_INFINITY);
-    let (left, reserve) =
-        (limit.saturating_sub(connection.as_raw_fd() as libc::rlim_t), RESERVE.min(limit / 4));
+    let limit = soft_limit();
+    let (left, reserve) = (limit.saturating_sub(connection.as_raw_fd() as u64), RESERVE.min(limit / 4));
     if left > reserve {
         ConnectionRoom::Anybody
     } else if left > reserve / 2 {
@@ -35,22 +35,15 @@ pub(super) fn room_for(connection: &impl AsRawFd) -> ConnectionRoom {
 
 /// Raises the soft limit so that it has room for this many clients, as far as the hard limit allows.
 pub(super) fn raise_limit(clients: usize) {
-    let Some(limit) = limits() else { return };
-    let wanted = (clients as libc::rlim_t).saturating_add(SPARE).min(limit.rlim_max);
-    if wanted > limit.rlim_cur {
-        let raised = libc::rlimit { rlim_cur: wanted, ..limit };
-        // SAFETY: the call only reads `raised`. If it fails, the member refuses clients earlier.
-        unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const raised) };
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let wanted = (clients as u64).saturating_add(SPARE).min(maximum.unwrap_or(u64::MAX));
+    if current.is_some_and(|current| wanted > current) {
+        // If this fails, the member refuses clients earlier.
+        let _ = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum });
     }
 }
 
 /// Returns how many descriptors the process may have.
-pub(super) fn soft_limit() -> Option<libc::rlim_t> {
-    limits().map(|limit| limit.rlim_cur)
-}
-
-fn limits() -> Option<libc::rlimit> {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: `limit` is an rlimit to write to.
-    (unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) } == 0).then_some(limit)
+pub(super) fn soft_limit() -> u64 {
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }

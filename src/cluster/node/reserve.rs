@@ -5,12 +5,13 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use super::MemberFailure;
-use super::files::{allocate, is_full};
 use super::directory::open_private;
+use super::files::{allocate, is_full};
 use crate::base::random::Random;
+use crate::base::system::locked;
 
 /// A file that occupies the reserved space until the space is needed.
 #[derive(Debug)]
@@ -52,12 +53,12 @@ impl Reserve {
 
     /// Returns whether the disk was full, so that the reserve was freed.
     pub(super) fn is_given_up(&self) -> bool {
-        *self.given_up.lock().unwrap_or_else(PoisonError::into_inner)
+        *locked(&self.given_up)
     }
 
     /// Frees the reserve. When several threads call this, each returns after the space is free.
     fn give_up(&self) {
-        let mut given_up = self.given_up.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut given_up = locked(&self.given_up);
         if !*given_up {
             *given_up = true;
             if let Err(error) = fs::remove_file(&self.path) {
@@ -108,16 +109,11 @@ fn fill(file: &File, bytes: u64) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn directory(name: &str) -> PathBuf {
-        let path = std::env::temp_dir().join(format!("coterie-reserve-{name}-{}", std::process::id()));
-        fs::create_dir_all(&path).expect("a folder");
-        path
-    }
-
     #[test]
     fn it_is_given_up_once_and_what_found_no_room_is_done_again() {
-        let path = directory("once");
-        let reserve = Reserve::take(&path, 1 << 20).expect("room");
+        let scratch = tempfile::tempdir().expect("a directory");
+        let path = scratch.path();
+        let reserve = Reserve::take(path, 1 << 20).expect("room");
         let held = fs::metadata(path.join("reserve")).expect("there").len();
         assert_eq!(held, 1 << 20);
         assert_eq!(reserve.cover(|| Ok(7)).expect("nothing is wrong"), 7);
@@ -139,15 +135,15 @@ mod tests {
         });
         assert_eq!((refused.expect_err("there is no more").kind(), tries), (ErrorKind::StorageFull, 2));
         // The next start reserves the space again.
-        assert!(!Reserve::take(&path, 1 << 20).expect("room").is_given_up());
-        fs::remove_dir_all(&path).expect("removed");
+        assert!(!Reserve::take(path, 1 << 20).expect("room").is_given_up());
     }
 
     #[test]
     fn it_holds_as_much_as_it_says_and_not_what_an_earlier_life_wanted() {
-        let path = directory("length");
+        let scratch = tempfile::tempdir().expect("a directory");
+        let path = scratch.path();
         for segment_bytes in [1 << 20, 1 << 16, 1 << 32] {
-            Reserve::take(&path, segment_bytes).expect("room");
+            Reserve::take(path, segment_bytes).expect("room");
             let held = fs::metadata(path.join("reserve")).expect("there").len();
             assert_eq!(held, segment_bytes.min(BYTES_MAX));
         }
@@ -155,8 +151,7 @@ mod tests {
         let file = File::options().write(true).open(path.join("reserve")).expect("there");
         file.set_len(0).expect("cut");
         file.set_len(1 << 20).expect("a hole");
-        Reserve::take(&path, 1 << 20).expect("room");
+        Reserve::take(path, 1 << 20).expect("room");
         assert!(fs::metadata(path.join("reserve")).expect("there").blocks() * BLOCK >= 1 << 20);
-        fs::remove_dir_all(&path).expect("removed");
     }
 }

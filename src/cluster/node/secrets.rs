@@ -103,23 +103,23 @@ mod tests {
 
     #[test]
     fn all_who_come_find_the_same_and_nobody_else_can_read_it() {
-        let directory = env::temp_dir().join(format!("coterie-secret-{}", std::process::id()));
-        let path = directory.join("coterie").join("ours.secret");
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("coterie").join("ours.secret");
         let made = in_file(&path).expect("a secret");
         assert_eq!(made.len(), 2 * BYTES);
         assert_eq!(in_file(&path).expect("the same"), made);
         assert_eq!(fs::metadata(&path).expect("there").mode() & 0o777, 0o600);
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).expect("allowed");
         assert_eq!(in_file(&path).expect_err("exposed").kind(), io::ErrorKind::PermissionDenied);
-        fs::remove_dir_all(&directory).expect("removed");
     }
 
     #[test]
     #[expect(clippy::disallowed_methods, reason = "the threads must race")]
     fn threads_that_create_it_at_once_find_the_same() {
-        let directory = env::temp_dir().join(format!("coterie-secrets-{}", std::process::id()));
+        let directory = tempfile::tempdir().expect("a directory");
         for round in 0..20 {
-            let (path, together) = (directory.join(format!("{round}.secret")), std::sync::Barrier::new(4));
+            let (path, together) =
+                (directory.path().join(format!("new/{round}.secret")), std::sync::Barrier::new(4));
             let create = || {
                 together.wait();
                 in_file(&path).expect("a secret")
@@ -130,6 +130,5 @@ mod tests {
                 assert!(secrets.iter().all(|secret| secret.len() == 2 * BYTES && *secret == secrets[0]));
             });
         }
-        fs::remove_dir_all(&directory).expect("removed");
     }
 }

@@ -1,10 +1,11 @@
 //! The state of a member that other threads can read: its store, its lease and its status.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
-use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Mutex, PoisonError, RwLock};
 
 use super::clock;
 use crate::base::id::NodeId;
+use crate::base::system::locked;
 use crate::cluster::net::{Counters, Statistics};
 use crate::cluster::raft::{Index, RaftRole, Term};
 use crate::cluster::replica::Machine;
@@ -127,22 +128,18 @@ impl PublishedStatus {
     }
 
     pub(super) fn status(&self) -> NodeStatus {
-        let mut status = self.lock().clone();
+        let mut status = locked(&self.status).clone();
         status.network = self.counters.read();
         // The store is locked while it loads a snapshot, but the status must not wait for that.
         if let Ok(machine) = self.machine.try_read() {
             status.revision = machine.state().revision();
-            self.lock().revision = status.revision;
+            locked(&self.status).revision = status.revision;
         }
         status
     }
 
     pub(super) fn update(&self, change: impl FnOnce(&mut NodeStatus)) {
-        change(&mut self.lock());
-    }
-
-    fn lock(&self) -> MutexGuard<'_, NodeStatus> {
-        self.status.lock().unwrap_or_else(PoisonError::into_inner)
+        change(&mut locked(&self.status));
     }
 }
 

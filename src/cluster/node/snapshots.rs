@@ -6,13 +6,14 @@
 //! member starts.
 
 use bytes::Bytes;
+use crossbeam_channel::Receiver;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, mpsc};
 
 use super::MemberFailure;
 use super::audit_file::AuditFile;
@@ -20,6 +21,7 @@ use super::directory::{create_private, sync_directory};
 use super::inbox::{Inbox, MemberInput};
 use super::reserve::Reserve;
 use crate::base::id::NodeId;
+use crate::base::system::trim_memory;
 use crate::cluster::net::OwnedSocket;
 use crate::cluster::raft::{RaftRequest, Snapshot, SnapshotId};
 use crate::cluster::store::AuditLines;
@@ -49,7 +51,7 @@ pub(super) enum SnapshotJob {
 pub(super) fn run(
     path: PathBuf,
     (reserve, audit): (Arc<Reserve>, Option<AuditFile>),
-    jobs: &mpsc::Receiver<SnapshotJob>,
+    jobs: &Receiver<SnapshotJob>,
     pieces: &AtomicUsize,
     inbox: &Inbox,
 ) {
@@ -72,16 +74,6 @@ pub(super) fn run(
     }
     // The member has ended. After a failure, its next start writes the lines again.
     let _ = snapshots.audit.as_ref().map(AuditFile::sync);
-}
-
-/// Returns free memory to the system. By itself glibc does so only at the end of its heap, where something nearly always
-/// is in use.
-fn trim_memory() {
-    #[cfg(all(target_os = "linux", target_env = "gnu"))]
-    // SAFETY: it only changes how free memory is kept.
-    unsafe {
-        libc::malloc_trim(0);
-    }
 }
 
 /// Returns a whole snapshot, or `None` if there is none with this id and length.

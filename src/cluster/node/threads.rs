@@ -1,9 +1,9 @@
 //! The threads of a member.
 
+use crossbeam_channel::Receiver;
 use std::any::Any;
 use std::net::TcpListener as StdListener;
 use std::panic::resume_unwind;
-use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 use tokio::net::TcpListener;
 use tokio::runtime;
@@ -28,7 +28,7 @@ pub(super) fn spawn(
 
 /// Writes and syncs the batches of the write-ahead log in a thread of its own, so that the member's thread never
 /// waits for the disk.
-pub(super) fn run_journal(mut files: WalFiles, syncs: &mpsc::Receiver<SyncPlan>, inbox: &Inbox) {
+pub(super) fn run_journal(mut files: WalFiles, syncs: &Receiver<SyncPlan>, inbox: &Inbox) {
     let is_mark = |operation: &FileOperation| matches!(operation, FileOperation::Mark { .. });
     for mut sync in syncs {
         let mut outcome = Ok(());

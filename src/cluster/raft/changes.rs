@@ -202,8 +202,7 @@ impl Raft {
 
     pub(super) fn target_may_be_ready(&mut self, peer: NodeId, out: &mut Outbox<Self>) {
         let last = self.log.last().index;
-        let Some(transfer) = self.transfer.as_mut().filter(|transfer| transfer.to == peer && !transfer.sent_timeout_now)
-        else {
+        let Some(transfer) = self.transfer.as_mut().filter(|it| it.to == peer && !it.sent_timeout_now) else {
             return;
         };
         // Proposals gathered in this batch of inputs are not in the log yet, but were accepted before the

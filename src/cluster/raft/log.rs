@@ -39,7 +39,7 @@ impl Log {
         self.bytes
     }
 
-    /// Returns the place in `runs` of the run that holds `index`.
+    /// Returns the position in `runs` of the run that holds `index`.
     #[inline]
     fn run_at(&self, index: Index) -> Option<usize> {
         if index <= self.base.index || index > self.last.index {
@@ -176,8 +176,8 @@ impl Log {
         entries
     }
 
-    /// Returns the last entry at or before `index` whose term is not later than `term`: the last place where
-    /// this log may agree with a log that has `term` at `index`. `None` if that place lies before the base.
+    /// Returns the last entry at or before `index` whose term is not later than `term`: the last index where
+    /// this log may agree with a log that has `term` at `index`. `None` if that index lies before the base.
     pub(super) fn agreement(&self, index: Index, term: Term) -> Option<Position> {
         if index < self.base.index {
             return None;

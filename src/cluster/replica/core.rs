@@ -604,7 +604,7 @@ impl Replica {
         let commands = parcel.commands.clone();
         let id = self.next_request();
         // Raft appends the commands at the end of this batch of inputs, and only the replica proposes, so
-        // their place in the log is known.
+        // their position in the log is known.
         let (term, first) = (self.raft.term(), self.raft.last().index + 1);
         self.proposals.push(Proposal { id, term, first, parcel, decided: 0 });
         // Raft gets no deadline: the replica has deadlines of its own, and takes the outcome from the log.

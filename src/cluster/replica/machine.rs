@@ -405,7 +405,7 @@ impl<S: StateMachine> Machine<S> {
 
     /// Reports the semantics in use, if the replica does not know them yet.
     fn works_by(&mut self) -> Option<ReplicaRequest> {
-        let semantics = self.state.semantics().filter(|semantics| Some(*semantics) != self.announced_semantics)?;
+        let semantics = self.state.semantics().filter(|now| Some(*now) != self.announced_semantics)?;
         self.announced_semantics = Some(semantics);
         Some(ReplicaRequest::WorksBy(semantics))
     }

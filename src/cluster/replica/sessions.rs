@@ -232,7 +232,7 @@ impl SessionTable {
                 self.close(id);
                 return true;
             }
-            // The session was used since it was queued, so it moves to its true place.
+            // The session was used since it was queued, so it moves to its true position.
             session.queued_at = session.last_used;
             self.uses.insert(session.last_used, id);
         }
@@ -272,7 +272,7 @@ impl KeptAnswer {
     }
 }
 
-/// Tables are equal if they hold the same sessions and will decide alike; the place of a session in the queue
+/// Tables are equal if they hold the same sessions and will decide alike; the position of a session in the queue
 /// of uses does not matter.
 impl PartialEq for SessionTable {
     fn eq(&self, other: &Self) -> bool {

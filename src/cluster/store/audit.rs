@@ -280,14 +280,13 @@ const fn hexadecimal(byte: u8) -> [u8; 2] {
 
 /// Appends a time as in RFC 3339.
 fn write_time(milliseconds: u64, out: &mut Vec<u8>) {
-    // Years begin in March here, so that a leap day is the last one. The calendar repeats after 146,097 days.
-    let (days, rest) = (milliseconds / 86_400_000 + 719_468, milliseconds % 86_400_000);
-    let of_era = days % 146_097;
-    let years = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let of_year = of_era - (365 * years + years / 4 - years / 100);
-    let months = (5 * of_year + 2) / 153;
-    let (day, month) = (of_year - (153 * months + 2) / 5 + 1, (months + 2) % 12 + 1);
-    let year = days / 146_097 * 400 + years + u64::from(month <= 2);
+    // `Date` ends with the year 9999, and no time in an entry may fail. The calendar repeats after 400 years.
+    const DAYS_IN_400_YEARS: u64 = 146_097;
+    let (days, rest) = (milliseconds / 86_400_000, milliseconds % 86_400_000);
+    let date =
+        time::OffsetDateTime::UNIX_EPOCH.date() + time::Duration::days((days % DAYS_IN_400_YEARS) as i64);
+    let (year, month, day) = date.to_calendar_date();
+    let (year, month, day) = (year as u64 + days / DAYS_IN_400_YEARS * 400, month as u64, u64::from(day));
     let mut text = *b"\"0000-00-00T00:00:00.000Z\"";
     let (hour, minute, second) = (rest / 3_600_000, rest / 60_000 % 60, rest / 1000 % 60);
     for (at, number) in
@@ -320,6 +319,8 @@ mod tests {
             (951_868_799_999, "2000-02-29T23:59:59.999Z"),
             (1_924_991_940_120, "2030-12-31T23:59:00.120Z"),
             (4_107_542_400_000, "2100-03-01T00:00:00.000Z"),
+            (253_402_300_799_999, "9999-12-31T23:59:59.999Z"),
+            (253_402_300_800_000, "0000-01-01T00:00:00.000Z"), // a year keeps its last four digits
         ] {
             assert_eq!(written(|out| write_time(milliseconds, out)), format!("\"{time}\""));
         }

@@ -274,8 +274,9 @@ mod tests {
         for from in [1, before.revision() + 1, after.revision() - 1] {
             let watch =
                 WatchQuery { keys: KeyRange::all(), from, previous: false, wait: false, places: false };
-            let answer = after.query(&StoreQuery::Watch(watch)).reply;
-            assert_eq!(answer, CommandAnswer::Refused(StoreRefusal::Compacted { revision: after.revision() }));
+            let reply = after.query(&StoreQuery::Watch(watch)).reply;
+            let revision = after.revision();
+            assert_eq!(reply, CommandAnswer::Refused(StoreRefusal::Compacted { revision }));
         }
         let again = Store::from_backup(&backup(&after), 1 << 20).expect("a backup");
         assert_eq!(again.revision(), after.revision() + RESTORED_BY);

@@ -2,10 +2,10 @@
 //!
 //! ```text
 //!   keys ─┐                          ┌─ latest
-//!   live ─┼─ place ──► slot: a key ──┤
+//!   live ─┼─ key id ─► slot: a key ──┤
 //!   table ┘   ▲                      └─ earlier … back to the last one that history needs
 //!             │
-//!            log: (revision, place), one for each change since the last compaction
+//!            log: (revision, key id), one for each change since the last compaction
 //! ```
 //!
 //! `keys` has the order of all keys, and `live` the order of those that exist now, so that reading the present
@@ -16,7 +16,7 @@ use hashbrown::HashTable;
 use std::collections::{BTreeMap, VecDeque};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::order::{KeyOrder, KeyId};
+use super::order::{KeyId, KeyOrder};
 use super::versions::{KeyBytes, KeyHistory, KeyOrigin, KeyVersion};
 use super::{KeyEvent, KeyRange, LeaseId, Revision};
 
@@ -102,7 +102,7 @@ impl StoreHistory {
         self.live.len()
     }
 
-    /// Returns the places of the keys of a range that exist now, in order.
+    /// Returns the ids of the keys of a range that exist now, in order.
     pub(super) fn present(&self, keys: &KeyRange) -> impl DoubleEndedIterator<Item = KeyId> + use<'_> {
         self.live.range(&self.slots, keys)
     }
@@ -191,7 +191,7 @@ impl StoreHistory {
         self.digest = self.digest.wrapping_add(slot.latest.digest(hash));
     }
 
-    /// Makes `revision` the present revision and logs that the keys at these places have changed in it.
+    /// Makes `revision` the present revision and logs that the keys with these ids have changed in it.
     #[inline]
     pub(super) fn commit(&mut self, revision: Revision, key_ids: &mut [KeyId]) {
         if key_ids.len() > 1 {

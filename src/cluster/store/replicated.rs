@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 
-use super::{HistoryExcess, LOGGED_QUOTA_FROM, LeaseChange, LeaseId, MaybeAnswer, Revision, SEMANTICS, Store};
+use super::{
+    HistoryExcess, LOGGED_QUOTA_FROM, LeaseChange, LeaseId, MaybeAnswer, Revision, SEMANTICS, Store,
+};
 use crate::base::wire::{Encode, Malformed};
 use crate::cluster::raft::Index;
 use crate::cluster::replica::{RequestToken, StateMachine};

@@ -41,14 +41,14 @@ impl WaitingWatches {
     /// Adds a watch, which waits for events from its revision on.
     pub(super) fn add(&mut self, token: WatchToken, watch: WatchQuery, user: ServedUser) {
         match index_for(&watch.keys) {
-            WatchPlace::Single(key) => {
+            WatchIndex::Single(key) => {
                 self.single.entry(key.clone()).or_default().insert(token);
             }
-            WatchPlace::Prefix(prefix) => {
+            WatchIndex::Prefix(prefix) => {
                 *self.lengths.entry(prefix.len()).or_default() += 1;
                 self.prefixes.entry(prefix.clone()).or_default().insert(token);
             }
-            WatchPlace::Range(start) => {
+            WatchIndex::Range(start) => {
                 self.ranges.insert((start.clone(), token));
             }
         }
@@ -75,8 +75,8 @@ impl WaitingWatches {
             return Some((watch, user));
         }
         match index_for(&watch.keys) {
-            WatchPlace::Single(key) => forget(&mut self.single, key, token),
-            WatchPlace::Prefix(prefix) => {
+            WatchIndex::Single(key) => forget(&mut self.single, key, token),
+            WatchIndex::Prefix(prefix) => {
                 forget(&mut self.prefixes, prefix, token);
                 if let Some(count) = self.lengths.get_mut(&prefix.len()) {
                     *count -= 1;
@@ -85,7 +85,7 @@ impl WaitingWatches {
                     }
                 }
             }
-            WatchPlace::Range(start) => {
+            WatchIndex::Range(start) => {
                 self.ranges.remove(&(start.clone(), token));
             }
         }
@@ -233,10 +233,10 @@ fn forget(map: &mut BTreeMap<Bytes, BTreeSet<WatchToken>>, key: &Bytes, token: W
 
 fn index_for(keys: &KeyRange) -> WatchIndex<'_> {
     match keys {
-        KeyRange::One(key) => WatchPlace::Single(key),
+        KeyRange::One(key) => WatchIndex::Single(key),
         // All keys begin with the empty prefix.
-        KeyRange::From(start) if start.is_empty() => WatchPlace::Prefix(start),
-        KeyRange::Between(start, _) if KeyRange::prefix(start.clone()) == *keys => WatchPlace::Prefix(start),
-        KeyRange::Between(start, _) | KeyRange::From(start) => WatchPlace::Range(start),
+        KeyRange::From(start) if start.is_empty() => WatchIndex::Prefix(start),
+        KeyRange::Between(start, _) if KeyRange::prefix(start.clone()) == *keys => WatchIndex::Prefix(start),
+        KeyRange::Between(start, _) | KeyRange::From(start) => WatchIndex::Range(start),
     }
 }

@@ -209,7 +209,7 @@ fn expect(cluster: &mut Cluster, words: &Words) -> Outcome {
     }
 }
 
-/// Checks that the logs end at the same place and are equal where both have entries, and that the states are
+/// Checks that the logs end at the same index and are equal where both have entries, and that the states are
 /// equal.
 fn same_logs(cluster: &mut Cluster, words: &Words) -> Outcome {
     let all: Vec<NodeId> = cluster.members.keys().copied().collect();

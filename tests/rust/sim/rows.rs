@@ -13,7 +13,7 @@ use coterie::verification::sim::{
 };
 
 use super::toys::Pinger;
-use super::{replicators, ms, pingers, swarm};
+use super::{ms, pingers, replicators, swarm};
 
 type Said = (Option<NodeId>, Option<NodeId>, String);
 

@@ -2,7 +2,7 @@
 
 use std::io::{PipeReader, PipeWriter, Read, Write};
 use std::os::fd::{AsRawFd, RawFd};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use coterie_macros::shielded;
@@ -10,8 +10,10 @@ use pyo3::PyTraverseError;
 use pyo3::gc::PyVisit;
 use pyo3::intern;
 use pyo3::prelude::*;
+use rustix::io::ioctl_fionbio;
 
 use super::{CallWaiter, ProcessBound};
+use crate::base::system::locked;
 use crate::bindings::guard;
 use crate::cluster::client::{Client, ClientFailure};
 use crate::cluster::store::{Revision, StoreCommand};
@@ -50,7 +52,7 @@ pub(super) struct AnswerTicket {
 
 impl SharedFutures {
     fn push(&self, slot: usize, finished: Option<QueuedResult>) {
-        let mut all = self.finished.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = locked(&self.finished);
         // The event loop takes all results at once, so one byte for each batch is enough.
         let first = all.is_empty();
         all.push((slot, finished));
@@ -65,7 +67,7 @@ impl SharedFutures {
         // The pipe is read before the results are taken. The other way round, the byte of a result that
         // arrives in between would be consumed, and the result would stay in the queue.
         let _ = (&self.reads).read(&mut [0; 64]);
-        std::mem::take(&mut *self.finished.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *locked(&self.finished))
     }
 }
 
@@ -115,10 +117,7 @@ impl ClientQueue {
     fn new() -> PyResult<Self> {
         let (reads, writes) = std::io::pipe()?;
         // Neither the client's threads nor the event loop may block on the pipe.
-        for end in [reads.as_raw_fd(), writes.as_raw_fd()] {
-            // SAFETY: the descriptor has just been opened, and the call changes only how it behaves.
-            unsafe { libc::fcntl(end, libc::F_SETFL, libc::O_NONBLOCK) };
-        }
+        ioctl_fionbio(&reads, true).and(ioctl_fionbio(&writes, true)).map_err(std::io::Error::from)?;
         let shared = Arc::new(SharedFutures { finished: Mutex::default(), reads, writes });
         Ok(Self { shared: ProcessBound::new(shared), futures: Mutex::default() })
     }
@@ -185,7 +184,7 @@ pub(super) fn gather(
     for (position, command) in commands.iter().enumerate() {
         let gathered = Arc::clone(&gathered);
         client.command(command, timeout, move |answer| {
-            let mut all = gathered.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut all = locked(&gathered);
             match answer {
                 Ok(answer) => all.revisions[position] = answer.revision,
                 Err(failure) if all.failure.as_ref().is_none_or(|(first, _)| position < *first) => {

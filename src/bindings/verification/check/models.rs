@@ -266,7 +266,7 @@ impl Rows<'_> {
             }
             unknown += i64::from(record.outcome == RecordOutcome::Unknown);
             // An acquire may report only whether it succeeded.
-            let is_token = |reported: &ValueNumber| !self.table.value(py, *reported).is_instance_of::<PyBool>();
+            let is_token = |value: &ValueNumber| !self.table.value(py, *value).is_instance_of::<PyBool>();
             let Some(reported) = record.reported().filter(is_token) else { continue };
             let token = self.integer(py, index, reported, "a fencing token")?;
             // A result of 0 equals False in Python, and so stands for a refusal.
@@ -325,7 +325,7 @@ impl Rows<'_> {
             let amount = amount
                 .checked_mul(sign)
                 .ok_or_else(|| malformed(index, "the amount is too large: a counter is below 2^63"))?;
-            let reported = record.reported().map(|reported| self.integer(py, index, reported, "the new value"));
+            let reported = record.reported().map(|sum| self.integer(py, index, sum, "the new value"));
             Ok(CounterAction::Add(amount, reported.transpose()?))
         })?;
         Ok((Counter::new(initial), operations))

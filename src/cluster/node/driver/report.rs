@@ -1,9 +1,10 @@
 //! What a member tells `coterie doctor`, `coterie logs` and the metrics about itself.
 
+use rustix::io::Errno;
+use serde::Serialize;
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
 use std::collections::{BTreeMap, VecDeque};
-use std::ffi::CString;
-use std::fmt::Display;
-use std::mem::MaybeUninit;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::time::Duration;
@@ -12,11 +13,10 @@ use super::Driver;
 use crate::base::id::NodeId;
 use crate::base::time::Instant;
 use crate::cluster::node::clock;
-use crate::cluster::node::directory::quoted;
 use crate::cluster::node::latency::{BUCKET_BOUNDS, LatencyHistogram};
 use crate::cluster::node::open_files::soft_limit;
 use crate::cluster::node::requests::RequestKind;
-use crate::cluster::store::Caller;
+use crate::cluster::store::{Caller, write_json_text};
 
 /// What a member has observed of its disk, its peers and its requests.
 #[derive(Default)]
@@ -56,13 +56,10 @@ impl Observations {
         histogram.record(clock::now().since(began));
     }
 
-    fn latency(&self) -> String {
-        let shown = |histogram: &LatencyHistogram| {
-            let counts = list(histogram.counts.map(|count| count.to_string()));
-            object([("counts", counts), ("sum", histogram.sum.as_secs_f64().to_string())])
-        };
-        let bounds = list(BUCKET_BOUNDS.map(|micros| (micros as f64 / 1e6).to_string()));
-        object([("bounds", bounds), ("read", shown(&self.reads)), ("write", shown(&self.writes))])
+    fn latency(&self) -> Value {
+        let shown = |it: &LatencyHistogram| json!({"counts": it.counts, "sum": it.sum.as_secs_f64()});
+        let bounds = BUCKET_BOUNDS.map(|micros| micros as f64 / 1e6);
+        json!({"bounds": bounds, "read": shown(&self.reads), "write": shown(&self.writes)})
     }
 
     /// Returns the time of the fastest of the last syncs.
@@ -81,78 +78,75 @@ impl Driver {
         let (own, time) = (self.replica().id(), clock::since_1970().as_secs_f64());
         let peer = |id: NodeId| {
             let (version, trouble) = self.network.state_of(id);
-            object([
-                ("id", id.0.to_string()),
-                ("connected", self.network.connected().contains(&id).to_string()),
-                ("silent_for", age(seen.heard.get(&id).copied().unwrap_or(seen.started)).to_string()),
-                ("format", optional(version.map(|(version, _)| version))),
-                ("format_for", optional(version.map(|(_, since)| age(since)))),
-                ("trouble", optional(trouble.map(quoted))),
-            ])
+            json!({
+                "id": id.0,
+                "connected": self.network.connected().contains(&id),
+                "silent_for": age(seen.heard.get(&id).copied().unwrap_or(seen.started)),
+                "format": version.map(|(version, _)| version),
+                "format_for": version.map(|(_, since)| age(since)),
+                "trouble": trouble,
+            })
         };
-        let records = self.network.log.since(first).into_iter().map(|record| {
-            // Records have the time of the monotonic clock. Their time of day follows from their age.
-            let (time, level) = (time - age(record.time), format!("{:?}", record.level).to_lowercase());
-            list([record.number.to_string(), time.to_string(), quoted(level), quoted(record.text)])
-        });
+        // Records have the time of the monotonic clock. Their time of day follows from their age.
+        let records = self.network.log.since(first).into_iter();
+        let records = records.map(|it| (it.number, time - age(it.time), it.level, it.text));
         let administers = self.may_administer(caller);
         let (bytes, quota, semantics, watches) = self.with_machine(|machine| {
             let store = machine.state();
             (store.bytes(), store.limits().quota, store.semantics(), store.watches())
         });
-        let (files, files_max) = open_files();
-        object([
-            ("id", own.0.to_string()),
-            ("name", quoted(&config.name)),
-            ("start", self.identity.life.to_string()),
-            ("process", std::process::id().to_string()),
-            ("time", time.to_string()),
-            ("format", config.format_version.to_string()),
-            ("semantics", semantics.to_string()),
-            ("folder", quoted(self.directory.path().as_os_str().as_bytes())),
-            ("disk_free", optional(free_bytes(self.directory.path()))),
+        let fields = json!({
+            "id": own.0,
+            "name": config.name,
+            "start": self.identity.life,
+            "process": std::process::id(),
+            "time": time,
+            "format": config.format_version,
+            "semantics": semantics,
+            "disk_free": free_bytes(self.directory.path()),
             // The next file of the write-ahead log, and the next snapshot.
-            ("disk_needed", (config.segment_bytes + bytes).to_string()),
-            ("sync_seconds", optional(seen.sync_time(now).map(|took| took.as_secs_f64()))),
-            ("syncing_for", optional(seen.syncing.map(age))),
-            ("files", optional(files)),
-            ("files_max", optional(files_max)),
-            ("resident_bytes", optional(resident_bytes())),
-            ("connections", self.network.clients().len().to_string()),
-            ("watches", watches.to_string()),
-            ("latency", seen.latency()),
-            ("quota", quota.to_string()),
-            ("quota_setting", optional(config.quota)),
-            ("read_lease", optional(config.read_lease.map(|lease| lease.as_secs_f64()))),
-            ("election_timeout", config.election_timeout.as_secs_f64().to_string()),
-            ("certificate_trouble", optional(self.network.certificate_trouble().map(quoted))),
-            ("secret_trouble", optional(self.network.secret_trouble().map(quoted))),
-            ("peers", list(self.work.membership.each().filter(|id| *id != own).map(peer))),
-            ("caller", quoted(&caller.name)),
-            ("caller_is_trusted", caller.is_trusted.to_string()),
-            ("records", optional(administers.then(|| list(records)))),
-        ])
+            "disk_needed": config.segment_bytes + bytes,
+            "sync_seconds": seen.sync_time(now).map(|took| took.as_secs_f64()),
+            "syncing_for": seen.syncing.map(age),
+            "files": open_files(),
+            "files_max": soft_limit(),
+            "resident_bytes": resident_bytes(),
+            "connections": self.network.clients().len(),
+            "watches": watches,
+            "latency": seen.latency(),
+            "quota": quota,
+            "quota_setting": config.quota,
+            "read_lease": config.read_lease.map(|lease| lease.as_secs_f64()),
+            "election_timeout": config.election_timeout.as_secs_f64(),
+            "certificate_trouble": self.network.certificate_trouble(),
+            "secret_trouble": self.network.secret_trouble(),
+            "peers": self.work.membership.each().filter(|id| *id != own).map(peer).collect::<Vec<_>>(),
+            "caller": caller.name,
+            "caller_is_trusted": caller.is_trusted,
+            "records": administers.then(|| records.collect::<Vec<_>>()),
+        });
+        with_directory(&fields, self.directory.path())
     }
 }
 
-fn object<const N: usize>(fields: [(&str, String); N]) -> String {
-    format!("{{{}}}", fields.map(|(name, value)| format!("\"{name}\":{value}")).join(","))
-}
-
-fn list(items: impl IntoIterator<Item = String>) -> String {
-    format!("[{}]", items.into_iter().collect::<Vec<_>>().join(","))
-}
-
-fn optional(value: Option<impl Display>) -> String {
-    value.map_or_else(|| "null".to_owned(), |value| value.to_string())
+/// Returns the text of a report. A `Value` cannot hold its directory: bytes that are no UTF-8 become lone surrogates,
+/// from which Python restores the path.
+fn with_directory(fields: &Value, directory: &Path) -> String {
+    #[derive(Serialize)]
+    struct Report<'a> {
+        folder: &'a RawValue,
+        #[serde(flatten)]
+        fields: &'a Value,
+    }
+    let mut path = Vec::new();
+    write_json_text(directory.as_os_str().as_bytes(), &mut path);
+    let folder = serde_json::from_slice(&path).expect("a string of JSON");
+    serde_json::to_string(&Report { folder, fields }).expect("the fields are an object")
 }
 
 /// Returns the space that this user may still fill on the disk of a directory.
-fn free_bytes(directory: &Path) -> Option<u128> {
-    let (path, mut disk) = (CString::new(directory.as_os_str().as_bytes()).ok()?, MaybeUninit::uninit());
-    // SAFETY: the path ends with a zero, and the call fills the structure if it succeeds.
-    let disk = unsafe { (libc::statvfs(path.as_ptr(), disk.as_mut_ptr()) == 0).then(|| disk.assume_init()) }?;
-    Some(u128::from(disk.f_bavail) * u128::from(disk.f_frsize))
+fn free_bytes(directory: &Path) -> Option<u64> {
+    rustix::fs::statvfs(directory).ok().map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
 /// Returns the resident memory of the process; `None` on systems other than Linux.
@@ -162,12 +156,17 @@ fn resident_bytes() -> Option<u64> {
     Some(line.trim().strip_suffix(" kB")?.parse::<u64>().ok()? << 10)
 }
 
-/// Returns how many descriptors the process has open, and how many it may have.
-fn open_files() -> (Option<libc::rlim_t>, Option<libc::rlim_t>) {
-    let limit = soft_limit();
+/// Returns how many descriptors the process has open.
+fn open_files() -> Option<u64> {
     match std::fs::read_dir("/dev/fd") {
-        Ok(open) => (Some(open.count() as libc::rlim_t), limit),
+        Ok(open) => Some(open.count() as u64),
         // Counting them takes one more.
-        Err(error) => (limit.filter(|_| error.raw_os_error() == Some(libc::EMFILE)), limit),
+        Err(error) => (Errno::from_io_error(&error) == Some(Errno::MFILE)).then(soft_limit),
     }
+}
+
+#[test]
+fn a_report_names_a_directory_that_is_no_utf_8() {
+    let directory = Path::new(std::ffi::OsStr::from_bytes(b"/a\xff\""));
+    assert_eq!(with_directory(&json!({"id": 7}), directory), r#"{"folder":"/a\udcff\"","id":7}"#);
 }

@@ -126,7 +126,7 @@ impl<M: Model> Conflict<M> {
         // The search that found `position` also knew later answers of operations that were pending then. Without
         // them the history up to `position` may be explained, but each shorter history certainly is.
         let low = ends.partition_point(|&end| position.is_some_and(|position| end < position));
-        // With a known place the cut is probably near, so the steps begin small and double. Without one this
+        // With a known position the cut is probably near, so the steps begin small and double. Without one this
         // is a bisection.
         let stride = if position.is_some() { 1 } else { count.max(1) };
         let stage = ConflictStage::Cut { low, high: ends.len().saturating_sub(1), ends, stride };

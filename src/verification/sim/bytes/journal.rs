@@ -7,7 +7,7 @@ use super::super::medium::{Damage, DiskFailed, SimulatedJournal, ValueJournal};
 use crate::base::protocol::Protocol;
 use crate::base::random::{Random, mix, scale};
 use crate::base::wal::{
-    FileAction, FileError, FileOperation, DirectoryAccess, MemoryFiles, Recovery, SyncPlan, Wal, WalError,
+    DirectoryAccess, FileAction, FileError, FileOperation, MemoryFiles, Recovery, SyncPlan, Wal, WalError,
     WalSettings,
 };
 use crate::base::wire::{Decode, Encode};

@@ -6,7 +6,7 @@ use crate::base::protocol::{Effect, Protocol};
 use crate::base::time::Instant;
 use crate::cluster::raft::{Raft, RaftEvent, RaftRecord, RaftRole, Term};
 use crate::verification::check::{ConsensusJudge, Violation};
-use crate::verification::sim::standard::raft::{RaftInside as _, recall, check_event, wrote};
+use crate::verification::sim::standard::raft::{RaftInside as _, check_event, recall, wrote};
 use crate::verification::sim::{LEADER, ProcessView, WorldWatch};
 
 /// A protocol that may contain records, events and machines of Raft.

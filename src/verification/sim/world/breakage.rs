@@ -19,23 +19,23 @@ where
     L: WorldLoad<P>,
     M: Medium<P>,
 {
-    /// Begins the fault at index `fault_index` of the plan.
-    pub(super) fn begin_fault(&mut self, fault_index: usize) {
-        let (kind, start) = (self.aim(fault_index), self.plan.faults[fault_index].start);
+    /// Begins the fault at this index of the plan.
+    pub(super) fn begin_fault(&mut self, index: usize) {
+        let (kind, start) = (self.aim(index), self.plan.faults[index].start);
         // Another process may lead when the fault ends, and it must end where it began.
-        self.active.insert(fault_index, kind.clone());
+        self.active.insert(index, kind.clone());
         let node = kind.node().and_then(|node| self.index(node));
         // The process does not exist, or a heal has ended this fault before it began.
-        if kind.node().is_some() && node.is_none_or(|node| self.processes[node].healed.has(fault_index, start)) {
+        if kind.node().is_some() && node.is_none_or(|node| self.processes[node].healed.has(index, start)) {
             return;
         }
         self.statistics.faults[kind.number()] += 1;
         self.note(TraceVerb::Begin, None, kind.node(), kind.number() as u64, None, &kind);
-        let mut random = stream(self.seed, RandomStream::Fault, self.plan.faults[fault_index].key);
+        let mut random = stream(self.seed, RandomStream::Fault, self.plan.faults[index].key);
         match (&kind, node) {
             (FaultKind::Heal { core }, _) => {
                 let core: Vec<usize> = core.iter().filter_map(|&node| self.index(node)).collect();
-                self.heal_processes(&core, fault_index);
+                self.heal_processes(&core, index);
             }
             (FaultKind::FalseEvidence { refused, .. }, Some(node)) => {
                 self.hint_peers(node, if *refused { PeerLink::Refused } else { PeerLink::Down });
@@ -50,14 +50,14 @@ where
                 self.statistics.rotted += u64::from(self.processes[node].journal.rot(&mut random));
             }
             (_, Some(node)) => self.apply_fault(node, &kind),
-            (_, None) => self.links.begin(fault_index, start, &kind, random),
+            (_, None) => self.links.begin(index, start, &kind, random),
         }
     }
 
-    /// Returns the fault at index `fault_index` of the plan, with `LEADER` and `VOTER` replaced by the processes for which
+    /// Returns the fault at this index of the plan, with `LEADER` and `VOTER` replaced by the processes for which
     /// they stand now.
-    fn aim(&self, fault_index: usize) -> FaultKind {
-        let fault = &self.plan.faults[fault_index];
+    fn aim(&self, index: usize) -> FaultKind {
+        let fault = &self.plan.faults[index];
         let mut random = stream(self.seed, RandomStream::Aim, fault.key);
         let drawn = NodeId(1 + random.below(self.processes.len().max(1) as u64));
         fault.kind.aimed(|node| match node {
@@ -66,13 +66,13 @@ where
         })
     }
 
-    /// Ends the fault at index `fault_index` of the plan.
-    pub(super) fn end_fault(&mut self, fault_index: usize) {
-        let Some(kind) = self.active.remove(&fault_index) else { return };
-        let start = self.plan.faults[fault_index].start;
+    /// Ends the fault at this index of the plan.
+    pub(super) fn end_fault(&mut self, index: usize) {
+        let Some(kind) = self.active.remove(&index) else { return };
+        let start = self.plan.faults[index].start;
         let node = kind.node().and_then(|node| self.index(node));
         // A heal has reset the counts of faults, so this end would be taken for that of a later fault.
-        if kind.node().is_some() && node.is_none_or(|node| self.processes[node].healed.has(fault_index, start)) {
+        if kind.node().is_some() && node.is_none_or(|node| self.processes[node].healed.has(index, start)) {
             return;
         }
         self.note(TraceVerb::End, None, kind.node(), kind.number() as u64, None, &kind);
@@ -82,8 +82,8 @@ where
             // Subtracted and not reset, because the clock has a drift of its own and other faults may add
             // theirs.
             (FaultKind::Drift { ppm, .. }, Some(node)) => self.drift(node, -ppm),
-            (_, Some(node)) => self.end_process_fault(node, &kind, self.plan.faults[fault_index].key),
-            (_, None) => self.links.end(fault_index, start, &kind),
+            (_, Some(node)) => self.end_process_fault(node, &kind, self.plan.faults[index].key),
+            (_, None) => self.links.end(index, start, &kind),
         }
     }
 
@@ -207,11 +207,11 @@ where
         }
     }
 
-    /// Repairs these processes and the links among them, by the fault at index `fault_index` of the plan. An empty `core`
+    /// Repairs these processes and the links among them, by the fault at this index of the plan. An empty `core`
     /// means all processes.
-    fn heal_processes(&mut self, core: &[usize], fault_index: usize) {
-        let key = self.plan.faults[fault_index].key;
-        let healed = HealedFaults { before: fault_index, began_before: Instant::from_nanos(self.now) };
+    fn heal_processes(&mut self, core: &[usize], index: usize) {
+        let key = self.plan.faults[index].key;
+        let healed = HealedFaults { before: index, began_before: Instant::from_nanos(self.now) };
         let members: Vec<bool> =
             (0..self.processes.len()).map(|node| core.is_empty() || core.contains(&node)).collect();
         // The links first: a process that starts below tells only the peers that it can reach.

@@ -69,7 +69,9 @@ impl Model for Set {
                 let Ok(position) = position else { return Some(state) };
                 Some(self.states.changed(state, |members| _ = members.remove(position)))
             }
-            Contains(element, reported) => (self.position(state, element).is_ok() == reported).then_some(state),
+            Contains(element, reported) => {
+                (self.position(state, element).is_ok() == reported).then_some(state)
+            }
             Members(seen) => (self.seen_as[seen as usize] == state).then_some(state),
         }
     }

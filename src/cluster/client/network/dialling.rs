@@ -1,0 +1,210 @@
+//! Connects to a member: dials all endpoints at once, and backs off while none answers.
+
+use std::os::fd::{AsRawFd, RawFd};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::JoinSet;
+
+use super::{Endpoints, NetworkTask, sleep_until};
+use crate::base::id::NodeId;
+use crate::base::system::{locked, now};
+use crate::base::time::Instant;
+use crate::base::wire::VERSION;
+use crate::cluster::net::{
+    self, Agreement, ConnectionParty, HandshakeError, HandshakeRefusal, Hello, MarkedDescriptor, Receiving,
+    Secret, Sending,
+};
+use crate::cluster::replica::asks::{CLIENTS_LIMIT, ReplicaError};
+
+const DIAL_MAX: Duration = Duration::from_secs(8);
+/// The delay between dialling one endpoint and dialling the next.
+const STAGGER: Duration = Duration::from_millis(4);
+/// The back-off after all endpoints have failed: its initial value and its maximum.
+const PAUSE_MIN: Duration = Duration::from_millis(2);
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+/// A request that has waited so long for any member is logged. Those that fail sooner end with an exception that
+/// says the same.
+const LOGGED_AFTER: Duration = Duration::from_secs(3);
+
+/// An established connection to a member.
+pub(super) struct OpenConnection {
+    pub(super) address: String,
+    pub(super) hello: Hello,
+    pub(super) socket: RawFd,
+    /// The version of frames that both ends speak.
+    pub(super) version: u16,
+    /// The version of the frames in which large requests are sent in parts, if the member can read parts.
+    pub(super) parts: Option<u16>,
+    pub(super) receiving: Receiving,
+    pub(super) sending: Sending,
+    /// Marks the socket's descriptor, so that a forked child closes its copy.
+    _mark: MarkedDescriptor,
+}
+
+/// An attempt to connect that is under way.
+pub(super) type DialResult = Pin<Box<dyn Future<Output = Result<OpenConnection, HandshakeError>> + Send>>;
+
+impl NetworkTask {
+    /// Dials all endpoints until one answers. Returns `None` if the client is closed.
+    pub(super) async fn find_member(&mut self, is_first: bool) -> Option<OpenConnection> {
+        let mut pause = PAUSE_MIN;
+        loop {
+            let (mut refusals, mut full) = (0, 0);
+            let mut why = String::new();
+            let mut dialling = self.dial_all_but(None);
+            loop {
+                // Requests keep arriving and expiring while no member answers.
+                let until = self.next_deadline(Instant::NEVER);
+                tokio::select! {
+                    dialled = dialling.join_next() => match dialled {
+                        Some(Ok(Ok(line))) => return Some(line),
+                        Some(Ok(Err((address, error)))) => {
+                            self.note_slow_dial(&error);
+                            locked(&self.shared.trouble).unreached.insert(address, error.to_string());
+                            full += usize::from(matches!(error, HandshakeError::ByPeer(HandshakeRefusal::Full)));
+                            if is_for_good(&error) {
+                                refusals += 1;
+                                why = error.to_string();
+                            }
+                        }
+                        Some(Err(_)) => {}
+                        None => break,
+                    },
+                    () = self.shared.wakeup.notified() => {}
+                    () = sleep_until(until) => {}
+                }
+                if !self.take_asks() {
+                    return None;
+                }
+                self.expire();
+            }
+            // One member may be set up wrongly. Only if all refuse the client is it useless to wait.
+            if refusals == self.addresses.len() {
+                self.give_up_all(&ReplicaError::Unauthorized(why));
+            } else if is_first && self.waits && full == self.addresses.len() {
+                // A client that had a connection waits for room instead, so that its watches go on.
+                self.give_up_all(&ReplicaError::Overloaded { limit: CLIENTS_LIMIT.into() });
+            } else if self.waits {
+                let first = self.waiting.first_key_value();
+                if first.is_some_and(|(_, pending)| now() - pending.asked > LOGGED_AFTER) {
+                    self.shared.log_unreached();
+                }
+            } else {
+                self.give_up_all(&ReplicaError::TimedOut);
+            }
+            // Members may have replaced the addresses that the user gave. The user's addresses are tried
+            // again too, because those from the members may be gone for good.
+            for address in &self.endpoints.addresses {
+                if !self.addresses.contains(address) {
+                    self.addresses.push(address.clone());
+                }
+            }
+            // The jitter keeps the clients of a failed member from all dialling at the same moment.
+            let wait = pause / 2 + Duration::from_nanos(self.random.below(pause.as_nanos() as u64));
+            pause = (pause * 2).min(PAUSE_MAX);
+            let until = now() + wait;
+            while now() < until {
+                let wake = self.next_deadline(until);
+                tokio::select! {
+                    () = self.shared.wakeup.notified() => {}
+                    () = sleep_until(wake) => {}
+                }
+                if !self.take_asks() {
+                    return None;
+                }
+                self.expire();
+            }
+        }
+    }
+
+    pub(super) fn note_slow_dial(&mut self, error: &HandshakeError) {
+        if matches!(error, HandshakeError::TooSlow) {
+            self.dial_timeout = (self.dial_timeout * 2).min(DIAL_MAX);
+        }
+    }
+
+    /// Dials all endpoints except `here`, each [`STAGGER`] after the one before. An endpoint is not waited
+    /// for before the next is dialled: leases may have only milliseconds to be attached to a new connection.
+    fn dial_all_but(&self, here: Option<&str>) -> JoinSet<Result<OpenConnection, (String, HandshakeError)>> {
+        let mut dialling = JoinSet::new();
+        let elsewhere = self.addresses.iter().filter(|address| Some(address.as_str()) != here);
+        for (position, address) in elsewhere.cloned().enumerate() {
+            let (endpoints, timeout) = (Arc::clone(&self.endpoints), self.dial_timeout);
+            dialling.spawn(async move {
+                if position > 0 {
+                    tokio::time::sleep(STAGGER * position as u32).await;
+                }
+                dial(&endpoints, &address, timeout).await.map_err(|error| (address, error))
+            });
+        }
+        dialling
+    }
+
+    /// Dials all endpoints except `here`, and resolves to the first connection that is established.
+    pub(super) fn dial_another(&self, here: &str) -> DialResult {
+        let mut dialling = self.dial_all_but(Some(here));
+        Box::pin(async move {
+            loop {
+                match dialling.join_next().await {
+                    Some(Ok(Ok(line))) => return Ok(line),
+                    Some(_) => {}
+                    None => return Err(HandshakeError::TooSlow),
+                }
+            }
+        })
+    }
+}
+
+pub(super) async fn dial(
+    endpoints: &Endpoints,
+    address: &str,
+    timeout: Duration,
+) -> Result<OpenConnection, HandshakeError> {
+    if let Some(secret) = &endpoints.secret {
+        // After an error the earlier secret is tried. If that is out of date, the members refuse it.
+        let _ = secret.reload(ConnectionParty::Client);
+    }
+    let reach = |secret: Option<Secret>| async move {
+        let mut stream = net::connect(address, endpoints.tls.as_ref()).await?;
+        // A forked child's copy of the socket would keep the connection, and so the locks, after this process
+        // has died.
+        let mark = MarkedDescriptor::of(stream.tcp());
+        let own = Hello {
+            party: ConnectionParty::Client,
+            cluster: endpoints.cluster.clone(),
+            id: NodeId(0),
+            name: String::new(),
+            address: String::new(),
+            formed: false,
+            observes: false,
+            members: Vec::new(),
+        };
+        let agreement = net::dial_in(&mut stream, &own, VERSION, secret.as_ref()).await?;
+        let parts = agreement.parts();
+        let Agreement { hello, version, .. } = agreement;
+        let (address, socket) = (address.to_owned(), stream.tcp().as_raw_fd());
+        let (receiving, sending) = stream.split();
+        Ok(OpenConnection { address, hello, socket, version, parts, receiving, sending, _mark: mark })
+    };
+    let reach = net::with_each_secret(endpoints.secret.as_ref(), reach);
+    tokio::time::timeout(timeout, reach).await.unwrap_or(Err(HandshakeError::TooSlow))
+}
+
+/// Whether dialling again would not help.
+fn is_for_good(refused: &HandshakeError) -> bool {
+    match refused {
+        HandshakeError::Here(refusal) | HandshakeError::ByPeer(refusal) => {
+            matches!(
+                refusal,
+                HandshakeRefusal::Secret | HandshakeRefusal::OtherCluster | HandshakeRefusal::Version { .. }
+            )
+        }
+        // TLS reports rejected certificates, at either end, as errors of these kinds.
+        HandshakeError::Network(error) => {
+            matches!(error.kind(), std::io::ErrorKind::PermissionDenied | std::io::ErrorKind::InvalidData)
+        }
+        HandshakeError::Encrypted => true,
+        HandshakeError::TooSlow | HandshakeError::Garbage(_) => false,
+    }
+}
