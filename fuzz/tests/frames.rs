@@ -4,7 +4,7 @@
 use bolero::TypeGenerator;
 use bytes::{Bytes, BytesMut};
 use coterie::base::wire::frame::{self, BadFrame, Frame};
-use fuzz::{Edit, bounded, spoil};
+use fuzz::{Edit, bounded, corrupt};
 
 const PAYLOAD_MAX: usize = 200;
 
@@ -52,7 +52,7 @@ fn frames_of_a_stream() {
         for part in &input.parts {
             part.write(&mut stream);
         }
-        spoil(&mut stream, &input.edits);
+        corrupt(&mut stream, &input.edits);
         let (frames, end) = bounded(stream.len(), || at_once(&stream));
         assert_eq!(in_pieces(&stream, &input.pieces), (frames.clone(), end));
         let mut written = Vec::new();
@@ -66,9 +66,9 @@ fn frames_of_a_stream() {
 }
 
 /// The frames up to the first invalid one, and the error.
-type Taken = (Vec<Frame>, Option<BadFrame>);
+type Decoded = (Vec<Frame>, Option<BadFrame>);
 
-fn at_once(stream: &[u8]) -> Taken {
+fn at_once(stream: &[u8]) -> Decoded {
     let mut rest = Bytes::copy_from_slice(stream);
     let mut frames = Vec::new();
     loop {
@@ -80,7 +80,7 @@ fn at_once(stream: &[u8]) -> Taken {
     }
 }
 
-fn in_pieces(stream: &[u8], pieces: &[u8]) -> Taken {
+fn in_pieces(stream: &[u8], pieces: &[u8]) -> Decoded {
     let (mut buffer, mut rest, mut frames) = (BytesMut::new(), stream, Vec::new());
     for piece in pieces.iter().cycle() {
         let (now, later) = rest.split_at((1 + usize::from(*piece)).min(rest.len()));

@@ -1,12 +1,13 @@
 //! Members in processes of their own, which are killed or stopped, or whose disk is full.
 
 use crate::client::{Client, Persistent, SECRET};
-use crate::group::{Scratch, eventually, free_peers, get_request, put_command, value};
+use crate::group::{eventually, free_peers, get_request, put_command, value};
 use crate::upgrade::writes_are_kept;
 use coterie::cluster::node::{Config, Member, SecretSource};
 use coterie::cluster::raft::RaftRole;
 use coterie::cluster::replica::Consistency;
 use coterie::cluster::replica::asks::{MemberAnswer, MemberRequest, MemberStatus};
+use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeMap;
 use std::env;
 use std::io::{Read, Write};
@@ -14,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
+use tempfile::TempDir;
 
 const MEMBER: &str = "COTERIE_TEST_MEMBER";
 
@@ -22,21 +24,23 @@ const MEMBER: &str = "COTERIE_TEST_MEMBER";
 #[test]
 fn a_member_in_a_process_of_its_own() {
     let Ok(settings) = env::var(MEMBER) else { return };
-    let [name, folder, peers] = settings.splitn(3, '|').collect::<Vec<_>>()[..] else { panic!("{settings}") };
+    let [name, directory, peers] = settings.splitn(3, '|').collect::<Vec<_>>()[..] else {
+        panic!("{settings}")
+    };
     let peers: BTreeMap<String, String> = peers
         .split(',')
         .filter_map(|peer| peer.split_once('='))
         .map(|(name, at)| (name.to_owned(), at.to_owned()))
         .collect();
-    let mut config = Config::new(name, Path::new(folder));
+    let mut config = Config::new(name, Path::new(directory));
     config.listen.clone_from(&peers[name]);
     config.peers = peers;
     config.secret = SecretSource::Bytes(SECRET.to_vec());
     config.snapshot_entries = 2_000;
     config.segment_bytes = 1 << 20;
     let tell = |failure: &dyn std::fmt::Display| {
-        let mut told = std::fs::File::create(Path::new(folder).with_extension("failure")).expect("a file");
-        write!(told, "{failure}").expect("written");
+        let mut file = std::fs::File::create(Path::new(directory).with_extension("failure")).expect("a file");
+        write!(file, "{failure}").expect("written");
     };
     let member = match Member::start(&config) {
         Ok(member) => member,
@@ -57,7 +61,7 @@ fn a_member_in_a_process_of_its_own() {
 }
 
 pub(crate) struct Processes {
-    scratch: Scratch,
+    scratch: TempDir,
     pub(crate) peers: BTreeMap<String, String>,
     children: BTreeMap<String, Child>,
     /// By member: the test binary of another build that runs the member.
@@ -76,13 +80,13 @@ impl Processes {
     /// Prepares members without starting them.
     pub(crate) fn prepare(count: usize) -> Self {
         let (children, builds) = (BTreeMap::new(), BTreeMap::new());
-        Self { scratch: Scratch::new("processes"), peers: free_peers(count), children, builds }
+        Self { scratch: TempDir::new().expect("a directory"), peers: free_peers(count), children, builds }
     }
 
     pub(crate) fn start_one(&mut self, name: &str) {
         let peers: Vec<String> = self.peers.iter().map(|(name, at)| format!("{name}={at}")).collect();
-        let folder = self.scratch.path().join(name);
-        let settings = format!("{name}|{}|{}", folder.display(), peers.join(","));
+        let directory = self.scratch.path().join(name);
+        let settings = format!("{name}|{}|{}", directory.display(), peers.join(","));
         let build = self.builds.get(name).cloned();
         let child = Command::new(build.unwrap_or_else(|| env::current_exe().expect("this binary")))
             .args([
@@ -117,11 +121,8 @@ impl Processes {
         child.wait().expect("gone");
     }
 
-    fn signal(&self, name: &str, signal: libc::c_int) {
-        let process = self.children[name].id() as libc::pid_t;
-        // SAFETY: it is a child process that has not been waited for, so its number belongs to no other
-        // process.
-        assert_eq!(unsafe { libc::kill(process, signal) }, 0);
+    fn signal(&self, name: &str, signal: Signal) {
+        kill_process(Pid::from_child(&self.children[name]), signal).expect("a child");
     }
 
     fn client(&self) -> Persistent {
@@ -157,8 +158,8 @@ fn status(address: &str) -> Option<MemberStatus> {
 
 /// Returns the number under a key, by a linearizable read.
 pub(crate) fn read(client: &mut Persistent, key: &str) -> Option<u64> {
-    let found = value(client.ask(&get_request(key, Consistency::Linearizable)))?;
-    Some(found.parse().expect("a number"))
+    let stored = value(client.ask(&get_request(key, Consistency::Linearizable)))?;
+    Some(stored.parse().expect("a number"))
 }
 
 #[test]
@@ -187,26 +188,26 @@ fn a_leader_that_stood_still_reads_nothing_old_when_it_goes_on() {
     client.command(&put_command("x", "1"));
     let leader = group.leader("");
     let mut stopped = Client::connect(&group.peers[&leader]).expect("a connection");
-    group.signal(&leader, libc::SIGSTOP);
+    group.signal(&leader, Signal::STOP);
     let others = group.peers.iter().filter(|(name, _)| **name != leader).map(|(_, address)| address.clone());
     let mut others = Persistent::new(others);
     others.command(&put_command("x", "2"));
     assert_ne!(group.leader(&leader), leader);
-    group.signal(&leader, libc::SIGCONT);
+    group.signal(&leader, Signal::CONT);
     for consistency in [Consistency::Lease, Consistency::Linearizable] {
-        let found = stopped.ask(get_request("x", consistency)).expect("up").expect("read");
-        assert_eq!(value(found).as_deref(), Some("2"), "{consistency:?}");
+        let answer = stopped.ask(get_request("x", consistency)).expect("up").expect("read");
+        assert_eq!(value(answer).as_deref(), Some("2"), "{consistency:?}");
     }
 }
 
 /// Mounts a small disk for a member that has not started. Returns `None` if no disk can be mounted here; then
 /// the test is skipped.
-fn give_a_small_disk(folder: &Path, bytes: usize) -> Option<SmallDisk> {
-    std::fs::create_dir_all(folder).expect("a folder");
+fn give_a_small_disk(directory: &Path, bytes: usize) -> Option<SmallDisk> {
+    std::fs::create_dir_all(directory).expect("a folder");
     let size = format!("size={bytes}");
-    let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", &size, "coterie"]).arg(folder).status();
+    let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", &size, "coterie"]).arg(directory).status();
     if mounted.is_ok_and(|status| status.success()) {
-        return Some(SmallDisk(folder.to_owned()));
+        return Some(SmallDisk(directory.to_owned()));
     }
     println!("skipped: no disk can be mounted here");
     None
@@ -238,8 +239,8 @@ impl Drop for SmallDisk {
 #[test]
 fn a_leader_whose_disk_is_full_hands_over_and_stops_and_comes_back_when_there_is_room() {
     let mut group = Processes::prepare(3);
-    let folder = group.scratch.path().join("c");
-    let Some(disk) = give_a_small_disk(&folder, 16 << 20) else { return };
+    let directory = group.scratch.path().join("c");
+    let Some(disk) = give_a_small_disk(&directory, 16 << 20) else { return };
     for name in ["a", "b", "c"] {
         group.start_one(name);
     }
@@ -253,7 +254,7 @@ fn a_leader_whose_disk_is_full_hands_over_and_stops_and_comes_back_when_there_is
         }
         (leader == "c").then_some(())
     });
-    assert!(folder.join("reserve").exists());
+    assert!(directory.join("reserve").exists());
     disk.fill(100_000);
     let (big, mut number) = ("x".repeat(100_000), 1);
     let ended = eventually("an end for want of room", || {
@@ -262,10 +263,10 @@ fn a_leader_whose_disk_is_full_hands_over_and_stops_and_comes_back_when_there_is
         client.command(&put_command("x", &number.to_string()));
         group.children.get_mut("c").expect("a process").try_wait().expect("a child")
     });
-    let told = || std::fs::read_to_string(folder.with_extension("failure")).expect("it has said why");
+    let reason = || std::fs::read_to_string(directory.with_extension("failure")).expect("it has said why");
     assert_eq!(ended.code(), Some(3));
-    assert!(told().contains("transferred its leadership and stopped; free disk space"), "{}", told());
-    assert!(!folder.join("reserve").exists(), "it was needed");
+    assert!(reason().contains("transferred its leadership and stopped; free disk space"), "{}", reason());
+    assert!(!directory.join("reserve").exists(), "it was needed");
     assert_ne!(group.leader("c"), "c");
     assert_eq!(read(&mut client, "x"), Some(number));
 
@@ -277,7 +278,7 @@ fn a_leader_whose_disk_is_full_hands_over_and_stops_and_comes_back_when_there_is
         group.children.get_mut("c").expect("a process").try_wait().expect("a child")
     });
     assert_eq!(ended.code(), Some(4));
-    assert!(told().contains("reserve could not be given"), "{}", told());
+    assert!(reason().contains("reserve could not be given"), "{}", reason());
     group.children.remove("c");
     disk.make_room();
     group.start_one("c");

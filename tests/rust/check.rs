@@ -1,4 +1,4 @@
-//! The judges find planted violations, and accept correct behaviour.
+//! The checkers find planted violations, and accept correct behaviour.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ fn violates(invariant: &str, verdict: Result<(), Violation>) {
     }
 }
 
-/// Returns a judge with this history: A leads term 1 and has committed two entries; B has both entries, C has
+/// Returns a checker with this history: A leads term 1 and has committed two entries; B has both entries, C has
 /// one.
 fn two_committed() -> ConsensusJudge {
     let mut judge = ConsensusJudge::default();
@@ -310,7 +310,7 @@ fn match_each_other(logs: &[Vec<LogEntryDigest>]) -> bool {
     logs.iter().all(|one| {
         logs.iter().all(|two| {
             let last_equal =
-                (0..one.len().min(two.len())).rev().find(|&place| one[place].term == two[place].term);
+                (0..one.len().min(two.len())).rev().find(|&offset| one[offset].term == two[offset].term);
             last_equal.is_none_or(|last| one[..=last] == two[..=last])
         })
     })

@@ -50,7 +50,7 @@ struct Sum {
 
 impl Sum {
     /// Returns whether the gaps are short enough for elections. An election takes messages and syncs, and a
-    /// few pauses when votes are split, but no member waits for a time-out.
+    /// few pauses when votes are split, but no member waits for a timeout.
     fn costs_an_election(&self) -> bool {
         self.gap_usual <= Duration::from_millis(50) && self.gap_most <= settings().election_timeout
     }
@@ -70,13 +70,13 @@ fn over_seeds(settings: &raft::RaftSettings) -> Sum {
         gaps.extend(run.gaps);
     }
     gaps.sort_unstable();
-    let at = |place: usize| gaps.get(place).copied().unwrap_or_default();
+    let at = |rank: usize| gaps.get(rank).copied().unwrap_or_default();
     (sum.gap_median, sum.gap_usual) = (at(gaps.len() / 2), at(gaps.len() * 99 / 100));
     sum.gap_most = at(gaps.len().saturating_sub(1));
     sum
 }
 
-/// Fail-over does not wait for an election time-out (300 ms here). It waits only for the lease, if one was
+/// Fail-over does not wait for an election timeout (300 ms here). It waits only for the lease, if one was
 /// granted.
 #[test]
 fn a_leader_that_dies_is_replaced_within_milliseconds() {
@@ -135,15 +135,15 @@ fn a_leader_that_is_cut_off_and_said_to_be_gone_serves_no_stale_read() {
 fn mutants_that_mix_the_two_promises_are_found() {
     let mut mixed = settings();
     mixed.mutant = Some(raft::RaftMutant::EvidenceEndsTheLease);
-    let found = (0..6).find_map(|seed| {
+    let caught = (0..6).find_map(|seed| {
         let failure = watch(&mut world(seed, &rumour_and_cut, mixed.clone())).err()?;
         Some((seed + 1, failure))
     });
-    let (worlds, failure) = found.expect("in its first worlds");
+    let (worlds, failure) = caught.expect("in its first worlds");
     println!("in world {worlds}: {}", failure.violation);
 }
 
-/// This bug is slow but safe, so no judge finds a violation.
+/// This bug is slow but safe, so no checker finds a violation.
 #[cfg(feature = "mutants")]
 #[test]
 fn a_mutant_whose_false_evidence_costs_more_than_an_election_is_found() {
@@ -170,7 +170,7 @@ fn world_of(
     faults: &dyn Fn(Duration) -> Vec<Fault>,
     raft: raft::RaftSettings,
 ) -> Replicated {
-    let starts = (0u32..).map(|place| FIRST + INTERVAL * place).take_while(|start| *start < WATCHED);
+    let starts = (0u32..).map(|number| FIRST + INTERVAL * number).take_while(|start| *start < WATCHED);
     world.faults = FaultPlan::new(starts.flat_map(faults));
     let clients = ClientWorkload {
         count: 6,

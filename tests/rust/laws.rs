@@ -41,7 +41,7 @@ pub(crate) trait Subject: Protocol + Clone + Debug + PartialEq + Promises {
     /// Law 3: checks that the records contain what the promise says. Records before the last checkpoint do
     /// not count.
     fn backs(records: &[Self::Record], to: NodeId, promise: &Self::Message) -> Result<(), String>;
-    /// Law 4: returns the decisions in an event, by place. No two members may decide differently.
+    /// Law 4: returns the decisions in an event, by slot. No two members may decide differently.
     fn decided(event: &Self::Event) -> Vec<(u64, String)>;
 }
 
@@ -106,10 +106,11 @@ fn the_laws_see_planted_bugs() {
     ];
     let mut unseen = Vec::new();
     for mutant in visible {
-        let place = RaftMutant::ALL.iter().position(|other| *other == mutant).expect("one of all") as u64 + 1;
+        let number =
+            RaftMutant::ALL.iter().position(|other| *other == mutant).expect("one of all") as u64 + 1;
         let breaks = |seed: &u64| {
             let run = || {
-                let mut world = World::<coterie::cluster::raft::Raft>::new(place << 32 | seed);
+                let mut world = World::<coterie::cluster::raft::Raft>::new(number << 32 | seed);
                 (0..3000).for_each(|_| world.step());
             };
             catch_unwind(AssertUnwindSafe(run)).is_err()
@@ -200,7 +201,7 @@ enum Kind {
     Checkpoint,
 }
 
-/// Returns the part of a journal that `start` gets: the records from the last checkpoint on.
+/// Returns the part of a write-ahead log that `start` gets: the records from the last checkpoint on.
 fn records_of<R: Clone>(journal: &[(R, Kind)]) -> Vec<R> {
     let start = journal.iter().rposition(|(_, kind)| *kind == Kind::Checkpoint).unwrap_or(0);
     journal[start..].iter().map(|(record, _)| record.clone()).collect()
@@ -494,10 +495,10 @@ impl<P: Subject> World<P> {
                 }
                 Effect::Notify(event) => {
                     reactions.extend(seat.machine.reaction(&event));
-                    for (place, what) in P::decided(&event) {
+                    for (slot, what) in P::decided(&event) {
                         self.seen.decisions += 1;
-                        let known = self.decided.entry(place).or_insert_with(|| what.clone());
-                        assert_eq!(*known, what, "law 4: two decisions at {place}");
+                        let known = self.decided.entry(slot).or_insert_with(|| what.clone());
+                        assert_eq!(*known, what, "law 4: two decisions at {slot}");
                     }
                 }
             }

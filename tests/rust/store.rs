@@ -1,6 +1,7 @@
 //! Compares the store with a simple model, repeats the bugs of other implementations, and checks its
 //! encoding.
 
+use crate::helpers::bytes;
 use crate::stores::Plain;
 use crate::wire::{bytes_of, hexadecimal};
 use bytes::Bytes;
@@ -8,7 +9,7 @@ use coterie::base::wire::{Decode, Encode, VERSION};
 use coterie::cluster::replica::{SnapshotPieces as _, StateMachine as _};
 use coterie::cluster::store::{
     CommandAnswer, Compare, ComparedValue, Comparison, EntryField, EventKind, HistoryExcess, KeyEntry,
-    KeyRange, LeaseTerms, OperationResult, Put, PutLease, QueuePurpose, RangeQuery, ReadAt, Response,
+    KeyRange, LeaseTerms, MaybeAnswer, OperationResult, Put, PutLease, QueuePurpose, RangeQuery, ReadAt,
     SEMANTICS, Sort, SortDirection, Store, StoreAnswer, StoreCommand, StoreLimits, StoreOperation,
     StoreQuery, StoreRefusal, WatchQuery, lock_key, place_key,
 };
@@ -18,10 +19,6 @@ use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::time::Duration;
-
-fn bytes(text: &str) -> Bytes {
-    Bytes::copy_from_slice(text.as_bytes())
-}
 
 // ── Random commands and queries ────────────────────────────────────────────────────────────────────────────
 
@@ -226,12 +223,12 @@ struct Twins {
     index: u64,
     /// The watches that wait, by token.
     watches: Vec<(u64, WatchQuery)>,
-    told: u64,
+    token: u64,
 }
 
 impl Twins {
     fn new(limits: StoreLimits) -> Self {
-        Self { store: Store::new(limits), plain: Plain::new(limits), index: 0, watches: Vec::new(), told: 0 }
+        Self { store: Store::new(limits), plain: Plain::new(limits), index: 0, watches: Vec::new(), token: 0 }
     }
 
     fn take(&mut self, step: Step) {
@@ -267,8 +264,8 @@ impl Twins {
         }
         self.index += 1;
         let answer = match self.store.execute(self.index, &command.to_bytes()) {
-            Response::Now(answer) => Some(StoreAnswer::from_bytes(answer, VERSION).expect("an answer")),
-            Response::Later => None,
+            MaybeAnswer::Now(answer) => Some(StoreAnswer::from_bytes(answer, VERSION).expect("an answer")),
+            MaybeAnswer::Later => None,
         };
         assert_eq!(answer, self.plain.operate(self.index, command), "{command:?}");
     }
@@ -286,15 +283,15 @@ impl Twins {
     }
 
     fn watch(&mut self, mut watch: WatchQuery) {
-        self.told += 1;
+        self.token += 1;
         if watch.from == 0 {
             watch.from = self.plain.revision() + 1;
         }
-        match self.store.watch(self.told, watch.clone()) {
-            Response::Now(answer) => self.watched(&watch, &answer),
-            Response::Later => {
+        match self.store.watch(self.token, watch.clone()) {
+            MaybeAnswer::Now(answer) => self.watched(&watch, &answer),
+            MaybeAnswer::Later => {
                 assert!(watch.wait);
-                self.watches.push((self.told, watch));
+                self.watches.push((self.token, watch));
             }
         }
     }
@@ -306,7 +303,7 @@ impl Twins {
             return;
         };
         let known = |entry: &KeyEntry| watch.previous && self.plain.knows(entry);
-        let expected = self.plain.told(watch, watch.from, *next, known);
+        let expected = self.plain.events_of(watch, watch.from, *next, known);
         assert_eq!(events, &expected, "{watch:?}");
         assert!(*next > watch.from || events.is_empty());
         assert!(*next <= self.plain.revision().max(watch.from) + 1);
@@ -341,7 +338,11 @@ impl Twins {
             self.watched(&watch, &answer);
         }
         for (_, watch) in &self.watches {
-            assert_eq!(self.plain.told(watch, watch.from, u64::MAX, |_| true), [], "{watch:?} was not told");
+            assert_eq!(
+                self.plain.events_of(watch, watch.from, u64::MAX, |_| true),
+                [],
+                "{watch:?} was not told"
+            );
         }
         let leases: Vec<(u64, LeaseTerms)> = self.store.leases().collect();
         assert_eq!(leases, self.plain.leases().collect::<Vec<_>>());
@@ -396,7 +397,7 @@ proptest! {
         comes_back(&command);
         comes_back(&query);
         let mut store = Store::default();
-        if let Response::Now(answer) = store.operate(1, command) {
+        if let MaybeAnswer::Now(answer) = store.operate(1, command) {
             comes_back(&answer);
         }
         comes_back(&store.query(&query));
@@ -409,7 +410,7 @@ proptest! {
         let before = store.contents();
         if let Err(refused) = StoreCommand::from_bytes(noise.clone().into(), VERSION) {
             let answer = StoreAnswer { revision: 1, reply: CommandAnswer::Refused(StoreRefusal::Malformed) };
-            prop_assert_eq!(store.execute(1, &noise.clone().into()), Response::Now(answer.to_bytes()), "{}", refused);
+            prop_assert_eq!(store.execute(1, &noise.clone().into()), MaybeAnswer::Now(answer.to_bytes()), "{}", refused);
             prop_assert_eq!(store.contents(), before);
         } else {
             store.execute(1, &noise.clone().into());
@@ -469,12 +470,12 @@ impl Log {
     #[track_caller]
     fn run(&mut self, command: StoreCommand) -> CommandAnswer {
         match self.give(command) {
-            Response::Now(answer) => answer.reply,
-            Response::Later => panic!("it waits"),
+            MaybeAnswer::Now(answer) => answer.reply,
+            MaybeAnswer::Later => panic!("it waits"),
         }
     }
 
-    fn give(&mut self, command: StoreCommand) -> Response<StoreAnswer> {
+    fn give(&mut self, command: StoreCommand) -> MaybeAnswer<StoreAnswer> {
         self.index += 1;
         self.store.operate(self.index, command)
     }
@@ -499,23 +500,23 @@ impl Log {
     fn acquire(&mut self, name: &str, lease: u64) -> Option<CommandAnswer> {
         let (name, value) = (bytes(name), Bytes::new());
         match self.give(StoreCommand::Acquire { name, lease, value, wait: true }) {
-            Response::Now(answer) => Some(answer.reply),
-            Response::Later => None,
+            MaybeAnswer::Now(answer) => Some(answer.reply),
+            MaybeAnswer::Later => None,
         }
     }
 
     /// Returns what a watch of this key is told from a revision on: values, and `None` for a deletion.
-    fn told(&self, key: &str, from: u64) -> Vec<(u64, Option<String>)> {
+    fn events_of(&self, key: &str, from: u64) -> Vec<(u64, Option<String>)> {
         let watch =
             WatchQuery { keys: KeyRange::One(bytes(key)), from, previous: false, wait: false, places: true };
         let CommandAnswer::Events { events, .. } = self.store.query(&StoreQuery::Watch(watch)).reply else {
             panic!("history should reach back to {from}")
         };
         let value = |entry: &KeyEntry| String::from_utf8_lossy(&entry.value).into_owned();
-        let told = events.iter().map(|event| {
+        let changes = events.iter().map(|event| {
             (event.entry.mod_revision, (event.kind == EventKind::Put).then(|| value(&event.entry)))
         });
-        told.collect()
+        changes.collect()
     }
 
     fn read(&self, key: &str, past: ReadAt) -> Result<Option<String>, StoreRefusal> {
@@ -551,7 +552,7 @@ fn etcd_18089_and_19179_a_watch_from_the_very_revision_of_a_compacted_deletion_i
         if restarts {
             log.restart();
         }
-        assert_eq!(log.told("k1", deleted), [(5, None), (6, Some("v6".to_owned()))]);
+        assert_eq!(log.events_of("k1", deleted), [(5, None), (6, Some("v6".to_owned()))]);
         assert_eq!(log.read("k1", ReadAt::At(deleted)), Ok(None));
         assert_eq!(
             log.read("k1", ReadAt::At(deleted - 1)),
@@ -588,12 +589,12 @@ proptest! {
     /// compaction left one member with another history.
     #[test]
     fn etcd_14571_members_that_replay_the_log_from_other_places_have_equal_digests(
-        commands in vec(command(), 1..80), places in vec(any::<prop::sample::Index>(), 0..4)
+        commands in vec(command(), 1..80), restarts in vec(any::<prop::sample::Index>(), 0..4)
     ) {
         let (mut straight, mut restarting) = (Log::default(), Log::default());
-        let places: Vec<usize> = places.iter().map(|place| place.index(commands.len())).collect();
-        for (place, command) in commands.into_iter().enumerate() {
-            if places.contains(&place) {
+        let restarts: Vec<usize> = restarts.iter().map(|position| position.index(commands.len())).collect();
+        for (position, command) in commands.into_iter().enumerate() {
+            if restarts.contains(&position) {
                 restarting.restart();
             }
             prop_assert_eq!(straight.give(command.clone()), restarting.give(command));
@@ -809,7 +810,7 @@ fn jepsen_a_watch_from_revision_0_begins_with_what_comes_next() {
     log.put("k", "before");
     let watch =
         WatchQuery { keys: KeyRange::One(bytes("k")), from: 0, previous: true, wait: true, places: true };
-    assert_eq!(log.store.watch(1, watch.clone()), Response::Later);
+    assert_eq!(log.store.watch(1, watch.clone()), MaybeAnswer::Later);
     log.put("other", "");
     assert_eq!(log.store.take_watched(), []);
     log.put("k", "after");
@@ -820,7 +821,7 @@ fn jepsen_a_watch_from_revision_0_begins_with_what_comes_next() {
     assert_eq!(events.len(), 1);
     assert_eq!(events[0].entry.value, "after");
     assert_eq!(events[0].previous.as_ref().map(|entry| &entry.value[..]), Some(&b"before"[..]));
-    assert_eq!((log.store.watch(1, watch), log.store.watches()), (Response::Later, 1));
+    assert_eq!((log.store.watch(1, watch), log.store.watches()), (MaybeAnswer::Later, 1));
     log.store.forget(1);
     assert_eq!(log.store.watches(), 0);
 }
@@ -872,7 +873,9 @@ fn what_is_too_large_is_refused_and_history_is_bounded() {
         Log::with(StoreLimits { request_bytes_max: 100, revisions_max: 10, ..StoreLimits::default() });
     let large = StoreCommand::Put(Put::new(bytes("k"), bytes(&"x".repeat(100))));
     let size = large.to_bytes().len() as u64;
-    let Response::Now(refused) = log.store.execute(1, &large.to_bytes()) else { panic!("it does not wait") };
+    let MaybeAnswer::Now(refused) = log.store.execute(1, &large.to_bytes()) else {
+        panic!("it does not wait")
+    };
     let refused = StoreAnswer::from_bytes(refused, VERSION).expect("an answer");
     assert_eq!(refused.refusal(), Some(StoreRefusal::TooLarge { bytes: size, limit: 100 }));
     for n in 0..100 {
@@ -918,10 +921,10 @@ fn version_1_of_the_store_is_written_as_it_always_was() {
     for (name, command) in examples_of_commands() {
         written.insert(format!("command {name}"), hexadecimal(&command.to_bytes()));
         match log.give(command) {
-            Response::Now(answer) => {
+            MaybeAnswer::Now(answer) => {
                 written.insert(format!("answer {name}"), hexadecimal(&answer.to_bytes()));
             }
-            Response::Later => assert_eq!(name, "acquire, and wait"),
+            MaybeAnswer::Later => assert_eq!(name, "acquire, and wait"),
         }
     }
     for (name, query) in examples_of_queries() {

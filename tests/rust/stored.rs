@@ -1,10 +1,11 @@
-//! Standard worlds of a store hold, and their judge finds planted bugs. Further tests check single guarantees
+//! Standard worlds of a store hold, and their checker finds planted bugs. Further tests check single guarantees
 //! for clients.
 
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::helpers::{bytes, ms};
 use crate::stores::{self as stored, Scenario, StoreHost};
 use coterie::base::id::{NodeId, RequestId};
 use coterie::base::protocol::Application;
@@ -123,13 +124,13 @@ fn mutants_of_the_store_are_found() {
     const LIMIT: u64 = 300;
     let find =
         |name: String, run: &dyn Fn(Scenario) -> Result<(), coterie::verification::sim::WorldFailure>| {
-            let found =
+            let caught =
                 (0..LIMIT).find_map(|seed| run(Scenario::new(seed)).err().map(|failure| (seed + 1, failure)));
-            let (worlds, failure) = found.unwrap_or_else(|| panic!("{name} is not seen in {LIMIT} worlds"));
+            let (worlds, failure) = caught.unwrap_or_else(|| panic!("{name} is not seen in {LIMIT} worlds"));
             println!("{name}: seen in world {worlds}: {}", failure.violation.invariant);
         };
-    for (place, mutant) in store::StoreMutant::ALL.iter().enumerate() {
-        find(format!("{mutant:?}"), &|scenario| stored::run_mutant(scenario, place + 1, HORIZON + EPILOGUE));
+    for (index, mutant) in store::StoreMutant::ALL.iter().enumerate() {
+        find(format!("{mutant:?}"), &|scenario| stored::run_mutant(scenario, index + 1, HORIZON + EPILOGUE));
     }
     for mutant in replica::ReplicaMutant::ALL {
         find(format!("{mutant:?}"), &|mut scenario: Scenario| {
@@ -146,14 +147,6 @@ type Small = World<Replica, StoreHost, (), ()>;
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
 const C: NodeId = NodeId(3);
-
-const fn ms(milliseconds: u64) -> Duration {
-    Duration::from_millis(milliseconds)
-}
-
-fn bytes(text: &str) -> Bytes {
-    Bytes::copy_from_slice(text.as_bytes())
-}
 
 /// Three members, one of which leads.
 struct Cluster {

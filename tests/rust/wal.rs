@@ -1,9 +1,9 @@
-//! After any crash the journal has everything that was synced, and damage is reported.
+//! After any crash the write-ahead log has everything that was synced, and damage is reported.
 
 use coterie::base::id::NodeId;
 use coterie::base::random::Random;
 use coterie::base::wal::{
-    FileAction, FileError, FileErrorReason, FileOperation, FolderAccess, MemoryFiles, Recovery, SyncPlan,
+    DirectoryAccess, FileAction, FileError, FileErrorReason, FileOperation, MemoryFiles, Recovery, SyncPlan,
     Wal, WalError, WalSettings,
 };
 use coterie::base::wire::{Encode, VERSION};
@@ -61,7 +61,7 @@ fn rot_is_an_error_or_harmless_and_never_a_shorter_journal() {
 }
 
 #[test]
-fn an_empty_folder_is_an_empty_journal() {
+fn an_empty_directory_is_an_empty_journal() {
     let mut files = MemoryFiles::new();
     let (mut wal, recovery) = open(&mut files);
     assert_eq!(recovery, Recovery::default());
@@ -179,8 +179,8 @@ fn rebello_2020_after_a_failed_sync_a_restart_writes_again_what_only_the_page_ca
         }
         files.fail_next(FileAction::Sync);
         wal.end_sync(failing.run(&mut files)).expect_err("the sync failed");
-        // Sync the names in the folder, which are not part of this test.
-        files.sync_folder().expect("synced");
+        // Sync the names in the directory, which are not part of this test.
+        files.sync_directory().expect("synced");
         let mut without_power = files.clone();
         without_power.crash(|bound| bound - 1);
         without_power.crash(|bound| bound - 1);
@@ -257,8 +257,8 @@ fn a_missing_segment_is_an_error() {
     assert_eq!(error, WalError::Missing { segment: "0000000000000003.wal".to_owned() });
 }
 
-/// The numbers of segments are limited. If the files of a journal are renumbered to the last numbers, the
-/// journal can be read, but accepts no record that the next start would not find.
+/// The numbers of segments are limited. If the files of a write-ahead log are renumbered to the last numbers, the
+/// write-ahead log can be read, but accepts no record that the next start would not find.
 #[test]
 fn whoever_renumbers_a_journal_to_the_end_of_numbers_gets_nothing_written_that_is_lost() {
     let last: u64 = 1 << 62;
@@ -300,7 +300,7 @@ fn renumber(files: &mut MemoryFiles, number: u64) {
     files.create(&file, 0).expect("it is not there");
     files.write(&file, 0, &bytes).expect("the disk has room");
     files.sync(&file).expect("the disk is sound");
-    files.sync_folder().expect("the disk is sound");
+    files.sync_directory().expect("the disk is sound");
 }
 
 #[test]
@@ -314,8 +314,8 @@ fn stale_bytes_of_another_segment_are_never_read() {
         }
         (files, wal)
     };
-    // The disk had an older journal before it was wiped. The third batch of that journal's first segment now
-    // lies right behind the new journal's checkpoint, and has the number that is expected there.
+    // The disk had an older write-ahead log before it was wiped. The third batch of that log's first segment now
+    // lies right behind the new write-ahead log's checkpoint, and has the number that is expected there.
     let (mut wiped, _) = journal(&[b"one", b"two", b"stale"]);
     let old = wiped.read("0000000000000001.wal").expect("three batches");
     // In the old file, a mark follows the batch.
@@ -495,14 +495,14 @@ fn files_of_others_are_left_alone() {
     assert_eq!(files.list().expect("listed").len(), 5);
 }
 
-/// The fuzz target `a_folder_of_segments` has found this case.
+/// The fuzz target `a_directory_of_segments` has found this case.
 #[test]
 fn numbers_that_no_journal_reaches_are_none_of_ours() {
     let (files, _) = with_an_old_journal();
     let journal = files.clone().read("0000000000000001.wal").expect("read");
-    let forged = |place: usize| {
+    let forged = |offset: usize| {
         let mut header = journal[..32].to_vec();
-        header[place..place + 8].copy_from_slice(&u64::MAX.to_le_bytes());
+        header[offset..offset + 8].copy_from_slice(&u64::MAX.to_le_bytes());
         let checksum = crc32c::crc32c(&header[12..]);
         header[8..12].copy_from_slice(&checksum.to_le_bytes());
         header
@@ -577,7 +577,7 @@ fn braft_461_462_disk_full_while_the_checkpoint_is_written_keeps_the_old_log() {
         let (_, recovery) = open(&mut files);
         assert_eq!(bytes(&recovery), OLD);
     }
-    // Without a power loss the journal is the same. Recovery has deleted the file that was begun, so there is
+    // Without a power loss the write-ahead log is the same. Recovery has deleted the file that was begun, so there is
     // room again.
     let (mut wal, recovery) = open(&mut files);
     assert_eq!(bytes(&recovery), OLD);
@@ -629,8 +629,8 @@ fn hashicorp_661_what_is_one_record_is_never_there_by_half() {
         }
         files.crash(|bound| random.below(bound));
         let (_, recovery) = open(&mut files);
-        let found: Vec<usize> = bytes(&recovery).iter().map(Vec::len).collect();
-        assert!(found.is_empty() || found == [21, 3000], "seed {seed}: {found:?}");
+        let lengths: Vec<usize> = bytes(&recovery).iter().map(Vec::len).collect();
+        assert!(lengths.is_empty() || lengths == [21, 3000], "seed {seed}: {lengths:?}");
     }
 }
 
@@ -650,7 +650,7 @@ fn with_an_old_journal() -> (MemoryFiles, Wal) {
 /// Returns the files after a crash at each step of a checkpoint's sync, with many random outcomes, and
 /// whether the sync was acknowledged.
 fn every_crash_during_a_checkpoint() -> impl Iterator<Item = (MemoryFiles, bool)> {
-    (0..9).flat_map(|place| {
+    (0..9).flat_map(|steps| {
         (0..40).map(move |seed| {
             let (mut files, mut wal) = with_an_old_journal();
             wal.append(b"never written, because the checkpoint has it").expect("queued");
@@ -658,7 +658,7 @@ fn every_crash_during_a_checkpoint() -> impl Iterator<Item = (MemoryFiles, bool)
             let mut sync = wal.begin_sync().expect("a checkpoint is queued");
             assert_eq!(sync.operations().len(), 8);
             let mut more = true;
-            for _ in 0..place {
+            for _ in 0..steps {
                 more = more && sync.step(&mut files).expect("done");
             }
             let mut random = Random::new(seed);
@@ -669,9 +669,9 @@ fn every_crash_during_a_checkpoint() -> impl Iterator<Item = (MemoryFiles, bool)
 }
 
 fn old_or_new(recovery: &Recovery) -> bool {
-    let found = bytes(recovery);
-    assert!(found == OLD || found == [NEW], "{found:?}");
-    found == [NEW]
+    let records = bytes(recovery);
+    assert!(records == OLD || records == [NEW], "{records:?}");
+    records == [NEW]
 }
 
 fn open(files: &mut MemoryFiles) -> (Wal, Recovery) {
@@ -702,7 +702,7 @@ fn bytes(recovery: &Recovery) -> Vec<Vec<u8>> {
     recovery.records.iter().map(|record| record.bytes.to_vec()).collect()
 }
 
-/// A simple model of the journal that keeps all records in memory. The test compares the journal with it.
+/// A simple model of the write-ahead log that keeps all records in memory. The test compares the real one with it.
 #[derive(Default)]
 struct Journal {
     /// All records that were written and not lost. `true` marks a checkpoint.
@@ -713,12 +713,12 @@ struct Journal {
 }
 
 impl Journal {
-    /// Runs one process: opens the journal (sometimes with crashes meanwhile), writes to it, and ends with a
-    /// crash or a kill. Returns whether the journal had a torn end.
+    /// Runs one process: opens the write-ahead log (sometimes with crashes meanwhile), writes to it, and ends with a
+    /// crash or a kill. Returns whether the write-ahead log had a torn end.
     fn live(&mut self, files: &mut MemoryFiles, random: &mut Random, seed: u64) -> bool {
         while random.below(3) == 0 {
             files.halt_after(random.below(8));
-            // An error means that the process died while it opened the journal. Otherwise it dies without
+            // An error means that the process died while it opened the write-ahead log. Otherwise it dies without
             // having written anything.
             let died = Wal::open(files, SMALL);
             assert!(matches!(died, Ok(_) | Err(WalError::Disk(_))), "seed {seed}: {died:?}");
@@ -739,11 +739,11 @@ impl Journal {
     }
 
     fn compare(&mut self, recovery: &Recovery, seed: u64) {
-        let found = bytes(recovery);
+        let records = bytes(recovery);
         let fits = |end: &usize| {
             let kept = &self.records[..*end];
             let start = kept.iter().rposition(|(checkpoint, _)| *checkpoint).unwrap_or(0);
-            kept[start..].iter().map(|(_, bytes)| bytes).eq(found.iter())
+            kept[start..].iter().map(|(_, bytes)| bytes).eq(records.iter())
         };
         let end = (self.durable..=self.records.len()).find(fits);
         let end = end.unwrap_or_else(|| {
@@ -752,7 +752,7 @@ impl Journal {
                 "seed {seed}: {} durable of {}, found {:?}",
                 self.durable,
                 self.records.len(),
-                lengths(&found)
+                lengths(&records)
             )
         });
         self.records.truncate(end);

@@ -83,15 +83,15 @@ proptest! {
         for (kind, payload) in payloads.iter().enumerate() {
             frame::write(kind as u8, 0, &mut stream, |out| out.extend_from_slice(payload));
         }
-        let (mut buffer, mut found) = (BytesMut::new(), Vec::new());
+        let (mut buffer, mut received) = (BytesMut::new(), Vec::new());
         for piece in stream.chunks(piece) {
             buffer.extend_from_slice(piece);
             while let Some(frame) = frame::take(&mut buffer, 100).expect("sound frames") {
-                prop_assert_eq!(usize::from(frame.kind), found.len());
-                found.push(frame.payload.to_vec());
+                prop_assert_eq!(usize::from(frame.kind), received.len());
+                received.push(frame.payload.to_vec());
             }
         }
-        prop_assert_eq!(found, payloads);
+        prop_assert_eq!(received, payloads);
         prop_assert!(buffer.is_empty());
     }
 
@@ -305,7 +305,7 @@ enum Example {
     Record(RaftRecord),
     Value(WireValue),
     Frame(Frame),
-    /// The first segment of a journal with these records, each synced.
+    /// The first segment of a write-ahead log with these records, each synced.
     Segment(Vec<RaftRecord>),
 }
 
@@ -341,9 +341,9 @@ impl Example {
             }
             Self::Segment(records) => {
                 let mut files = MemoryFiles::new();
-                coterie::base::wal::FolderAccess::create(&mut files, "0000000000000001.wal", 0)
+                coterie::base::wal::DirectoryAccess::create(&mut files, "0000000000000001.wal", 0)
                     .expect("created");
-                coterie::base::wal::FolderAccess::write(&mut files, "0000000000000001.wal", 0, &bytes)
+                coterie::base::wal::DirectoryAccess::write(&mut files, "0000000000000001.wal", 0, &bytes)
                     .expect("written");
                 let (_, recovery) = Wal::open(&mut files, WalSettings::default()).expect("a sound journal");
                 assert_eq!(recovery.decode::<RaftRecord>().as_ref(), Ok(records), "{name}");

@@ -1,10 +1,10 @@
-//! A simulated folder in memory, which loses data in a crash as a real disk does.
+//! A simulated directory in memory, which loses data in a crash as a real disk does.
 
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::segment::SECTOR;
-use super::{FileAction, FileError, FileErrorReason, FolderAccess};
+use super::{DirectoryAccess, FileAction, FileError, FileErrorReason};
 
 /// Files in memory that separate durable data from data that is not synced yet, and simulate the faults of
 /// disks.
@@ -18,7 +18,7 @@ pub struct MemoryFiles {
     durable: BTreeMap<String, FileId>,
     /// The present names.
     names: BTreeMap<String, FileId>,
-    /// The changes of names since the folder was last synced: the file that was created, or `None` for a
+    /// The changes of names since the directory was last synced: the file that was created, or `None` for a
     /// removal.
     name_changes: Vec<(String, Option<FileId>)>,
     born: u64,
@@ -59,19 +59,19 @@ struct FileWrite {
 }
 
 impl MemoryFiles {
-    /// Returns an empty folder.
+    /// Returns an empty directory.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Returns an empty folder on a disk that allocates the space of its files in advance.
+    /// Returns an empty directory on a disk that allocates the space of its files in advance.
     pub fn preallocating() -> Self {
         Self { preallocates: true, ..Self::default() }
     }
 
     /// Simulates a power failure. A random part of the data that was not synced survives: of each file,
     /// either a prefix of the writes with the last one torn, or any sectors of any writes; of the changes of
-    /// names, any. (A killed process loses nothing: to simulate that, just drop the journal.)
+    /// names, any. (A killed process loses nothing: to simulate that, just drop the write-ahead log.)
     pub fn crash(&mut self, mut below: impl FnMut(u64) -> u64) {
         for file in self.files.values_mut() {
             file.lose(&mut below);
@@ -120,14 +120,14 @@ impl MemoryFiles {
     /// Flips one bit of a file, durably. Returns whether the file has a byte at this offset.
     pub fn flip(&mut self, file: &str, offset: u64, bit: u8) -> bool {
         let Some(file) = self.durable.get(file).and_then(|id| self.files.get_mut(id)) else { return false };
-        let mut found = false;
+        let mut is_flipped = false;
         for bytes in [&mut file.durable, &mut file.bytes] {
             if let Some(byte) = bytes.get_mut(offset as usize) {
                 *byte ^= 1 << (bit % 8);
-                found = true;
+                is_flipped = true;
             }
         }
-        found
+        is_flipped
     }
 
     /// Sets the capacity of the disk, in bytes; `None`: unlimited. A write that does not fit takes effect in
@@ -149,7 +149,7 @@ impl MemoryFiles {
     }
 
     /// Makes the disk report success for operations of this kind without doing them. Affects only
-    /// [`FileAction::Sync`] and [`FileAction::SyncFolder`], because other omissions are noticed at once. This
+    /// [`FileAction::Sync`] and [`FileAction::SyncDirectory`], because other omissions are noticed at once. This
     /// lets a test check that its own checks notice lost data.
     pub fn ignore(&mut self, action: FileAction) {
         self.ignored.insert(action);
@@ -188,8 +188,8 @@ impl MemoryFiles {
     }
 
     fn find(&mut self, action: FileAction, name: &str) -> Result<&mut MemoryFile, FileError> {
-        let found = self.names.get(name).and_then(|id| self.files.get_mut(id));
-        found.ok_or_else(|| failed(action, name, "no such file"))
+        let stored = self.names.get(name).and_then(|id| self.files.get_mut(id));
+        stored.ok_or_else(|| failed(action, name, "no such file"))
     }
 
     fn free(&self) -> u64 {
@@ -205,7 +205,7 @@ impl MemoryFiles {
     }
 }
 
-impl FolderAccess for MemoryFiles {
+impl DirectoryAccess for MemoryFiles {
     fn list(&mut self) -> Result<Vec<String>, FileError> {
         self.begin(FileAction::List, "")?;
         Ok(self.names.keys().cloned().collect())
@@ -218,8 +218,8 @@ impl FolderAccess for MemoryFiles {
 
     fn length(&mut self, file: &str) -> Result<u64, FileError> {
         self.begin(FileAction::Read, file)?;
-        let found = self.find(FileAction::Read, file)?;
-        Ok(found.bytes.len().max(found.room) as u64)
+        let stored = self.find(FileAction::Read, file)?;
+        Ok(stored.bytes.len().max(stored.room) as u64)
     }
 
     fn create(&mut self, file: &str, room: u64) -> Result<(), FileError> {
@@ -244,23 +244,23 @@ impl FolderAccess for MemoryFiles {
     fn write(&mut self, file: &str, offset: u64, bytes: &[u8]) -> Result<(), FileError> {
         self.begin(FileAction::Write, file)?;
         let free = self.free();
-        let found = self.find(FileAction::Write, file)?;
-        let end = (found.takes() as u64).saturating_add(free);
+        let stored = self.find(FileAction::Write, file)?;
+        let end = (stored.takes() as u64).saturating_add(free);
         // Disks allocate whole sectors.
         let fits = if end < offset + bytes.len() as u64 { end - end % SECTOR as u64 } else { end };
         let fitting = bytes.len().min(fits.saturating_sub(offset) as usize);
-        found.change(FileWrite { offset: offset as usize, bytes: bytes[..fitting].to_vec() });
+        stored.change(FileWrite { offset: offset as usize, bytes: bytes[..fitting].to_vec() });
         if fitting < bytes.len() { Err(full(FileAction::Write, file)) } else { Ok(()) }
     }
 
     fn sync(&mut self, file: &str) -> Result<(), FileError> {
         let (halted, lies) = (self.is_halted(), self.ignored.contains(&FileAction::Sync));
         let begun = self.begin(FileAction::Sync, file);
-        let found = self.find(FileAction::Sync, file)?;
+        let stored = self.find(FileAction::Sync, file)?;
         if let Err(error) = begun {
             // A killed process has not called sync, so its writes are still pending.
             if !halted {
-                found.abandon();
+                stored.abandon();
             }
             return Err(error);
         }
@@ -268,14 +268,14 @@ impl FolderAccess for MemoryFiles {
             return Ok(());
         }
         // This sync skips them, because their pages count as clean.
-        found.abandoned.clear();
-        found.write_back();
+        stored.abandoned.clear();
+        stored.write_back();
         Ok(())
     }
 
-    fn sync_folder(&mut self) -> Result<(), FileError> {
-        self.begin(FileAction::SyncFolder, "")?;
-        if self.ignored.contains(&FileAction::SyncFolder) {
+    fn sync_directory(&mut self) -> Result<(), FileError> {
+        self.begin(FileAction::SyncDirectory, "")?;
+        if self.ignored.contains(&FileAction::SyncDirectory) {
             return Ok(());
         }
         for (name, file) in std::mem::take(&mut self.name_changes) {
@@ -327,12 +327,12 @@ impl MemoryFile {
         pending.append(&mut self.pending);
         let in_order = below(2) == 0;
         let kept = below(pending.len() as u64 + 1) as usize;
-        for (place, mut change) in pending.into_iter().enumerate() {
+        for (position, mut change) in pending.into_iter().enumerate() {
             if !in_order {
                 change.scatter(&mut self.durable, below);
-            } else if place < kept {
+            } else if position < kept {
                 change.apply(&mut self.durable);
-            } else if place == kept {
+            } else if position == kept {
                 // The write is torn between two sectors.
                 let end = change.offset + below(change.bytes.len() as u64 + 1) as usize;
                 change.bytes.truncate((end - end % SECTOR).saturating_sub(change.offset));

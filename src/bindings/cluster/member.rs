@@ -14,7 +14,7 @@ use pyo3::types::{PyBool, PyBytes, PyDict, PyList};
 use super::client::ClientCore;
 use crate::bindings::errors;
 use crate::cluster::client::{Endpoints, Local};
-use crate::cluster::net::{Authority, Pem};
+use crate::cluster::net::{Authority, CertificateSummary, Pem};
 use crate::cluster::node::{
     self, Certificates, Config, Member, MemberFailure, MemberPart, SecretSource, StartError,
 };
@@ -69,7 +69,7 @@ pub(in crate::bindings) fn endpoints(
     // A host name that cannot be resolved now may be resolved later, so it does not count as a loopback
     // address.
     let is_loopback = |address: &String| {
-        address.to_socket_addrs().is_ok_and(|mut found| found.all(|address| address.ip().is_loopback()))
+        address.to_socket_addrs().is_ok_and(|mut resolved| resolved.all(|address| address.ip().is_loopback()))
     };
     let loopback = tls.is_none() && addresses.iter().all(is_loopback);
     let secret = secret.load(&cluster, loopback).map_err(errors::config)?;
@@ -118,19 +118,19 @@ impl MemberCore {
     /// Return the status of the member, in plain values.
     fn status<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
         let status = py.detach(|| self.member.status());
-        let told = PyDict::new(py);
-        told.set_item("id", status.member.id.0)?;
-        told.set_item("name", &status.member.name)?;
-        told.set_item("role", part(status.part))?;
-        told.set_item("term", status.member.term)?;
-        told.set_item("leader", status.member.leader.map(|leader| leader.0))?;
-        told.set_item("last", status.member.last)?;
-        told.set_item("commit", status.member.commit)?;
-        told.set_item("applied", status.member.applied)?;
-        told.set_item("pending", status.member.pending)?;
-        told.set_item("address", &status.address)?;
-        told.set_item("revision", status.revision)?;
-        told.set_item("syncs", status.syncs)?;
+        let fields = PyDict::new(py);
+        fields.set_item("id", status.member.id.0)?;
+        fields.set_item("name", &status.member.name)?;
+        fields.set_item("role", part(status.part))?;
+        fields.set_item("term", status.member.term)?;
+        fields.set_item("leader", status.member.leader.map(|leader| leader.0))?;
+        fields.set_item("last", status.member.last)?;
+        fields.set_item("commit", status.member.commit)?;
+        fields.set_item("applied", status.member.applied)?;
+        fields.set_item("pending", status.member.pending)?;
+        fields.set_item("address", &status.address)?;
+        fields.set_item("revision", status.revision)?;
+        fields.set_item("syncs", status.syncs)?;
         let members = PyList::empty(py);
         for member in &status.members {
             let each = PyDict::new(py);
@@ -141,13 +141,13 @@ impl MemberCore {
             each.set_item("connected", status.connected.contains(&member.id))?;
             members.append(each)?;
         }
-        told.set_item("members", members)?;
+        fields.set_item("members", members)?;
         let network = PyDict::new(py);
         for (name, count) in status.network.each() {
             network.set_item(name, count)?;
         }
-        told.set_item("network", network)?;
-        Ok(told)
+        fields.set_item("network", network)?;
+        Ok(fields)
     }
 
     /// Return the error with which the member has stopped by itself, if it has.
@@ -214,7 +214,7 @@ fn failed(py: Python<'_>, failure: &MemberFailure) -> PyErr {
     }
 }
 
-/// Discard everything behind the first damage in a member's journal. Return where that was, if anywhere.
+/// Discard everything behind the first damage in a member's write-ahead log. Return where that was, if anywhere.
 #[shielded]
 #[pyfunction]
 pub(in crate::bindings) fn accept_loss(
@@ -224,7 +224,7 @@ pub(in crate::bindings) fn accept_loss(
     py.detach(|| node::accept_loss(&data_dir)).map_err(|error| start_error(py, &error))
 }
 
-/// The data of a stopped member, read from its folder.
+/// The data of a stopped member, read from its directory.
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(in crate::bindings) struct StoppedMember(node::StoppedMember);
 
@@ -238,12 +238,12 @@ impl StoppedMember {
             .map_err(|error| start_error(py, &error))
     }
 
-    /// Return whether the folder says under which quota its log is applied.
+    /// Return whether the directory says under which quota its log is applied.
     fn knows_quota(&self) -> bool {
         self.0.knows_quota
     }
 
-    /// Return the member's name, whether its folder has all acknowledged writes, the term and the index of its
+    /// Return the member's name, whether its directory has all acknowledged writes, the term and the index of its
     /// last entry, and the revision.
     fn describe(&self) -> (&str, bool, u64, u64, u64) {
         let member = &self.0;
@@ -257,7 +257,7 @@ impl StoppedMember {
     }
 }
 
-/// Create a member's folder from a backup, and return the revision at which the member begins.
+/// Create a member's directory from a backup, and return the revision at which the member begins.
 #[shielded]
 #[pyfunction]
 pub(in crate::bindings) fn restore(
@@ -295,6 +295,15 @@ pub(in crate::bindings) fn make_certificate(
 ) -> PyResult<(String, String)> {
     let issued = py.detach(|| Authority::from_pem(certificate, key)?.issue(name, &hosts));
     issued.map(|issued| (issued.certificate, issued.key)).map_err(errors::config)
+}
+
+/// Return the encoded subject, the encoded issuer and the end, in seconds since 1970, of each certificate in PEM.
+///
+/// Nothing is verified. Damaged certificates, keys, revocation lists and comments are skipped.
+#[shielded]
+#[pyfunction]
+pub(in crate::bindings) fn read_certificates(pem: &[u8]) -> Vec<(Vec<u8>, Vec<u8>, i64)> {
+    CertificateSummary::all_in(pem).into_iter().map(|it| (it.subject, it.issuer, it.expires)).collect()
 }
 
 /// Return the named secret of a user, from the secret of the cluster.

@@ -164,8 +164,9 @@ impl WorldShared {
     pub(in crate::bindings) fn stop(&self, py: Python<'_>, raised: &RaisedError) -> PyErr {
         if self.passed_on.swap(true, Ordering::Relaxed) {
             let RaisedError { node, verb, .. } = raised;
-            let told = format!("this world was interrupted in {verb}() of process {node}; create a new one");
-            return errors::StoppedError::new_err(told);
+            let message =
+                format!("this world was interrupted in {verb}() of process {node}; create a new one");
+            return errors::StoppedError::new_err(message);
         }
         raised.error.clone_ref(py)
     }
@@ -568,7 +569,7 @@ impl SimOutbox {
         self.push(py, Effect::Promise(self.receiver(to)?, self.message(message)?))
     }
 
-    /// Append a record to the journal, without waiting until the record is durable.
+    /// Append a record to the write-ahead log, without waiting until the record is durable.
     ///
     /// Parameters
     /// ----------

@@ -2,24 +2,26 @@
 //!
 //! A complete snapshot has the extension `.snap`, an incomplete one `.part`; the name consists of the last
 //! log position and the member that made the snapshot. To complete a snapshot, its file is synced and
-//! renamed, and the folder is synced, before the replica is told. Incomplete files are removed when the
+//! renamed, and the directory is synced, before the replica is told. Incomplete files are removed when the
 //! member starts.
 
 use bytes::Bytes;
+use crossbeam_channel::Receiver;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, mpsc};
 
 use super::MemberFailure;
 use super::audit_file::AuditFile;
-use super::folder::{create_private, sync_folder};
+use super::directory::{create_private, sync_directory};
 use super::inbox::{Inbox, MemberInput};
 use super::reserve::Reserve;
 use crate::base::id::NodeId;
+use crate::base::system::trim_memory;
 use crate::cluster::net::OwnedSocket;
 use crate::cluster::raft::{RaftRequest, Snapshot, SnapshotId};
 use crate::cluster::store::AuditLines;
@@ -35,8 +37,8 @@ pub(super) enum SnapshotJob {
     Read { id: SnapshotId, offset: u64, length: u64, to: NodeId, version: u16 },
     /// Deletes a snapshot that is not needed any more.
     Discard(SnapshotId),
-    /// Deletes a file of the journal that is not needed any more. This is done here because the deletion of a
-    /// large file takes milliseconds and would delay the journal.
+    /// Deletes a file of the write-ahead log that is not needed any more. This is done here because the deletion of a
+    /// large file takes milliseconds and would delay the write-ahead log.
     Remove(PathBuf),
     /// Returns free memory to the system. This is done here because it takes milliseconds, too.
     TrimMemory,
@@ -49,7 +51,7 @@ pub(super) enum SnapshotJob {
 pub(super) fn run(
     path: PathBuf,
     (reserve, audit): (Arc<Reserve>, Option<AuditFile>),
-    jobs: &mpsc::Receiver<SnapshotJob>,
+    jobs: &Receiver<SnapshotJob>,
     pieces: &AtomicUsize,
     inbox: &Inbox,
 ) {
@@ -74,16 +76,6 @@ pub(super) fn run(
     let _ = snapshots.audit.as_ref().map(AuditFile::sync);
 }
 
-/// Returns free memory to the system. By itself glibc does so only at the end of its heap, where something nearly always
-/// is in use.
-fn trim_memory() {
-    #[cfg(all(target_os = "linux", target_env = "gnu"))]
-    // SAFETY: it only changes how free memory is kept.
-    unsafe {
-        libc::malloc_trim(0);
-    }
-}
-
 /// Returns a whole snapshot, or `None` if there is none with this id and length.
 pub(super) fn load(path: &Path, snapshot: &Snapshot) -> Result<Option<Bytes>, MemberFailure> {
     let file = path.join(name(snapshot.id, FINISHED));
@@ -101,7 +93,7 @@ pub(super) fn save(path: &Path, snapshot: &Snapshot, bytes: &[u8]) -> Result<(),
     let saved = (|| {
         fs::write(&file, bytes)?;
         File::open(&file)?.sync_all()?;
-        sync_folder(path)
+        sync_directory(path)
     })();
     saved.map_err(|error: io::Error| MemberFailure::storage(file, "could not be written", &error))
 }
@@ -225,7 +217,7 @@ impl SnapshotFiles {
     }
 
     /// Appends to an incomplete snapshot and returns its length. Before the snapshot is complete, no sync is needed,
-    /// because a start removes the file; but a single sync of the whole file would delay the journal's syncs for as
+    /// because a start removes the file; but a single sync of the whole file would delay the write-ahead log's syncs for as
     /// long as it takes.
     fn append(&mut self, id: SnapshotId, data: &[u8]) -> io::Result<u64> {
         let reserve = Arc::clone(&self.reserve);
@@ -253,7 +245,7 @@ impl SnapshotFiles {
         // The contents are durable before the name is, so a file with the final name is always complete.
         file.sync_all()?;
         fs::rename(self.path.join(name(id, PART)), self.path.join(name(id, FINISHED)))?;
-        sync_folder(&self.path)
+        sync_directory(&self.path)
     }
 
     /// Returns the version of a snapshot, which its first bytes contain, and a range of its bytes.

@@ -31,7 +31,7 @@ pub(super) struct WaitingWatches {
 }
 
 /// The index in which a watch is entered.
-enum WatchPlace<'a> {
+enum WatchIndex<'a> {
     Single(&'a Bytes),
     Prefix(&'a Bytes),
     Range(&'a Bytes),
@@ -40,15 +40,15 @@ enum WatchPlace<'a> {
 impl WaitingWatches {
     /// Adds a watch, which waits for events from its revision on.
     pub(super) fn add(&mut self, token: WatchToken, watch: WatchQuery, user: ServedUser) {
-        match place(&watch.keys) {
-            WatchPlace::Single(key) => {
+        match index_for(&watch.keys) {
+            WatchIndex::Single(key) => {
                 self.single.entry(key.clone()).or_default().insert(token);
             }
-            WatchPlace::Prefix(prefix) => {
+            WatchIndex::Prefix(prefix) => {
                 *self.lengths.entry(prefix.len()).or_default() += 1;
                 self.prefixes.entry(prefix.clone()).or_default().insert(token);
             }
-            WatchPlace::Range(start) => {
+            WatchIndex::Range(start) => {
                 self.ranges.insert((start.clone(), token));
             }
         }
@@ -74,9 +74,9 @@ impl WaitingWatches {
         if self.ready.remove(&token).is_some() {
             return Some((watch, user));
         }
-        match place(&watch.keys) {
-            WatchPlace::Single(key) => forget(&mut self.single, key, token),
-            WatchPlace::Prefix(prefix) => {
+        match index_for(&watch.keys) {
+            WatchIndex::Single(key) => forget(&mut self.single, key, token),
+            WatchIndex::Prefix(prefix) => {
                 forget(&mut self.prefixes, prefix, token);
                 if let Some(count) = self.lengths.get_mut(&prefix.len()) {
                     *count -= 1;
@@ -85,7 +85,7 @@ impl WaitingWatches {
                     }
                 }
             }
-            WatchPlace::Range(start) => {
+            WatchIndex::Range(start) => {
                 self.ranges.remove(&(start.clone(), token));
             }
         }
@@ -231,12 +231,12 @@ fn forget(map: &mut BTreeMap<Bytes, BTreeSet<WatchToken>>, key: &Bytes, token: W
     }
 }
 
-fn place(keys: &KeyRange) -> WatchPlace<'_> {
+fn index_for(keys: &KeyRange) -> WatchIndex<'_> {
     match keys {
-        KeyRange::One(key) => WatchPlace::Single(key),
+        KeyRange::One(key) => WatchIndex::Single(key),
         // All keys begin with the empty prefix.
-        KeyRange::From(start) if start.is_empty() => WatchPlace::Prefix(start),
-        KeyRange::Between(start, _) if KeyRange::prefix(start.clone()) == *keys => WatchPlace::Prefix(start),
-        KeyRange::Between(start, _) | KeyRange::From(start) => WatchPlace::Range(start),
+        KeyRange::From(start) if start.is_empty() => WatchIndex::Prefix(start),
+        KeyRange::Between(start, _) if KeyRange::prefix(start.clone()) == *keys => WatchIndex::Prefix(start),
+        KeyRange::Between(start, _) | KeyRange::From(start) => WatchIndex::Range(start),
     }
 }

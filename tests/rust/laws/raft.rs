@@ -34,7 +34,7 @@ impl Subject for Raft {
             #[cfg(feature = "mutants")]
             mutant: seed
                 .checked_shr(32)
-                .and_then(|place| RaftMutant::ALL.get((place as usize).checked_sub(1)?))
+                .and_then(|number| RaftMutant::ALL.get((number as usize).checked_sub(1)?))
                 .copied(),
             ..RaftSettings::default()
         };
@@ -149,7 +149,7 @@ impl Subject for Raft {
     }
 }
 
-/// Returns the term, the vote and the last index of a journal.
+/// Returns the term, the vote and the last index of a write-ahead log.
 fn kept(records: &[RaftRecord]) -> (HardState, u64) {
     let (mut hard, mut last) = (HardState::default(), 0);
     for record in records {

@@ -2,7 +2,7 @@
 
 use std::io::{PipeReader, PipeWriter, Read, Write};
 use std::os::fd::{AsRawFd, RawFd};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use coterie_macros::shielded;
@@ -10,8 +10,10 @@ use pyo3::PyTraverseError;
 use pyo3::gc::PyVisit;
 use pyo3::intern;
 use pyo3::prelude::*;
+use rustix::io::ioctl_fionbio;
 
 use super::{CallWaiter, ProcessBound};
+use crate::base::system::locked;
 use crate::bindings::guard;
 use crate::cluster::client::{Client, ClientFailure};
 use crate::cluster::store::{Revision, StoreCommand};
@@ -44,16 +46,16 @@ struct Futures {
 /// result: then the queue only frees the future's slot.
 pub(super) struct AnswerTicket {
     shared: Arc<SharedFutures>,
-    place: usize,
+    slot: usize,
     result: Option<QueuedResult>,
 }
 
 impl SharedFutures {
-    fn push(&self, place: usize, finished: Option<QueuedResult>) {
-        let mut all = self.finished.lock().unwrap_or_else(PoisonError::into_inner);
+    fn push(&self, slot: usize, finished: Option<QueuedResult>) {
+        let mut all = locked(&self.finished);
         // The event loop takes all results at once, so one byte for each batch is enough.
         let first = all.is_empty();
-        all.push((place, finished));
+        all.push((slot, finished));
         drop(all);
         if first {
             // If the pipe is full, the event loop has been woken already.
@@ -65,7 +67,7 @@ impl SharedFutures {
         // The pipe is read before the results are taken. The other way round, the byte of a result that
         // arrives in between would be consumed, and the result would stay in the queue.
         let _ = (&self.reads).read(&mut [0; 64]);
-        std::mem::take(&mut *self.finished.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *locked(&self.finished))
     }
 }
 
@@ -77,7 +79,7 @@ impl AnswerTicket {
 
 impl Drop for AnswerTicket {
     fn drop(&mut self) {
-        self.shared.push(self.place, self.result.take());
+        self.shared.push(self.slot, self.result.take());
     }
 }
 
@@ -86,24 +88,24 @@ impl ClientQueue {
     pub(super) fn expect(&self, future: Bound<'_, PyAny>) -> PyResult<AnswerTicket> {
         let shared = Arc::clone(self.shared.get()?);
         let (py, future) = (future.py(), future.unbind());
-        let place = guard::attached(py, &self.futures, |futures| futures.add(future))?;
-        Ok(AnswerTicket { shared, place, result: None })
+        let slot = guard::attached(py, &self.futures, |futures| futures.add(future))?;
+        Ok(AnswerTicket { shared, slot, result: None })
     }
 }
 
 impl Futures {
     fn add(&mut self, future: Py<PyAny>) -> usize {
-        let place = self.free.pop().unwrap_or_else(|| {
+        let slot = self.free.pop().unwrap_or_else(|| {
             self.expected.push(None);
             self.expected.len() - 1
         });
-        self.expected[place] = Some(future);
-        place
+        self.expected[slot] = Some(future);
+        slot
     }
 
-    fn take(&mut self, place: usize) -> Option<Py<PyAny>> {
-        let future = self.expected.get_mut(place)?.take()?;
-        self.free.push(place);
+    fn take(&mut self, slot: usize) -> Option<Py<PyAny>> {
+        let future = self.expected.get_mut(slot)?.take()?;
+        self.free.push(slot);
         Some(future)
     }
 }
@@ -115,10 +117,7 @@ impl ClientQueue {
     fn new() -> PyResult<Self> {
         let (reads, writes) = std::io::pipe()?;
         // Neither the client's threads nor the event loop may block on the pipe.
-        for end in [reads.as_raw_fd(), writes.as_raw_fd()] {
-            // SAFETY: the descriptor has just been opened, and the call changes only how it behaves.
-            unsafe { libc::fcntl(end, libc::F_SETFL, libc::O_NONBLOCK) };
-        }
+        ioctl_fionbio(&reads, true).and(ioctl_fionbio(&writes, true)).map_err(std::io::Error::from)?;
         let shared = Arc::new(SharedFutures { finished: Mutex::default(), reads, writes });
         Ok(Self { shared: ProcessBound::new(shared), futures: Mutex::default() })
     }
@@ -130,9 +129,9 @@ impl ClientQueue {
 
     /// Resolve the futures whose results have arrived.
     fn resolve(&self, py: Python<'_>) -> PyResult<()> {
-        for (place, result) in self.shared.get()?.take() {
+        for (slot, result) in self.shared.get()?.take() {
             // The future leaves the lock before it is used or dropped, because both may run Python code.
-            let future = guard::attached(py, &self.futures, |futures| futures.take(place))?;
+            let future = guard::attached(py, &self.futures, |futures| futures.take(slot))?;
             let (Some(future), Some(result)) = (future, result) else { continue };
             let future = future.bind(py);
             // The result for a cancelled future is dropped, which releases a lock and returns events to their watch.
@@ -182,14 +181,14 @@ pub(super) fn gather(
         left: commands.len(),
         waiter: Some(waiter),
     }));
-    for (place, command) in commands.iter().enumerate() {
+    for (position, command) in commands.iter().enumerate() {
         let gathered = Arc::clone(&gathered);
         client.command(command, timeout, move |answer| {
-            let mut all = gathered.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut all = locked(&gathered);
             match answer {
-                Ok(answer) => all.revisions[place] = answer.revision,
-                Err(failure) if all.failure.as_ref().is_none_or(|(first, _)| place < *first) => {
-                    all.failure = Some((place, failure));
+                Ok(answer) => all.revisions[position] = answer.revision,
+                Err(failure) if all.failure.as_ref().is_none_or(|(first, _)| position < *first) => {
+                    all.failure = Some((position, failure));
                 }
                 Err(_) => {}
             }

@@ -17,7 +17,7 @@ use crate::cluster::raft::{
 };
 use crate::verification::check::{ConsensusJudge, LeaseJudge, LogEntryDigest, Violation, VoteJudge};
 
-/// Reports the actions of each member's Raft to the judges in `check`, as plain values.
+/// Reports the actions of each member's Raft to the checkers in `check`, as plain values.
 #[derive(Clone, Debug, Default)]
 pub struct RaftJudge {
     /// Checks the properties that Raft guarantees.
@@ -48,7 +48,7 @@ pub trait RaftInside: Protocol<Record = RaftRecord> {
     fn inner_message(message: &Self::Message) -> Option<&RaftMessage>;
 
     /// Returns the meaning of an event for the log.
-    fn told(event: &Self::Event) -> LogEvent<'_>;
+    fn log_event(event: &Self::Event) -> LogEvent<'_>;
 
     /// Wraps a request to the Raft machine.
     fn raft_request(request: RaftRequest) -> Self::Request;
@@ -78,7 +78,7 @@ impl RaftInside for Raft {
         Some(message)
     }
 
-    fn told(event: &RaftEvent) -> LogEvent<'_> {
+    fn log_event(event: &RaftEvent) -> LogEvent<'_> {
         match event {
             RaftEvent::Committed(entries) => LogEvent::Applies(entries),
             RaftEvent::Restore(snapshot) => LogEvent::Restores(snapshot),
@@ -143,11 +143,11 @@ impl RaftJudge {
             // `promised`, because a crash may still drop it, and then it binds nobody.
             Effect::Promise(_, message) => self.gives(at, node, P::inner_message(message)),
             Effect::Notify(event) => {
-                let event = P::told(event);
+                let event = P::log_event(event);
                 if let LogEvent::Changes(index, _) = event {
                     self.changed.insert(node, index);
                 }
-                told(&mut self.consensus, node, event)
+                check_event(&mut self.consensus, node, event)
             }
             _ => Ok(()),
         }
@@ -202,7 +202,7 @@ impl RaftJudge {
             self.consensus.elected(node, term)?;
             self.leases.elected(node, term, at)?;
         } else if before.is_some_and(|before| before.commit < commit) {
-            // The judge knows the leader's log only up to the previous batch, but that includes all entries
+            // The checker knows the leader's log only up to the previous batch, but that includes all entries
             // that a quorum stores.
             self.consensus.counted(node, commit)?;
         }
@@ -297,7 +297,7 @@ pub(super) fn wrote(
         RaftRecord::Checkpoint(checkpoint) => {
             let base = checkpoint.base;
             consensus.compacted(node, base.index, base.term)?;
-            // The checkpoint replaces the whole journal, so the mirrored log must end where its entries end.
+            // The checkpoint replaces the whole write-ahead log, so the mirrored log must end where its entries end.
             let last = checkpoint.entries.last().map_or(base.index, |last| last.index);
             consensus.appended(node, last + 1, [])
         }
@@ -305,7 +305,7 @@ pub(super) fn wrote(
 }
 
 /// Reports what an event of a member means for the log.
-pub(super) fn told(
+pub(super) fn check_event(
     consensus: &mut ConsensusJudge,
     node: NodeId,
     event: LogEvent<'_>,
@@ -354,7 +354,7 @@ pub(super) fn recall<'a>(
     (base, log)
 }
 
-/// Converts entries to the digests that the judges take.
+/// Converts entries to the digests that the checkers take.
 fn plain(entries: &Entries) -> impl Iterator<Item = LogEntryDigest> + '_ {
     entries.runs().iter().flat_map(|run: &Arc<Run>| {
         let term = run.term;
