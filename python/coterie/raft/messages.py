@@ -1,6 +1,6 @@
 """A message from one member of a Raft group to another, or to itself.
 
-As text, each message has the one-line form that traces and the conversations in ``tests/scripts`` show.
+As text, each message has the one-line form that traces and the conversations in ``tests/raft-scenarios`` show.
 
 Examples
 --------

@@ -1,4 +1,4 @@
-"""``coterie.raft.Node`` replays the conversations in ``tests/scripts`` as written, as the Rust core does."""
+"""``coterie.raft.Node`` replays the conversations in ``tests/raft-scenarios`` as written, as the Rust core does."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from types import ModuleType
 import pytest
 
 HERE = Path(__file__).parent
-SCRIPTS = sorted((HERE.parents[1] / "scripts").glob("*.txt"))
+SCRIPTS = sorted((HERE.parents[1] / "raft-scenarios").glob("*.txt"))
 
 
 def beside(name: str) -> ModuleType:

@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-import base64
-import re
 import socket
 import ssl
-from datetime import datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 
-_PEM = re.compile(rb"-----BEGIN CERTIFICATE-----(.*?)-----END", re.DOTALL)
-# The tag of a certificate's version, which version 1 lacks (RFC 5280, section 4.1).
-_VERSION = 0xA0
+from coterie._coterie import read_certificates
 
 
 class Certificate(NamedTuple):
@@ -60,31 +55,5 @@ def path_of(chain: list[Certificate], authorities: list[Certificate]) -> list[Ce
 
 
 def _parse(text: bytes) -> list[Certificate]:
-    certificates = []
-    for block in _PEM.findall(text):
-        try:
-            signed = _items(_items(base64.b64decode(block))[0][1])[0][1]
-            _, _, issuer, validity, subject, *_ = (it for tag, it in _items(signed) if tag != _VERSION)
-            certificates.append(Certificate(subject, issuer, _time(_items(validity)[1][1].decode())))
-        except (ValueError, IndexError):
-            continue  # connecting says what is wrong with it
-    return certificates
-
-
-def _items(content: bytes) -> list[tuple[int, bytes]]:
-    """Return the tag and the content of each value in a sequence of DER."""
-    items = []
-    while content:
-        start, length = 2, content[1]
-        if length & 0x80:  # the number of bytes that the length takes
-            start += length & 0x7F
-            length = int.from_bytes(content[2:start])
-        items.append((content[0], content[start : start + length]))
-        content = content[start + length :]
-    return items
-
-
-def _time(text: str) -> float:
-    # A year of two digits means 1950 to 2049, which `strptime` does not know.
-    century = "" if len(text) == len("YYYYmmddHHMMSSZ") else "20" if text < "50" else "19"
-    return datetime.strptime(f"{century}{text}", "%Y%m%d%H%M%S%z").timestamp()
+    # A damaged certificate is left out: connecting says what is wrong with it.
+    return [Certificate(*fields) for fields in read_certificates(text)]
