@@ -1,33 +1,26 @@
 //! A word of a mapped file, on which processes wait for each other.
 
-use std::io;
-use std::os::fd::RawFd;
-use std::ptr;
+use std::os::fd::{BorrowedFd, RawFd};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use coterie_macros::shielded;
 use pyo3::prelude::*;
 
-use crate::pool::system::{self, WaitResult};
+use crate::pool::system::{self, Mapping, WaitResult};
 
 /// A signal between processes, in the first four bytes of a file.
 ///
 /// Each process that has the file can ring, and can wait for other processes to ring.
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(super) struct Bell {
-    word: ptr::NonNull<AtomicU32>,
+    mapping: Mapping,
 }
-
-// SAFETY: the word is atomic, and mapped as long as this lives.
-unsafe impl Send for Bell {}
-// SAFETY: as above.
-unsafe impl Sync for Bell {}
 
 impl Bell {
     fn word(&self) -> &AtomicU32 {
-        // SAFETY: it is mapped as long as this lives.
-        unsafe { self.word.as_ref() }
+        // SAFETY: the mapping has four bytes, begins at a page, and is accessed in no other way.
+        unsafe { self.mapping.at(0).cast().as_ref() }
     }
 }
 
@@ -36,16 +29,10 @@ impl Bell {
 impl Bell {
     #[new]
     fn open(file: RawFd) -> PyResult<Self> {
-        // SAFETY: plain system calls on a descriptor of the caller's; the kernel chooses the place.
-        let mapped = unsafe {
-            libc::mmap(ptr::null_mut(), 4, libc::PROT_READ | libc::PROT_WRITE, libc::MAP_SHARED, file, 0)
-        };
-        if mapped == libc::MAP_FAILED {
-            return Err(io::Error::last_os_error().into());
-        }
-        let word =
-            ptr::NonNull::new(mapped.cast()).ok_or_else(|| io::Error::from(io::ErrorKind::OutOfMemory))?;
-        Ok(Self { word })
+        // SAFETY: the caller keeps the descriptor open during the call. It is not duplicated, because closing
+        // a copy would release this process's locks on the file.
+        let file = unsafe { BorrowedFd::borrow_raw(file) };
+        Ok(Self { mapping: Mapping::inheritable(file, size_of::<AtomicU32>())? })
     }
 
     /// Return how often the bell has rung, modulo 2**32.
@@ -68,12 +55,5 @@ impl Bell {
             py.check_signals()?;
         }
         Ok(())
-    }
-}
-
-impl Drop for Bell {
-    fn drop(&mut self) {
-        // SAFETY: it was mapped by `open`, and nobody has the word any more.
-        unsafe { libc::munmap(self.word.as_ptr().cast(), 4) };
     }
 }

@@ -5,12 +5,12 @@
 //! that ends, or that collects a client while it waits for the client's thread, would wait for ever. So a
 //! separate thread logs their records. Python threads log directly.
 
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use coterie_macros::shielded;
+use crossbeam_channel::{Receiver, Sender, bounded};
 use log::{Level, LevelFilter, Log, Metadata, Record};
 use pyo3::ffi;
 use pyo3::prelude::*;
@@ -24,10 +24,10 @@ const WAITING_MAX: usize = 10_000;
 /// How long a program that ends waits for records that are not logged yet.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
 
-static LOGGER: LaterLogger = LaterLogger(OnceLock::new());
+static LOGGER: LazyLogger = LazyLogger(OnceLock::new());
 static SENDER: ArcSwapOption<LogSender> = ArcSwapOption::const_empty();
 
-struct LaterLogger(OnceLock<pyo3_log::Logger>);
+struct LazyLogger(OnceLock<pyo3_log::Logger>);
 
 /// Installs the logger. A logger that is in place already (another extension's, or Coterie's own in a second
 /// interpreter) stays.
@@ -49,20 +49,21 @@ fn flush_log(py: Python<'_>) {
     py.detach(|| LOGGER.flush());
 }
 
-impl LaterLogger {
-    fn made(&self) -> Option<&pyo3_log::Logger> {
+impl LazyLogger {
+    fn get_or_create(&self) -> Option<&pyo3_log::Logger> {
         if self.0.get().is_none() {
             // Loggers are cached, but levels are not, because `logging` may be configured at any time. The
-            // logger is created before it is put into its place: a thread that waited in `get_or_init` could
+            // logger is created before it is stored: a thread that waited in `get_or_init` could
             // hold the interpreter for which the creating thread waits.
-            let made = Python::try_attach(|py| pyo3_log::Logger::new(py, pyo3_log::Caching::Loggers).ok())??;
-            let _ = self.0.set(made.filter(LEVEL_MAX));
+            let logger =
+                Python::try_attach(|py| pyo3_log::Logger::new(py, pyo3_log::Caching::Loggers).ok())??;
+            let _ = self.0.set(logger.filter(LEVEL_MAX));
         }
         self.0.get()
     }
 }
 
-impl Log for LaterLogger {
+impl Log for LazyLogger {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         self.0.get().map_or(metadata.level() <= LEVEL_MAX, |logger| logger.enabled(metadata))
     }
@@ -71,32 +72,32 @@ impl Log for LaterLogger {
         // SAFETY: the function may be called at any time. It returns null if this thread has never been one
         // of Python's.
         if unsafe { ffi::PyGILState_GetThisThreadState() }.is_null() {
-            LogSender::of_this_process().send(LogRequest::Said(LogRecord::of(record)));
-        } else if let Some(logger) = self.made().filter(|logger| logger.enabled(record.metadata())) {
+            LogSender::of_this_process().send(LogRequest::Record(LogRecord::of(record)));
+        } else if let Some(logger) = self.get_or_create().filter(|logger| logger.enabled(record.metadata())) {
             LogRecord::of(record).log(logger);
         }
     }
 
     fn flush(&self) {
-        if let Some(post) = SENDER.load_full().filter(|post| post.process == std::process::id()) {
-            let (done, heard) = sync_channel(1);
+        if let Some(sender) = SENDER.load_full().filter(|sender| sender.process == std::process::id()) {
+            let (done, flushed) = bounded(1);
             // The channel keeps its order, so the answer comes after all earlier records are logged.
-            post.send(LogRequest::Flush(done));
-            let _ = heard.recv_timeout(FLUSH_TIMEOUT);
+            sender.send(LogRequest::Flush(done));
+            let _ = flushed.recv_timeout(FLUSH_TIMEOUT);
         }
     }
 }
 
 /// The channel to the thread that logs.
 struct LogSender {
-    letters: SyncSender<LogRequest>,
+    requests: Sender<LogRequest>,
     /// The id of the process in which the thread runs: a forked child has the channel, but not the thread.
     process: u32,
 }
 
 enum LogRequest {
-    Said(LogRecord),
-    Flush(SyncSender<()>),
+    Record(LogRecord),
+    Flush(Sender<()>),
 }
 
 /// A log record that owns its data.
@@ -133,33 +134,33 @@ impl LogRecord {
 impl LogSender {
     fn of_this_process() -> Arc<Self> {
         let process = std::process::id();
-        if let Some(post) = SENDER.load_full().filter(|post| post.process == process) {
-            return post;
+        if let Some(sender) = SENDER.load_full().filter(|sender| sender.process == process) {
+            return sender;
         }
-        let (letters, received) = sync_channel(WAITING_MAX);
+        let (requests, received) = bounded(WAITING_MAX);
         // If no thread can be started, the receiver is dropped, and all records are lost.
         let _ = std::thread::Builder::new().name("coterie-log".to_owned()).spawn(|| deliver(received));
-        let post = Arc::new(Self { letters, process });
+        let sender = Arc::new(Self { requests, process });
         // Two threads that arrive at the same time start a logging thread each. The one that is replaced ends
         // once it has logged its records.
-        SENDER.store(Some(Arc::clone(&post)));
-        post
+        SENDER.store(Some(Arc::clone(&sender)));
+        sender
     }
 
-    fn send(&self, letter: LogRequest) {
+    fn send(&self, request: LogRequest) {
         // A full queue drops the record, because the sender must never wait for the interpreter.
-        let _ = self.letters.try_send(letter);
+        let _ = self.requests.try_send(request);
     }
 }
 
-fn deliver(letters: Receiver<LogRequest>) {
+fn deliver(requests: Receiver<LogRequest>) {
     crate::pool::system::block_signals();
-    for letter in letters {
-        match letter {
-            LogRequest::Said(said) => {
+    for request in requests {
+        match request {
+            LogRequest::Record(record) => {
                 let _inside = gate::enter();
                 // After the interpreter has ended, records are dropped.
-                Python::try_attach(|_| LOGGER.made().map(|logger| said.log(logger)));
+                Python::try_attach(|_| LOGGER.get_or_create().map(|logger| record.log(logger)));
             }
             LogRequest::Flush(done) => drop(done.send(())),
         }

@@ -94,10 +94,8 @@ pub struct ArenaPlace {
 /// Shared memory that is divided into granules.
 #[derive(Debug)]
 pub struct Arena {
-    /// The lowest granule that may be free: a hint, which may be late when a lower one is freed.
-    lowest: NonNull<AtomicU64>,
-    words: NonNull<AtomicU64>,
-    views: NonNull<AtomicU64>,
+    /// [`Arena::lowest`], [`Arena::counter`], a word for each granule, and the views of each worker.
+    index: NonNull<[AtomicU64]>,
     base: NonNull<u8>,
     granules: usize,
     workers: usize,
@@ -173,14 +171,8 @@ impl Arena {
         memory: Arc<dyn Any + Send + Sync>,
     ) -> Self {
         assert!(index.as_ptr().addr().is_multiple_of(8) && base.as_ptr().addr().is_multiple_of(4096));
-        let lowest = index.cast::<AtomicU64>();
-        // SAFETY: inside the index, whose first two words are `lowest` and the counter.
-        let words = unsafe { lowest.add(2) };
         Self {
-            lowest,
-            words,
-            // SAFETY: inside the index.
-            views: unsafe { words.add(layout.granules) },
+            index: NonNull::slice_from_raw_parts(index.cast(), layout.index_bytes() / 8),
             base,
             granules: layout.granules,
             workers: layout.workers,
@@ -194,28 +186,34 @@ impl Arena {
         }
     }
 
+    fn index(&self) -> &[AtomicU64] {
+        // SAFETY: `new` requires that the index is valid while `_memory` lives.
+        unsafe { self.index.as_ref() }
+    }
+
+    /// Returns the lowest granule that may be free: a hint, which may be late when a lower one is freed.
     fn lowest(&self) -> &AtomicU64 {
-        // SAFETY: the first word of the index; zero is a value.
-        unsafe { self.lowest.as_ref() }
+        &self.index()[0]
+    }
+
+    /// Returns the count of allocations and frees.
+    fn counter(&self) -> &AtomicU64 {
+        &self.index()[1]
     }
 
     fn word(&self, granule: usize) -> &AtomicU64 {
-        assert!(granule < self.granules);
-        // SAFETY: inside the index; zero is a value.
-        unsafe { self.words.add(granule).as_ref() }
+        &self.index()[2..2 + self.granules][granule]
     }
 
     fn view(&self, worker: usize, granule: u32) -> (&AtomicU64, u64) {
         assert!(worker < self.workers && (granule as usize) < self.granules);
-        let place = worker * self.granules.div_ceil(64) + granule as usize / 64;
-        // SAFETY: inside the index; zero is a value.
-        (unsafe { self.views.add(place).as_ref() }, 1 << (granule % 64))
+        let offset = worker * self.granules.div_ceil(64) + granule as usize / 64;
+        (&self.index()[2 + self.granules + offset], 1 << (granule % 64))
     }
 
     fn at(&self, granule: usize) -> NonNull<u8> {
         assert!(granule <= self.granules);
-        // SAFETY: inside the granules, or one past them.
-        unsafe { self.base.add(granule * GRANULE) }
+        self.base.map_addr(|base| base.saturating_add(granule * GRANULE))
     }
 
     /// Returns whether this process opened the arena.
@@ -252,7 +250,7 @@ impl Arena {
         // Relaxed: this party has just written the word itself.
         let generation = self.word(head).load(Ordering::Relaxed) / GENERATION;
         self.counter().fetch_add(1, Ordering::Relaxed);
-        Some(OwnedExtent { arena: Arc::clone(self), head: head as u32, generation })
+        Some(OwnedExtent { arena: Arc::clone(self), head: head as u32, generation, is_sent: false })
     }
 
     /// Takes the first `count` adjacent free granules from `start` on; returns the first of them.
@@ -343,7 +341,8 @@ impl Arena {
         if !self.transfer(place.head, place.generation, from.word(), self.party.word()) {
             return None;
         }
-        let slot = OwnedExtent { arena: Arc::clone(self), head: place.head, generation: place.generation };
+        let ArenaPlace { head, generation, .. } = *place;
+        let slot = OwnedExtent { arena: Arc::clone(self), head, generation, is_sent: false };
         self.has(place).then_some(slot)
     }
 
@@ -444,11 +443,6 @@ impl Arena {
         self.counter().load(Ordering::Relaxed)
     }
 
-    fn counter(&self) -> &AtomicU64 {
-        // SAFETY: the second word of the index; zero is a value.
-        unsafe { self.lowest.add(1).as_ref() }
-    }
-
     fn lock_view_counts(&self) -> MutexGuard<'_, BTreeMap<u32, ExtentViews>> {
         self.view_counts.lock().unwrap_or_else(PoisonError::into_inner) // nothing panics under this lock
     }
@@ -527,6 +521,7 @@ pub struct OwnedExtent {
     arena: Arc<Arena>,
     head: u32,
     generation: u64,
+    is_sent: bool,
 }
 
 impl OwnedExtent {
@@ -552,10 +547,8 @@ impl OwnedExtent {
 
     /// Gives up the extent without freeing it, because it was sent. The reader of the message takes it over;
     /// if this party dies before that, the sweep frees it.
-    pub fn send(self) {
-        let mut slot = std::mem::ManuallyDrop::new(self);
-        // SAFETY: `slot` is never dropped, so this is the only time that its field is.
-        unsafe { ptr::drop_in_place(&raw mut slot.arena) };
+    pub fn send(mut self) {
+        self.is_sent = true;
     }
 
     /// Returns the size of the extent in bytes.
@@ -584,7 +577,7 @@ impl OwnedExtent {
 impl Drop for OwnedExtent {
     fn drop(&mut self) {
         // A forked child drops its copies of these values too, but the index is not mapped there.
-        if !self.arena.is_ours() {
+        if self.is_sent || !self.arena.is_ours() {
             return;
         }
         let own = self.arena.party.word();

@@ -27,10 +27,12 @@
 use std::any::Any;
 use std::io;
 use std::mem;
-use std::os::fd::RawFd;
+use std::os::fd::{AsFd, RawFd};
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use crossbeam_utils::CachePadded;
 
 use super::arena::{Arena, ArenaParty, Layout};
 use super::message::{BodyKind, Header, Number};
@@ -64,34 +66,43 @@ pub struct PoolWords {
 /// lines, so that neither side's writes slow the other's.
 #[repr(C)]
 #[derive(Debug)]
-pub struct WorkerWords {
-    /// Items claimed (upper half) and items handed over (lower half), both modulo 2^32.
+struct WorkerWords {
+    worker: CachePadded<WrittenByWorker>,
+    pool: CachePadded<WrittenByPool>,
+}
+
+#[repr(C)]
+#[derive(Debug)]
+struct WrittenByWorker {
+    /// Items claimed (upper half) and items handed over (lower half), both modulo 2^32. The pool writes it too.
     claim: AtomicU64,
-    /// Written by the worker: the position up to which results are published.
+    /// The position up to which results are published.
     result_tail: AtomicU64,
-    /// Written by the worker: the position up to which tasks are read.
+    /// The position up to which tasks are read.
     task_head: AtomicU64,
-    /// Written by the worker: whether its initializer has finished.
+    /// Whether its initializer has finished.
     ready: AtomicU32,
-    /// Written by the worker: whether it sleeps.
+    /// Whether it sleeps.
     asleep: AtomicU32,
-    /// Written by the worker: nanoseconds that it spent on reading arguments, in calls, and on writing
-    /// results.
+    /// Nanoseconds that it spent on reading arguments, in calls, and on writing results.
     spent: [AtomicU64; 3],
-    worker_padding: [u64; 8],
-    /// Written by the pool: the position up to which tasks are published.
+}
+
+#[repr(C)]
+#[derive(Debug)]
+struct WrittenByPool {
+    /// The position up to which tasks are published.
     task_tail: AtomicU64,
-    /// Written by the pool: the position up to which results are read.
+    /// The position up to which results are read.
     result_head: AtomicU64,
-    /// Written by the pool: the number of the claim that a SIGINT is meant for, plus one; zero for none.
+    /// The number of the claim that a SIGINT is meant for, plus one; zero for none.
     interrupt: AtomicU64,
-    /// Written by the pool: incremented to wake the worker, which sleeps on this word.
+    /// Incremented to wake the worker, which sleeps on this word.
     wake: AtomicU32,
-    /// Written by the pool: the claim at which the worker rings for more items.
+    /// The claim at which the worker rings for more items.
     refill: AtomicU32,
-    /// Written by the pool: whether the worker is to leave when it has nothing to do.
+    /// Whether the worker is to leave when it has nothing to do.
     quit: AtomicU32,
-    pool_padding: [u64; 11],
 }
 
 /// The shared memory of a pool.
@@ -124,7 +135,8 @@ impl PoolMemory {
     /// Opens the memory in the process of `worker`, which has inherited the descriptors `files`.
     pub fn open(files: &[RawFd], workers: usize, worker: usize) -> io::Result<Self> {
         let (&file, others) = files.split_first().ok_or(io::ErrorKind::InvalidInput)?;
-        let bytes = system::read_word(file, mem::offset_of!(PoolWords, arena))?;
+        let file = system::duplicate(file)?;
+        let bytes = system::read_word(file.as_fd(), mem::offset_of!(PoolWords, arena))?;
         let arena = Layout::of(bytes as usize, workers);
         let mapping = Mapping::open(file, Self::bytes(workers, arena), Self::granules(workers))?;
         Ok(Self { mapping, sleepers: Sleepers::open(others, worker)?, workers, arena })
@@ -136,14 +148,11 @@ impl PoolMemory {
             return None;
         }
         let granules = Self::granules(self.workers);
-        // SAFETY: both lie inside the mapping, which the arena keeps alive, and only the arena's parties
-        // access them.
-        let arena = unsafe {
-            let base = self.mapping.base().add(granules);
-            let index = base.add(self.arena.bytes());
-            let memory: Arc<dyn Any + Send + Sync> = Arc::clone(self) as _;
-            Arena::new(index, base, self.arena, party, system::release, memory)
-        };
+        let (base, index) = (self.mapping.at(granules), self.mapping.at(granules + self.arena.bytes()));
+        let memory: Arc<dyn Any + Send + Sync> = Arc::clone(self) as _;
+        // SAFETY: both are inside the mapping, which the arena keeps alive, and only the arena's parties access
+        // them.
+        let arena = unsafe { Arena::new(index, base, self.arena, party, system::release, memory) };
         let arena = Arc::new(arena);
         let mut all = arenas();
         // Arenas do not remove themselves, so those of ended pools are dropped here.
@@ -179,53 +188,48 @@ impl PoolMemory {
     fn sleep_words(&self, who: Sleeper) -> (&AtomicU32, &AtomicU32) {
         match who {
             Sleeper::Helper | Sleeper::Dispatcher => (&self.pool().bell, &self.pool().asleep),
-            Sleeper::Worker(worker) => (&self.words(worker).wake, &self.words(worker).asleep),
+            Sleeper::Worker(worker) => (&self.words(worker).pool.wake, &self.words(worker).worker.asleep),
         }
     }
 
     /// Returns the control words that all workers share.
     pub fn pool(&self) -> &PoolWords {
         // SAFETY: the first page holds the words, which are atomic, and zero is a value of each.
-        unsafe { self.mapping.base().cast().as_ref() }
+        unsafe { self.mapping.at(0).cast().as_ref() }
     }
 
     /// Returns whether a SIGINT that has arrived is meant for the item that the worker runs.
     pub fn is_interrupted(&self, worker: usize) -> bool {
         let words = self.words(worker);
-        let (claimed, _) = halves(words.claim.load(Ordering::SeqCst));
+        let (claimed, _) = halves(words.worker.claim.load(Ordering::SeqCst));
         // A signal that arrives after the worker has claimed its next item no longer matches, and is ignored.
-        words.interrupt.load(Ordering::SeqCst) == u64::from(claimed) && claimed != 0
+        words.pool.interrupt.load(Ordering::SeqCst) == u64::from(claimed) && claimed != 0
     }
 
     /// Returns whether the worker was told to leave and has no item left.
     pub fn is_superfluous(&self, worker: usize) -> bool {
         let words = self.words(worker);
-        let quits = words.quit.load(Ordering::SeqCst) != 0;
+        let quits = words.pool.quit.load(Ordering::SeqCst) != 0;
         // Read after `quit`: no item is handed over once `quit` is set, so these counts are final.
-        quits && unclaimed(words.claim.load(Ordering::SeqCst)) == 0
+        quits && unclaimed(words.worker.claim.load(Ordering::SeqCst)) == 0
     }
 
     #[inline]
     fn words(&self, worker: usize) -> &WorkerWords {
         // SAFETY: as above, inside the mapping.
-        unsafe { self.place(worker, 0).cast().as_ref() }
+        unsafe { self.address(worker, 0).cast().as_ref() }
     }
 
-    fn tasks(&self, worker: usize) -> ByteRing {
-        // SAFETY: inside the mapping, page-aligned; this worker's channel alone touches it.
-        unsafe { ByteRing::new(self.place(worker, PAGE), RING) }
-    }
-
-    fn results(&self, worker: usize) -> ByteRing {
-        // SAFETY: as above.
-        unsafe { ByteRing::new(self.place(worker, PAGE + RING), RING) }
+    /// Returns the worker's ring of tasks and its ring of results.
+    fn rings(&self, worker: usize) -> [ByteRing; 2] {
+        // SAFETY: inside the mapping, page-aligned; this worker's channel alone touches them.
+        [PAGE, PAGE + RING].map(|offset| unsafe { ByteRing::new(self.address(worker, offset), RING) })
     }
 
     #[inline]
-    fn place(&self, worker: usize, offset: usize) -> NonNull<u8> {
+    fn address(&self, worker: usize, offset: usize) -> NonNull<u8> {
         assert!(worker < self.workers);
-        // SAFETY: below the mapping's length.
-        unsafe { self.mapping.base().add(PAGE + worker * STRIDE + offset) }
+        self.mapping.at(PAGE + worker * STRIDE + offset)
     }
 
     /// Returns the offset of the arena's granules, which begin at a huge-page boundary.
@@ -279,19 +283,20 @@ impl WorkerLane {
     /// Resets and opens the channel of `worker`, which is about to start.
     pub fn new(memory: &Arc<PoolMemory>, worker: usize) -> Self {
         // Relaxed: the worker does not exist yet, and its start makes all of this visible to it.
-        let words = memory.words(worker);
-        let positions = [&words.task_tail, &words.task_head, &words.result_tail, &words.result_head];
-        for word in positions.into_iter().chain([&words.claim, &words.interrupt]).chain(&words.spent) {
+        let WorkerWords { worker: theirs, pool: ours } = memory.words(worker);
+        let positions = [&ours.task_tail, &theirs.task_head, &theirs.result_tail, &ours.result_head];
+        for word in positions.into_iter().chain([&theirs.claim, &ours.interrupt]).chain(&theirs.spent) {
             word.store(0, Ordering::Relaxed);
         }
-        for word in [&words.ready, &words.asleep, &words.wake, &words.refill, &words.quit] {
+        for word in [&theirs.ready, &theirs.asleep, &ours.wake, &ours.refill, &ours.quit] {
             word.store(0, Ordering::Relaxed);
         }
+        let [tasks, results] = memory.rings(worker);
         Self {
             memory: Arc::clone(memory),
             worker,
-            tasks: memory.tasks(worker),
-            results: memory.results(worker),
+            tasks,
+            results,
             task_tail: 0,
             handed: 0,
             claimed: 0,
@@ -311,12 +316,12 @@ impl WorkerLane {
     /// Nanoseconds that the worker spent on reading arguments, in calls, on writing results.
     pub fn spent(&self) -> [u64; 3] {
         // Relaxed: these are statistics, and no other data depends on them.
-        self.words().spent.each_ref().map(|word| word.load(Ordering::Relaxed))
+        self.words().worker.spent.each_ref().map(|word| word.load(Ordering::Relaxed))
     }
 
     /// Returns whether the worker has finished its initializer.
     pub fn is_ready(&self) -> bool {
-        self.words().ready.load(Ordering::Acquire) != 0
+        self.words().worker.ready.load(Ordering::Acquire) != 0
     }
 
     /// Returns the position at which the next message will be written.
@@ -364,13 +369,13 @@ impl WorkerLane {
         let done = stream.push(&self.tasks, &mut self.task_tail, head, body);
         // The worker has claimed this item already, or soon will, and may be asleep waiting for the
         // fragments.
-        self.tell(&self.words().task_tail, self.task_tail);
+        self.tell(&self.words().pool.task_tail, self.task_tail);
         done
     }
 
     /// Returns the position up to which the worker has read tasks.
     pub fn head(&self) -> u64 {
-        self.words().task_head.load(Ordering::Acquire)
+        self.words().worker.task_head.load(Ordering::Acquire)
     }
 
     /// Returns the ring of tasks, to inspect messages that were written.
@@ -384,7 +389,7 @@ impl WorkerLane {
     }
 
     fn publish_bytes(&self) {
-        publish(&self.words().task_tail, self.task_tail);
+        publish(&self.words().pool.task_tail, self.task_tail);
     }
 
     /// Lets the worker claim the next `count` items, which are written already. The worker will ring when it
@@ -394,10 +399,10 @@ impl WorkerLane {
         self.publish_bytes();
         self.handed += count;
         let (words, handed) = (self.words(), self.handed as u32);
-        let _ = words.claim.fetch_update(Ordering::SeqCst, Ordering::Relaxed, |seen| {
+        let _ = words.worker.claim.fetch_update(Ordering::SeqCst, Ordering::Relaxed, |seen| {
             let (claimed, _) = halves(seen);
             // Stored before the items can be claimed, so that the worker knows when to ring.
-            words.refill.store(handed.wrapping_sub(handed.wrapping_sub(claimed) / 2), Ordering::Relaxed);
+            words.pool.refill.store(handed.wrapping_sub(handed.wrapping_sub(claimed) / 2), Ordering::Relaxed);
             Some(joined(claimed, handed))
         });
         self.wake_if_asleep();
@@ -407,7 +412,7 @@ impl WorkerLane {
     /// `back_to` is passed that number and returns the position of the first of them.
     pub fn recall(&mut self, least: u64, back_to: impl FnOnce(u64) -> u64) -> u64 {
         // If the worker claims an item meanwhile, the exchange fails and the rest is counted again.
-        let recalled = self.words().claim.fetch_update(Ordering::SeqCst, Ordering::Acquire, |seen| {
+        let recalled = self.words().worker.claim.fetch_update(Ordering::SeqCst, Ordering::Acquire, |seen| {
             let (claimed, _) = halves(seen);
             (unclaimed(seen) >= least.max(1)).then_some(joined(claimed, claimed))
         });
@@ -421,7 +426,7 @@ impl WorkerLane {
 
     /// Returns the number of items claimed since the channel was opened.
     pub fn claimed(&mut self) -> u64 {
-        let (claimed, _) = halves(self.words().claim.load(Ordering::SeqCst));
+        let (claimed, _) = halves(self.words().worker.claim.load(Ordering::SeqCst));
         // The shared count wraps at 2^32. Far fewer items fit into a ring, so the difference is exact.
         self.claimed += u64::from(claimed.wrapping_sub(self.claimed as u32));
         self.claimed
@@ -429,12 +434,12 @@ impl WorkerLane {
 
     /// Returns whether results wait to be read.
     pub fn has_results(&self) -> bool {
-        self.words().result_tail.load(Ordering::SeqCst) > self.reader.head
+        self.words().worker.result_tail.load(Ordering::SeqCst) > self.reader.head
     }
 
     /// Reads one result, put together from its fragments.
     pub fn read_one(&mut self) -> ReaderResult<'_> {
-        let tail = self.memory.words(self.worker).result_tail.load(Ordering::Acquire);
+        let tail = self.memory.words(self.worker).worker.result_tail.load(Ordering::Acquire);
         self.reader.next(&self.results, tail)
     }
 
@@ -445,7 +450,7 @@ impl WorkerLane {
         if self.reader.is_inside_message() {
             return found;
         }
-        let tail = self.memory.words(self.worker).result_tail.load(Ordering::Acquire);
+        let tail = self.memory.words(self.worker).worker.result_tail.load(Ordering::Acquire);
         let from = self.reader.head;
         let mut at = from;
         // A run is one piece of memory, so it ends where the ring does.
@@ -475,18 +480,18 @@ impl WorkerLane {
 
     /// Lets the worker overwrite the results that were read.
     pub fn release(&mut self) {
-        self.tell(&self.words().result_head, self.reader.head);
+        self.tell(&self.words().pool.result_head, self.reader.head);
     }
 
     /// Tells the worker to leave when it has nothing to do.
     pub fn quit(&self) {
-        self.words().quit.store(1, Ordering::SeqCst);
+        self.words().pool.quit.store(1, Ordering::SeqCst);
         self.wake_if_asleep();
     }
 
     /// Declares the next SIGINT to be meant for the item that is claimed as number `claim` (from zero).
     pub fn interrupt(&self, claim: u64) {
-        self.words().interrupt.store((claim & 0xffff_ffff) + 1, Ordering::SeqCst);
+        self.words().pool.interrupt.store((claim & 0xffff_ffff) + 1, Ordering::SeqCst);
     }
 
     /// Publishes a position that the worker may be waiting for, and wakes the worker if it sleeps. The
@@ -499,8 +504,8 @@ impl WorkerLane {
 
     fn wake_if_asleep(&self) {
         let words = self.words();
-        if words.asleep.load(Ordering::SeqCst) != 0 {
-            words.wake.fetch_add(1, Ordering::SeqCst);
+        if words.worker.asleep.load(Ordering::SeqCst) != 0 {
+            words.pool.wake.fetch_add(1, Ordering::SeqCst);
             self.memory.wake(Sleeper::Worker(self.worker));
         }
     }
@@ -546,7 +551,7 @@ pub enum NextTask {
 impl WorkerDesk {
     /// Opens the worker's end of the channel of `worker`.
     pub fn new(memory: Arc<PoolMemory>, worker: usize) -> Self {
-        let (tasks, results) = (memory.tasks(worker), memory.results(worker));
+        let [tasks, results] = memory.rings(worker);
         Self {
             memory,
             worker,
@@ -566,7 +571,7 @@ impl WorkerDesk {
 
     /// Adds to the times that [`WorkerLane::spent`] returns.
     pub fn spend(&self, nanoseconds: [u64; 3]) {
-        for (word, more) in self.words().spent.iter().zip(nanoseconds) {
+        for (word, more) in self.words().worker.spent.iter().zip(nanoseconds) {
             // The worker is the only writer.
             word.store(word.load(Ordering::Relaxed) + more, Ordering::Relaxed);
         }
@@ -574,7 +579,7 @@ impl WorkerDesk {
 
     /// Tells the pool that the initializer has finished.
     pub fn ready(&self) {
-        self.words().ready.store(1, Ordering::Release);
+        self.words().worker.ready.store(1, Ordering::Release);
         self.ring();
     }
 
@@ -584,7 +589,7 @@ impl WorkerDesk {
     pub fn claim(&mut self) -> NextTask {
         let words = self.words();
         // Both counts are in one word, so that the pool cannot take back an item that is being claimed.
-        let taken = words.claim.fetch_update(Ordering::SeqCst, Ordering::Acquire, |seen| {
+        let taken = words.worker.claim.fetch_update(Ordering::SeqCst, Ordering::Acquire, |seen| {
             let (claimed, handed) = halves(seen);
             (claimed != handed).then_some(joined(claimed.wrapping_add(1), handed))
         });
@@ -592,11 +597,11 @@ impl WorkerDesk {
             // No further claim would tell the pool of the results so far, so ring now.
             self.ring_for_new_results();
             // Only now: a worker that is told to leave still runs the items that it was handed.
-            let quits = self.words().quit.load(Ordering::SeqCst) != 0;
+            let quits = self.words().pool.quit.load(Ordering::SeqCst) != 0;
             return if quits { NextTask::Quit } else { NextTask::Nothing };
         };
         // Relaxed: the exchange above has read a count that was stored after `refill`.
-        if claimed == words.refill.load(Ordering::Relaxed) {
+        if claimed == words.pool.refill.load(Ordering::Relaxed) {
             // The pool then refills the ring while the worker still has half of its items to run.
             self.ring_for_new_results();
         }
@@ -613,7 +618,7 @@ impl WorkerDesk {
     /// Reads the next message: a claimed item, or a definition before it. Finds nothing while its last
     /// fragments are missing.
     pub fn read(&mut self) -> ReaderResult<'_> {
-        let tail = self.memory.words(self.worker).task_tail.load(Ordering::Acquire);
+        let tail = self.memory.words(self.worker).pool.task_tail.load(Ordering::Acquire);
         self.reader.next(&self.tasks, tail)
     }
 
@@ -621,9 +626,9 @@ impl WorkerDesk {
     #[inline]
     pub fn read_number(&mut self) -> Option<(Number, u32)> {
         // Load the tail each time: the pool may have taken items back and written others in their place.
-        let tail = self.memory.words(self.worker).task_tail.load(Ordering::Acquire);
+        let tail = self.memory.words(self.worker).pool.task_tail.load(Ordering::Acquire);
         let found = self.reader.next_number(&self.tasks, tail)?;
-        publish(&self.words().task_head, self.reader.head);
+        publish(&self.words().worker.task_head, self.reader.head);
         Some(found)
     }
 
@@ -635,13 +640,13 @@ impl WorkerDesk {
         // An old value of the pool's position can only understate the room, so it is read again only when
         // there seems to be none.
         let at = self.results.reserve(self.result_tail, self.seen_head, span).or_else(|| {
-            self.seen_head = words.result_head.load(Ordering::Acquire);
+            self.seen_head = words.pool.result_head.load(Ordering::Acquire);
             self.results.reserve(self.result_tail, self.seen_head, span)
         });
         let Some(at) = at else { return false };
         // Published at once, though without a ring: if the worker dies in its next item, this result counts.
         self.result_tail = self.results.put_number(at, number);
-        publish(&words.result_tail, self.result_tail);
+        publish(&words.worker.result_tail, self.result_tail);
         self.ring_if_half_full();
         true
     }
@@ -656,7 +661,7 @@ impl WorkerDesk {
 
     /// Lets the pool overwrite the tasks that were read. This does not wake the pool.
     pub fn release(&mut self) {
-        publish(&self.words().task_head, self.reader.head);
+        publish(&self.words().worker.task_head, self.reader.head);
     }
 
     /// Writes a result that is one message and publishes it; returns false when there is no room now.
@@ -664,11 +669,11 @@ impl WorkerDesk {
     pub fn write(&mut self, kind: BodyKind, body: &[u8]) -> bool {
         debug_assert!(body.len() <= BODY_MAX);
         let words = self.memory.words(self.worker);
-        let head = words.result_head.load(Ordering::Acquire);
+        let head = words.pool.result_head.load(Ordering::Acquire);
         let header = Header::new(kind, 0, body.len());
         let Some(at) = self.results.reserve(self.result_tail, head, header.span()) else { return false };
         self.result_tail = self.results.put_message(at, header, body);
-        publish(&words.result_tail, self.result_tail);
+        publish(&words.worker.result_tail, self.result_tail);
         self.ring_if_half_full();
         true
     }
@@ -676,9 +681,9 @@ impl WorkerDesk {
     /// Writes as much of a large result as there is room for; returns whether all of it is written.
     pub fn write_stream(&mut self, stream: &mut FragmentWriter, body: &[u8]) -> bool {
         let words = self.memory.words(self.worker);
-        let head = words.result_head.load(Ordering::Acquire);
+        let head = words.pool.result_head.load(Ordering::Acquire);
         let done = stream.push(&self.results, &mut self.result_tail, head, body);
-        publish(&words.result_tail, self.result_tail);
+        publish(&words.worker.result_tail, self.result_tail);
         // Always: the rest of the result finds room only after the pool has read these fragments.
         self.ring();
         self.announced_tail = self.result_tail;
@@ -711,26 +716,27 @@ impl WorkerDesk {
         let words = self.words();
         // The pool publishes something and then looks at `asleep`; this thread sets `asleep` and then looks whether
         // something is there. So at least one of them sees the other, and no wake-up is lost.
-        let value = words.wake.load(Ordering::SeqCst);
-        words.asleep.store(1, Ordering::SeqCst);
+        let value = words.pool.wake.load(Ordering::SeqCst);
+        words.worker.asleep.store(1, Ordering::SeqCst);
         let waited = if is_there(self) {
             WaitResult::Woken
         } else {
             self.memory.sleep(Sleeper::Worker(self.worker), value, Instant::NEVER)
         };
-        words.asleep.store(0, Ordering::SeqCst);
+        words.worker.asleep.store(0, Ordering::SeqCst);
         waited
     }
 
     /// Returns whether there is an item to claim, or the worker was told to leave.
     pub fn has_next(&self) -> bool {
         let words = self.words();
-        unclaimed(words.claim.load(Ordering::SeqCst)) > 0 || words.quit.load(Ordering::SeqCst) != 0
+        unclaimed(words.worker.claim.load(Ordering::SeqCst)) > 0
+            || words.pool.quit.load(Ordering::SeqCst) != 0
     }
 
     /// Returns whether bytes of a task are published that were not read yet.
     pub fn has_more(&self) -> bool {
-        self.words().task_tail.load(Ordering::SeqCst) > self.reader.head
+        self.words().pool.task_tail.load(Ordering::SeqCst) > self.reader.head
     }
 
     /// Returns whether the pool has read results since [`WorkerDesk::result_head`] returned `head`.
@@ -740,7 +746,7 @@ impl WorkerDesk {
 
     /// Returns the position up to which the pool has read results.
     pub fn result_head(&self) -> u64 {
-        self.words().result_head.load(Ordering::SeqCst)
+        self.words().pool.result_head.load(Ordering::SeqCst)
     }
 }
 

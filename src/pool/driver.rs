@@ -27,7 +27,7 @@ use super::parcel::{self, PartMode};
 use super::ring::ReaderResult;
 use super::scheduler::{ItemVerdict, JobId, PoolSettings, Scheduler, WorkerStage};
 use super::store::{PendingItems, PendingResults, ResultOrder, ResultRun, died, single, timed_out};
-use super::system::{self, SleepBell, Sleeper, WaitResult};
+use super::system::{self, Signal, SleepBell, Sleeper, WaitResult};
 use crate::base::time::Instant;
 
 /// The calls into Python that a pool makes. The core's lock is never held during a call.
@@ -583,7 +583,7 @@ impl Pool {
             let Some(claim) = core.runs(worker, job, item) else { continue };
             // The claim first: the worker's handler ignores a SIGINT that is not meant for its current item.
             core.rings.lanes[worker].interrupt(claim);
-            core.signal(worker, libc::SIGINT);
+            core.signal(worker, Signal::INT);
             count += usize::from(core.is_process(worker));
         }
         count
@@ -880,7 +880,7 @@ impl Pool {
         if before.is_some_and(|before| before.is_kill_pending) {
             core.kill(worker);
         } else if self.memory.is_interrupted(worker) {
-            core.signal(worker, libc::SIGINT);
+            core.signal(worker, Signal::INT);
         }
     }
 
@@ -1174,14 +1174,14 @@ impl LockedPool {
         if let Some(process) = &mut self.processes[worker] {
             process.is_kill_pending = process.is_unidentified;
             if let Some(handle) = process.handle.as_ref().filter(|_| !process.ended) {
-                handle.signal(libc::SIGSTOP);
+                handle.signal(Signal::STOP);
                 system::kill_descendants(process.id);
             }
         }
-        self.signal(worker, libc::SIGKILL);
+        self.signal(worker, Signal::KILL);
     }
 
-    pub(super) fn signal(&self, worker: usize, signal: i32) {
+    pub(super) fn signal(&self, worker: usize, signal: Signal) {
         if let Some(handle) = self.processes[worker].as_ref().and_then(|process| process.handle.as_ref()) {
             handle.signal(signal);
         }

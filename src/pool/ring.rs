@@ -64,7 +64,7 @@ impl ByteRing {
     pub fn put(&self, at: u64, bytes: &[u8]) {
         assert!(bytes.len() <= self.until_end(at));
         // SAFETY: the range lies inside the ring, in the part that is the writer's.
-        unsafe { ptr::copy_nonoverlapping(bytes.as_ptr(), self.place(at), bytes.len()) };
+        unsafe { ptr::copy_nonoverlapping(bytes.as_ptr(), self.address(at), bytes.len()) };
     }
 
     /// Writes a message at a position that [`ByteRing::reserve`] returned; returns the position after the
@@ -82,8 +82,7 @@ impl ByteRing {
         assert!(header.span() <= self.until_end(at));
         self.put_header(at, header);
         if header.length > 0 {
-            // SAFETY: the second word of a message that fits, as was just checked.
-            unsafe { self.word(at).add(1).write(number.bits) };
+            self.store(at + HEADER as u64, number.bits);
         }
         at + header.span() as u64
     }
@@ -92,35 +91,31 @@ impl ByteRing {
     /// number. All of its bytes must be published, as for [`ByteRing::message`].
     #[inline]
     pub fn number(&self, at: u64) -> Option<(Number, u32, u64)> {
-        // SAFETY: as in `message`.
-        let word = unsafe { self.word(at).read() };
+        let word = self.load(at);
         let (kind, span) = Number::kind_of(word)?;
         if span > self.until_end(at) {
             return None;
         }
-        // SAFETY: as above; it has a second word unless it is None.
-        let bits = if span > HEADER { unsafe { self.word(at).add(1).read() } } else { 0 };
+        // `None` has no second word.
+        let bits = if span > HEADER { self.load(at + HEADER as u64) } else { 0 };
         Some((Number { kind, bits }, (word >> 46) as u32, at + span as u64))
     }
 
     #[inline]
     fn put_header(&self, at: u64, header: Header) {
-        // SAFETY: positions are multiples of 8, so the word is aligned and inside the ring.
-        unsafe { self.word(at).write(header.encode()) };
+        self.store(at, header.encode());
     }
 
     /// Returns the header and the body of the message at `at`, of which the writer has published all bytes.
     /// Returns `None` if the words there are not what a pool writes.
     pub fn message(&self, at: u64) -> Option<(Header, &[u8])> {
-        // SAFETY: as in `put_header`; the reader is entitled to what was published.
-        let header = Header::decode(unsafe { self.word(at).read() })?;
+        let header = Header::decode(self.load(at))?;
         // The length comes from another process, which may have overwritten the ring.
         if header.span() > self.until_end(at) {
             return None;
         }
-        // SAFETY: inside the ring, and the writer leaves it alone until the reader has moved on.
-        let body = unsafe { std::slice::from_raw_parts(self.place(at).add(HEADER), header.length) };
-        Some((header, body))
+        let body = at + HEADER as u64;
+        Some((header, self.bytes(body, body + header.length as u64)))
     }
 
     /// Returns the position `count` messages after `from`. The messages must lie in one piece.
@@ -129,11 +124,12 @@ impl ByteRing {
     }
 
     /// Returns the bytes of several messages that lie in one piece.
+    #[inline]
     pub fn bytes(&self, from: u64, to: u64) -> &[u8] {
         let length = (to - from) as usize;
         assert!(length <= self.until_end(from));
-        // SAFETY: inside the ring, and published.
-        unsafe { std::slice::from_raw_parts(self.place(from), length) }
+        // SAFETY: inside the ring, and published: the writer leaves it alone until the reader has moved on.
+        unsafe { std::slice::from_raw_parts(self.address(from), length) }
     }
 
     #[inline]
@@ -149,16 +145,27 @@ impl ByteRing {
         self.size - (at as usize & (self.size - 1))
     }
 
-    /// Returns an aligned pointer: positions and the base are multiples of 8.
     #[inline]
-    fn word(&self, at: u64) -> *mut u64 {
-        self.place(at).cast()
+    fn load(&self, at: u64) -> u64 {
+        // SAFETY: the word is aligned and inside the ring; the reader is entitled to what was published.
+        unsafe { self.word(at).read() }
     }
 
     #[inline]
-    fn place(&self, at: u64) -> *mut u8 {
-        // SAFETY: the remainder is below the size.
-        unsafe { self.base.as_ptr().add(at as usize & (self.size - 1)) }
+    fn store(&self, at: u64, word: u64) {
+        // SAFETY: the word is aligned and inside the ring, in the part that is the writer's.
+        unsafe { self.word(at).write(word) };
+    }
+
+    /// Returns an aligned pointer: the base is a multiple of 8, and so is every position that a pool writes.
+    #[inline]
+    fn word(&self, at: u64) -> *mut u64 {
+        self.address(at & !7).cast()
+    }
+
+    #[inline]
+    fn address(&self, at: u64) -> *mut u8 {
+        self.base.as_ptr().wrapping_add(at as usize & (self.size - 1))
     }
 }
 
@@ -291,17 +298,17 @@ mod tests {
         ) {
             with_ring(256, |ring| {
                 let bodies: Vec<Vec<u8>> =
-                    lengths.iter().enumerate().map(|(place, &length)| vec![place as u8; length]).collect();
+                    lengths.iter().enumerate().map(|(index, &length)| vec![index as u8; length]).collect();
                 let (mut tail, mut reader, mut heard) = (0, FragmentReader::default(), Vec::new());
-                for (place, body) in bodies.iter().enumerate() {
-                    let mut stream = FragmentWriter::new(BodyKind::Bytes, place as u32);
+                for (index, body) in bodies.iter().enumerate() {
+                    let mut stream = FragmentWriter::new(BodyKind::Bytes, index as u32);
                     while !stream.push(&ring, &mut tail, reader.head, body) {
                         hear(&ring, &mut reader, tail, eagerness, &mut heard);
                     }
                 }
                 hear(&ring, &mut reader, tail, usize::MAX, &mut heard);
                 let expected: Vec<(u32, Vec<u8>)> =
-                    bodies.into_iter().enumerate().map(|(place, body)| (place as u32, body)).collect();
+                    bodies.into_iter().enumerate().map(|(index, body)| (index as u32, body)).collect();
                 prop_assert_eq!(heard, expected);
                 Ok(())
             })?;

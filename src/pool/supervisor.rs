@@ -7,7 +7,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use super::driver::{Pool, PoolFailure, PoolState, WorkerProcess};
-use super::system;
+use super::system::{self, Signal};
 use crate::base::time::Instant;
 
 /// How often an arena that is in use returns its free memory to the operating system. Memory that is reused
@@ -206,7 +206,7 @@ impl Pool {
         let (now, is_terminating) = (system::now(), core.state == PoolState::Terminating);
         // SIGTERM first, and SIGKILL for those that are still there after `GRACE`.
         if is_terminating && core.terminated_at.is_none_or(|at| now >= at + GRACE) {
-            let signal = if core.terminated_at.is_none() { libc::SIGTERM } else { libc::SIGKILL };
+            let signal = if core.terminated_at.is_none() { Signal::TERM } else { Signal::KILL };
             core.terminated_at = Some(now);
             for worker in 0..core.processes.len() {
                 core.signal(worker, signal);

@@ -8,9 +8,16 @@
 //! - `darwin`: what POSIX lacks, as macOS provides it: kqueue, and memory that children do not inherit.
 
 use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::num::NonZeroU32;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::ptr::{self, NonNull};
 use std::time::Duration;
+
+use rustix::io::Errno;
+use rustix::mm::{self, MapFlags, ProtFlags};
+pub use rustix::process::Signal;
+use rustix::process::{self, Pid};
+use rustix::time::{ClockId, clock_gettime};
 
 use crate::base::time::Instant;
 
@@ -49,6 +56,8 @@ pub use native::{
 /// Bytes of a huge page.
 pub const HUGE_PAGE: usize = 1 << 21;
 
+const READ_WRITE: ProtFlags = ProtFlags::READ.union(ProtFlags::WRITE);
+
 /// A thread that sleeps until it is woken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sleeper {
@@ -63,10 +72,10 @@ pub enum Sleeper {
 impl Sleeper {
     /// Returns a bit that tells apart the threads that sleep on the same word.
     #[inline]
-    const fn bit(self) -> u32 {
+    const fn bit(self) -> NonZeroU32 {
         match self {
-            Self::Helper | Self::Worker(_) => 1,
-            Self::Dispatcher => 2,
+            Self::Helper | Self::Worker(_) => NonZeroU32::MIN,
+            Self::Dispatcher => const { NonZeroU32::new(2).unwrap() },
         }
     }
 }
@@ -88,8 +97,8 @@ pub struct Mapping {
     base: NonNull<u8>,
     length: usize,
     file: Option<OwnedFd>,
-    /// The process that mapped it.
-    owner: i32,
+    /// The process that mapped it, unless forked children have the memory too.
+    owner: Option<i32>,
 }
 
 // SAFETY: the memory lives as long as the value, in whichever thread; the channels define which side writes
@@ -105,42 +114,40 @@ impl Mapping {
     /// whose pages are allocated when they are first touched.
     pub fn shared(length: usize, buffers: usize) -> io::Result<Self> {
         let file = native::memory_file()?;
-        let size = libc::off_t::try_from(length).map_err(io::Error::other)?;
-        // SAFETY: a plain system call.
-        checked(unsafe { libc::ftruncate(file.as_raw_fd(), size) })?;
+        rustix::fs::ftruncate(&file, length as u64)?;
         Self::of(file, length, buffers)
     }
 
     /// Returns new, zeroed memory for threads of this process alone.
     pub fn private(length: usize) -> io::Result<Self> {
-        let base = native::map(length, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS, -1)?;
-        let mapping = Self { base, length, file: None, owner: process_id() };
+        let base = native::map(length, None)?;
+        let mapping = Self { base, length, file: None, owner: Some(process_id()) };
         native::leave_out_of_children(base, length)?;
         Ok(mapping)
     }
 
     /// Opens the memory behind a descriptor that came from [`Mapping::shared`] in another process.
-    pub fn open(file: RawFd, length: usize, buffers: usize) -> io::Result<Self> {
-        // SAFETY: `stat` is plain data.
-        let mut status = unsafe { std::mem::zeroed::<libc::stat>() };
-        // SAFETY: `status` outlives the call.
-        checked(unsafe { libc::fstat(file, &raw mut status) })?;
+    pub fn open(file: OwnedFd, length: usize, buffers: usize) -> io::Result<Self> {
         // Some systems round up to whole pages.
-        let size = usize::try_from(status.st_size).unwrap_or(0);
+        let size = usize::try_from(rustix::fs::fstat(&file)?.st_size).unwrap_or(0);
         if !(length..length + HUGE_PAGE).contains(&size) {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "this is not the pool's memory"));
         }
-        Self::of(duplicate(file)?, length, buffers)
+        Self::of(file, length, buffers)
+    }
+
+    /// Maps the first `length` bytes of a file, for this process and its forked children.
+    pub fn inheritable(file: BorrowedFd<'_>, length: usize) -> io::Result<Self> {
+        Ok(Self { base: map_anywhere(length, Some(file))?, length, file: None, owner: None })
     }
 
     fn of(file: OwnedFd, length: usize, buffers: usize) -> io::Result<Self> {
-        let base = native::map(length, libc::MAP_SHARED, file.as_raw_fd())?;
+        let base = native::map(length, Some(file.as_fd()))?;
         // Made before the next call, so that the memory is unmapped if that fails.
-        let mapping = Self { base, length, file: Some(file), owner: process_id() };
+        let mapping = Self { base, length, file: Some(file), owner: Some(process_id()) };
         native::leave_out_of_children(base, length)?;
         if buffers < length {
-            // SAFETY: inside the mapping.
-            native::expect_buffers(unsafe { base.add(buffers) }, length - buffers);
+            native::expect_buffers(mapping.at(buffers), length - buffers);
         }
         Ok(mapping)
     }
@@ -150,15 +157,16 @@ impl Mapping {
     pub fn keep_for_children(&self, memory: NonNull<u8>, length: usize) -> io::Result<()> {
         let offset = memory.as_ptr().addr() - self.base.as_ptr().addr();
         match &self.file {
-            Some(file) => native::keep_for_children(memory, length, file.as_raw_fd(), offset),
+            Some(file) => native::keep_for_children(memory, length, file.as_fd(), offset),
             None => Ok(()),
         }
     }
 
-    /// Returns the address of the first byte.
+    /// Returns the address of the byte at `offset`, which must be inside the mapping.
     #[inline]
-    pub fn base(&self) -> NonNull<u8> {
-        self.base
+    pub fn at(&self, offset: usize) -> NonNull<u8> {
+        assert!(offset < self.length);
+        self.base.map_addr(|base| base.saturating_add(offset))
     }
 
     /// Returns the descriptor by which another process opens the memory; private memory has none.
@@ -171,27 +179,55 @@ impl Drop for Mapping {
     fn drop(&mut self) {
         // A forked child collects this process's garbage as well, and may have other memory at this address
         // by now.
-        if process_id() != self.owner {
+        if self.owner.is_some_and(|owner| owner != process_id()) {
             return;
         }
         // SAFETY: the range is the mapping, and no borrower outlives it.
-        unsafe { libc::munmap(self.base.as_ptr().cast(), self.length) };
+        let _ = unsafe { mm::munmap(self.base.as_ptr().cast(), self.length) };
     }
+}
+
+/// Maps a file as shared memory, or private memory without one, at an address that the system chooses.
+fn map_anywhere(length: usize, file: Option<BorrowedFd<'_>>) -> io::Result<NonNull<u8>> {
+    // SAFETY: the system chooses an address that is not in use.
+    non_null(unsafe {
+        match file {
+            Some(file) => mm::mmap(ptr::null_mut(), length, READ_WRITE, MapFlags::SHARED, file, 0),
+            None => mm::mmap_anonymous(ptr::null_mut(), length, READ_WRITE, MapFlags::PRIVATE),
+        }
+    }?)
+}
+
+fn non_null(address: *mut libc::c_void) -> io::Result<NonNull<u8>> {
+    NonNull::new(address.cast()).ok_or_else(|| io::Error::other("memory at address zero"))
+}
+
+/// Returns how many bytes of memory the machine has.
+fn physical_memory() -> u64 {
+    // SAFETY: a plain system call.
+    let pages = unsafe { libc::sysconf(libc::_SC_PHYS_PAGES) };
+    u64::try_from(pages).unwrap_or(0) * rustix::param::page_size() as u64
 }
 
 /// Returns the current time, on the clock that sleepers wait by.
 pub fn now() -> Instant {
-    // SAFETY: `timespec` is plain data.
-    let mut time = unsafe { std::mem::zeroed::<libc::timespec>() };
-    // SAFETY: `time` outlives the call, which cannot fail for this clock.
-    unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &raw mut time) };
+    let time = clock_gettime(ClockId::Monotonic);
     Instant::from_nanos(time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64)
 }
 
 /// Returns the id of the running process.
 pub fn process_id() -> i32 {
-    // SAFETY: a plain system call.
-    unsafe { libc::getpid() }
+    process::getpid().as_raw_pid()
+}
+
+/// Returns the process with this id. Other ids than positive ones would mean groups of processes to `kill`.
+fn pid(id: i32) -> Result<Pid, Errno> {
+    Pid::from_raw(id.max(0)).ok_or(Errno::SRCH)
+}
+
+/// Sends a signal to the process `id`. If there is none, this is no error.
+fn send_signal(id: i32, signal: Signal) {
+    let _ = pid(id).and_then(|pid| process::kill_process(pid, signal));
 }
 
 /// Sleeps until one of `files` can be read or has ended, at most until `deadline`; returns which of them.
@@ -202,6 +238,7 @@ pub fn readable(files: &[RawFd], deadline: Instant) -> Vec<bool> {
     entries.iter().map(|entry| entry.revents != 0).collect()
 }
 
+/// Calls `poll` itself: rustix takes neither Python's descriptors, which may be closed, nor negative ones.
 fn poll(entries: &mut [libc::pollfd], deadline: Instant) -> WaitResult {
     let left = deadline.since(now());
     let milliseconds = if deadline == Instant::NEVER {
@@ -235,13 +272,11 @@ pub fn exit_with_parent(file: RawFd, group: bool) {
             _ => return,
         }
     }
-    // SAFETY: plain system calls.
-    unsafe {
-        if group {
-            libc::kill(0, libc::SIGKILL);
-        }
-        libc::_exit(1);
+    if group {
+        let _ = process::kill_current_process_group(Signal::KILL);
     }
+    // SAFETY: a plain system call.
+    unsafe { libc::_exit(1) }
 }
 
 /// Blocks all signals in the calling thread: they belong to the user's threads, which Python watches.
@@ -255,7 +290,7 @@ pub fn block_signals() {
 }
 
 /// Returns another descriptor of the same file. Programs that this process executes do not inherit it.
-fn duplicate(file: RawFd) -> io::Result<OwnedFd> {
+pub fn duplicate(file: RawFd) -> io::Result<OwnedFd> {
     // SAFETY: a plain system call; the descriptor is new and ours.
     Ok(unsafe { OwnedFd::from_raw_fd(checked(libc::fcntl(file, libc::F_DUPFD_CLOEXEC, 0))?) })
 }

@@ -3,39 +3,45 @@
 use std::ptr;
 use std::sync::OnceLock;
 
-use pyo3::ffi::{self, PyObject};
+use pyo3::ffi::PyObject;
+use pyo3::prelude::*;
 
 type Vectorcall =
     unsafe extern "C" fn(*mut PyObject, *const *mut PyObject, usize, *mut PyObject) -> *mut PyObject;
 
-/// Tells the callee that it may use the place before the arguments.
+/// Tells the callee that it may use the slot before the arguments.
 const ARGUMENTS_OFFSET: usize = 1 << (usize::BITS - 1);
 
 /// `PyObject_Vectorcall` belongs to the stable interface from CPython 3.12 on. CPython 3.11 has the same
 /// function, but a module that is built for both may not be linked to it. So it is looked up by name at run
 /// time.
 fn vectorcall() -> Option<Vectorcall> {
-    static FOUND: OnceLock<Option<Vectorcall>> = OnceLock::new();
-    *FOUND.get_or_init(|| {
+    static VECTORCALL: OnceLock<Option<Vectorcall>> = OnceLock::new();
+    *VECTORCALL.get_or_init(|| {
         // SAFETY: the name is a C string.
-        let found = unsafe { libc::dlsym(libc::RTLD_DEFAULT, c"PyObject_Vectorcall".as_ptr()) };
+        let symbol = unsafe { libc::dlsym(libc::RTLD_DEFAULT, c"PyObject_Vectorcall".as_ptr()) };
         // SAFETY: CPython documents this signature, and has kept it since 3.9.
-        (!found.is_null()).then(|| unsafe { std::mem::transmute::<*mut libc::c_void, Vectorcall>(found) })
+        (!symbol.is_null()).then(|| unsafe { std::mem::transmute::<*mut libc::c_void, Vectorcall>(symbol) })
     })
 }
 
-/// Calls `function(argument)`. Returns a new reference, or null with an exception set.
-///
-/// # Safety
-/// Both must be alive, and the thread attached.
+/// Calls `function(argument)`.
 #[inline]
-pub(super) unsafe fn with_one(function: *mut PyObject, argument: *mut PyObject) -> *mut PyObject {
-    let none = ptr::null_mut::<PyObject>();
-    let Some(vectorcall) = vectorcall() else {
-        // SAFETY: the list of arguments ends with a null.
-        return unsafe { ffi::PyObject_CallFunctionObjArgs(function, argument, none) };
-    };
-    let arguments = [none, argument];
-    // SAFETY: one argument, and a place before it that the callee may write to and restores.
-    unsafe { vectorcall(function, arguments.as_ptr().add(1), 1 | ARGUMENTS_OFFSET, none) }
+pub(super) fn with_one<'py>(
+    function: &Bound<'py, PyAny>,
+    argument: &Bound<'py, PyAny>,
+) -> PyResult<Bound<'py, PyAny>> {
+    let Some(vectorcall) = vectorcall() else { return function.call1((argument,)) };
+    let mut arguments = [ptr::null_mut(), argument.as_ptr()];
+    // SAFETY: one argument, and a slot before it that the callee may write to and restores. The call returns a
+    // new reference, or null with an exception set.
+    unsafe {
+        let result = vectorcall(
+            function.as_ptr(),
+            arguments.as_mut_ptr().add(1),
+            1 | ARGUMENTS_OFFSET,
+            ptr::null_mut(),
+        );
+        Bound::from_owned_ptr_or_err(function.py(), result)
+    }
 }

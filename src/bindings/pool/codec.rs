@@ -7,7 +7,6 @@ use std::cell::Cell;
 use std::collections::VecDeque;
 use std::ffi::c_int;
 use std::mem;
-use std::ptr::NonNull;
 use std::sync::{Arc, Mutex};
 
 use coterie_macros::shielded;
@@ -141,11 +140,17 @@ pub(super) fn number(object: &Bound<'_, PyAny>) -> Option<Number> {
         return (overflow == 0).then_some(Number { kind: BodyKind::Int, bits: value as u64 });
     }
     if object.is_exact_instance_of::<PyFloat>() {
-        // SAFETY: it is a float, alive and attached.
-        let value = unsafe { ffi::PyFloat_AsDouble(object.as_ptr()) };
+        let value = object.cast_exact::<PyFloat>().ok()?.value();
         return Some(Number { kind: BodyKind::Float, bits: value.to_bits() });
     }
     object.is_none().then_some(Number { kind: BodyKind::None, bits: 0 })
+}
+
+/// Returns the object's reference count.
+#[inline]
+pub(super) fn references(object: &Bound<'_, PyAny>) -> isize {
+    // SAFETY: the object is alive.
+    unsafe { ffi::Py_REFCNT(object.as_ptr()) }
 }
 
 /// Returns the number as a Python object.
@@ -407,14 +412,13 @@ impl PoolBuffer {
         PyMemoryView::from(&buffer)
     }
 
-    fn start(&self) -> NonNull<u8> {
+    fn start(&self) -> *mut u8 {
         let base = match &self.held {
             BufferOwner::Own(looked) => looked.base(),
             BufferOwner::View(view) => view.base(),
             BufferOwner::Shared(shared) => shared.base(),
         };
-        // SAFETY: inside the extent, as was checked when it was taken over.
-        unsafe { base.add(self.offset) }
+        base.as_ptr().wrapping_add(self.offset)
     }
 }
 
@@ -426,8 +430,9 @@ impl PoolBuffer {
     unsafe fn __getbuffer__(slf: &Bound<'_, Self>, view: *mut ffi::Py_buffer, flags: c_int) -> PyResult<()> {
         let this = slf.get();
         let read_only = c_int::from(!matches!(this.held, BufferOwner::Own(_)));
-        let (start, length) = (this.start().as_ptr().cast(), this.length as ffi::Py_ssize_t);
-        // SAFETY: the view keeps this object, which keeps the bytes where they are.
+        let (start, length) = (this.start().cast(), this.length as ffi::Py_ssize_t);
+        // SAFETY: the bytes are inside the extent, as was checked when it was taken over. The view keeps this
+        // object, which keeps them where they are.
         let result = unsafe { ffi::PyBuffer_FillInfo(view, slf.as_ptr(), start, length, read_only, flags) };
         if result == 0 { Ok(()) } else { Err(PyErr::fetch(slf.py())) }
     }

@@ -2,10 +2,10 @@
 
 use std::os::fd::RawFd;
 use std::sync::Mutex;
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread::JoinHandle;
 
 use coterie_macros::shielded;
+use crossbeam_channel::{Receiver, RecvTimeoutError, bounded};
 use pyo3::prelude::*;
 
 use super::super::guard;
@@ -25,17 +25,17 @@ pub(in super::super) struct PoolListener {
 #[pymethods]
 impl PoolListener {
     #[new]
-    fn new(file: RawFd, hear: Py<PyAny>) -> PyResult<Self> {
-        let (end, alive) = mpsc::channel();
+    fn new(file: RawFd, callback: Py<PyAny>) -> PyResult<Self> {
+        let (end, alive) = bounded(0);
         let listen = move || {
             // Dropped when the thread ends. `JoinHandle` cannot wait with a timeout, but the channel can.
             let _end = end;
             system::block_signals();
             // The sleep may end early, without anything to read: then it goes on.
-            while !system::readable(&[file], Instant::NEVER)[0] || is_heard(&hear) {}
+            while !system::readable(&[file], Instant::NEVER)[0] || call_back(&callback) {}
             // Dropped while attached, so that the function's reference is released now and not at some later
             // call.
-            Python::attach(|_| drop(hear));
+            Python::attach(|_| drop(callback));
         };
         let thread = std::thread::Builder::new().name("coterie-listen".into()).spawn(listen)?;
         Ok(Self { alive: Mutex::new(Some((alive, thread))), owner: system::process_id() })
@@ -55,8 +55,7 @@ impl PoolListener {
             return Ok(true);
         }
         let timeout = Instant::from_seconds(timeout) - Instant::ZERO;
-        let (end, alive) = py.detach(move || (alive.recv_timeout(timeout), alive));
-        if end == Err(RecvTimeoutError::Timeout) {
+        if py.detach(|| alive.recv_timeout(timeout)) == Err(RecvTimeoutError::Timeout) {
             guard::attached(py, &self.alive, |kept| *kept = Some((alive, thread)))?;
             return Ok(false);
         }
@@ -66,10 +65,10 @@ impl PoolListener {
     }
 }
 
-fn is_heard(hear: &Py<PyAny>) -> bool {
+fn call_back(callback: &Py<PyAny>) -> bool {
     Python::attach(|py| {
-        let heard = hear.bind(py).call0().and_then(|more| more.extract());
-        heard.unwrap_or_else(|error| {
+        let goes_on = callback.bind(py).call0().and_then(|more| more.extract());
+        goes_on.unwrap_or_else(|error| {
             error.write_unraisable(py, None);
             true
         })

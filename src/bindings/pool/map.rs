@@ -20,7 +20,7 @@ use crate::pool::store::ResultRun;
 
 type MapValues<'py> = (Bound<'py, PyList>, Option<Bound<'py, PyAny>>);
 
-/// A list of known length, whose places are filled one by one, and the failure that came first.
+/// A list of known length, whose slots are filled one by one, and the failure that came first.
 struct MapResults {
     list: Py<PyList>,
     length: u64,
@@ -30,7 +30,7 @@ struct MapResults {
 
 impl MapResults {
     fn new(py: Python<'_>, length: usize) -> PyResult<Self> {
-        // SAFETY: attached. Nobody looks at the list before all its places are filled.
+        // SAFETY: attached. Nobody looks at the list before all its slots are filled.
         let list = unsafe { Bound::from_owned_ptr_or_err(py, ffi::PyList_New(length as ffi::Py_ssize_t))? };
         Ok(Self {
             list: list.cast_into::<PyList>()?.unbind(),
@@ -54,14 +54,13 @@ impl MapResults {
         if self.filled > self.length {
             return Err(errors::internal("more results than items"));
         }
-        let (list, failure) = (&self.list, &mut self.failure);
+        let (list, failure) = (self.list.bind(py), &mut self.failure);
         core.decode(py, run, |value, is_failure| {
             if is_failure {
                 *failure = Some(value.unbind());
                 return Ok(false);
             }
-            // SAFETY: the place is inside the list, which takes over the reference.
-            unsafe { ffi::PyList_SetItem(list.as_ptr(), index as ffi::Py_ssize_t, value.into_ptr()) };
+            list.set_item(index as usize, value)?;
             index += 1;
             Ok(true)
         })
@@ -171,7 +170,7 @@ impl PoolMap {
         // an error too, so that the caller may wait again.
         let mut state = self.take_state(py)?;
         let waited = self.work(py, &mut state, deadline);
-        guard::attached(py, &self.state, |place| *place = Some(state))?;
+        guard::attached(py, &self.state, |stored| *stored = Some(state))?;
         waited
     }
 

@@ -4,12 +4,11 @@
 //! An element is a tag and its content: the eight bytes of a number, a length and bytes, or a count and
 //! elements.
 
-use std::ffi::c_int;
 use std::ptr;
 
-use pyo3::ffi::{self, Py_ssize_t, PyObject};
+use pyo3::ffi::{self, Py_ssize_t};
 use pyo3::prelude::*;
-use pyo3::types::{PyBool, PyBytes, PyDict, PyFloat, PyList, PyString};
+use pyo3::types::{PyBool, PyBytes, PyDict, PyFloat, PyList, PyString, PyTuple};
 
 use super::super::errors;
 use super::codec::{self, PlainObject};
@@ -47,26 +46,26 @@ pub(in super::super) fn encode_any(object: &Bound<'_, PyAny>, bytes: &mut Vec<u8
 
 fn append(object: &Bound<'_, PyAny>, bytes: &mut Vec<u8>, depth: u32) -> Option<()> {
     let (py, container) = (object.py(), object.as_ptr());
-    // SAFETY: the object is alive and of the type that each function wants, and places are within its length.
+    // PyO3's iterators over lists and dicts would take a reference to each element, and so change its count.
+    // SAFETY: the object is alive and of the type that each function wants, and indices are within its length.
     // No Python code runs here, so what a container lends stays there.
     unsafe {
         let kind = ffi::Py_TYPE(container);
+        let element = |element, bytes: &mut _| append_element(&Borrowed::from_ptr(py, element), bytes, depth);
         if ptr::eq(kind, &raw const ffi::PyTuple_Type) {
             let length = ffi::PyTuple_Size(container);
             begin(TUPLE, length as usize, bytes)?;
-            (0..length)
-                .try_for_each(|at| append_element(py, ffi::PyTuple_GetItem(container, at), bytes, depth))
+            (0..length).try_for_each(|at| element(ffi::PyTuple_GetItem(container, at), bytes))
         } else if ptr::eq(kind, &raw const ffi::PyList_Type) {
             let length = ffi::PyList_Size(container);
             begin(LIST, length as usize, bytes)?;
-            (0..length)
-                .try_for_each(|at| append_element(py, ffi::PyList_GetItem(container, at), bytes, depth))
+            (0..length).try_for_each(|at| element(ffi::PyList_GetItem(container, at), bytes))
         } else if ptr::eq(kind, &raw const ffi::PyDict_Type) {
             begin(DICT, ffi::PyDict_Size(container) as usize, bytes)?;
             let (mut at, mut key, mut value) = (0, ptr::null_mut(), ptr::null_mut());
             while ffi::PyDict_Next(container, &raw mut at, &raw mut key, &raw mut value) != 0 {
-                append_element(py, key, bytes, depth)?;
-                append_element(py, value, bytes, depth)?;
+                element(key, bytes)?;
+                element(value, bytes)?;
             }
             Some(())
         } else if ptr::eq(kind, &raw const ffi::PyBool_Type) {
@@ -81,33 +80,21 @@ fn append(object: &Bound<'_, PyAny>, bytes: &mut Vec<u8>, depth: u32) -> Option<
 /// Appends an element of a container. The element arrives as a new object, so an element that has other
 /// references (perhaps in the same item) is encoded only if the difference cannot be noticed: a bool, or a
 /// tuple of plain values.
-///
-/// # Safety
-/// The element must be alive.
-unsafe fn append_element(
-    py: Python<'_>,
-    element: *mut PyObject,
-    bytes: &mut Vec<u8>,
-    depth: u32,
-) -> Option<()> {
-    // SAFETY: as the caller says.
-    let element = unsafe { Borrowed::from_ptr(py, element) };
-    if let Some(plain) = codec::plain(&element) {
+fn append_element(element: &Bound<'_, PyAny>, bytes: &mut Vec<u8>, depth: u32) -> Option<()> {
+    if let Some(plain) = codec::plain(element) {
         return append_plain(&plain, bytes);
     }
-    // SAFETY: as above.
-    let (references, kind) = unsafe { (ffi::Py_REFCNT(element.as_ptr()), ffi::Py_TYPE(element.as_ptr())) };
     // Some interpreters use the upper half of the reference count for other purposes.
-    let depth = if references as u32 == 1 {
+    let depth = if codec::references(element) as u32 == 1 {
         depth.checked_sub(1)?
-    } else if ptr::eq(kind, &raw const ffi::PyBool_Type)
-        || depth > 0 && ptr::eq(kind, &raw const ffi::PyTuple_Type)
+    } else if element.is_exact_instance_of::<PyBool>()
+        || depth > 0 && element.is_exact_instance_of::<PyTuple>()
     {
         0
     } else {
         return None;
     };
-    append(&element, bytes, depth)
+    append(element, bytes, depth)
 }
 
 fn append_plain(plain: &PlainObject<'_>, bytes: &mut Vec<u8>) -> Option<()> {
@@ -194,10 +181,9 @@ impl<'a, 'py> NestedReader<'a, 'py> {
             FLOAT => PyFloat::new(py, f64::from_bits(self.word()?)).into_any(),
             STR => PyString::from_bytes(py, self.body()?)?.into_any(),
             BYTES => PyBytes::new(py, self.body()?).into_any(),
-            TUPLE => self.sequence(depth, ffi::PyTuple_New, ffi::PyTuple_SetItem)?,
-            LIST => self.sequence(depth, ffi::PyList_New, ffi::PyList_SetItem)?,
+            TUPLE | LIST => self.sequence(depth, tag == TUPLE)?,
             DICT => {
-                let depth = depth.checked_sub(1).ok_or_else(nonsense)?;
+                let depth = depth.checked_sub(1).ok_or_else(corrupt)?;
                 let dict = PyDict::new(py);
                 for _ in 0..self.length()? {
                     let key =
@@ -206,23 +192,21 @@ impl<'a, 'py> NestedReader<'a, 'py> {
                 }
                 dict.into_any()
             }
-            _ => return Err(nonsense()),
+            _ => return Err(corrupt()),
         })
     }
 
-    fn sequence(
-        &mut self,
-        depth: u32,
-        new: unsafe extern "C" fn(Py_ssize_t) -> *mut PyObject,
-        set: unsafe extern "C" fn(*mut PyObject, Py_ssize_t, *mut PyObject) -> c_int,
-    ) -> PyResult<Bound<'py, PyAny>> {
-        let depth = depth.checked_sub(1).ok_or_else(nonsense)?;
+    /// Reads a tuple or a list. PyO3 would need all elements first, in a vector.
+    fn sequence(&mut self, depth: u32, is_tuple: bool) -> PyResult<Bound<'py, PyAny>> {
+        let new = if is_tuple { ffi::PyTuple_New } else { ffi::PyList_New };
+        let set = if is_tuple { ffi::PyTuple_SetItem } else { ffi::PyList_SetItem };
+        let depth = depth.checked_sub(1).ok_or_else(corrupt)?;
         let length = self.length()? as Py_ssize_t;
-        // SAFETY: attached. Nobody sees the sequence before all its places are filled, or it is dropped.
+        // SAFETY: attached. Nobody sees the sequence before all its slots are filled, or it is dropped.
         let sequence = unsafe { Bound::from_owned_ptr_or_err(self.py, new(length))? };
         for at in 0..length {
             let element = self.object(depth)?.into_ptr();
-            // SAFETY: the place is within the sequence, which takes over the reference.
+            // SAFETY: the index is within the sequence, which takes over the reference.
             unsafe { set(sequence.as_ptr(), at, element) };
         }
         Ok(sequence)
@@ -244,8 +228,8 @@ impl<'a, 'py> NestedReader<'a, 'py> {
             .first()
             .zip(body.last())
             .map_or(0, |(first, last)| first.wrapping_mul(5) ^ last.wrapping_mul(3));
-        let place = &mut self.keys[(usize::from(ends) + body.len()) % KEYS];
-        if let Some(key) = place
+        let slot = &mut self.keys[(usize::from(ends) + body.len()) % KEYS];
+        if let Some(key) = slot
             && key.bytes[..usize::from(key.length)] == *body
         {
             return Ok(key.object.bind(self.py).clone());
@@ -253,7 +237,7 @@ impl<'a, 'py> NestedReader<'a, 'py> {
         let object = PyString::from_bytes(self.py, body)?.into_any();
         let mut bytes = [0; SHORT];
         bytes[..body.len()].copy_from_slice(body);
-        *place = Some(RecentKey { length: body.len() as u8, bytes, object: object.clone().unbind() });
+        *slot = Some(RecentKey { length: body.len() as u8, bytes, object: object.clone().unbind() });
         Ok(object)
     }
 
@@ -268,17 +252,17 @@ impl<'a, 'py> NestedReader<'a, 'py> {
     }
 
     fn word(&mut self) -> PyResult<u64> {
-        self.take(8)?.first_chunk().map(|eight| u64::from_le_bytes(*eight)).ok_or_else(nonsense)
+        self.take(8)?.first_chunk().map(|eight| u64::from_le_bytes(*eight)).ok_or_else(corrupt)
     }
 
     fn take(&mut self, length: usize) -> PyResult<&'a [u8]> {
-        let (taken, rest) = self.bytes.split_at_checked(length).ok_or_else(nonsense)?;
+        let (taken, rest) = self.bytes.split_at_checked(length).ok_or_else(corrupt)?;
         self.bytes = rest;
         Ok(taken)
     }
 }
 
 #[cold]
-fn nonsense() -> PyErr {
+fn corrupt() -> PyErr {
     errors::internal("the data is not an item of a Coterie pool")
 }

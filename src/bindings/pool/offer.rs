@@ -1,7 +1,6 @@
 //! Encodes items and hands them to the pool.
 
 use pyo3::PyTraverseError;
-use pyo3::ffi;
 use pyo3::gc::PyVisit;
 use pyo3::prelude::*;
 use pyo3::types::{PyIterator, PyList, PyRange, PyRangeMethods, PyTuple};
@@ -354,10 +353,8 @@ impl<'a, 'py> Offering<'a, 'py> {
     }
 
     fn push_other(&mut self, item: &Bound<'py, PyAny>) -> PyResult<bool> {
-        // SAFETY: the item is alive.
-        let references = unsafe { ffi::Py_REFCNT(item.as_ptr()) };
         // An item that its list and this function alone refer to is no other item as well.
-        if self.sender.refuses_pickle.get() && references > 2 && codec::plain(item).is_none() {
+        if self.sender.refuses_pickle.get() && codec::references(item) > 2 && codec::plain(item).is_none() {
             return Ok(false);
         }
         let encoded = if self.core.threads {

@@ -223,13 +223,7 @@ impl<'py> WorkerLoop<'_, 'py> {
     #[expect(clippy::inline_always, reason = "a call for each item slows a map of numbers")]
     fn call_loaded(&self, place: usize, item: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
         match self.functions.get(place).unwrap_or(&WorkerFunction::Unknown) {
-            WorkerFunction::Loaded(CallStyle::One, function) => {
-                // SAFETY: both are alive and attached.
-                unsafe {
-                    let result = call::with_one(function.as_ptr(), item.as_ptr());
-                    Bound::from_owned_ptr_or_err(self.py, result)
-                }
-            }
+            WorkerFunction::Loaded(CallStyle::One, function) => call::with_one(function.bind(self.py), item),
             WorkerFunction::Loaded(CallStyle::Star, function) => {
                 let arguments = match item.cast::<PyTuple>() {
                     Ok(tuple) => tuple.clone(),

@@ -775,7 +775,7 @@ impl SharedBalancer {
         kept: &'a mut Option<Bound<'py, PyAny>>,
     ) -> PyResult<Option<RingKey<'a>>> {
         match (self.keyed, key) {
-            (Some(wraps), Some(key)) => read_key(key.as_borrowed(), wraps, kept).map(Some),
+            (Some(wraps), Some(key)) => read_key(key, wraps, kept).map(Some),
             _ => Ok(None),
         }
     }

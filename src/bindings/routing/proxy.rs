@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use coterie_macros::shielded;
+use crossbeam_channel::{Sender, bounded};
 use pyo3::gc::{PyTraverseError, PyVisit};
 use pyo3::prelude::*;
 
@@ -62,7 +62,7 @@ struct ProxyBalancer {
     view: LayerView,
     /// Tells a thread of its own that the balancer has something to log. That needs the interpreter, for which no request
     /// may wait.
-    news: SyncSender<()>,
+    news: Sender<()>,
 }
 
 impl Chooser for ProxyBalancer {
@@ -111,11 +111,11 @@ impl PyProxy {
         let Ok(address) = listen.parse() else {
             return Err(errors::ConfigError::new_err(format!("listen is {listen:?}; it must be host:port")));
         };
-        let (news, told) = sync_channel(1);
+        let (news, received) = bounded(1);
         // The thread ends when the proxy drops the sender, and does not keep the balancer alive.
         let shared = Arc::downgrade(&inner.shared);
         std::thread::Builder::new().name("coterie-proxy-log".to_owned()).spawn(move || {
-            while told.recv().is_ok() {
+            while received.recv().is_ok() {
                 let Some(shared) = shared.upgrade() else { return };
                 let _inside = gate::enter();
                 // A failure concerns a log record, and nobody could be told.

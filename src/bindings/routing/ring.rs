@@ -16,7 +16,7 @@ use pyo3::exceptions::{PyModuleNotFoundError, PyTypeError};
 use pyo3::gc::{PyTraverseError, PyVisit};
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyInt, PyList, PyString};
-use pyo3::{Borrowed, ffi, import_exception};
+use pyo3::{ffi, import_exception};
 
 use crate::bindings::errors::{ConfigError, EmptyRingError, UnknownNodeError};
 use crate::bindings::guard;
@@ -137,7 +137,7 @@ impl PyRing {
         let mut kept = None;
         // `load` borrows the snapshot without changing its reference count, for which threads would contend.
         let snapshot = self.snapshot.load();
-        let key = read_key(key.as_borrowed(), self.wraps, &mut kept)?;
+        let key = read_key(key, self.wraps, &mut kept)?;
         let Some(ring) = &snapshot.ring else {
             drop(snapshot);
             let (owner, snapshot) = self.read(py, |ring| ring.owner(key))?;
@@ -182,7 +182,7 @@ impl PyRing {
         let count = usize::try_from(n).ok().filter(|&count| count > 0);
         let count = count.ok_or_else(|| ConfigError::new_err(format!("n is {n}; it must be at least 1")))?;
         let mut kept = None;
-        let key = read_key(key.as_borrowed(), self.wraps, &mut kept)?;
+        let key = read_key(key, self.wraps, &mut kept)?;
         let (owners, snapshot) = self.read(py, |ring| ring.several(key, count))?;
         if owners.is_empty() {
             return Err(empty());
@@ -319,7 +319,7 @@ impl PyRing {
     /// Place a key on a node, increase its load, and return the node. Only for `BoundedLoad`.
     fn _acquire(&self, py: Python<'_>, key: &Bound<'_, PyAny>) -> PyResult<Py<PyAny>> {
         let mut kept = None;
-        let key = read_key(key.as_borrowed(), false, &mut kept)?;
+        let key = read_key(key, false, &mut kept)?;
         let (owner, snapshot) = self.locked(py, |bounded, snapshot| (bounded.acquire(key), snapshot))?;
         snapshot.node(py, owner)
     }
@@ -635,7 +635,7 @@ impl<'py> KeyBatch<'py> {
         // registers: writing a `RingKey` to memory in two halves and reading it back as a whole would double
         // the time.
         if item.is_exact_instance_of::<PyString>() {
-            let text = utf8(item.as_ptr(), item.py())?;
+            let text = item.cast_exact::<PyString>()?.to_str()?.as_bytes();
             if text.len() <= COPIED_MAX {
                 let text = self.copied(text);
                 self.keys.push(RingKey::Text(text));
@@ -647,7 +647,7 @@ impl<'py> KeyBatch<'py> {
 
     fn add_any(&mut self, item: Bound<'py, PyAny>, wraps: bool) -> PyResult<()> {
         let mut digits = None;
-        let key = match read_key(item.as_borrowed(), wraps, &mut digits)? {
+        let key = match read_key(&item, wraps, &mut digits)? {
             RingKey::Integer(integer) => RingKey::Integer(integer),
             RingKey::Text(text) if text.len() <= COPIED_MAX => RingKey::Text(self.copied(text)),
             RingKey::Text(text) => {
@@ -762,25 +762,23 @@ fn length_without_padding(element: &[u8], unit: usize) -> usize {
 /// Reads a key. It borrows from `item`, or from a new text that is stored in `kept`.
 #[inline]
 pub(in crate::bindings) fn read_key<'a, 'py: 'a>(
-    item: Borrowed<'a, 'py, PyAny>,
+    item: &'a Bound<'py, PyAny>,
     wraps: bool,
     kept: &'a mut Option<Bound<'py, PyAny>>,
 ) -> PyResult<RingKey<'a>> {
     // The exact type check only compares addresses, so it comes before the call that also recognizes
     // subclasses.
-    if item.is_exact_instance_of::<PyString>() || item.is_instance_of::<PyString>() {
-        return utf8(item.as_ptr(), item.py()).map(RingKey::Text);
+    if item.is_exact_instance_of::<PyString>() {
+        return Ok(RingKey::Text(item.cast_exact::<PyString>()?.to_str()?.as_bytes()));
+    }
+    if item.is_instance_of::<PyString>() {
+        return Ok(RingKey::Text(item.extract::<&str>()?.as_bytes()));
     }
     if item.is_instance_of::<PyBytes>() {
-        // SAFETY: it is a bytes object, which never changes and which `item` keeps alive for 'a.
-        let bytes = unsafe {
-            let length = ffi::PyBytes_Size(item.as_ptr()) as usize;
-            std::slice::from_raw_parts(ffi::PyBytes_AsString(item.as_ptr()).cast::<u8>(), length)
-        };
-        return Ok(RingKey::Text(bytes));
+        return Ok(RingKey::Text(item.extract()?));
     }
     if item.is_instance_of::<PyInt>() {
-        return read_integer(&item, wraps, kept);
+        return read_integer(item, wraps, kept);
     }
     // SAFETY: any object may be asked whether it is an index.
     if unsafe { ffi::PyIndex_Check(item.as_ptr()) } == 0 {
@@ -810,21 +808,7 @@ fn read_integer<'a, 'py>(
     // `int.__repr__` gives the digits also for a subclass that prints itself differently, such as an
     // `IntEnum`.
     let digits = kept.insert(integer.py().get_type::<PyInt>().call_method1("__repr__", (integer,))?);
-    utf8(digits.as_ptr(), digits.py()).map(RingKey::Text)
-}
-
-/// Returns the UTF-8 form of a str that lives for 'a.
-#[inline]
-fn utf8<'a>(text: *mut ffi::PyObject, py: Python<'_>) -> PyResult<&'a [u8]> {
-    let mut length = 0;
-    // SAFETY: `text` is a str; it caches its UTF-8 and never changes, so the bytes live as long as it does.
-    unsafe {
-        let start = ffi::PyUnicode_AsUTF8AndSize(text, &raw mut length);
-        if start.is_null() {
-            return Err(PyErr::fetch(py));
-        }
-        Ok(std::slice::from_raw_parts(start.cast::<u8>(), length as usize))
-    }
+    Ok(RingKey::Text(Bound::cast::<PyString>(digits)?.to_str()?.as_bytes()))
 }
 
 fn empty() -> PyErr {

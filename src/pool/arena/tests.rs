@@ -26,13 +26,13 @@ fn parties(granules: usize, workers: usize) -> Vec<Arc<Arena>> {
     let mut index = vec![0_u64; layout.index_bytes() / 8].into_boxed_slice();
     let mut bytes = vec![0_u8; layout.bytes() + 4096];
     let skipped = bytes.as_ptr().addr().next_multiple_of(4096) - bytes.as_ptr().addr();
-    let places = (NonNull::from(&mut index[0]).cast(), NonNull::from(&mut bytes[skipped]));
+    let (index_start, base) = (NonNull::from(&mut index[0]).cast(), NonNull::from(&mut bytes[skipped]));
     let memory: Arc<dyn Any + Send + Sync> = Arc::new(TestMemory { _index: index, _bytes: bytes });
     let parties = [ArenaParty::Pool].into_iter().chain((0..workers).map(ArenaParty::Worker));
     let arena = |party| {
         // SAFETY: the memory is as large as the layout says, and kept alive; boxes and vectors do not move
         // what they own.
-        unsafe { Arena::new(places.0, places.1, layout, party, forget, Arc::clone(&memory)) }
+        unsafe { Arena::new(index_start, base, layout, party, forget, Arc::clone(&memory)) }
     };
     parties.map(|party| Arc::new(arena(party))).collect()
 }

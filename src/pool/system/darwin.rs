@@ -2,12 +2,16 @@
 //! children.
 
 use std::io;
-use std::mem;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{BorrowedFd, OwnedFd, RawFd};
 use std::ptr::{self, NonNull};
 use std::time::Duration;
 
-use super::{checked, now, poll};
+use rustix::buffer::spare_capacity;
+use rustix::event::kqueue::{Event, EventFilter, EventFlags, ProcessEvents, kevent, kqueue};
+use rustix::io::Errno;
+use rustix::process::{Signal, test_kill_process};
+
+use super::{checked, now, pid, poll, send_signal};
 use crate::base::time::Instant;
 
 pub(super) fn leave_out_of_children(memory: NonNull<u8>, length: usize) -> io::Result<()> {
@@ -18,7 +22,7 @@ pub(super) fn leave_out_of_children(memory: NonNull<u8>, length: usize) -> io::R
 pub(super) fn keep_for_children(
     memory: NonNull<u8>,
     length: usize,
-    _file: RawFd,
+    _file: BorrowedFd<'_>,
     _offset: usize,
 ) -> io::Result<()> {
     inherit(memory, length, libc::VM_INHERIT_COPY)
@@ -45,17 +49,13 @@ pub struct Process(i32);
 impl Process {
     /// Opens the process `id`; an error means that there is none.
     pub fn open(id: i32) -> io::Result<Self> {
-        // SAFETY: a plain system call, which sends nothing.
-        checked(unsafe { libc::kill(id, 0) })?;
+        test_kill_process(pid(id)?)?;
         Ok(Self(id))
     }
 
     /// Sends a signal to the process. If the process has ended, this is no error.
-    pub fn signal(&self, signal: i32) {
-        if self.0 > 0 {
-            // SAFETY: a plain system call.
-            unsafe { libc::kill(self.0, signal) };
-        }
+    pub fn signal(&self, signal: Signal) {
+        send_signal(self.0, signal);
     }
 
     /// Marks the process as ended: it may be reaped, and no further signal is sent.
@@ -77,19 +77,20 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 pub fn ended(bell: Option<RawFd>, processes: &[i32], deadline: Instant) -> Vec<bool> {
     let mut ended = vec![false; processes.len()];
     let soon = deadline.min(now() + RETRY_INTERVAL);
-    let Ok(queue) = queue() else {
+    let Ok(queue) = kqueue() else {
         poll(&mut [], soon);
         return ended;
     };
     let mut until = deadline;
-    if bell.is_some_and(|bell| add(&queue, bell, libc::EVFILT_READ, 0).is_err()) {
+    if bell.is_some_and(|bell| add(&queue, EventFilter::Read(bell)).is_err()) {
         until = soon;
     }
     for (ended, &process) in ended.iter_mut().zip(processes) {
-        match add(&queue, process, libc::EVFILT_PROC, libc::NOTE_EXIT) {
+        match pid(process).and_then(|pid| add(&queue, EventFilter::Proc { pid, flags: ProcessEvents::EXIT }))
+        {
             Ok(()) => {}
             // The process has ended already, whether it was reaped or not.
-            Err(error) if error.raw_os_error() == Some(libc::ESRCH) => {
+            Err(Errno::SRCH) => {
                 *ended = true;
                 until = now();
             }
@@ -97,48 +98,27 @@ pub fn ended(bell: Option<RawFd>, processes: &[i32], deadline: Instant) -> Vec<b
         }
     }
     for event in events(&queue, processes.len() + 1, until) {
-        let place = processes.iter().position(|&process| process as usize == event.ident);
-        if let Some(place) = place.filter(|_| event.filter == libc::EVFILT_PROC) {
-            ended[place] = true;
+        if let EventFilter::Proc { pid, .. } = event.filter()
+            && let Some(index) = processes.iter().position(|&process| process == pid.as_raw_pid())
+        {
+            ended[index] = true;
         }
     }
     ended
 }
 
-fn queue() -> io::Result<OwnedFd> {
-    // SAFETY: a plain system call; the descriptor is new and ours. Children of a fork do not inherit it.
-    Ok(unsafe { OwnedFd::from_raw_fd(checked(libc::kqueue())?) })
+fn add(queue: &OwnedFd, filter: EventFilter) -> Result<(), Errno> {
+    let change = Event::new(filter, EventFlags::ADD, ptr::null_mut());
+    // SAFETY: the bell's descriptor outlives the queue. With no room for events, the call does not wait.
+    unsafe { kevent(queue, &[change], &mut [change; 0], None) }.map(drop)
 }
 
-fn add(queue: &OwnedFd, what: i32, filter: i16, notes: u32) -> io::Result<()> {
-    // SAFETY: `kevent` is plain data.
-    let mut change = unsafe { mem::zeroed::<libc::kevent>() };
-    change.ident = what as usize;
-    change.filter = filter;
-    change.flags = libc::EV_ADD;
-    change.fflags = notes;
-    // SAFETY: the change outlives the call, which asks for no event.
-    checked(unsafe {
-        libc::kevent(queue.as_raw_fd(), &raw const change, 1, ptr::null_mut(), 0, ptr::null())
-    })?;
-    Ok(())
-}
-
-fn events(queue: &OwnedFd, most: usize, deadline: Instant) -> Vec<libc::kevent> {
-    let left = deadline.since(now());
-    let time = libc::timespec {
-        // Limited to half a year: the system may refuse a longer time.
-        tv_sec: left.as_secs().min(1 << 24) as libc::time_t,
-        tv_nsec: libc::c_long::from(left.subsec_nanos() as i32),
-    };
-    let timeout = if deadline == Instant::NEVER { ptr::null() } else { &raw const time };
-    // SAFETY: `kevent` is plain data, and there is room for `room` events. A signal makes the call fail,
-    // which counts as no event.
-    unsafe {
-        let mut events = vec![mem::zeroed::<libc::kevent>(); most];
-        let room = most as libc::c_int;
-        let count = libc::kevent(queue.as_raw_fd(), ptr::null(), 0, events.as_mut_ptr(), room, timeout);
-        events.truncate(usize::try_from(count).unwrap_or(0));
-        events
-    }
+fn events(queue: &OwnedFd, most: usize, deadline: Instant) -> Vec<Event> {
+    // Limited to half a year: the system may refuse a longer time.
+    let timeout =
+        (deadline != Instant::NEVER).then(|| deadline.since(now()).min(Duration::from_secs(1 << 24)));
+    let mut events = Vec::with_capacity(most);
+    // SAFETY: as in `add`. A signal makes the call fail, which counts as no event.
+    let _ = unsafe { kevent(queue, &[], spare_capacity(&mut events), timeout) };
+    events
 }

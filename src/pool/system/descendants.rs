@@ -1,5 +1,7 @@
 //! Ends the programs that a worker has started.
 
+use super::{Signal, send_signal};
+
 /// Rounds of stopping new descendants, against a program that starts others as fast as they are stopped.
 const ROUNDS: usize = 32;
 
@@ -13,7 +15,8 @@ pub fn kill_descendants(root: i32) {
         let known = family.len();
         for child in children(&family) {
             if !family.contains(&child) {
-                signal(child, libc::SIGSTOP);
+                // The id still means the process that was listed: its parent is stopped and cannot reap it.
+                send_signal(child, Signal::STOP);
                 family.push(child);
             }
         }
@@ -22,14 +25,8 @@ pub fn kill_descendants(root: i32) {
         }
     }
     for &descendant in family[1..].iter().rev() {
-        signal(descendant, libc::SIGKILL);
+        send_signal(descendant, Signal::KILL);
     }
-}
-
-fn signal(process: i32, signal: i32) {
-    // SAFETY: a plain system call. The id means the same process as when it was listed, because its parent is
-    // stopped and cannot reap it.
-    unsafe { libc::kill(process, signal) };
 }
 
 /// Returns the children of these processes. `/proc/*/task/*/children` is missing in many kernels.

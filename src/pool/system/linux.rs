@@ -1,95 +1,85 @@
 //! Linux: anonymous memory files, futexes, process descriptors, control groups.
 
 use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::num::NonZeroU32;
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::path::Path;
 use std::ptr::{self, NonNull};
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
-use super::{HUGE_PAGE, Sleeper, WaitResult, checked, now, readable};
+use rustix::event::{EventfdFlags, eventfd};
+use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::io::Errno;
+use rustix::mm::{self, Advice, MapFlags, ProtFlags};
+use rustix::param::page_size;
+use rustix::process::{PidfdFlags, Signal, pidfd_open, pidfd_send_signal, test_kill_process};
+use rustix::thread::futex::{self, Timespec};
+
+use super::{
+    HUGE_PAGE, READ_WRITE, Sleeper, WaitResult, non_null, now, physical_memory, pid, readable, send_signal,
+};
 use crate::base::time::Instant;
 
-/// Returns the size of a page: 4 KiB on most machines, 64 KiB on some with ARM processors.
-fn page_size() -> usize {
-    // SAFETY: a plain system call.
-    usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap_or(HUGE_PAGE)
-}
-
 pub(super) fn memory_file() -> io::Result<OwnedFd> {
-    // SAFETY: the name is a C string; the descriptor is checked.
-    let file = unsafe { libc::memfd_create(c"coterie-pool".as_ptr(), libc::MFD_CLOEXEC) };
-    // SAFETY: the descriptor is new and ours.
-    Ok(unsafe { OwnedFd::from_raw_fd(checked(file)?) })
+    Ok(memfd_create(c"coterie-pool", MemfdFlags::CLOEXEC)?)
 }
 
-pub(super) fn map(length: usize, flags: libc::c_int, file: RawFd) -> io::Result<NonNull<u8>> {
-    let access = libc::PROT_READ | libc::PROT_WRITE;
+pub(super) fn map(length: usize, file: Option<BorrowedFd<'_>>) -> io::Result<NonNull<u8>> {
     // Reserve more address space than needed, map the memory where a huge page may begin, and release the
     // rest.
     let whole = length.next_multiple_of(page_size());
-    let reserved = whole + HUGE_PAGE;
-    let nothing = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
-    // SAFETY: the kernel chooses the address; the result is checked.
-    let start = unsafe { libc::mmap(ptr::null_mut(), reserved, libc::PROT_NONE, nothing, -1, 0) };
-    if start == libc::MAP_FAILED {
-        return Err(io::Error::last_os_error());
-    }
+    let (reserved, flags) = (whole + HUGE_PAGE, MapFlags::PRIVATE | MapFlags::NORESERVE);
+    // SAFETY: the kernel chooses an address that is not in use.
+    let start = unsafe { mm::mmap_anonymous(ptr::null_mut(), reserved, ProtFlags::empty(), flags) }?;
     let skipped = start.addr().next_multiple_of(HUGE_PAGE) - start.addr();
     // SAFETY: inside the reservation, which is ours.
-    let base = unsafe {
+    non_null(unsafe {
         let base = start.byte_add(skipped);
-        let mapped = libc::mmap(base, length, access, flags | libc::MAP_FIXED, file, 0);
-        if mapped == libc::MAP_FAILED {
-            let error = io::Error::last_os_error();
-            libc::munmap(start, reserved);
-            return Err(error);
+        match file {
+            Some(file) => mm::mmap(base, length, READ_WRITE, MapFlags::SHARED | MapFlags::FIXED, file, 0),
+            None => mm::mmap_anonymous(base, length, READ_WRITE, MapFlags::PRIVATE | MapFlags::FIXED),
         }
-        libc::munmap(start, skipped);
-        let end = skipped + whole;
-        libc::munmap(start.byte_add(end), reserved - end);
+        .inspect_err(|_| _ = mm::munmap(start, reserved))?;
+        let _ = mm::munmap(start, skipped);
+        let _ = mm::munmap(base.byte_add(whole), reserved - skipped - whole);
         base
-    };
-    NonNull::new(base.cast()).ok_or_else(|| io::Error::other("memory at address zero"))
+    })
 }
 
 /// Asks for huge pages, where the system has them for shared memory, and leaves the range out of core dumps.
 pub(super) fn expect_buffers(memory: NonNull<u8>, length: usize) {
     // SAFETY: the range is inside a mapping. This is advice: a system that ignores it works as well.
     unsafe {
-        libc::madvise(memory.as_ptr().cast(), length, libc::MADV_HUGEPAGE);
-        libc::madvise(memory.as_ptr().cast(), length, libc::MADV_DONTDUMP);
+        let _ = mm::madvise(memory.as_ptr().cast(), length, Advice::LinuxHugepage);
+        let _ = mm::madvise(memory.as_ptr().cast(), length, Advice::LinuxDontDump);
     }
 }
 
 pub(super) fn leave_out_of_children(memory: NonNull<u8>, length: usize) -> io::Result<()> {
     // SAFETY: the range is a mapping.
-    checked(unsafe { libc::madvise(memory.as_ptr().cast(), length, libc::MADV_DONTFORK) })?;
-    Ok(())
+    Ok(unsafe { mm::madvise(memory.as_ptr().cast(), length, Advice::LinuxDontFork) }?)
 }
 
 pub(super) fn keep_for_children(
     memory: NonNull<u8>,
     length: usize,
-    file: RawFd,
+    file: BorrowedFd<'_>,
     offset: usize,
 ) -> io::Result<()> {
-    let access = libc::PROT_READ | libc::PROT_WRITE;
     // A new mapping replaces these pages in place. It lacks `MADV_DONTFORK`, and is copied on write.
-    let flags = libc::MAP_PRIVATE | libc::MAP_FIXED;
-    // SAFETY: the range is ours and mapped from the same place of the same file, so that the content stays
+    let flags = MapFlags::PRIVATE | MapFlags::FIXED;
+    // SAFETY: the range is ours and mapped from the same offset of the same file, so that the content stays
     // the same.
-    let mapped =
-        unsafe { libc::mmap(memory.as_ptr().cast(), length, access, flags, file, offset as libc::off_t) };
-    if mapped == libc::MAP_FAILED { Err(io::Error::last_os_error()) } else { Ok(()) }
+    unsafe { mm::mmap(memory.as_ptr().cast(), length, READ_WRITE, flags, file, offset as u64) }?;
+    Ok(())
 }
 
 /// Returns the word at `offset` of the memory behind a descriptor.
-pub fn read_word(file: RawFd, offset: usize) -> io::Result<u64> {
+pub fn read_word(file: BorrowedFd<'_>, offset: usize) -> io::Result<u64> {
     let mut word = [0; 8];
-    // SAFETY: the buffer outlives the call.
-    let count = unsafe { libc::pread(file, word.as_mut_ptr().cast(), word.len(), offset as libc::off_t) };
-    if count == 8 { Ok(u64::from_ne_bytes(word)) } else { Err(io::Error::last_os_error()) }
+    let count = rustix::io::pread(file, &mut word, offset as u64)?;
+    if count == word.len() { Ok(u64::from_ne_bytes(word)) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
 }
 
 /// Returns the whole pages of a range of shared memory to the operating system. Their content is lost, at once
@@ -101,16 +91,13 @@ pub fn release(memory: NonNull<u8>, length: usize) {
     let whole = length.saturating_sub(skipped) / page * page;
     if whole > 0 {
         // SAFETY: the caller owns the range. If the call fails, the memory is freed with its last process.
-        unsafe { libc::madvise(memory.as_ptr().add(skipped).cast(), whole, libc::MADV_REMOVE) };
+        let _ = unsafe { mm::madvise(memory.as_ptr().add(skipped).cast(), whole, Advice::LinuxRemove) };
     }
 }
 
 /// Returns how many bytes of memory this process may use: the machine's, or the limit of its control groups.
 pub fn memory() -> u64 {
-    // SAFETY: plain system calls.
-    let (pages, size) = unsafe { (libc::sysconf(libc::_SC_PHYS_PAGES), libc::sysconf(libc::_SC_PAGESIZE)) };
-    let machine = u64::try_from(pages).unwrap_or(0) * u64::try_from(size).unwrap_or(0);
-    control_groups().into_iter().fold(machine, u64::min)
+    control_groups().into_iter().fold(physical_memory(), u64::min)
 }
 
 /// Returns the memory limits of this process's control groups, from its own up to the root, as far as they
@@ -131,8 +118,8 @@ fn control_groups() -> Vec<u64> {
         };
         // The limit of any ancestor applies too. A group without one says "max" in version 2, which is no
         // number.
-        for folder in Path::new(path.trim_start_matches('/')).ancestors() {
-            let limit = std::fs::read_to_string(Path::new(root).join(folder).join(file));
+        for directory in Path::new(path.trim_start_matches('/')).ancestors() {
+            let limit = std::fs::read_to_string(Path::new(root).join(directory).join(file));
             limits.extend(limit.ok().and_then(|limit| limit.trim().parse::<u64>().ok()));
         }
     }
@@ -188,7 +175,7 @@ pub fn wait_here(word: &AtomicU32, expected: u32, deadline: Instant) -> WaitResu
 
 /// Wakes all threads that sleep in [`wait_here`]; the word was changed before.
 pub fn wake_here(word: &AtomicU32) {
-    wake(word, ANYBODY, i32::MAX);
+    wake(word, ANYBODY, i32::MAX as u32);
 }
 
 /// Wakes one thread that sleeps in [`wait_here`], also in another process that has mapped the word.
@@ -199,57 +186,24 @@ pub fn wake_one(word: &AtomicU32) {
 /// Does nothing: only the kernel knows the threads that sleep in [`wait_here`], and a forked child has none.
 pub const fn wake_nobody_here() {}
 
-const ANYBODY: u32 = 1;
+const ANYBODY: NonZeroU32 = NonZeroU32::MIN;
+/// No `FUTEX_PRIVATE_FLAG`, because a word may be shared between processes.
+const BETWEEN_PROCESSES: futex::Flags = futex::Flags::empty();
 
-fn wait(word: &AtomicU32, expected: u32, set: u32, deadline: Instant) -> WaitResult {
-    // Neither the wait nor the wake-up has `FUTEX_PRIVATE_FLAG`, because the word may be shared between
-    // processes.
-    let nanoseconds = deadline.as_nanos();
-    let time = libc::timespec {
-        tv_sec: (nanoseconds / 1_000_000_000) as libc::time_t,
-        tv_nsec: (nanoseconds % 1_000_000_000) as libc::c_long,
-    };
-    let until = if deadline == Instant::NEVER { ptr::null() } else { &raw const time };
-    // SAFETY: the word is a live, aligned u32, and `time` outlives the call. `FUTEX_WAIT_BITSET` takes an
-    // absolute time.
-    let result = unsafe {
-        libc::syscall(
-            libc::SYS_futex,
-            word.as_ptr(),
-            libc::FUTEX_WAIT_BITSET,
-            expected,
-            until,
-            ptr::null::<u32>(),
-            set,
-        )
-    };
-    if result == 0 {
-        return WaitResult::Woken;
-    }
-    match io::Error::last_os_error().raw_os_error() {
-        Some(libc::ETIMEDOUT) => WaitResult::TimedOut,
-        Some(libc::EINTR) => WaitResult::Interrupted,
-        _ => WaitResult::Woken, // EAGAIN: the word had changed
+fn wait(word: &AtomicU32, expected: u32, set: NonZeroU32, deadline: Instant) -> WaitResult {
+    // `FUTEX_WAIT_BITSET` takes an absolute time.
+    let until = Timespec::try_from(deadline - Instant::ZERO).ok().filter(|_| deadline != Instant::NEVER);
+    match futex::wait_bitset(word, BETWEEN_PROCESSES, expected, until.as_ref(), set) {
+        Err(Errno::TIMEDOUT) => WaitResult::TimedOut,
+        Err(Errno::INTR) => WaitResult::Interrupted,
+        _ => WaitResult::Woken, // also after EAGAIN: the word had changed
     }
 }
 
 /// Wakes at most `most` threads that wait on `word` with one of the bits of `set`; returns whether there were
 /// any.
-fn wake(word: &AtomicU32, set: u32, most: i32) -> bool {
-    let nobody = ptr::null::<libc::timespec>();
-    // SAFETY: the word is a live, aligned u32.
-    let woken = unsafe {
-        libc::syscall(
-            libc::SYS_futex,
-            word.as_ptr(),
-            libc::FUTEX_WAKE_BITSET,
-            most,
-            nobody,
-            ptr::null::<u32>(),
-            set,
-        )
-    };
-    woken > 0
+fn wake(word: &AtomicU32, set: NonZeroU32, most: u32) -> bool {
+    futex::wake_bitset(word, BETWEEN_PROCESSES, most, set).is_ok_and(|woken| woken > 0)
 }
 
 /// A process, by a descriptor that becomes readable when the process ends in any way; or by its id, where the
@@ -266,35 +220,18 @@ pub enum Process {
 impl Process {
     /// Opens the process `id`; an error means that it has ended.
     pub fn open(id: i32) -> io::Result<Self> {
-        // SAFETY: a plain system call.
-        let file = unsafe { libc::syscall(libc::SYS_pidfd_open, id, 0) };
-        match checked(file as libc::c_int) {
-            // SAFETY: the descriptor is new and ours.
-            Ok(file) => Ok(Self::File(unsafe { OwnedFd::from_raw_fd(file) })),
-            Err(error) if error.raw_os_error() == Some(libc::ESRCH) => Err(error),
-            Err(_) => Self::by_number(id),
+        match pidfd_open(pid(id)?, PidfdFlags::empty()) {
+            Ok(file) => Ok(Self::File(file)),
+            Err(Errno::SRCH) => Err(Errno::SRCH.into()),
+            Err(_) => Ok(test_kill_process(pid(id)?).map(|()| Self::Number(id))?),
         }
     }
 
-    fn by_number(id: i32) -> io::Result<Self> {
-        // SAFETY: a plain system call, which sends nothing.
-        checked(unsafe { libc::kill(id, 0) })?;
-        Ok(Self::Number(id))
-    }
-
     /// Sends a signal to the process. If the process has ended, this is no error.
-    pub fn signal(&self, signal: i32) {
+    pub fn signal(&self, signal: Signal) {
         match self {
-            Self::File(file) => {
-                let nothing = ptr::null::<libc::siginfo_t>();
-                // SAFETY: a plain system call.
-                unsafe { libc::syscall(libc::SYS_pidfd_send_signal, file.as_raw_fd(), signal, nothing, 0) };
-            }
-            &Self::Number(id) if id > 0 => {
-                // SAFETY: a plain system call.
-                unsafe { libc::kill(id, signal) };
-            }
-            Self::Number(_) => {}
+            Self::File(file) => _ = pidfd_send_signal(file, signal),
+            Self::Number(id) => send_signal(*id, signal),
         }
     }
 
@@ -345,8 +282,7 @@ fn has_ended(id: i32) -> bool {
         .map(|stat| stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next()));
     match state {
         Ok(state) => matches!(state, Some('Z' | 'X')),
-        // SAFETY: a plain system call, which sends nothing.
-        Err(_) => checked(unsafe { libc::kill(id, 0) }).is_err(),
+        Err(_) => pid(id).and_then(test_kill_process).is_err(),
     }
 }
 
@@ -357,24 +293,17 @@ pub struct SleepBell(OwnedFd);
 impl SleepBell {
     /// Returns a silent bell.
     pub fn new() -> io::Result<Self> {
-        // SAFETY: a plain system call.
-        let file = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK) };
-        // SAFETY: the descriptor is new and ours.
-        Ok(Self(unsafe { OwnedFd::from_raw_fd(checked(file)?) }))
+        Ok(Self(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?))
     }
 
     /// Rings the bell until [`SleepBell::reset`] is called.
     pub fn ring(&self) {
-        let one = 1_u64.to_ne_bytes();
-        // SAFETY: the buffer outlives the call. A full counter rings already.
-        unsafe { libc::write(self.0.as_raw_fd(), one.as_ptr().cast(), one.len()) };
+        let _ = rustix::io::write(&self.0, &1_u64.to_ne_bytes()); // a full counter rings already
     }
 
     /// Silences the bell.
     pub fn reset(&self) {
-        let mut count = [0_u8; 8];
-        // SAFETY: the buffer outlives the call. A silent bell answers EAGAIN.
-        unsafe { libc::read(self.0.as_raw_fd(), count.as_mut_ptr().cast(), count.len()) };
+        let _ = rustix::io::read(&self.0, &mut [0_u8; 8]); // a silent bell answers EAGAIN
     }
 
     /// Returns the descriptor that [`ended`] takes as `bell`.

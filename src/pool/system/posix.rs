@@ -9,16 +9,20 @@
 //! sleeper once for nothing.
 
 use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicPtr, AtomicU32, Ordering};
 use std::sync::{Condvar, Mutex, PoisonError};
+
+use rustix::fs::{Mode, OFlags, fcntl_setfl};
+use rustix::io::{Errno, FdFlags, fcntl_setfd};
+use rustix::shm;
 
 #[cfg(target_os = "macos")]
 use super::darwin as own;
 #[cfg(target_os = "linux")]
 use super::linux as own;
-use super::{Sleeper, WaitResult, checked, duplicate, now, poll, process_id};
+use super::{Mapping, Sleeper, WaitResult, duplicate, map_anywhere, now, physical_memory, poll, process_id};
 use crate::base::time::Instant;
 
 pub use own::{Process, ended, release};
@@ -28,54 +32,38 @@ pub(super) fn memory_file() -> io::Result<OwnedFd> {
     let mut number = now().as_nanos();
     loop {
         // Not longer than macOS allows: 31 bytes.
-        let name = format!("/coterie-{:x}-{:x}\0", process_id(), number & 0xffff_ffff);
-        let access = libc::O_RDWR | libc::O_CREAT | libc::O_EXCL | libc::O_CLOEXEC;
-        // SAFETY: the name ends with a zero; the descriptor is checked.
-        let file = unsafe { libc::shm_open(name.as_ptr().cast(), access, 0o600) };
-        match checked(file) {
+        let name = format!("/coterie-{:x}-{:x}", process_id(), number & 0xffff_ffff);
+        // `shm_open` sets close-on-exec by itself.
+        let access = shm::OFlags::RDWR | shm::OFlags::CREATE | shm::OFlags::EXCL;
+        match shm::open(&name, access, Mode::RUSR | Mode::WUSR) {
             Ok(file) => {
-                // SAFETY: as above; the descriptor is new and ours.
-                return unsafe {
-                    libc::shm_unlink(name.as_ptr().cast());
-                    Ok(OwnedFd::from_raw_fd(file))
-                };
+                let _ = shm::unlink(&name);
+                return Ok(file);
             }
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => number += 1,
-            Err(error) => return Err(error),
+            Err(Errno::EXIST) => number += 1,
+            Err(error) => return Err(error.into()),
         }
     }
 }
 
-pub(super) fn map(length: usize, flags: libc::c_int, file: RawFd) -> io::Result<NonNull<u8>> {
-    let access = libc::PROT_READ | libc::PROT_WRITE;
-    // SAFETY: the system chooses the address; the result is checked.
-    let base = unsafe { libc::mmap(ptr::null_mut(), length, access, flags, file, 0) };
-    if base == libc::MAP_FAILED {
-        return Err(io::Error::last_os_error());
-    }
-    NonNull::new(base.cast()).ok_or_else(|| io::Error::other("memory at address zero"))
+pub(super) fn map(length: usize, file: Option<BorrowedFd<'_>>) -> io::Result<NonNull<u8>> {
+    map_anywhere(length, file)
 }
 
 pub(super) const fn expect_buffers(_memory: NonNull<u8>, _length: usize) {}
 
 /// Returns the word at `offset` of the memory behind a descriptor.
-pub fn read_word(file: RawFd, offset: usize) -> io::Result<u64> {
+pub fn read_word(file: BorrowedFd<'_>, offset: usize) -> io::Result<u64> {
     // The memory is mapped, because POSIX shared memory need not be readable like a file.
-    let end = offset + size_of::<u64>();
-    let base = map(end, libc::MAP_SHARED, file)?;
-    // SAFETY: inside the new mapping, which is aligned to a page and not used after it is unmapped.
-    unsafe {
-        let word = base.add(offset).cast::<u64>().read_volatile();
-        libc::munmap(base.as_ptr().cast(), end);
-        Ok(word)
-    }
+    let mapping = Mapping::inheritable(file, offset + size_of::<u64>())?;
+    assert!(offset.is_multiple_of(align_of::<u64>()));
+    // SAFETY: inside the mapping, and aligned.
+    Ok(unsafe { mapping.at(offset).cast::<u64>().read_volatile() })
 }
 
 /// Returns how many bytes of memory the machine has.
 pub fn memory() -> u64 {
-    // SAFETY: plain system calls.
-    let (pages, size) = unsafe { (libc::sysconf(libc::_SC_PHYS_PAGES), libc::sysconf(libc::_SC_PAGESIZE)) };
-    u64::try_from(pages).unwrap_or(0) * u64::try_from(size).unwrap_or(0)
+    physical_memory()
 }
 
 /// The ends of a pipe that this process uses. Neither blocks.
@@ -87,18 +75,11 @@ struct Pipe {
 
 impl Pipe {
     fn new() -> io::Result<Self> {
-        let mut ends = [-1; 2];
-        // SAFETY: room for two descriptors, which are new and ours.
-        let [read, write] = unsafe {
-            checked(libc::pipe(ends.as_mut_ptr()))?;
-            ends.map(|end| OwnedFd::from_raw_fd(end))
-        };
+        // macOS has no `pipe2`, which would set the flags at once.
+        let (read, write) = rustix::pipe::pipe()?;
         for end in [&read, &write] {
-            // SAFETY: plain system calls.
-            unsafe {
-                checked(libc::fcntl(end.as_raw_fd(), libc::F_SETFD, libc::FD_CLOEXEC))?;
-                checked(libc::fcntl(end.as_raw_fd(), libc::F_SETFL, libc::O_NONBLOCK))?;
-            }
+            fcntl_setfd(end, FdFlags::CLOEXEC)?;
+            fcntl_setfl(end, OFlags::NONBLOCK)?;
         }
         Ok(Self { read: Some(read), write: Some(write) })
     }
@@ -106,8 +87,7 @@ impl Pipe {
     /// Writes one byte. If the pipe is full, its reader is woken anyway.
     fn write(&self) {
         if let Some(write) = &self.write {
-            // SAFETY: the buffer outlives the call.
-            unsafe { libc::write(write.as_raw_fd(), [1_u8].as_ptr().cast(), 1) };
+            let _ = rustix::io::write(write, &[1]);
         }
     }
 
@@ -125,10 +105,8 @@ impl Pipe {
     fn drain(&self) {
         let Some(read) = &self.read else { return };
         let mut bytes = [0_u8; 64];
-        // SAFETY: the buffer outlives the calls. An empty pipe answers EAGAIN.
-        while unsafe { libc::read(read.as_raw_fd(), bytes.as_mut_ptr().cast(), bytes.len()) }
-            == bytes.len() as isize
-        {}
+        // An empty pipe answers EAGAIN.
+        while rustix::io::read(read, &mut bytes) == Ok(bytes.len()) {}
     }
 }
 
@@ -176,19 +154,19 @@ impl Sleepers {
         expected: u32,
         deadline: Instant,
     ) -> WaitResult {
-        asleep.fetch_or(who.bit(), Ordering::SeqCst);
+        asleep.fetch_or(who.bit().get(), Ordering::SeqCst);
         let waited = if word.load(Ordering::SeqCst) == expected {
             self.pipe(who).read(deadline)
         } else {
             WaitResult::Woken
         };
-        asleep.fetch_and(!who.bit(), Ordering::SeqCst);
+        asleep.fetch_and(!who.bit().get(), Ordering::SeqCst);
         waited
     }
 
     /// Wakes `who` if it sleeps on `word`, whose value was changed before; returns whether it slept.
     pub fn wake(&self, who: Sleeper, _word: &AtomicU32, asleep: &AtomicU32) -> bool {
-        let sleeps = asleep.load(Ordering::SeqCst) & who.bit() != 0;
+        let sleeps = asleep.load(Ordering::SeqCst) & who.bit().get() != 0;
         if sleeps {
             self.pipe(who).write();
         }
@@ -212,39 +190,34 @@ struct SleepingThreads {
 }
 
 /// Replaced in the child of a fork, where a thread that no longer exists may have taken the lock.
-static BENCH: AtomicPtr<SleepingThreads> = AtomicPtr::new(ptr::null_mut());
+static SLEEPING: AtomicPtr<SleepingThreads> = AtomicPtr::new(ptr::null_mut());
 
-fn bench() -> &'static SleepingThreads {
-    let mut found = BENCH.load(Ordering::Acquire);
-    if found.is_null() {
+fn sleeping_threads() -> &'static SleepingThreads {
+    let mut current = SLEEPING.load(Ordering::Acquire);
+    if current.is_null() {
+        // If another thread is faster, these few bytes are leaked.
         let new = Box::into_raw(Box::default());
-        found = match BENCH.compare_exchange(found, new, Ordering::AcqRel, Ordering::Acquire) {
-            Ok(_) => new,
-            Err(other) => {
-                // SAFETY: the pointer came from a box just now, and no other thread has seen it.
-                drop(unsafe { Box::from_raw(new) });
-                other
-            }
-        };
+        current =
+            SLEEPING.compare_exchange(current, new, Ordering::AcqRel, Ordering::Acquire).err().unwrap_or(new);
     }
-    // SAFETY: a bench is never freed.
-    unsafe { &*found }
+    // SAFETY: the pointer came from a box, which is never freed.
+    unsafe { &*current }
 }
 
 /// Sleeps while `word`, which only this process uses, is `expected`, at most until `deadline`.
 pub fn wait_here(word: &AtomicU32, expected: u32, deadline: Instant) -> WaitResult {
-    let bench = bench();
-    let guard = bench.lock.lock().unwrap_or_else(PoisonError::into_inner);
+    let threads = sleeping_threads();
+    let guard = threads.lock.lock().unwrap_or_else(PoisonError::into_inner);
     // Checked under the lock, which `wake_here` takes after the word has changed: no wake-up is lost.
     if word.load(Ordering::SeqCst) != expected {
         return WaitResult::Woken;
     }
     if deadline == Instant::NEVER {
-        drop(bench.changed.wait(guard));
+        drop(threads.changed.wait(guard));
         return WaitResult::Woken;
     }
     let left = deadline.since(now());
-    match bench.changed.wait_timeout(guard, left) {
+    match threads.changed.wait_timeout(guard, left) {
         Ok((_, result)) if result.timed_out() => WaitResult::TimedOut,
         _ => WaitResult::Woken,
     }
@@ -252,10 +225,10 @@ pub fn wait_here(word: &AtomicU32, expected: u32, deadline: Instant) -> WaitResu
 
 /// Wakes all threads that sleep in [`wait_here`]; the word was changed before.
 pub fn wake_here(_word: &AtomicU32) {
-    let bench = bench();
+    let threads = sleeping_threads();
     // When the lock is free, every thread that saw the old value is asleep.
-    drop(bench.lock.lock().unwrap_or_else(PoisonError::into_inner));
-    bench.changed.notify_all();
+    drop(threads.lock.lock().unwrap_or_else(PoisonError::into_inner));
+    threads.changed.notify_all();
 }
 
 /// Wakes all threads that sleep in [`wait_here`]. Threads of other processes are not woken: they need a
@@ -267,7 +240,7 @@ pub fn wake_one(word: &AtomicU32) {
 /// Forgets the threads that sleep in [`wait_here`]: the child of a fork has none of them.
 pub fn wake_nobody_here() {
     // The old value is leaked: its lock may be taken for ever.
-    BENCH.store(ptr::null_mut(), Ordering::Release);
+    SLEEPING.store(ptr::null_mut(), Ordering::Release);
 }
 
 /// A bell that wakes a thread which sleeps in [`ended`].

@@ -1,7 +1,8 @@
 //! The guarantees that the rest of the pool relies on, on every system.
 
+use std::os::unix::thread::JoinHandleExt;
 use std::process::{Child, Command};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU32, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -32,28 +33,35 @@ impl SleeperWords {
     }
 }
 
+fn bytes(memory: &Mapping) -> &[AtomicU8] {
+    // SAFETY: these are the bytes of the mapping, which the tests access in no other way.
+    unsafe { std::slice::from_raw_parts(memory.at(0).cast().as_ptr(), memory.length) }
+}
+
+fn read(memory: &Mapping, offset: usize) -> u8 {
+    bytes(memory)[offset].load(Ordering::SeqCst)
+}
+
+fn fill(memory: &Mapping, range: std::ops::Range<usize>, value: u8) {
+    bytes(memory)[range].iter().for_each(|byte| byte.store(value, Ordering::Relaxed));
+}
+
 #[test]
 fn memory_is_shared_by_its_descriptor_and_has_its_length() {
     let (length, buffers) = (HUGE_PAGE + 100, HUGE_PAGE);
     let ours = Mapping::shared(length, buffers).expect("memory");
-    let file = ours.file().expect("a descriptor");
-    // SAFETY: inside the mapping, aligned.
-    unsafe { ours.base().add(16).cast::<u64>().write(0x0123_4567_89ab_cdef) };
-    assert_eq!(read_word(file, 16).ok(), Some(0x0123_4567_89ab_cdef));
-    assert_eq!(read_word(file, 24).ok(), Some(0), "what nobody wrote is zero");
-    let theirs = Mapping::open(file, length, buffers).expect("the same memory");
-    assert_ne!(theirs.base(), ours.base());
-    // SAFETY: inside the mapping.
-    unsafe {
-        assert_eq!(theirs.base().add(16).cast::<u64>().read(), 0x0123_4567_89ab_cdef);
-        theirs.base().add(length - 1).write(7);
-        assert_eq!(ours.base().add(length - 1).read(), 7);
-    }
-    let wrong = Mapping::open(file, length + HUGE_PAGE, buffers).map(|memory| memory.length);
+    let file = || duplicate(ours.file().expect("a descriptor")).expect("another one");
+    fill(&ours, 16..19, 5);
+    assert_eq!(read_word(file().as_fd(), 16).ok(), Some(u64::from_ne_bytes([5, 5, 5, 0, 0, 0, 0, 0])));
+    assert_eq!(read_word(file().as_fd(), 24).ok(), Some(0), "what nobody wrote is zero");
+    let theirs = Mapping::open(file(), length, buffers).expect("the same memory");
+    assert_ne!(theirs.at(0), ours.at(0));
+    fill(&theirs, length - 1..length, 7);
+    assert_eq!((read(&theirs, 16), read(&ours, length - 1)), (5, 7));
+    let wrong = Mapping::open(file(), length + HUGE_PAGE, buffers).map(|memory| memory.length);
     assert_eq!(wrong.map_err(|error| error.kind()), Err(io::ErrorKind::InvalidInput));
     drop(ours);
-    // SAFETY: inside the mapping, which keeps the memory.
-    assert_eq!(unsafe { theirs.base().add(length - 1).read() }, 7);
+    assert_eq!(read(&theirs, length - 1), 7);
     assert!(memory() > 1 << 20);
 }
 
@@ -78,87 +86,68 @@ fn in_child(body: impl FnOnce() -> i32) -> i32 {
 #[test]
 fn a_child_of_a_fork_has_only_what_was_kept_for_it_as_it_was_then() {
     let memory = Mapping::shared(4 * HUGE_PAGE, 0).expect("memory");
-    let (lost, kept) = (memory.base(), place(&memory, 2 * HUGE_PAGE));
-    // SAFETY: inside the mapping.
-    let read = |at: NonNull<u8>| i32::from(unsafe { at.read_volatile() });
-    // SAFETY: as above.
-    let write = |at: NonNull<u8>, value: u8| unsafe { at.write_volatile(value) };
-    write(lost, 1);
-    write(kept, 2);
-    memory.keep_for_children(kept, HUGE_PAGE).expect("kept");
-    assert_eq!((read(lost), read(kept)), (1, 2));
-    assert!([-libc::SIGSEGV, -libc::SIGBUS].contains(&in_child(|| read(lost))));
-    let left = in_child(|| {
-        let found = read(kept);
-        write(kept, 9);
-        found
-    });
-    assert_eq!((left, read(kept)), (2, 2), "what the child writes is its own");
+    let (lost, kept) = (0, 2 * HUGE_PAGE);
+    fill(&memory, lost..lost + 1, 1);
+    fill(&memory, kept..kept + 1, 2);
+    memory.keep_for_children(memory.at(kept), HUGE_PAGE).expect("kept");
+    assert_eq!((read(&memory, lost), read(&memory, kept)), (1, 2));
+    assert!([-libc::SIGSEGV, -libc::SIGBUS].contains(&in_child(|| read(&memory, lost).into())));
+    let status = in_child(|| bytes(&memory)[kept].swap(9, Ordering::SeqCst).into());
+    assert_eq!((status, read(&memory, kept)), (2, 2), "what the child writes is its own");
     let private = Mapping::private(HUGE_PAGE).expect("memory");
-    write(private.base(), 3);
-    assert!([-libc::SIGSEGV, -libc::SIGBUS].contains(&in_child(|| read(private.base()))));
-}
-
-fn place(memory: &Mapping, offset: usize) -> NonNull<u8> {
-    // SAFETY: inside the mapping.
-    unsafe { memory.base().add(offset) }
+    fill(&private, 0..1, 3);
+    assert!([-libc::SIGSEGV, -libc::SIGBUS].contains(&in_child(|| read(&private, 0).into())));
 }
 
 #[test]
 fn memory_that_was_given_back_can_be_used_again() {
     let memory = Mapping::shared(2 * HUGE_PAGE, 0).expect("memory");
     for round in 1..4 {
-        // SAFETY: inside the mapping.
-        unsafe {
-            memory.base().write_bytes(round, memory.length);
-            assert_eq!(memory.base().add(HUGE_PAGE).read_volatile(), round);
-        }
-        release(memory.base(), memory.length);
+        fill(&memory, 0..memory.length, round);
+        assert_eq!(read(&memory, HUGE_PAGE), round);
+        release(memory.at(0), memory.length);
     }
 }
 
 #[test]
 #[cfg(target_os = "linux")]
 fn only_whole_pages_are_given_back() {
-    // SAFETY: a plain system call.
-    let page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize;
+    let page = rustix::param::page_size();
     let memory = Mapping::shared(4 * page, 0).expect("memory");
-    // SAFETY: inside the mapping.
-    let read = |offset: usize| unsafe { memory.base().add(offset).read_volatile() };
-    // SAFETY: as above.
-    unsafe { memory.base().write_bytes(1, memory.length) };
-    release(memory.base(), page - 1);
-    release(place(&memory, 1), page);
+    let read = |offset| read(&memory, offset);
+    fill(&memory, 0..memory.length, 1);
+    release(memory.at(0), page - 1);
+    release(memory.at(1), page);
     assert_eq!((read(0), read(page)), (1, 1), "no page is wholly inside these ranges");
-    release(place(&memory, 1), 2 * page);
+    release(memory.at(1), 2 * page);
     assert_eq!((read(0), read(page), read(2 * page)), (1, 0, 1), "{page}");
 }
 
 #[test]
 fn nobody_sleeps_when_the_word_has_changed_or_the_time_is_up() {
-    let (sleepers, bed) = (Sleepers::new(1).expect("sleepers"), SleeperWords::default());
+    let (sleepers, words) = (Sleepers::new(1).expect("sleepers"), SleeperWords::default());
     for who in [Sleeper::Helper, Sleeper::Dispatcher, Sleeper::Worker(0)] {
-        assert!(!bed.wake(&sleepers, who), "nobody sleeps");
-        assert_eq!(bed.sleep(&sleepers, who, bed.value() - 1, Instant::NEVER), WaitResult::Woken);
+        assert!(!words.wake(&sleepers, who), "nobody sleeps");
+        assert_eq!(words.sleep(&sleepers, who, words.value() - 1, Instant::NEVER), WaitResult::Woken);
         let before = now();
-        let waited = bed.sleep(&sleepers, who, bed.value(), before + SHORT);
+        let waited = words.sleep(&sleepers, who, words.value(), before + SHORT);
         assert_eq!(waited, WaitResult::TimedOut);
         assert!(now() >= before + SHORT);
-        assert!(!bed.wake(&sleepers, who), "he has left his bed");
+        assert!(!words.wake(&sleepers, who), "the sleeper has left");
     }
 }
 
 #[test]
-fn each_sleeper_is_woken_for_himself() {
-    let (sleepers, bed) = (Sleepers::new(0).expect("sleepers"), SleeperWords::default());
+fn each_sleeper_is_woken_alone() {
+    let (sleepers, words) = (Sleepers::new(0).expect("sleepers"), SleeperWords::default());
     thread::scope(|scope| {
         let sleep = |who| {
-            let (sleepers, bed) = (&sleepers, &bed);
-            scope.spawn(move || bed.sleep(sleepers, who, 0, now() + LONG))
+            let (sleepers, words) = (&sleepers, &words);
+            scope.spawn(move || words.sleep(sleepers, who, 0, now() + LONG))
         };
         let (helper, dispatcher) = (sleep(Sleeper::Helper), sleep(Sleeper::Dispatcher));
         let wake_asleep = |who| {
-            while !sleepers.wake(who, &bed.word, &bed.asleep) {
+            while !sleepers.wake(who, &words.word, &words.asleep) {
                 thread::yield_now();
             }
         };
@@ -179,9 +168,9 @@ fn no_wake_up_is_lost() {
     let worker = Sleepers::open(&pool.files(1), 1).expect("the worker's ends");
     let (tasks, results) = (SleeperWords::default(), SleeperWords::default());
     let deadline = now() + LONG;
-    let until = |sleepers: &Sleepers, who, bed: &SleeperWords, value: u32| {
-        while bed.value() < value && now() < deadline {
-            bed.sleep(sleepers, who, value - 1, deadline);
+    let until = |sleepers: &Sleepers, who, words: &SleeperWords, value: u32| {
+        while words.value() < value && now() < deadline {
+            words.sleep(sleepers, who, value - 1, deadline);
         }
     };
     thread::scope(|scope| {
@@ -202,43 +191,34 @@ fn no_wake_up_is_lost() {
 
 #[test]
 fn more_wake_ups_than_a_pipe_has_room_for_wake_nobody_else_and_block_nobody() {
-    let (sleepers, bed) = (Sleepers::new(1).expect("sleepers"), SleeperWords::default());
+    let (sleepers, words) = (Sleepers::new(1).expect("sleepers"), SleeperWords::default());
     let who = Sleeper::Worker(0);
-    bed.asleep.store(1, Ordering::SeqCst); // as a sleeper leaves the flag that was killed in its sleep
+    words.asleep.store(1, Ordering::SeqCst); // as a sleeper leaves the flag that was killed in its sleep
     for _ in 0..200_000 {
-        sleepers.wake(who, &bed.word, &bed.asleep);
+        sleepers.wake(who, &words.word, &words.asleep);
     }
-    bed.asleep.store(0, Ordering::SeqCst);
-    bed.sleep(&sleepers, who, 0, now() + SHORT); // its successor may be woken for nothing
-    assert_eq!(bed.sleep(&sleepers, who, 0, now() + SHORT), WaitResult::TimedOut);
+    words.asleep.store(0, Ordering::SeqCst);
+    words.sleep(&sleepers, who, 0, now() + SHORT); // its successor may be woken for nothing
+    assert_eq!(words.sleep(&sleepers, who, 0, now() + SHORT), WaitResult::TimedOut);
 }
 
 #[test]
 fn a_signal_interrupts_a_sleeper() {
     extern "C" fn nothing(_signal: libc::c_int) {}
-    let (sleepers, bed) = (Sleepers::new(0).expect("sleepers"), SleeperWords::default());
+    let (sleepers, words) = (Sleepers::new(0).expect("sleepers"), SleeperWords::default());
     // SAFETY: a handler that does nothing, for a signal that nobody else uses here.
     unsafe {
         let mut action = std::mem::zeroed::<libc::sigaction>();
         action.sa_sigaction = nothing as *const () as usize;
         libc::sigaction(libc::SIGUSR2, &raw const action, ptr::null_mut());
     }
-    thread::scope(|scope| {
-        let (sender, receiver) = std::sync::mpsc::channel();
-        let sleeper = scope.spawn(|| {
-            // SAFETY: a plain call.
-            sender.send(unsafe { libc::pthread_self() } as usize).expect("the other end is there");
-            drop(sender);
-            bed.sleep(&sleepers, Sleeper::Helper, 0, now() + LONG)
-        });
-        let thread = receiver.recv().expect("a thread") as libc::pthread_t;
-        while !sleeper.is_finished() {
-            // SAFETY: the thread is there until it is joined.
-            unsafe { libc::pthread_kill(thread, libc::SIGUSR2) };
-            thread::sleep(SHORT);
-        }
-        assert_eq!(sleeper.join().ok(), Some(WaitResult::Interrupted));
-    });
+    let sleeper = thread::spawn(move || words.sleep(&sleepers, Sleeper::Helper, 0, now() + LONG));
+    while !sleeper.is_finished() {
+        // SAFETY: the thread is there until it is joined.
+        unsafe { libc::pthread_kill(sleeper.as_pthread_t(), libc::SIGUSR2) };
+        thread::sleep(SHORT);
+    }
+    assert_eq!(sleeper.join().ok(), Some(WaitResult::Interrupted));
 }
 
 #[test]
@@ -264,7 +244,7 @@ fn threads_of_one_process_wake_each_other() {
         wake_nobody_here();
         i32::from(wait_here(&word, 1, now() + SHORT) != WaitResult::TimedOut)
     });
-    assert_eq!(left, 0, "a child has a place to sleep, too");
+    assert_eq!(left, 0, "a child can sleep, too");
 }
 
 fn sleeping() -> (Child, Process) {
@@ -283,14 +263,14 @@ fn the_end_of_a_process_is_seen_before_it_is_reaped_and_after() {
     bell.ring();
     assert_eq!(look(LONG), [false, false], "the bell rang");
     bell.reset();
-    first.signal(libc::SIGKILL);
+    first.signal(Signal::KILL);
     assert_eq!(look(LONG), [true, false]);
     assert_eq!(look(LONG), [true, false], "it stays so until it is reaped");
     first.mark_ended();
     assert!(!one.wait().expect("a child").success());
-    first.signal(libc::SIGKILL); // nobody is hit
+    first.signal(Signal::KILL); // nobody is hit
     assert!(Process::open(one.id() as i32).is_err());
-    second.signal(libc::SIGTERM);
+    second.signal(Signal::TERM);
     assert_eq!(ended(None, &[second.watched()], now() + LONG), [true]);
     other.wait().expect("a child");
 }
@@ -307,13 +287,13 @@ fn the_end_of_a_process_is_seen_where_the_kernel_has_no_descriptor_of_it() {
     bell.ring();
     assert_eq!(look(LONG), [false], "the bell rang");
     bell.reset();
-    process.signal(libc::SIGKILL);
+    process.signal(Signal::KILL);
     assert_eq!(look(LONG), [true]);
     assert_eq!(ended(None, &[process.watched()], now() + LONG), [true]);
     child.wait().expect("a child");
     assert_eq!(look(LONG), [true], "it was reaped");
     process.mark_ended();
-    process.signal(libc::SIGKILL); // nobody is hit
+    process.signal(Signal::KILL); // nobody is hit
 }
 
 #[test]

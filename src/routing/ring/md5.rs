@@ -138,7 +138,7 @@ fn one(state: Md5Digest, words: &[u32; 16]) -> Md5Digest {
 fn compress(message: &[[u32; LANES]; 16]) -> [[u32; LANES]; 4] {
     #[cfg(target_arch = "x86_64")]
     if is_x86_feature_detected!("avx2") {
-        // SAFETY: the processor has just said that it knows AVX2.
+        // SAFETY: the CPU supports AVX2, as was just checked.
         return unsafe { compress_avx2(message) };
     }
     steps(START.map(|word| [word; LANES]), message)
@@ -147,7 +147,7 @@ fn compress(message: &[[u32; LANES]; 16]) -> [[u32; LANES]; 4] {
 /// Runs the same steps as [`compress`], compiled for AVX2.
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx2")]
-unsafe fn compress_avx2(message: &[[u32; LANES]; 16]) -> [[u32; LANES]; 4] {
+fn compress_avx2(message: &[[u32; LANES]; 16]) -> [[u32; LANES]; 4] {
     steps(START.map(|word| [word; LANES]), message)
 }
 
