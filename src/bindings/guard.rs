@@ -1,4 +1,5 @@
 //! Takes locks without blocking the interpreter, and converts panics to exceptions.
+#![forbid(unsafe_code)]
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};

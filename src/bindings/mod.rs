@@ -57,8 +57,8 @@ mod _coterie {
     #[cfg(any(target_os = "linux", target_os = "macos"))]
     #[pymodule_export]
     use super::pool::{
-        PoolCore, PoolDesk, PoolFunction, PoolJob, PoolListener, PoolMap, pool_await_end, pool_follow,
-        pool_hold, pool_pin, pool_resume,
+        PoolCore, PoolFunction, PoolJob, PoolListener, PoolMap, PoolWorkerChannel, pool_await_end,
+        pool_follow, pool_hold, pool_pin, pool_resume,
     };
     #[pymodule_export]
     use super::routing::balance::{PyBalancer, PyLease};

@@ -6,6 +6,7 @@
 
 mod call;
 mod codec;
+mod definition;
 mod held;
 mod job;
 mod listen;
@@ -38,13 +39,13 @@ use crate::pool::scheduler::{JobId, PoolSettings};
 use crate::pool::store::{ResultOrder, ResultRun};
 use crate::pool::system;
 use codec::{Arrival, Encoded, LentBytes, Objects, PoolBuffer, Receiver, Sender};
+use definition::{CallStyle, DefinitionHeader};
 use held::HeldOffers;
 pub(super) use job::{PoolFunction, PoolJob};
 pub(super) use listen::PoolListener;
 pub(super) use map::PoolMap;
 use stopwatch::Spent;
-use work::PARCEL;
-pub(super) use work::{PoolDesk, pool_follow};
+pub(super) use work::{PoolWorkerChannel, pool_follow};
 
 /// The engine behind a pool. Use `coterie.Pool`.
 #[pyclass(frozen, module = "coterie._coterie")]
@@ -209,38 +210,37 @@ impl PoolCore {
         Ok(self.ours()?.watch()?)
     }
 
-    /// Registers a function that tasks call. `views` are the buffers from `place` that its pickle left out.
-    #[pyo3(signature = (style, function, views = Vec::new()))]
+    /// Registers a function that tasks call. `views` are the buffers from `place` that its pickle left out; the other
+    /// arguments are those of `DefinitionHeader`.
+    #[pyo3(signature = (style, function, views = Vec::new(), *, is_fresh = false, fails_once = false))]
     fn define(
         &self,
-        py: Python<'_>,
-        style: u8,
+        style: &str,
         function: &Bound<'_, PyAny>,
         views: Vec<PyBuffer<u8>>,
+        is_fresh: bool,
+        fails_once: bool,
     ) -> PyResult<PoolFunction> {
-        let mut definition = vec![style];
-        let mut kept = Vec::new();
-        if self.threads {
+        let (py, pool, style) = (function.py(), self.ours()?, CallStyle::named(style)?);
+        let header = DefinitionHeader { style, is_parcel: !views.is_empty(), is_fresh, fails_once };
+        let (definition, kept) = if self.threads {
             // The driver frees definitions under its lock, where no object may be dropped. So that is done
             // here.
-            for freed in self.ours()?.freed() {
-                self.objects.take(py, codec::word(&freed[1..]))?;
+            for freed in pool.freed() {
+                self.objects.take(py, codec::word(DefinitionHeader::split(&freed)?.1))?;
             }
-            definition.extend(self.objects.put(function)?.to_le_bytes());
+            (header.join(&self.objects.put(function)?.to_le_bytes()), Vec::new())
         } else if views.is_empty() {
-            definition.extend_from_slice(function.cast::<PyBytes>()?.as_bytes());
+            (header.join(function.cast::<PyBytes>()?.as_bytes()), Vec::new())
         } else {
             let views = views.into_iter().map(LentBytes::new).collect::<PyResult<Vec<_>>>()?;
             let body = function.cast::<PyBytes>()?.as_bytes();
             let (outline, shared) = self.sender(py)?.outline(py, BodyKind::Pickle, body, None, &views);
-            definition[0] |= PARCEL;
-            definition.extend(outline);
-            kept = shared;
-        }
-        let pool = self.ours()?;
-        let place = pool.define(&definition, kept);
-        let place = place.ok_or_else(|| StoppedError::new_err("too many functions are in use"))?;
-        Ok(PoolFunction::new(pool, place))
+            (header.join(&outline), shared)
+        };
+        let number = pool.define(&definition, kept);
+        let number = number.ok_or_else(|| StoppedError::new_err("too many functions are in use"))?;
+        Ok(PoolFunction::new(pool, number))
     }
 
     /// Opens the job of single calls. If it is observed, the host is notified of their results; otherwise each
@@ -266,11 +266,11 @@ impl PoolCore {
     fn place<'py>(&self, py: Python<'py>, bytes: PyBuffer<u8>) -> PyResult<Option<Bound<'py, PyMemoryView>>> {
         let Some(arena) = self.ours()?.arena() else { return Ok(None) };
         let lent = LentBytes::new(bytes)?;
-        let slot = codec::place(py, arena, lent.bytes());
-        slot.map(|slot| PoolBuffer::shared(py, slot.share(), lent.bytes().len())).transpose()
+        let extent = codec::place(py, arena, lent.bytes());
+        extent.map(|extent| PoolBuffer::shared(py, extent.share(), lent.bytes().len())).transpose()
     }
 
-    /// Returns whether these bytes lie in memory that `place` returned.
+    /// Returns whether these bytes are in memory that `place` returned.
     fn is_placed(&self, bytes: PyBuffer<u8>) -> PyResult<bool> {
         let Some(arena) = self.pool.arena().filter(|arena| arena.is_ours()) else { return Ok(false) };
         let lent = LentBytes::new(bytes)?;
@@ -285,21 +285,21 @@ impl PoolCore {
 
     /// Returns the statistics of the pool: see `coterie.Pool.stats`. Times are in nanoseconds.
     fn statistics<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
-        let found = self.ours()?.statistics();
-        let told = PyDict::new(py);
-        told.set_item("seconds", found.seconds)?;
-        told.set_item("done", found.done)?;
-        told.set_item("waiting", found.waiting + self.held.items(py, None)?)?;
-        told.set_item("started", found.started)?;
-        told.set_item("deaths", found.deaths)?;
-        told.set_item("traffic", found.traffic)?;
-        told.set_item("spent", found.spent)?;
-        told.set_item("pumping", found.pumping)?;
-        told.set_item("memory", found.memory)?;
-        told.set_item("workers", found.workers)?;
-        told.set_item("encoding", self.encoding.load(Ordering::Relaxed))?;
-        told.set_item("decoding", self.decoding.load(Ordering::Relaxed))?;
-        Ok(told)
+        let statistics = self.ours()?.statistics();
+        let report = PyDict::new(py);
+        report.set_item("seconds", statistics.seconds)?;
+        report.set_item("done", statistics.done)?;
+        report.set_item("waiting", statistics.waiting + self.held.items(py, None)?)?;
+        report.set_item("started", statistics.started)?;
+        report.set_item("deaths", statistics.deaths)?;
+        report.set_item("traffic", statistics.traffic)?;
+        report.set_item("spent", statistics.spent)?;
+        report.set_item("pumping", statistics.pumping)?;
+        report.set_item("memory", statistics.memory)?;
+        report.set_item("workers", statistics.workers)?;
+        report.set_item("encoding", self.encoding.load(Ordering::Relaxed))?;
+        report.set_item("decoding", self.decoding.load(Ordering::Relaxed))?;
+        Ok(report)
     }
 
     /// Waits until all workers have ended.
@@ -345,15 +345,15 @@ impl PoolCore {
                 ("hopeless", (process, signal).into_pyobject(py)?.into_any())
             }
             Some(PoolFailure::Initializer(body)) => ("initializer", PyBytes::new(py, &body).into_any()),
-            Some(PoolFailure::Object(handle)) => ("object", self.objects.look(py, handle)?),
+            Some(PoolFailure::Object(handle)) => ("object", self.objects.get(py, handle)?),
             Some(PoolFailure::CannotStart(why)) => ("start", why.into_pyobject(py)?.into_any()),
         }))
     }
 
     /// Returns the worker's end of the channel, for a worker that is a thread of this process.
-    fn desk(&self, worker: usize) -> PyResult<PoolDesk> {
+    fn channel(&self, worker: usize) -> PyResult<PoolWorkerChannel> {
         let pool = self.ours()?;
-        Ok(PoolDesk::new(Arc::clone(pool.memory()), worker, Some(Arc::clone(&self.objects))))
+        Ok(PoolWorkerChannel::new(Arc::clone(pool.memory()), worker, Some(Arc::clone(&self.objects))))
     }
 
     /// Registers that a worker thread has ended.
@@ -492,7 +492,7 @@ impl PoolCore {
                 BodyKind::Died => (host.call_method1("died", (index, number(0), number(1)))?, true),
                 BodyKind::TimedOut => (host.call_method1("timed_out", (index, number(0)))?, true),
                 // A result that cannot be unpickled fails its own item, and not the others of the run.
-                kind => match receiver.decode(kind, body, &mut Arrival::Worker(&mut run.slots)) {
+                kind => match receiver.decode(kind, body, &mut Arrival::Worker(&mut run.extents)) {
                     Ok(value) => (value, false),
                     Err(error) => (host.call_method1("cannot_load", (index, error.value(py)))?, true),
                 },
@@ -513,7 +513,7 @@ fn planted() -> Option<crate::pool::scheduler::PoolMutant> {
     crate::pool::scheduler::PoolMutant::ALL.iter().copied().find(|mutant| format!("{mutant:?}") == name)
 }
 
-/// Returns when a time-out in seconds from now is over; without a time-out, never.
+/// Returns when a timeout in seconds from now is over; without a timeout, never.
 fn deadline(timeout: Option<f64>) -> Instant {
     let end = |seconds| system::now() + (Instant::from_seconds(seconds) - Instant::ZERO);
     timeout.map_or(Instant::NEVER, end)

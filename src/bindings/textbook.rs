@@ -2,6 +2,7 @@
 //! objects in Python.
 //!
 //! The values stay in Python, which passes numbers in their place.
+#![forbid(unsafe_code)]
 
 use bytes::Bytes;
 use std::sync::Mutex;

@@ -1,4 +1,5 @@
 //! The bindings of `coterie.textbook.Ledger`, and a recorded run of each protocol, for diagrams.
+#![forbid(unsafe_code)]
 
 use bytes::Bytes;
 use std::collections::BTreeSet;

@@ -36,7 +36,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 /// Size of a granule, the smallest extent, in bytes. It is a multiple of the page size, so that a single extent
-/// can be kept for forked children: kernels for these processors may have pages of 64 KiB.
+/// can be kept for forked children: kernels for these CPUs may have pages of 64 KiB.
 pub const GRANULE: usize =
     if cfg!(any(target_arch = "aarch64", target_arch = "powerpc64")) { 1 << 16 } else { 1 << 15 };
 /// Buffers of this many bytes or more travel through the arena. Smaller ones are copied faster than an extent
@@ -80,7 +80,7 @@ impl ArenaParty {
 
 /// A reference to bytes in the arena, as messages hold it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ArenaPlace {
+pub struct ArenaLocation {
     /// The first granule of the extent.
     pub head: u32,
     /// Tells the extent from others that began at the same granule before or after it.
@@ -156,7 +156,7 @@ impl Layout {
 }
 
 impl Arena {
-    /// Returns an arena whose index and granules lie at these addresses, as `party` sees it. `release`
+    /// Returns an arena whose index and granules are at these addresses, as `party` sees it. `release`
     /// returns the memory of free granules to the operating system.
     ///
     /// # Safety
@@ -337,44 +337,44 @@ impl Arena {
 
     /// Takes over the extent that a message of `from` refers to. Returns `None` if the extent does not belong
     /// to `from`, or is shorter than the message says.
-    pub fn adopt(self: &Arc<Self>, place: &ArenaPlace, from: ArenaParty) -> Option<OwnedExtent> {
-        if !self.transfer(place.head, place.generation, from.word(), self.party.word()) {
+    pub fn adopt(self: &Arc<Self>, location: &ArenaLocation, from: ArenaParty) -> Option<OwnedExtent> {
+        if !self.transfer(location.head, location.generation, from.word(), self.party.word()) {
             return None;
         }
-        let ArenaPlace { head, generation, .. } = *place;
-        let slot = OwnedExtent { arena: Arc::clone(self), head, generation, is_sent: false };
-        self.has(place).then_some(slot)
+        let ArenaLocation { head, generation, .. } = *location;
+        let extent = OwnedExtent { arena: Arc::clone(self), head, generation, is_sent: false };
+        self.has(location).then_some(extent)
     }
 
     /// Copies bytes of an extent that stays the pool's. Returns false if the pool has freed the extent
     /// meanwhile.
-    pub fn copy(&self, place: &ArenaPlace, into: &mut [u8]) -> bool {
-        if !self.is_live(place) || into.len() != place.length {
+    pub fn copy(&self, location: &ArenaLocation, into: &mut [u8]) -> bool {
+        if !self.is_live(location) || into.len() != location.length {
             return false;
         }
         // SAFETY: inside the extent. If its next owner writes there already, the copy is a mixture, which is
         // refused below.
         unsafe {
-            let from = self.at(place.head as usize).add(place.offset);
-            ptr::copy_nonoverlapping(from.as_ptr(), into.as_mut_ptr(), place.length);
+            let from = self.at(location.head as usize).add(location.offset);
+            ptr::copy_nonoverlapping(from.as_ptr(), into.as_mut_ptr(), location.length);
         }
         fence(Ordering::Acquire); // the copy is over before the extent is checked again
-        self.is_live(place)
+        self.is_live(location)
     }
 
-    /// Returns whether these bytes lie in an extent that its owner has not given up.
-    fn is_live(&self, place: &ArenaPlace) -> bool {
-        if place.head as usize >= self.granules {
+    /// Returns whether these bytes are in an extent that its owner has not given up.
+    fn is_live(&self, location: &ArenaLocation) -> bool {
+        if location.head as usize >= self.granules {
             return false;
         }
-        let word = self.word(place.head as usize).load(Ordering::SeqCst);
+        let word = self.word(location.head as usize).load(Ordering::SeqCst);
         let is_owned = !matches!(word & OWNER, FREE | LEAVING | ORPHAN | TAIL);
-        is_owned && word / GENERATION == place.generation && self.has(place)
+        is_owned && word / GENERATION == location.generation && self.has(location)
     }
 
-    fn has(&self, place: &ArenaPlace) -> bool {
-        let size = self.count(place.head as usize) * GRANULE;
-        place.offset.checked_add(place.length).is_some_and(|end| end <= size)
+    fn has(&self, location: &ArenaLocation) -> bool {
+        let size = self.count(location.head as usize) * GRANULE;
+        location.offset.checked_add(location.length).is_some_and(|end| end <= size)
     }
 
     /// Frees everything that a dead worker had in the arena.
@@ -452,18 +452,18 @@ impl Arena {
     }
 
     /// Counts one more object of this process that refers to the extent, until `release_view` is called.
-    fn look(&self, head: u32) {
+    fn add_view(&self, head: u32) {
         self.lock_view_counts().entry(head).or_default().count += 1;
     }
 
     /// Counts one object less. Returns whether it was the last, and whether the extent is pinned.
     fn release_view(&self, head: u32) -> (bool, bool) {
-        let mut looks = self.lock_view_counts();
-        let Some(look) = looks.get_mut(&head) else { return (true, false) };
-        look.count -= 1;
-        let (is_last, pinned) = (look.count == 0, look.pinned);
+        let mut counts = self.lock_view_counts();
+        let Some(views) = counts.get_mut(&head) else { return (true, false) };
+        views.count -= 1;
+        let (is_last, pinned) = (views.count == 0, views.pinned);
         if is_last {
-            looks.remove(&head);
+            counts.remove(&head);
         }
         (is_last, pinned)
     }
@@ -471,9 +471,9 @@ impl Arena {
     /// Prepares a fork: extents that objects of this process refer to are never reused. `keep` is passed the
     /// address and length of each.
     pub fn pin(&self, mut keep: impl FnMut(NonNull<u8>, usize)) {
-        let mut looks = self.lock_view_counts();
-        for (&head, look) in looks.iter_mut().filter(|(_, look)| !look.pinned) {
-            look.pinned = true;
+        let mut counts = self.lock_view_counts();
+        for (&head, views) in counts.iter_mut().filter(|(_, views)| !views.pinned) {
+            views.pinned = true;
             // The extent belongs to this party, or to the pool, which may be dropping it at this moment.
             let pin = |seen| Some(seen & !OWNER | PINNED);
             let _ = self.word(head as usize).fetch_update(Ordering::SeqCst, Ordering::SeqCst, pin);
@@ -482,36 +482,36 @@ impl Arena {
         }
     }
 
-    /// Returns the shared extent that these bytes lie in, if there is one, and their place in it.
-    pub fn find_shared(&self, bytes: *const u8, length: usize) -> Option<(Arc<SharedExtent>, ArenaPlace)> {
+    /// Returns the shared extent that these bytes are in, if there is one, and their location in it.
+    pub fn find_shared(&self, bytes: *const u8, length: usize) -> Option<(Arc<SharedExtent>, ArenaLocation)> {
         let offset = bytes.addr().checked_sub(self.base.as_ptr().addr())?;
         if offset.checked_add(length)? > self.capacity() {
             return None;
         }
         let shared = self.lock_shared();
         // The bytes may be a slice from the middle of an extent, so the nearest head before them is tried.
-        let (&head, found) = shared.range(..=(offset / GRANULE) as u32).next_back()?;
-        let found = found.upgrade()?;
+        let (&head, extent) = shared.range(..=(offset / GRANULE) as u32).next_back()?;
+        let extent = extent.upgrade()?;
         drop(shared); // dropping the last handle takes this lock, too
         let offset = offset - head as usize * GRANULE;
-        let place = ArenaPlace { head, generation: found.generation, offset, length };
-        self.has(&place).then_some((found, place))
+        let location = ArenaLocation { head, generation: extent.generation, offset, length };
+        self.has(&location).then_some((extent, location))
     }
 
     /// Returns a worker's view of a shared extent. The item that the worker reads keeps the extent alive.
-    pub fn view_shared(self: &Arc<Self>, place: &ArenaPlace) -> Option<ExtentView> {
+    pub fn view_shared(self: &Arc<Self>, location: &ArenaLocation) -> Option<ExtentView> {
         let ArenaParty::Worker(worker) = self.party else { return None };
-        if place.head as usize >= self.granules {
+        if location.head as usize >= self.granules {
             return None;
         }
-        self.look(place.head);
-        let (view, bit) = self.view(worker, place.head);
+        self.add_view(location.head);
+        let (view, bit) = self.view(worker, location.head);
         // The bit is set before the owner is checked: either the pool sees the bit, or this worker sees an
         // orphan.
         view.fetch_or(bit, Ordering::SeqCst);
-        let view = ExtentView { arena: Arc::clone(self), head: place.head };
+        let view = ExtentView { arena: Arc::clone(self), head: location.head };
         // If the item was dropped, its shared extents may be freed already: then the view is dropped at once.
-        self.is_live(place).then_some(view)
+        self.is_live(location).then_some(view)
     }
 }
 
@@ -526,8 +526,8 @@ pub struct OwnedExtent {
 
 impl OwnedExtent {
     /// Returns a reference to the first `length` bytes, for a message.
-    pub fn place(&self, length: usize) -> ArenaPlace {
-        ArenaPlace { head: self.head, generation: self.generation, offset: 0, length }
+    pub fn location(&self, length: usize) -> ArenaLocation {
+        ArenaLocation { head: self.head, generation: self.generation, offset: 0, length }
     }
 
     /// Returns the address of the first byte.
@@ -557,8 +557,8 @@ impl OwnedExtent {
     }
 
     /// Wraps the extent for an object of this process that refers to it.
-    pub fn look(self) -> ViewedExtent {
-        self.arena.look(self.head);
+    pub fn into_viewed(self) -> ViewedExtent {
+        self.arena.add_view(self.head);
         ViewedExtent(self)
     }
 
@@ -567,7 +567,7 @@ impl OwnedExtent {
     pub fn share(self) -> Arc<SharedExtent> {
         let (arena, head, generation) = (Arc::clone(&self.arena), self.head, self.generation);
         self.send();
-        arena.look(head);
+        arena.add_view(head);
         let shared = Arc::new(SharedExtent { arena: Arc::clone(&arena), head, generation });
         arena.lock_shared().insert(head, Arc::downgrade(&shared));
         shared
@@ -602,14 +602,14 @@ pub enum ExtentKeeper {
 impl ExtentKeeper {
     /// Gives up an extent of its own, as [`OwnedExtent::send`] does.
     pub fn send(self) {
-        if let Self::Own(slot) = self {
-            slot.send();
+        if let Self::Own(extent) = self {
+            extent.send();
         }
     }
 
     /// Returns how many bytes the argument takes for itself alone.
     pub fn size(&self) -> usize {
-        if let Self::Own(slot) = self { slot.size() } else { 0 }
+        if let Self::Own(extent) = self { extent.size() } else { 0 }
     }
 }
 

@@ -1,5 +1,6 @@
 //! Offers that wait outside the pool. Large arguments are encoded only when workers will soon need them, so
 //! that memory use follows the work in progress and not the amount of work submitted.
+#![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
 use std::ops::Range;

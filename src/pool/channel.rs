@@ -345,8 +345,8 @@ impl WorkerLane {
         let mut at = self.task_tail;
         // Not even the first message fits before the ring's end; it may fit at the beginning, after a pad.
         if count == 0 {
-            let Some(place) = self.tasks.reserve(at, head, end(1)) else { return (0, at) };
-            (count, at) = (1, place);
+            let Some(start) = self.tasks.reserve(at, head, end(1)) else { return (0, at) };
+            (count, at) = (1, start);
         }
         let length = end(count);
         self.tasks.put(at, &bytes[base..base + length]);
@@ -369,7 +369,7 @@ impl WorkerLane {
         let done = stream.push(&self.tasks, &mut self.task_tail, head, body);
         // The worker has claimed this item already, or soon will, and may be asleep waiting for the
         // fragments.
-        self.tell(&self.words().pool.task_tail, self.task_tail);
+        self.publish_and_wake(&self.words().pool.task_tail, self.task_tail);
         done
     }
 
@@ -443,22 +443,22 @@ impl WorkerLane {
         self.reader.next(&self.results, tail)
     }
 
-    /// Appends up to `most` whole results that lie in one piece to `into`, and returns a summary of them.
+    /// Appends up to `most` whole results that are in one piece to `into`, and returns a summary of them.
     /// Stops before any other kind of message.
     pub fn read_run(&mut self, most: u64, into: &mut Vec<u8>) -> ReadRun {
-        let mut found = ReadRun::default();
+        let mut run = ReadRun::default();
         if self.reader.is_inside_message() {
-            return found;
+            return run;
         }
         let tail = self.memory.words(self.worker).worker.result_tail.load(Ordering::Acquire);
         let from = self.reader.head;
         let mut at = from;
         // A run is one piece of memory, so it ends where the ring does.
         let end = tail.min(from + self.results.until_end(from) as u64);
-        while found.count < most && at < end {
+        while run.count < most && at < end {
             if let Some((_, _, next)) = self.results.number(at) {
                 at = next;
-                found.count += 1;
+                run.count += 1;
                 continue;
             }
             // Other messages are for `read_one`, which skips pads and joins fragments.
@@ -467,20 +467,20 @@ impl WorkerLane {
                     if !header.more && header.kind != BodyKind::Pad && header.kind != BodyKind::Broken =>
                 {
                     at += header.span() as u64;
-                    found.count += 1;
-                    found.has_parcels |= header.kind == BodyKind::Parcel;
+                    run.count += 1;
+                    run.has_parcels |= header.kind == BodyKind::Parcel;
                 }
                 _ => break,
             }
         }
         into.extend_from_slice(self.results.bytes(from, at));
         self.reader.head = at;
-        found
+        run
     }
 
     /// Lets the worker overwrite the results that were read.
     pub fn release(&mut self) {
-        self.tell(&self.words().pool.result_head, self.reader.head);
+        self.publish_and_wake(&self.words().pool.result_head, self.reader.head);
     }
 
     /// Tells the worker to leave when it has nothing to do.
@@ -497,7 +497,7 @@ impl WorkerLane {
     /// Publishes a position that the worker may be waiting for, and wakes the worker if it sleeps. The
     /// sequentially consistent store is needed: otherwise `asleep` might be read before the position is
     /// visible, and the worker would sleep on.
-    fn tell(&self, word: &AtomicU64, position: u64) {
+    fn publish_and_wake(&self, word: &AtomicU64, position: u64) {
         word.store(position, Ordering::SeqCst);
         self.wake_if_asleep();
     }
@@ -522,7 +522,7 @@ pub struct ReadRun {
 
 /// The worker's end of its channel.
 #[derive(Debug)]
-pub struct WorkerDesk {
+pub struct WorkerChannel {
     memory: Arc<PoolMemory>,
     worker: usize,
     tasks: ByteRing,
@@ -548,7 +548,7 @@ pub enum NextTask {
     Quit,
 }
 
-impl WorkerDesk {
+impl WorkerChannel {
     /// Opens the worker's end of the channel of `worker`.
     pub fn new(memory: Arc<PoolMemory>, worker: usize) -> Self {
         let [tasks, results] = memory.rings(worker);
@@ -627,9 +627,9 @@ impl WorkerDesk {
     pub fn read_number(&mut self) -> Option<(Number, u32)> {
         // Load the tail each time: the pool may have taken items back and written others in their place.
         let tail = self.memory.words(self.worker).pool.task_tail.load(Ordering::Acquire);
-        let found = self.reader.next_number(&self.tasks, tail)?;
+        let task = self.reader.next_number(&self.tasks, tail)?;
         publish(&self.words().worker.task_head, self.reader.head);
-        Some(found)
+        Some(task)
     }
 
     /// Writes a result that is a number and publishes it; returns false when there is no room now.
@@ -739,7 +739,7 @@ impl WorkerDesk {
         self.words().pool.task_tail.load(Ordering::SeqCst) > self.reader.head
     }
 
-    /// Returns whether the pool has read results since [`WorkerDesk::result_head`] returned `head`.
+    /// Returns whether the pool has read results since [`WorkerChannel::result_head`] returned `head`.
     pub fn has_room_since(&self, head: u64) -> bool {
         self.result_head() != head
     }
@@ -750,7 +750,7 @@ impl WorkerDesk {
     }
 }
 
-/// Iterations of a worker's spin before it sleeps: some 10 µs at most. A spin that finds nothing halves the
+/// Iterations of a worker's spin before it sleeps: about 10 µs at most. A spin that finds nothing halves the
 /// next one.
 const SPINS_MAX: u32 = 1000;
 const SPINS_MIN: u32 = 32;

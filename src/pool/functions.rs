@@ -1,5 +1,6 @@
 //! The table of the functions that tasks call. The pool and its workers share it, so that a function is sent
 //! only once.
+#![forbid(unsafe_code)]
 
 use std::sync::Arc;
 
@@ -35,21 +36,21 @@ impl FunctionTable {
     /// Adds a definition with one user, and with the arena extents that it refers to. Returns its number, or
     /// `None` when there are too many functions.
     pub fn define(&mut self, definition: &[u8], kept: Vec<ExtentKeeper>) -> Option<u32> {
-        let place = match self.free.pop() {
-            Some(place) => place,
+        let number = match self.free.pop() {
+            Some(number) => number,
             None if (self.entries.len() as u32) < FUNCTIONS => {
                 self.entries.push(FunctionEntry::default());
                 self.entries.len() as u32 - 1
             }
             None => return None,
         };
-        let entry = &mut self.entries[place as usize];
+        let entry = &mut self.entries[number as usize];
         // Versions begin at 1: in `KnownFunctions`, 0 means that the worker knows nothing.
         entry.version += 1;
         entry.users = 1;
         entry.definition = Some(definition.into());
         entry.kept = kept;
-        Some(place)
+        Some(number)
     }
 
     /// Returns the definitions that have lost their last user since the previous call.
@@ -58,26 +59,26 @@ impl FunctionTable {
     }
 
     /// Counts one more job that uses the function.
-    pub fn share(&mut self, place: u32) {
-        self.entries[place as usize].users += 1;
+    pub fn share(&mut self, number: u32) {
+        self.entries[number as usize].users += 1;
     }
 
     /// Removes a user of the function; the last one frees the entry.
-    pub fn release(&mut self, place: u32) {
-        let entry = &mut self.entries[place as usize];
+    pub fn release(&mut self, number: u32) {
+        let entry = &mut self.entries[number as usize];
         entry.users -= 1;
         if entry.users == 0 {
             let definition = entry.definition.take();
             entry.kept.clear();
-            self.free.push(place);
+            self.free.push(number);
             if let Some(freed) = &mut self.freed {
                 freed.extend(definition);
             }
         }
     }
 
-    fn current(&self, place: u32) -> Option<(u32, &Arc<[u8]>)> {
-        let entry = self.entries.get(place as usize)?;
+    fn current(&self, number: u32) -> Option<(u32, &Arc<[u8]>)> {
+        let entry = self.entries.get(number as usize)?;
         Some((entry.version, entry.definition.as_ref()?))
     }
 }
@@ -88,38 +89,38 @@ pub struct KnownFunctions {
     versions: Vec<u32>,
     /// Definitions that were sent lately, with their positions in the ring. A definition that was taken back
     /// from the ring never reached the worker.
-    told: Vec<(u64, u32)>,
+    sent: Vec<(u64, u32)>,
 }
 
 impl KnownFunctions {
     /// Returns the definition that the worker must be sent before it can call the function, if it does not
     /// know it.
-    pub fn missing<'a>(&self, functions: &'a FunctionTable, place: u32) -> Option<&'a Arc<[u8]>> {
-        let (version, definition) = functions.current(place)?;
-        (self.versions.get(place as usize) != Some(&version)).then_some(definition)
+    pub fn missing<'a>(&self, functions: &'a FunctionTable, number: u32) -> Option<&'a Arc<[u8]>> {
+        let (version, definition) = functions.current(number)?;
+        (self.versions.get(number as usize) != Some(&version)).then_some(definition)
     }
 
     /// Records that the function was sent at this position of the ring, which the worker has read up to
     /// `head`.
-    pub fn tell(&mut self, functions: &FunctionTable, place: u32, position: u64, head: u64) {
-        let Some((version, _)) = functions.current(place) else { return };
-        let place = place as usize;
-        if self.versions.len() <= place {
-            self.versions.resize(place + 1, 0);
+    pub fn record_sent(&mut self, functions: &FunctionTable, number: u32, position: u64, head: u64) {
+        let Some((version, _)) = functions.current(number) else { return };
+        let number = number as usize;
+        if self.versions.len() <= number {
+            self.versions.resize(number + 1, 0);
         }
-        self.versions[place] = version;
+        self.versions[number] = version;
         // Pruned only now and then, so that not every definition costs a pass through the list.
-        if self.told.len() > 64 {
-            self.told.retain(|(told, _)| *told >= head); // what was read is never taken back
+        if self.sent.len() > 64 {
+            self.sent.retain(|(at, _)| *at >= head); // what was read is never taken back
         }
-        self.told.push((position, place as u32));
+        self.sent.push((position, number as u32));
     }
 
     /// Records that the ring was set back to this position: definitions from there on did not reach the
     /// worker.
     pub fn forget_sent_after(&mut self, position: u64) {
-        while let Some((_, place)) = self.told.pop_if(|(told, _)| *told >= position) {
-            self.versions[place as usize] = 0;
+        while let Some((_, number)) = self.sent.pop_if(|(at, _)| *at >= position) {
+            self.versions[number as usize] = 0;
         }
     }
 }
@@ -129,38 +130,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_function_is_told_once_until_its_place_changes_hands() {
+    fn a_function_is_sent_once_until_its_number_is_reused() {
         let (mut functions, mut known) = (FunctionTable::default(), KnownFunctions::default());
-        let place = functions.define(b"f", Vec::new()).expect("room");
-        assert_eq!(known.missing(&functions, place).map(|bytes| bytes.to_vec()), Some(b"f".to_vec()));
-        known.tell(&functions, place, 0, 0);
-        assert!(known.missing(&functions, place).is_none());
-        functions.release(place);
-        assert_eq!(functions.define(b"g", Vec::new()), Some(place));
-        assert_eq!(known.missing(&functions, place).map(|bytes| bytes.to_vec()), Some(b"g".to_vec()));
+        let number = functions.define(b"f", Vec::new()).expect("room");
+        assert_eq!(known.missing(&functions, number).map(|bytes| bytes.to_vec()), Some(b"f".to_vec()));
+        known.record_sent(&functions, number, 0, 0);
+        assert!(known.missing(&functions, number).is_none());
+        functions.release(number);
+        assert_eq!(functions.define(b"g", Vec::new()), Some(number));
+        assert_eq!(known.missing(&functions, number).map(|bytes| bytes.to_vec()), Some(b"g".to_vec()));
     }
 
     #[test]
     fn a_definition_without_users_is_handed_back_once() {
         let mut functions = FunctionTable::new(true);
-        let place = functions.define(b"f", Vec::new()).expect("room");
-        functions.share(place);
-        functions.release(place);
+        let number = functions.define(b"f", Vec::new()).expect("room");
+        functions.share(number);
+        functions.release(number);
         assert!(functions.freed().is_empty());
-        functions.release(place);
+        functions.release(number);
         assert_eq!(functions.freed().iter().map(|freed| freed.to_vec()).collect::<Vec<_>>(), [b"f".to_vec()]);
         assert!(functions.freed().is_empty());
     }
 
     #[test]
-    fn what_is_taken_back_was_never_told() {
+    fn what_is_taken_back_was_never_sent() {
         let (mut functions, mut known) = (FunctionTable::default(), KnownFunctions::default());
         let (f, g) = (
             functions.define(b"f", Vec::new()).expect("room"),
             functions.define(b"g", Vec::new()).expect("room"),
         );
-        known.tell(&functions, f, 100, 0);
-        known.tell(&functions, g, 200, 0);
+        known.record_sent(&functions, f, 100, 0);
+        known.record_sent(&functions, g, 200, 0);
         known.forget_sent_after(150);
         assert!(known.missing(&functions, f).is_none());
         assert!(known.missing(&functions, g).is_some());

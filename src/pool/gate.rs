@@ -2,6 +2,7 @@
 //! inside Python might own a lock (a module's, a logger's) that the child would wait for in vain.
 //!
 //! The state is one word, so that the child of a fork never finds it half changed.
+#![forbid(unsafe_code)]
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU32, Ordering};

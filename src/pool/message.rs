@@ -11,6 +11,7 @@
 //! it is zero. `more` marks a fragment: the body continues in the next message of the ring, because a message
 //! is never larger than a quarter of its ring. Kinds from [`BodyKind::Function`] on are not items: they are
 //! neither claimed nor counted.
+#![forbid(unsafe_code)]
 
 /// Bytes of a header.
 pub const HEADER: usize = 8;

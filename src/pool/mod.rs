@@ -16,7 +16,7 @@
 //!   messages that refer to them.
 //! - [`store`], [`functions`], [`backlog`]: a job's items and results; the functions that tasks call; offers
 //!   that wait until there is room.
-//! - `outgoing`, `driver`, `supervisor`: connect the scheduler to real rings, threads and processes.
+//! - `outgoing`, `driver`: connect the scheduler to real rings, threads and processes.
 //! - `gate`: keeps the pool's threads out of Python while a user thread forks.
 //! - `system`: calls to the operating system. All conditional code is there.
 
@@ -37,7 +37,5 @@ pub mod driver;
 pub mod gate;
 #[cfg(all(feature = "pool", any(target_os = "linux", target_os = "macos")))]
 mod outgoing;
-#[cfg(all(feature = "pool", any(target_os = "linux", target_os = "macos")))]
-mod supervisor;
 #[cfg(all(feature = "pool", any(target_os = "linux", target_os = "macos")))]
 pub mod system;

@@ -1,4 +1,5 @@
 //! Writes items into a worker's ring, and takes them back.
+#![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -21,7 +22,7 @@ pub(super) struct OutgoingItems {
     sending: VecDeque<(FragmentWriter, Arc<[u8]>)>,
 }
 
-/// A run of items that lies in one piece: the number of its first item, the count of items, and the position.
+/// A run of items that is in one piece: the number of its first item, the count of items, and the position.
 #[derive(Clone, Copy, Debug)]
 struct ItemRunMark {
     number: u64,
@@ -31,7 +32,7 @@ struct ItemRunMark {
 
 impl OutgoingItems {
     /// Continues to write the messages that did not fit.
-    pub(super) fn go_on(&mut self, lane: &mut WorkerLane) {
+    pub(super) fn resume(&mut self, lane: &mut WorkerLane) {
         while let Some((stream, body)) = self.sending.front_mut() {
             if !lane.write_stream(stream, body) {
                 return;
@@ -45,21 +46,21 @@ impl OutgoingItems {
         lane: &mut WorkerLane,
         functions: &FunctionTable,
         batch: &ItemBatch,
-        place: usize,
+        offset: usize,
         most: u64,
     ) -> u64 {
-        let (bytes, starts) = batch.run(place, most);
+        let (bytes, starts) = batch.run(offset, most);
         let definition = self.known.missing(functions, batch.function).cloned();
         // An item that needs fragments is always alone in its batch: see `PendingItems::push`.
         let is_large = starts.len() == 1 && bytes.len() - starts[0] as usize > HEADER + BODY_MAX;
         if is_large || definition.as_ref().is_some_and(|definition| definition.len() > BODY_MAX) {
-            return u64::from(self.send_large(lane, functions, batch, place, definition));
+            return u64::from(self.send_large(lane, functions, batch, offset, definition));
         }
         // A definition is not claimed: the worker reads it on its way to the item behind it.
         if let Some(definition) = definition {
             let header = Header::new(BodyKind::Function, batch.function, definition.len());
             let Some(at) = lane.write_message(header, &definition) else { return 0 };
-            self.known.tell(functions, batch.function, at, lane.head());
+            self.known.record_sent(functions, batch.function, at, lane.head());
         }
         let (count, position) = lane.write_run(bytes, starts);
         if count > 0 {
@@ -74,23 +75,23 @@ impl OutgoingItems {
         lane: &mut WorkerLane,
         functions: &FunctionTable,
         batch: &ItemBatch,
-        place: usize,
+        offset: usize,
         definition: Option<Arc<[u8]>>,
     ) -> bool {
-        let (bytes, starts) = batch.run(place, 1);
+        let (bytes, starts) = batch.run(offset, 1);
         let Some((header, body, _)) = split(&bytes[starts[0] as usize..]) else { return false };
         // The position before the definition, so that taking the item back also removes the definition's
         // fragments.
         let position = lane.tail();
         if let Some(definition) = definition {
-            self.known.tell(functions, batch.function, position, lane.head());
+            self.known.record_sent(functions, batch.function, position, lane.head());
             self.sending.push_back((FragmentWriter::new(BodyKind::Function, batch.function), definition));
         }
         self.sending.push_back((FragmentWriter::new(header.kind, header.function), body.into()));
         // Hand the item over before it is written: the worker claims it and reads the fragments as they come.
         // Otherwise a full ring would wait for a reader for ever.
         self.hand(lane, 1, position);
-        self.go_on(lane);
+        self.resume(lane);
         true
     }
 
@@ -169,8 +170,10 @@ impl Lanes for RingLanes {
         let mut next = items.start;
         // Nothing may be written between the fragments of a large message.
         while next < items.end && outgoing.sending.is_empty() {
-            let Some((batch, place)) = self.items.get(&job).and_then(|found| found.find(next)) else { break };
-            let count = outgoing.hand_run(lane, &self.functions, batch, place, items.end - next);
+            let Some((batch, offset)) = self.items.get(&job).and_then(|pending| pending.find(next)) else {
+                break;
+            };
+            let count = outgoing.hand_run(lane, &self.functions, batch, offset, items.end - next);
             if count == 0 {
                 break;
             }

@@ -1,15 +1,16 @@
-//! Parcels: messages whose large parts lie in the arena.
+//! Parcels: messages whose large parts are in the arena.
 //!
 //! ```text
-//!  kind of the body, whether it lies in the arena, how many parts │ bytes of the body here
+//!  kind of the body, whether it is in the arena, how many parts │ bytes of the body here
 //!  mode, head │ generation │ offset │ length                      one a part; first the body, if it is one
 //!  the body, if it is here … │ parts that found no room in the arena …
 //! ```
 //!
 //! Everything is padded to whole words. The parts after the body are the buffers that `pickle` left out of
 //! it, in its order.
+#![forbid(unsafe_code)]
 
-use super::arena::ArenaPlace;
+use super::arena::ArenaLocation;
 use super::message::{BodyKind, HEADER};
 
 /// How the reader of a message treats a part.
@@ -45,10 +46,10 @@ const IN_ARENA: u64 = 1 << 8;
 pub struct MessageOutline<'a> {
     /// The kind of the body.
     pub kind: BodyKind,
-    /// The body, unless it lies in the arena as the first part.
+    /// The body, unless it is in the arena as the first part.
     pub body: Option<&'a [u8]>,
-    /// The mode and the place of each part. For a part with [`PartMode::Here`] only the length counts.
-    pub parts: &'a [(PartMode, ArenaPlace)],
+    /// The mode and the location of each part. For a part with [`PartMode::Here`] only the length counts.
+    pub parts: &'a [(PartMode, ArenaLocation)],
 }
 
 impl MessageOutline<'_> {
@@ -59,11 +60,11 @@ impl MessageOutline<'_> {
         let in_arena = if self.body.is_none() { IN_ARENA } else { 0 };
         word(self.kind as u64 | in_arena | (self.parts.len() as u64) << 32);
         word(self.body.map_or(0, <[u8]>::len) as u64);
-        for (mode, place) in self.parts {
-            word(*mode as u64 | u64::from(place.head) << 32);
-            word(place.generation);
-            word(place.offset as u64);
-            word(place.length as u64);
+        for (mode, location) in self.parts {
+            word(*mode as u64 | u64::from(location.head) << 32);
+            word(location.generation);
+            word(location.offset as u64);
+            word(location.length as u64);
         }
         append_part(bytes, self.body.unwrap_or_default());
     }
@@ -78,8 +79,8 @@ pub fn append_part(bytes: &mut Vec<u8>, part: &[u8]) {
 /// One part of a parcel that was read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MessagePart<'a> {
-    /// The part lies in the arena.
-    Placed(PartMode, ArenaPlace),
+    /// The part is in the arena.
+    Placed(PartMode, ArenaLocation),
     /// The part came with the message.
     Here(&'a [u8]),
 }
@@ -99,45 +100,45 @@ impl<'a> ReadMessage<'a> {
     /// Parses the body of a message; returns `None` if no pool wrote it.
     pub fn read(bytes: &'a [u8]) -> Option<Self> {
         let kind = BodyKind::from_bits(word(bytes, 0)? & 0xff)?;
-        let parts = places(bytes)?;
+        let parts = locations(bytes)?;
         let mut rest = bytes.get(HEADER * (2 + WORDS * parts.len())..)?;
         let mut here = |length: usize| {
-            let found = rest.get(..length)?;
+            let part = rest.get(..length)?;
             rest = rest.get(length.checked_next_multiple_of(HEADER)?..)?;
-            Some(MessagePart::Here(found))
+            Some(MessagePart::Here(part))
         };
         let in_arena = word(bytes, 0)? & IN_ARENA != 0;
         let body = if in_arena { None } else { Some(here(usize::try_from(word(bytes, 1)?).ok()?)?) };
         let mut buffers = Vec::with_capacity(parts.len() + 1);
         buffers.extend(body);
-        for (mode, place) in parts {
+        for (mode, location) in parts {
             buffers.push(if mode == PartMode::Here {
-                here(place.length)?
+                here(location.length)?
             } else {
-                MessagePart::Placed(mode, place)
+                MessagePart::Placed(mode, location)
             });
         }
-        // The body is the first part, whether it lies in the arena or came with the message.
+        // The body is the first part, whether it is in the arena or came with the message.
         let body = (!buffers.is_empty()).then(|| buffers.remove(0))?;
         Some(Self { kind, body, buffers })
     }
 }
 
-/// Returns the mode and the place of each part of a parcel, including the body if it lies in the arena.
-pub fn places(bytes: &[u8]) -> Option<Vec<(PartMode, ArenaPlace)>> {
+/// Returns the mode and the location of each part of a parcel, including the body if it is in the arena.
+pub fn locations(bytes: &[u8]) -> Option<Vec<(PartMode, ArenaLocation)>> {
     let count = word(bytes, 0)? >> 32;
     // The count comes from another process: the message must be long enough for so many parts.
     if count > (bytes.len() / (HEADER * WORDS)) as u64 {
         return None;
     }
-    let place = |part: usize| {
+    let location = |part: usize| {
         let at = |offset: usize| word(bytes, 2 + WORDS * part + offset);
         let first = at(0)?;
         let (offset, length) = (usize::try_from(at(2)?).ok()?, usize::try_from(at(3)?).ok()?);
-        let place = ArenaPlace { head: (first >> 32) as u32, generation: at(1)?, offset, length };
-        Some((PartMode::from_word(first)?, place))
+        let location = ArenaLocation { head: (first >> 32) as u32, generation: at(1)?, offset, length };
+        Some((PartMode::from_word(first)?, location))
     };
-    (0..count as usize).map(place).collect()
+    (0..count as usize).map(location).collect()
 }
 
 fn word(bytes: &[u8], index: usize) -> Option<u64> {
@@ -151,51 +152,54 @@ mod tests {
 
     use super::*;
 
-    fn place(length: usize) -> ArenaPlace {
-        ArenaPlace { head: 7, generation: 1 << 40, offset: 4096, length }
+    fn location(length: usize) -> ArenaLocation {
+        ArenaLocation { head: 7, generation: 1 << 40, offset: 4096, length }
     }
 
     #[test]
     fn a_parcel_comes_back_as_it_was() {
         let parts = [
-            (PartMode::Owned, place(1 << 33)),
-            (PartMode::Here, ArenaPlace { head: 0, generation: 0, offset: 0, length: 3 }),
-            (PartMode::Shared, place(5)),
+            (PartMode::Owned, location(1 << 33)),
+            (PartMode::Here, ArenaLocation { head: 0, generation: 0, offset: 0, length: 3 }),
+            (PartMode::Shared, location(5)),
         ];
         let mut bytes = Vec::new();
         MessageOutline { kind: BodyKind::Pickle, body: Some(b"pickle"), parts: &parts }.append(&mut bytes);
         append_part(&mut bytes, b"abc");
-        let found = ReadMessage::read(&bytes).expect("a parcel");
-        assert_eq!(found.kind, BodyKind::Pickle);
-        assert_eq!(found.body, MessagePart::Here(b"pickle"));
-        let shared = MessagePart::Placed(PartMode::Shared, place(5));
+        let parcel = ReadMessage::read(&bytes).expect("a parcel");
+        assert_eq!(parcel.kind, BodyKind::Pickle);
+        assert_eq!(parcel.body, MessagePart::Here(b"pickle"));
+        let shared = MessagePart::Placed(PartMode::Shared, location(5));
         assert_eq!(
-            found.buffers,
-            [MessagePart::Placed(PartMode::Owned, place(1 << 33)), MessagePart::Here(b"abc"), shared]
+            parcel.buffers,
+            [MessagePart::Placed(PartMode::Owned, location(1 << 33)), MessagePart::Here(b"abc"), shared]
         );
-        assert_eq!(places(&bytes).expect("places"), parts);
+        assert_eq!(locations(&bytes).expect("locations"), parts);
     }
 
     #[test]
     fn a_body_may_lie_in_the_arena() {
         let mut bytes = Vec::new();
-        MessageOutline { kind: BodyKind::Bytes, body: None, parts: &[(PartMode::Kept, place(9))] }
+        MessageOutline { kind: BodyKind::Bytes, body: None, parts: &[(PartMode::Kept, location(9))] }
             .append(&mut bytes);
-        let found = ReadMessage::read(&bytes).expect("a parcel");
-        assert_eq!((found.body, found.buffers.len()), (MessagePart::Placed(PartMode::Kept, place(9)), 0));
+        let parcel = ReadMessage::read(&bytes).expect("a parcel");
+        assert_eq!(
+            (parcel.body, parcel.buffers.len()),
+            (MessagePart::Placed(PartMode::Kept, location(9)), 0)
+        );
     }
 
     proptest! {
         #[test]
-        fn nonsense_is_refused_and_nothing_more(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn garbage_is_refused_and_nothing_more(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _ = ReadMessage::read(&bytes);
-            let _ = places(&bytes);
+            let _ = locations(&bytes);
         }
 
         #[test]
         fn a_parcel_that_was_cut_is_refused(cut in 0_usize..72) {
             let mut bytes = Vec::new();
-            let parts = [(PartMode::Here, ArenaPlace { head: 0, generation: 0, offset: 0, length: 11 })];
+            let parts = [(PartMode::Here, ArenaLocation { head: 0, generation: 0, offset: 0, length: 11 })];
             MessageOutline { kind: BodyKind::Pickle, body: Some(b"body"), parts: &parts }.append(&mut bytes);
             append_part(&mut bytes, b"eleven more");
             prop_assert_eq!(bytes.len(), 72);

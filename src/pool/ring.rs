@@ -1,6 +1,6 @@
 //! A ring buffer of bytes with one writer and one reader, in memory that they share.
 //!
-//! Positions only grow; a position modulo the size is the offset in the ring. A message lies in one piece, so
+//! Positions only grow; a position modulo the size is the offset in the ring. A message is in one piece, so
 //! a writer that reaches the end of the ring writes a pad there and continues at the beginning. The ring
 //! stores no positions: the two ends publish theirs (see `channel.rs`), and each end passes in what it knows
 //! of the other's.
@@ -63,7 +63,7 @@ impl ByteRing {
     /// Writes whole words, which must not reach past the ring's end.
     pub fn put(&self, at: u64, bytes: &[u8]) {
         assert!(bytes.len() <= self.until_end(at));
-        // SAFETY: the range lies inside the ring, in the part that is the writer's.
+        // SAFETY: the range is inside the ring, in the part that is the writer's.
         unsafe { ptr::copy_nonoverlapping(bytes.as_ptr(), self.address(at), bytes.len()) };
     }
 
@@ -118,12 +118,12 @@ impl ByteRing {
         Some((header, self.bytes(body, body + header.length as u64)))
     }
 
-    /// Returns the position `count` messages after `from`. The messages must lie in one piece.
+    /// Returns the position `count` messages after `from`. The messages must be in one piece.
     pub fn skip(&self, from: u64, count: u64) -> u64 {
         (0..count).fold(from, |at, _| at + self.message(at).map_or(0, |(header, _)| header.span() as u64))
     }
 
-    /// Returns the bytes of several messages that lie in one piece.
+    /// Returns the bytes of several messages that are in one piece.
     #[inline]
     pub fn bytes(&self, from: u64, to: u64) -> &[u8] {
         let length = (to - from) as usize;
@@ -220,7 +220,7 @@ pub enum ReaderResult<'a> {
     /// No further message is published.
     Nothing,
     /// The bytes are not what a pool writes.
-    Nonsense,
+    Corrupt,
 }
 
 impl FragmentReader {
@@ -245,7 +245,7 @@ impl FragmentReader {
             self.parts.shrink_to(1 << 20); // do not keep the memory of a large message for ever
         }
         while self.head < tail {
-            let Some((header, body)) = ring.message(self.head) else { return ReaderResult::Nonsense };
+            let Some((header, body)) = ring.message(self.head) else { return ReaderResult::Corrupt };
             self.head += header.span() as u64;
             if header.kind == BodyKind::Pad {
                 continue;
@@ -299,34 +299,34 @@ mod tests {
             with_ring(256, |ring| {
                 let bodies: Vec<Vec<u8>> =
                     lengths.iter().enumerate().map(|(index, &length)| vec![index as u8; length]).collect();
-                let (mut tail, mut reader, mut heard) = (0, FragmentReader::default(), Vec::new());
+                let (mut tail, mut reader, mut received) = (0, FragmentReader::default(), Vec::new());
                 for (index, body) in bodies.iter().enumerate() {
                     let mut stream = FragmentWriter::new(BodyKind::Bytes, index as u32);
                     while !stream.push(&ring, &mut tail, reader.head, body) {
-                        hear(&ring, &mut reader, tail, eagerness, &mut heard);
+                        read_into(&ring, &mut reader, tail, eagerness, &mut received);
                     }
                 }
-                hear(&ring, &mut reader, tail, usize::MAX, &mut heard);
+                read_into(&ring, &mut reader, tail, usize::MAX, &mut received);
                 let expected: Vec<(u32, Vec<u8>)> =
                     bodies.into_iter().enumerate().map(|(index, body)| (index as u32, body)).collect();
-                prop_assert_eq!(heard, expected);
+                prop_assert_eq!(received, expected);
                 Ok(())
             })?;
         }
     }
 
-    fn hear(
+    fn read_into(
         ring: &ByteRing,
         reader: &mut FragmentReader,
         tail: u64,
         most: usize,
-        heard: &mut Vec<(u32, Vec<u8>)>,
+        received: &mut Vec<(u32, Vec<u8>)>,
     ) {
         for _ in 0..most {
             match reader.next(ring, tail) {
-                ReaderResult::Message(header, body) => heard.push((header.function, body.to_vec())),
+                ReaderResult::Message(header, body) => received.push((header.function, body.to_vec())),
                 ReaderResult::Nothing => return,
-                ReaderResult::Nonsense => panic!("nonsense at {}", reader.head),
+                ReaderResult::Corrupt => panic!("corrupt at {}", reader.head),
             }
         }
     }
@@ -341,12 +341,12 @@ mod tests {
     }
 
     #[test]
-    fn a_header_that_reaches_past_the_end_is_nonsense() {
+    fn a_header_that_reaches_past_the_end_is_corrupt() {
         with_ring(256, |ring| {
             ring.put_header(248, Header::new(BodyKind::Bytes, 0, 100));
             assert!(matches!(
                 FragmentReader { head: 248, ..FragmentReader::default() }.next(&ring, 256),
-                ReaderResult::Nonsense
+                ReaderResult::Corrupt
             ));
         });
     }

@@ -6,6 +6,7 @@
 //! behind one that has run for longer than a millisecond: items that were handed to a slow worker are taken
 //! back and given to another worker. The driver reports what it sees (claims, results, deaths) and implements
 //! [`Lanes`]; outcomes that users must be told of come back as [`ItemVerdict`]s.
+#![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -136,23 +137,23 @@ impl Scheduler {
 
     /// Adds `count` items to the job.
     pub fn offer(&mut self, job: JobId, count: u64) {
-        let Some(found) = self.jobs.get_mut(&job) else { return };
-        found.offer(count);
+        let Some(state) = self.jobs.get_mut(&job) else { return };
+        state.offer(count);
         self.make_ready(job);
     }
 
     /// Keeps the chunks together that are added to the job from now on: one worker runs all items of a chunk,
     /// in order, because they share objects. All items of such a chunk must be added at once.
     pub fn keep_together(&mut self, job: JobId) {
-        if let Some(found) = self.jobs.get_mut(&job) {
-            found.keep_together();
+        if let Some(state) = self.jobs.get_mut(&job) {
+            state.keep_together();
         }
     }
 
     /// Adds one item to the job that is finished already.
     pub fn offer_finished(&mut self, job: JobId) {
-        if let Some(found) = self.jobs.get_mut(&job) {
-            found.offer_finished();
+        if let Some(state) = self.jobs.get_mut(&job) {
+            state.offer_finished();
         }
     }
 
@@ -163,8 +164,8 @@ impl Scheduler {
 
     /// Cancels the items of the job that have not begun.
     pub fn cancel(&mut self, job: JobId, lanes: &mut impl Lanes) {
-        if let Some(found) = self.jobs.get_mut(&job) {
-            found.cancel();
+        if let Some(state) = self.jobs.get_mut(&job) {
+            state.cancel();
         }
         for worker in 0..self.workers.len() {
             if let Some(rest) = self.workers[worker].rest.take_if(|rest| rest.job == job) {
@@ -189,7 +190,7 @@ impl Scheduler {
             }
         }
         // An item that the worker had claimed has not come back, so it is not found among those that wait.
-        self.jobs.get_mut(&job).is_some_and(|found| found.withdraw(index))
+        self.jobs.get_mut(&job).is_some_and(|state| state.withdraw(index))
     }
 
     /// Marks the worker as being killed because of the item that it runs. The item is not retried.
@@ -247,8 +248,8 @@ impl Scheduler {
         let job = worker.finish(count);
         // Workers can finish items, so the deaths so far do not show that the pool is hopeless.
         self.deaths.clear();
-        if let Some(found) = job.and_then(|job| self.jobs.get_mut(&job)) {
-            found.finished += count;
+        if let Some(state) = job.and_then(|job| self.jobs.get_mut(&job)) {
+            state.finished += count;
         }
     }
 
@@ -256,8 +257,8 @@ impl Scheduler {
     /// reported.
     pub fn measure(&mut self, worker: usize, now: Instant) {
         let Some((job, count, span)) = self.workers[worker].measure(now) else { return };
-        if let Some(found) = self.jobs.get_mut(&job) {
-            found.measure(count, span);
+        if let Some(state) = self.jobs.get_mut(&job) {
+            state.measure(count, span);
         }
     }
 
@@ -303,14 +304,14 @@ impl Scheduler {
         match (self.settings.mutant, ends) {
             (Some(PoolMutant::Lost), (Some(last), _)) if last.count > 1 => {
                 last.count -= 1;
-                if let Some(found) = self.jobs.get_mut(&last.job) {
-                    found.finished += 1;
+                if let Some(state) = self.jobs.get_mut(&last.job) {
+                    state.finished += 1;
                 }
             }
             (Some(PoolMutant::Doubled), (Some(last), 1..)) if last.first > 0 => {
                 let again = HandedItems { first: last.first - 1, count: 1, ..*last };
-                if let Some(found) = self.jobs.get_mut(&again.job) {
-                    found.finished = found.finished.saturating_sub(1);
+                if let Some(state) = self.jobs.get_mut(&again.job) {
+                    state.finished = state.finished.saturating_sub(1);
                 }
                 self.give_back(again);
             }
@@ -339,18 +340,18 @@ impl Scheduler {
 
     /// Returns how many items of the job are not finished.
     pub fn unfinished(&self, job: JobId) -> u64 {
-        self.jobs.get(&job).map_or(0, |found| found.offered - found.finished)
+        self.jobs.get(&job).map_or(0, |state| state.offered - state.finished)
     }
 
     /// Returns how many items of the job should be in flight so that no worker runs out of work: two runs for
     /// each worker, or a chunk if it stays together.
     pub fn window(&self, job: JobId) -> u64 {
-        let Some(found) = self.jobs.get(&job) else { return 0 };
-        if found.is_together() {
-            return self.settings.workers as u64 * found.chunk;
+        let Some(state) = self.jobs.get(&job) else { return 0 };
+        if state.is_together() {
+            return self.settings.workers as u64 * state.chunk;
         }
         // The lower bound keeps a few items in reserve even if each takes longer than a slice.
-        let run = found.run(SLICE);
+        let run = state.run(SLICE);
         (2 * self.settings.workers as u64 * run).clamp(2 * self.settings.workers as u64 + 2, RUN_MAX)
     }
 
@@ -359,7 +360,7 @@ impl Scheduler {
     pub fn poll(&mut self, now: Instant, lanes: &mut impl Lanes) {
         // First, so that items that are taken back reach another worker in the same poll.
         for worker in 0..self.workers.len() {
-            self.look_after(worker, now, lanes);
+            self.check_worker(worker, now, lanes);
         }
         for worker in 0..self.workers.len() {
             self.hand_rest(worker, now, lanes);
@@ -404,26 +405,26 @@ impl Scheduler {
         deadline
     }
 
-    fn look_after(&mut self, worker: usize, now: Instant, lanes: &mut impl Lanes) {
-        let found = &self.workers[worker];
-        if found.stage != WorkerStage::Working || found.open() == 0 {
+    fn check_worker(&mut self, worker: usize, now: Instant, lanes: &mut impl Lanes) {
+        let state = &self.workers[worker];
+        if state.stage != WorkerStage::Working || state.open() == 0 {
             return;
         }
-        let waited = now - found.since;
-        if found.is_running() && self.settings.task_timeout.is_some_and(|limit| waited >= limit) {
+        let waited = now - state.since;
+        if state.is_running() && self.settings.task_timeout.is_some_and(|limit| waited >= limit) {
             self.workers[worker].stage = WorkerStage::Overdue;
             lanes.kill(worker);
             return;
         }
         let is_slow = waited >= SLICE;
-        let waits_behind = found.is_running() && found.may_be_relieved();
+        let waits_behind = state.is_running() && state.may_be_relieved();
         // A worker that claims nothing may be starting, or stopped. Taking its items back helps only if
         // another worker is idle.
         let is_not_taken =
-            !found.is_running() && (found.is_new() || found.may_be_relieved()) && self.has_idle();
+            !state.is_running() && (state.is_new() || state.may_be_relieved()) && self.has_idle();
         if is_slow && (waits_behind || is_not_taken) {
             // A chunk that stays together is taken back as a whole, unless the worker has just begun it.
-            let least = if found.has_together() { found.open() } else { 0 };
+            let least = if state.has_together() { state.open() } else { 0 };
             self.take_back(worker, least, lanes);
         }
     }
@@ -476,9 +477,9 @@ impl Scheduler {
             self.ready.pop_front();
             return false;
         };
-        let found = &mut self.workers[worker];
+        let state = &mut self.workers[worker];
         let wanted = job.run(SLICE);
-        let open = found.open();
+        let open = state.open();
         // A worker with half a slice of work before it needs nothing yet; an idle worker gets at least one
         // item.
         if open > 0 && open * 2 > wanted {
@@ -491,7 +492,7 @@ impl Scheduler {
             (job.pending() + open).div_ceil(2 * workers).saturating_sub(open).max(u64::from(open == 0));
         let mut most = (wanted - open.min(wanted)).clamp(1, RUN_MAX).min(share);
         let is_together = job.is_next_together();
-        if found.counts_tasks() || is_together {
+        if state.counts_tasks() || is_together {
             most = if open == 0 { job.chunk } else { 0 }; // a chunk is one task, run by one worker
         }
         if most == 0 {
@@ -501,15 +502,15 @@ impl Scheduler {
             self.ready.pop_front();
             return false;
         };
-        let Some(run) = found.within_budget(id, run, job.chunk) else { return false };
+        let Some(run) = state.within_budget(id, run, job.chunk) else { return false };
         let length = run.end - run.start;
         let count = lanes.hand(worker, id, run.clone()).min(length);
         // All of a chunk that stays together leaves the queue, even what found no room: no other worker may
         // get it.
         job.take(if is_together && count > 0 { length } else { count });
-        found.hand(HandedItems { job: id, first: run.start, count }, job.chunk, now);
+        state.hand(HandedItems { job: id, first: run.start, count }, job.chunk, now);
         if is_together && count > 0 {
-            found.hold_together(HandedItems { job: id, first: run.start + count, count: length - count });
+            state.hold_together(HandedItems { job: id, first: run.start + count, count: length - count });
         }
         if job.pending() == 0 {
             self.ready.pop_front();
@@ -526,7 +527,7 @@ impl Scheduler {
     }
 
     fn make_ready(&mut self, job: JobId) {
-        if !self.ready.contains(&job) && self.jobs.get(&job).is_some_and(|found| found.pending() > 0) {
+        if !self.ready.contains(&job) && self.jobs.get(&job).is_some_and(|state| state.pending() > 0) {
             self.ready.push_back(job);
         }
     }

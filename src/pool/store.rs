@@ -1,5 +1,6 @@
 //! The data of a job: its encoded items until they are finished, and its encoded results until they are
 //! fetched.
+#![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -103,8 +104,8 @@ impl PendingItems {
 
     /// Returns the batch of an item, and the item's position in the batch.
     pub fn find(&self, index: u64) -> Option<(&ItemBatch, usize)> {
-        let place = self.batches.partition_point(|batch| batch.end() <= index);
-        let batch = self.batches.get(place).filter(|batch| batch.first <= index)?;
+        let position = self.batches.partition_point(|batch| batch.end() <= index);
+        let batch = self.batches.get(position).filter(|batch| batch.first <= index)?;
         Some((batch, (index - batch.first) as usize))
     }
 
@@ -114,9 +115,9 @@ impl PendingItems {
         while let Some((&index, _)) = self.kept.range(first..first + count).next() {
             self.kept.remove(&index);
         }
-        let mut place = self.batches.partition_point(|batch| batch.end() <= first);
+        let mut position = self.batches.partition_point(|batch| batch.end() <= first);
         while count > 0 {
-            let Some(batch) = self.batches.get_mut(place) else { return };
+            let Some(batch) = self.batches.get_mut(position) else { return };
             let here = count.min(batch.end() - first);
             batch.left -= here;
             if batch.left == 0 {
@@ -126,7 +127,7 @@ impl PendingItems {
             }
             first += here;
             count -= here;
-            place += 1;
+            position += 1;
         }
         while self.batches.front().is_some_and(|batch| batch.left == 0) {
             self.batches.pop_front();
@@ -144,7 +145,7 @@ pub struct ResultRun {
     /// The results' messages, one after another.
     pub bytes: Vec<u8>,
     /// The arena extents of the results, in their order.
-    pub slots: VecDeque<OwnedExtent>,
+    pub extents: VecDeque<OwnedExtent>,
 }
 
 /// In what order results are fetched.
@@ -192,11 +193,12 @@ impl PendingResults {
                 let mut bytes = &run.bytes[..];
                 for index in run.first..run.first + run.count {
                     let Some((header, body, rest)) = split(bytes) else { return };
-                    let slots = run.slots.drain(..slots(header.kind, body).min(run.slots.len())).collect();
+                    let extents =
+                        run.extents.drain(..extent_count(header.kind, body).min(run.extents.len())).collect();
                     if self.forgotten.remove(&index) {
                         discard(&bytes[..header.span()]);
                     } else {
-                        self.sorted.insert(index, ResultRun { slots, ..single(index, header.kind, body) });
+                        self.sorted.insert(index, ResultRun { extents, ..single(index, header.kind, body) });
                     }
                     bytes = rest;
                 }
@@ -266,16 +268,16 @@ pub fn timed_out(index: u64, process: i32) -> ResultRun {
 pub fn single(index: u64, kind: BodyKind, body: &[u8]) -> ResultRun {
     let mut bytes = Vec::new();
     append(&mut bytes, kind, 0, body);
-    ResultRun { first: index, count: 1, bytes, slots: VecDeque::new() }
+    ResultRun { first: index, count: 1, bytes, extents: VecDeque::new() }
 }
 
 /// Returns how many arena extents a result brings with it.
-fn slots(kind: BodyKind, body: &[u8]) -> usize {
+fn extent_count(kind: BodyKind, body: &[u8]) -> usize {
     if kind != BodyKind::Parcel {
         return 0;
     }
-    let places = parcel::places(body).unwrap_or_default();
-    places.iter().filter(|(mode, _)| *mode == PartMode::Owned).count()
+    let locations = parcel::locations(body).unwrap_or_default();
+    locations.iter().filter(|(mode, _)| *mode == PartMode::Owned).count()
 }
 
 #[cfg(test)]

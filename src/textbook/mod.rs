@@ -1,4 +1,5 @@
 //! Small protocols, for teaching and first experiments. Each is a pure state machine in a few hundred lines.
+#![forbid(unsafe_code)]
 
 pub mod commit;
 pub mod election;

@@ -9,7 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use coterie::base::random::Random;
-use coterie::pool::channel::{NextTask, PoolMemory, WorkerDesk};
+use coterie::pool::channel::{NextTask, PoolMemory, WorkerChannel};
 use coterie::pool::driver::{ItemOffer, Pool, PoolHost, PoolNotice, WaitEnd};
 use coterie::pool::message::{BodyKind, append, split};
 use coterie::pool::ring::ReaderResult;
@@ -46,14 +46,14 @@ impl Fates {
     #[expect(clippy::disallowed_methods, reason = "an item that takes long is what is tested")]
     fn live(&self, memory: &Arc<PoolMemory>, worker: usize) {
         let mut random = Random::new(self.seed ^ self.workers_begun.fetch_add(1, Ordering::Relaxed) << 20);
-        let mut desk = WorkerDesk::new(Arc::clone(memory), worker);
-        desk.ready();
+        let mut channel = WorkerChannel::new(Arc::clone(memory), worker);
+        channel.ready();
         loop {
-            match desk.claim() {
+            match channel.claim() {
                 NextTask::Quit => return,
-                NextTask::Nothing => drop(desk.wait(WorkerDesk::has_next)),
+                NextTask::Nothing => drop(channel.wait(WorkerChannel::has_next)),
                 NextTask::Item => {
-                    let value = take(&mut desk);
+                    let value = take(&mut channel);
                     let item = value as usize;
                     self.begun[item].fetch_add(1, Ordering::SeqCst);
                     let fate = if self.deaths > 0 { random.below(self.deaths * 2) } else { 2 };
@@ -65,10 +65,10 @@ impl Fates {
                         thread::sleep(Duration::from_micros(random.below(4000))); // later results wait
                     }
                     let result = (value * 3).to_le_bytes();
-                    while !desk.write(BodyKind::Int, &result) {
-                        let head = desk.result_head();
-                        desk.ring();
-                        desk.wait(move |desk| desk.has_room_since(head));
+                    while !channel.write(BodyKind::Int, &result) {
+                        let head = channel.result_head();
+                        channel.ring();
+                        channel.wait(move |channel| channel.has_room_since(head));
                     }
                     if fate == 1 {
                         return; // it dies after it has written the result
@@ -80,16 +80,16 @@ impl Fates {
 }
 
 /// Reads the claimed item, and returns its number.
-fn take(desk: &mut WorkerDesk) -> i64 {
+fn take(channel: &mut WorkerChannel) -> i64 {
     loop {
-        let value = match desk.read() {
+        let value = match channel.read() {
             ReaderResult::Message(header, body) if header.kind == BodyKind::Int => {
                 Some(i64::from_le_bytes(body.try_into().expect("eight bytes")))
             }
             ReaderResult::Message(..) => None, // the function that the items call
-            found => panic!("no item: {found:?}"),
+            other => panic!("no item: {other:?}"),
         };
-        desk.release();
+        channel.release();
         if let Some(value) = value {
             return value;
         }
@@ -143,7 +143,7 @@ fn soak(
 }
 
 fn answers(pool: &Pool, order: ResultOrder, items: usize) -> Result<Vec<ResultRun>, String> {
-    let function = pool.define(b"nothing that anybody reads", Vec::new()).expect("a place");
+    let function = pool.define(b"nothing that anybody reads", Vec::new()).expect("room");
     let job = pool.open(order, 1, false).expect("it runs");
     let numbers: Vec<i64> = (0..items as i64).collect();
     for part in numbers.chunks(1000) {

@@ -442,8 +442,8 @@ mod anchor {
         fn remove(&mut self, bucket: u32) {
             let mut left = self.working();
             // The last bucket takes the place of the removed one, as in the paper's array W.
-            let place = left.iter().position(|&other| other == bucket).unwrap();
-            left.swap_remove(place);
+            let position = left.iter().position(|&other| other == bucket).unwrap();
+            left.swap_remove(position);
             self.removed.push((bucket, left));
         }
     }
@@ -610,11 +610,11 @@ fn several_are_distinct_and_begin_with_the_owner() {
     for (kind, ring) in rings(9) {
         for key in some_keys(100) {
             for count in [1, 3, 8, 9, 20] {
-                let found = ring.several(text(&key), count);
-                let distinct: std::collections::BTreeSet<u32> = found.iter().copied().collect();
-                assert_eq!(found.len(), count.min(9), "{kind}");
-                assert_eq!(distinct.len(), found.len(), "{kind}");
-                assert_eq!(Some(found[0]), ring.owner(text(&key)), "{kind}");
+                let owners = ring.several(text(&key), count);
+                let distinct: std::collections::BTreeSet<u32> = owners.iter().copied().collect();
+                assert_eq!(owners.len(), count.min(9), "{kind}");
+                assert_eq!(distinct.len(), owners.len(), "{kind}");
+                assert_eq!(Some(owners[0]), ring.owner(text(&key)), "{kind}");
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Encodes Python objects as messages, and decodes them. An exact int of 64 bits, float, str, bytes or `None`
 //! is sent by value, and so are small containers of these (`nested.rs`). Everything else, subclasses
-//! included, goes through pickle, so that it arrives as what it was. Large data lies in the arena: the bodies
+//! included, goes through pickle, so that it arrives as what it was. Large data is in the arena: the bodies
 //! of messages, and the buffers that pickle leaves out of them.
 
 use std::cell::Cell;
@@ -21,7 +21,7 @@ use pyo3::types::{IntoPyDict, PyByteArray, PyBytes, PyFloat, PyInt, PyMemoryView
 use super::super::{errors, guard};
 use super::nested;
 use crate::pool::arena::{
-    Arena, ArenaParty, ArenaPlace, ExtentKeeper, ExtentView, OwnedExtent, SharedExtent, THRESHOLD,
+    Arena, ArenaLocation, ArenaParty, ExtentKeeper, ExtentView, OwnedExtent, SharedExtent, THRESHOLD,
     ViewedExtent,
 };
 use crate::pool::channel::BODY_MAX;
@@ -29,21 +29,21 @@ use crate::pool::driver::ItemOffer;
 use crate::pool::message::{BodyKind, Number, append};
 use crate::pool::parcel::{self, MessageOutline, MessagePart, PartMode, ReadMessage};
 
-/// Objects that are passed between threads of this process, by handle. The lower half of a handle is a place in
-/// the table, and the upper half counts the uses of that place: a stale handle never means a later object.
+/// Objects that are passed between threads of this process, by handle. The lower half of a handle is a slot in
+/// the table, and the upper half counts the uses of that slot: a stale handle never means a later object.
 #[derive(Default)]
 pub(super) struct Objects(Mutex<ObjectTable>);
 
 #[derive(Default)]
 struct ObjectTable {
-    places: Vec<Option<(u64, Py<PyAny>)>>,
-    /// The next handle of each free place.
+    slots: Vec<Option<(u64, Py<PyAny>)>>,
+    /// The next handle of each free slot.
     free: Vec<u64>,
 }
 
 impl ObjectTable {
     fn take(&mut self, handle: u64) -> Option<Py<PyAny>> {
-        let (_, object) = self.places.get_mut(handle as u32 as usize)?.take_if(|(own, _)| *own == handle)?;
+        let (_, object) = self.slots.get_mut(handle as u32 as usize)?.take_if(|(own, _)| *own == handle)?;
         self.free.push(handle.wrapping_add(1 << 32));
         Some(object)
     }
@@ -54,10 +54,10 @@ impl Objects {
         let owned = object.clone().unbind();
         guard::attached(object.py(), &self.0, |table| {
             let handle = table.free.pop().unwrap_or_else(|| {
-                table.places.push(None);
-                table.places.len() as u64 - 1
+                table.slots.push(None);
+                table.slots.len() as u64 - 1
             });
-            table.places[handle as u32 as usize] = Some((handle, owned));
+            table.slots[handle as u32 as usize] = Some((handle, owned));
             handle
         })
     }
@@ -76,17 +76,17 @@ impl Objects {
     }
 
     /// Returns an object that stays in the table: a function, which is called more than once.
-    pub(super) fn look<'py>(&self, py: Python<'py>, handle: u64) -> PyResult<Bound<'py, PyAny>> {
-        let found = guard::attached(py, &self.0, |table| {
-            table.places.get(handle as u32 as usize)?.as_ref().map(|(_, object)| object.clone_ref(py))
+    pub(super) fn get<'py>(&self, py: Python<'py>, handle: u64) -> PyResult<Bound<'py, PyAny>> {
+        let object = guard::attached(py, &self.0, |table| {
+            table.slots.get(handle as u32 as usize)?.as_ref().map(|(_, object)| object.clone_ref(py))
         })?;
-        found.map(|object| object.into_bound(py)).ok_or_else(|| errors::internal("a function was lost"))
+        object.map(|object| object.into_bound(py)).ok_or_else(|| errors::internal("a function was lost"))
     }
 
     /// Shows the garbage collector what is in the table.
     pub(super) fn traverse(&self, visit: &PyVisit<'_>) -> Result<(), PyTraverseError> {
         guard::collecting(&self.0, |table| {
-            table.places.iter().flatten().try_for_each(|(_, object)| visit.call(object))
+            table.slots.iter().flatten().try_for_each(|(_, object)| visit.call(object))
         })
     }
 }
@@ -271,45 +271,45 @@ impl<'a, 'py> Sender<'a, 'py> {
         body: &'b [u8],
         buffers: &[LentBytes],
     ) -> PackedObject<'b> {
-        let slot = if body.len() >= THRESHOLD { self.place(py, body) } else { None };
-        if slot.is_none() && buffers.is_empty() {
+        let extent = if body.len() >= THRESHOLD { self.place(py, body) } else { None };
+        if extent.is_none() && buffers.is_empty() {
             return PackedObject::Small(kind, body);
         }
-        let (bytes, kept) = self.outline(py, kind, body, slot, buffers);
+        let (bytes, kept) = self.outline(py, kind, body, extent, buffers);
         PackedObject::Parcel(bytes, kept)
     }
 
-    /// Returns a parcel and its extents. The body lies in `slot` if there is one; buffers are placed in the
+    /// Returns a parcel and its extents. The body is in `extent` if there is one; buffers are placed in the
     /// arena if there is room.
     pub(super) fn outline(
         &self,
         py: Python<'_>,
         kind: BodyKind,
         body: &[u8],
-        slot: Option<OwnedExtent>,
+        extent: Option<OwnedExtent>,
         buffers: &[LentBytes],
     ) -> (Vec<u8>, Vec<ExtentKeeper>) {
         let mut parts = Vec::with_capacity(buffers.len() + 1);
         let (mut kept, mut here) = (Vec::new(), Vec::new());
-        let is_placed = slot.is_some();
-        if let Some(slot) = slot {
-            parts.push((self.mode, slot.place(body.len())));
-            kept.push(ExtentKeeper::Own(slot));
+        let is_placed = extent.is_some();
+        if let Some(extent) = extent {
+            parts.push((self.mode, extent.location(body.len())));
+            kept.push(ExtentKeeper::Own(extent));
         }
         for buffer in buffers {
             let bytes = buffer.bytes();
-            // Bytes that lie in a shared extent already are sent by reference. Others are copied into the
+            // Bytes that are in a shared extent already are sent by reference. Others are copied into the
             // arena, or, when it is full, into the message.
             let shared = self.arena.and_then(|arena| arena.find_shared(bytes.as_ptr(), bytes.len()));
-            if let Some((shared, place)) = shared {
-                parts.push((PartMode::Shared, place));
+            if let Some((shared, location)) = shared {
+                parts.push((PartMode::Shared, location));
                 kept.push(ExtentKeeper::Shared(shared));
-            } else if let Some(slot) = self.place(py, bytes) {
-                parts.push((self.mode, slot.place(bytes.len())));
-                kept.push(ExtentKeeper::Own(slot));
+            } else if let Some(extent) = self.place(py, bytes) {
+                parts.push((self.mode, extent.location(bytes.len())));
+                kept.push(ExtentKeeper::Own(extent));
             } else {
-                let place = ArenaPlace { head: 0, generation: 0, offset: 0, length: bytes.len() };
-                parts.push((PartMode::Here, place));
+                let location = ArenaLocation { head: 0, generation: 0, offset: 0, length: bytes.len() };
+                parts.push((PartMode::Here, location));
                 here.push(bytes);
             }
         }
@@ -323,29 +323,29 @@ impl<'a, 'py> Sender<'a, 'py> {
     }
 
     fn place(&self, py: Python<'_>, bytes: &[u8]) -> Option<OwnedExtent> {
-        let slot = place(py, self.arena?, bytes);
-        if slot.is_none() {
+        let extent = place(py, self.arena?, bytes);
+        if extent.is_none() {
             self.is_crowded.set(true);
         }
-        slot
+        extent
     }
 }
 
 /// Copies bytes into a new extent of the arena, if there is room.
 pub(super) fn place(py: Python<'_>, arena: &Arc<Arena>, bytes: &[u8]) -> Option<OwnedExtent> {
-    let slot = arena.claim(bytes.len())?;
+    let extent = arena.claim(bytes.len())?;
     if bytes.len() < DETACHED {
-        slot.fill(bytes);
+        extent.fill(bytes);
     } else {
-        py.detach(|| slot.fill(bytes));
+        py.detach(|| extent.fill(bytes));
     }
-    Some(slot)
+    Some(extent)
 }
 
 /// From this many bytes on, other threads may use the interpreter while bytes are copied.
 const DETACHED: usize = 1 << 18;
 
-/// Where the parts of a parcel that lie in the arena come from.
+/// Where the parts of a parcel that are in the arena come from.
 pub(super) enum Arrival<'a> {
     /// There are none: all objects belong to this process.
     Nothing,
@@ -359,29 +359,29 @@ impl Arrival<'_> {
     /// Returns the part as an object that lends its bytes through the buffer protocol.
     fn object<'py>(&mut self, py: Python<'py>, part: &MessagePart<'_>) -> PyResult<Bound<'py, PyAny>> {
         let gone = || errors::internal("the shared memory of an item is missing");
-        let (mode, place) = match *part {
+        let (mode, location) = match *part {
             MessagePart::Here(bytes) => return Ok(PyByteArray::new(py, bytes).into_any()),
-            MessagePart::Placed(mode, place) => (mode, place),
+            MessagePart::Placed(mode, location) => (mode, location),
         };
         let held = match (mode, self) {
-            (PartMode::Owned, Self::Worker(slots)) => {
-                BufferOwner::Own(slots.pop_front().ok_or_else(gone)?.look())
+            (PartMode::Owned, Self::Worker(extents)) => {
+                BufferOwner::Own(extents.pop_front().ok_or_else(gone)?.into_viewed())
             }
             (PartMode::Owned, Self::Pool(arena)) => {
-                BufferOwner::Own(arena.adopt(&place, ArenaParty::Pool).ok_or_else(gone)?.look())
+                BufferOwner::Own(arena.adopt(&location, ArenaParty::Pool).ok_or_else(gone)?.into_viewed())
             }
             (PartMode::Shared, Self::Pool(arena)) => {
-                BufferOwner::View(arena.view_shared(&place).ok_or_else(gone)?)
+                BufferOwner::View(arena.view_shared(&location).ok_or_else(gone)?)
             }
             (PartMode::Kept, Self::Pool(arena)) => {
-                let copied = PyByteArray::new_with(py, place.length, |into| {
-                    if arena.copy(&place, into) { Ok(()) } else { Err(gone()) }
+                let copied = PyByteArray::new_with(py, location.length, |into| {
+                    if arena.copy(&location, into) { Ok(()) } else { Err(gone()) }
                 });
                 return copied.map(Bound::into_any);
             }
             _ => return Err(gone()),
         };
-        let buffer = Bound::new(py, PoolBuffer { held, offset: place.offset, length: place.length })?;
+        let buffer = Bound::new(py, PoolBuffer { held, offset: location.offset, length: location.length })?;
         // Unpickled classes get a `memoryview`, which supports what they may do with bytes.
         Ok(PyMemoryView::from(&buffer)?.into_any())
     }
@@ -414,7 +414,7 @@ impl PoolBuffer {
 
     fn start(&self) -> *mut u8 {
         let base = match &self.held {
-            BufferOwner::Own(looked) => looked.base(),
+            BufferOwner::Own(viewed) => viewed.base(),
             BufferOwner::View(view) => view.base(),
             BufferOwner::Shared(shared) => shared.base(),
         };
@@ -573,7 +573,7 @@ impl Encoded {
     pub(super) fn split_off_large(&mut self) -> Option<ItemOffer> {
         let ItemOffer { bytes, starts, kept } = &mut self.items;
         let start = starts.pop_if(|start| *start > 0 && bytes.len() - *start as usize > BODY_MAX)?;
-        let of_last = kept.pop_if(|(place, _)| *place as usize == starts.len());
+        let of_last = kept.pop_if(|(position, _)| *position as usize == starts.len());
         let kept = of_last.into_iter().map(|(_, extents)| (0, extents)).collect();
         Some(ItemOffer { bytes: bytes.split_off(start as usize), starts: vec![0], kept })
     }

@@ -1,5 +1,6 @@
 //! Offers that wait until there is room: they are held as Python objects, and encoded when workers will soon
 //! need them.
+#![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -29,9 +30,9 @@ enum HeldOffer {
 }
 
 impl HeldOffers {
-    fn put(&self, py: Python<'_>, job: JobId, place: u64, held: HeldOffer) -> PyResult<()> {
+    fn put(&self, py: Python<'_>, job: JobId, position: u64, held: HeldOffer) -> PyResult<()> {
         guard::attached(py, &self.0, |offers| {
-            offers.insert((job, place), held);
+            offers.insert((job, position), held);
         })
     }
 
@@ -39,11 +40,11 @@ impl HeldOffers {
     /// yet to put it here.
     fn take_next(&self, py: Python<'_>, job: JobId, count: u64) -> PyResult<Option<(u64, HeldOffer)>> {
         guard::attached(py, &self.0, |offers| {
-            let (&(_, place), held) = offers.range((job, 0)..=(job, u64::MAX)).next()?;
+            let (&(_, position), held) = offers.range((job, 0)..=(job, u64::MAX)).next()?;
             // A call must enter with the index that its caller was given. The one before it may not be stored
             // yet.
-            let is_next = matches!(held, HeldOffer::Rest { .. }) || place == count;
-            is_next.then(|| offers.remove(&(job, place)).map(|held| (place, held)))?
+            let is_next = matches!(held, HeldOffer::Rest { .. }) || position == count;
+            is_next.then(|| offers.remove(&(job, position)).map(|held| (position, held)))?
         })
     }
 
@@ -98,11 +99,11 @@ impl PoolCore {
         let pool = self.ours()?;
         // Threads pass objects by handle, so waiting would save no memory.
         let Some(index) = (if self.threads { None } else { pool.enter(job) }) else {
-            return self.encode_call(job, function.get().place, item, waits);
+            return self.encode_call(job, function.get().number, item, waits);
         };
         let call = HeldOffer::Call { function: function.clone().unbind(), item: item.clone().unbind() };
         self.held.put(item.py(), job, index, call)?;
-        pool.look(); // there may have been room before the offer was stored
+        pool.pump_once(); // there may have been room before the offer was stored
         Ok(index)
     }
 
@@ -116,7 +117,7 @@ impl PoolCore {
     ) -> PyResult<()> {
         let (py, pool) = (function.py(), self.ours()?);
         // An iterator is read to its end here: it runs the user's code, which belongs in the caller's thread.
-        let may_wait = !self.threads && source.is_at_hand();
+        let may_wait = !self.threads && source.can_be_read_later();
         if !may_wait || pool.has_room(job) {
             let mut offering = Offering::new(self, job, function, false)?;
             let is_over = offering.with_room(&mut source, may_wait)?;
@@ -125,11 +126,11 @@ impl PoolCore {
                 return Ok(());
             }
         }
-        if let Some(place) = pool.wait_for_room(job) {
+        if let Some(position) = pool.wait_for_room(job) {
             let function = function.clone().unbind();
-            self.held.put(py, job, place, HeldOffer::Rest { function, source, sealed })?;
+            self.held.put(py, job, position, HeldOffer::Rest { function, source, sealed })?;
             // As in `enter_call`: the host may have been told of room before the offer was stored.
-            pool.look();
+            pool.pump_once();
         }
         Ok(())
     }
@@ -138,10 +139,10 @@ impl PoolCore {
     pub(super) fn serve_waiting(&self, py: Python<'_>, job: JobId) -> PyResult<()> {
         let pool = self.ours()?;
         while let Some(count) = pool.next_waiting(job) {
-            let Some((place, held)) = self.held.take_next(py, job, count)? else { break };
+            let Some((position, held)) = self.held.take_next(py, job, count)? else { break };
             match held {
                 HeldOffer::Call { function, item } => {
-                    self.encode_call(job, function.get().place, item.bind(py), false)?;
+                    self.encode_call(job, function.get().number, item.bind(py), false)?;
                 }
                 HeldOffer::Withdrawn => {
                     pool.offer_finished(job, None);
@@ -155,13 +156,13 @@ impl PoolCore {
                     }
                     offering.finish(sealed && is_over);
                     if !is_over {
-                        self.held.put(py, job, place, HeldOffer::Rest { function, source, sealed })?;
+                        self.held.put(py, job, position, HeldOffer::Rest { function, source, sealed })?;
                     }
                 }
             }
         }
         // The driver tells the host again if offers are left and there is room.
-        pool.look();
+        pool.pump_once();
         Ok(())
     }
 }

@@ -1,4 +1,5 @@
 //! A job of a pool, and the functions that its items call.
+#![forbid(unsafe_code)]
 
 use std::sync::{Arc, Weak};
 
@@ -20,12 +21,12 @@ use crate::pool::store::ResultOrder;
 pub(in super::super) struct PoolFunction {
     /// Weak, because the garbage collector sees a pool's objects only when nobody else refers to the pool.
     pool: Weak<Pool>,
-    pub(super) place: u32,
+    pub(super) number: u32,
 }
 
 impl PoolFunction {
-    pub(super) fn new(pool: &Arc<Pool>, place: u32) -> Self {
-        Self { pool: Arc::downgrade(pool), place }
+    pub(super) fn new(pool: &Arc<Pool>, number: u32) -> Self {
+        Self { pool: Arc::downgrade(pool), number }
     }
 }
 
@@ -33,7 +34,7 @@ impl Drop for PoolFunction {
     fn drop(&mut self) {
         // A forked child drops its copy too, and must not touch the pool's lock.
         if let Some(pool) = self.pool.upgrade().filter(|pool| pool.is_ours()) {
-            pool.release(self.place);
+            pool.release(self.number);
         }
     }
 }
@@ -94,7 +95,7 @@ impl PoolJob {
     }
 
     /// Returns how many more items should be drawn from the job's input.
-    fn appetite(&self, py: Python<'_>, most: u64) -> PyResult<u64> {
+    fn wanted_items(&self, py: Python<'_>, most: u64) -> PyResult<u64> {
         let core = self.core.get();
         let wanted = core.ours()?.wanted_items(self.id, most);
         // Items that were drawn and wait for room are not to be drawn again.
@@ -132,16 +133,16 @@ impl PoolJob {
         py: Python<'py>,
         call: Option<u64>,
     ) -> PyResult<Vec<(u64, bool, Bound<'py, PyAny>)>> {
-        let (core, mut found) = (self.core.get(), Vec::new());
+        let (core, mut outcomes) = (self.core.get(), Vec::new());
         for run in core.ours()?.fetch(self.id, call) {
             let mut index = run.first;
             core.decode(py, run, |value, is_failure| {
-                found.push((index, is_failure, value));
+                outcomes.push((index, is_failure, value));
                 index += 1;
                 Ok(true)
             })?;
         }
-        Ok(found)
+        Ok(outcomes)
     }
 
     /// Returns how many items are finished, how many there are, and whether no more will come. Returns None if the

@@ -1,4 +1,5 @@
 //! A thread that sleeps until a descriptor can be read, and then calls Python.
+#![forbid(unsafe_code)]
 
 use std::os::fd::RawFd;
 use std::sync::Mutex;

@@ -79,7 +79,7 @@ impl MapResults {
     }
 }
 
-/// The results of a map, which are taken in while they are still in the processor's caches. A map that a thread
+/// The results of a map, which are taken in while they are still in the CPU's caches. A map that a thread
 /// waits for may also be fed by that thread: then only as many items are encoded as keep the workers busy. Use
 /// `coterie.Pool`.
 #[pyclass(frozen, module = "coterie._coterie")]

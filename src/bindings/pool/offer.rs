@@ -1,4 +1,5 @@
 //! Encodes items and hands them to the pool.
+#![forbid(unsafe_code)]
 
 use pyo3::PyTraverseError;
 use pyo3::gc::PyVisit;
@@ -89,7 +90,7 @@ impl ItemSource {
     }
 
     /// Returns whether the source can be read later as well, because reading it runs no user code.
-    pub(super) fn is_at_hand(&self) -> bool {
+    pub(super) fn can_be_read_later(&self) -> bool {
         !matches!(self.items, Items::Iterator(_))
     }
 
@@ -261,7 +262,7 @@ impl<'a, 'py> Offering<'a, 'py> {
             py,
             sender: core.sender(py)?,
             job,
-            function: function.get().place,
+            function: function.get().number,
             waits,
             batch: Encoded::default(),
             pauses: false,
@@ -311,9 +312,9 @@ impl<'a, 'py> Offering<'a, 'py> {
         self.pool.keep_together(self.job);
         let mut numbers = Encoded::default();
         for index in 0..count as u64 {
-            numbers.push_number(function.get().place, Number { kind: BodyKind::Int, bits: index });
+            numbers.push_number(function.get().number, Number { kind: BodyKind::Int, bits: index });
         }
-        self.offer(function.get().place, numbers.take(), false);
+        self.offer(function.get().number, numbers.take(), false);
         Ok(Some(count as u64))
     }
 

@@ -1,4 +1,5 @@
 //! Measures where time is spent, without reading the clock for each item.
+#![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -79,7 +80,7 @@ impl Stopwatch {
     }
 
     /// Ends a pause.
-    pub(super) fn go_on(&mut self) {
+    pub(super) fn resume(&mut self) {
         self.since = system::now();
         self.left = self.left.min(1); // items after a pause may be of another kind
     }

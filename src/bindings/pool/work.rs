@@ -1,4 +1,5 @@
 //! The loop of a worker: claim an item, decode it, call, write the result, claim the next.
+#![forbid(unsafe_code)]
 
 use std::sync::{Arc, Mutex};
 
@@ -10,34 +11,19 @@ use pyo3::types::{PyBytes, PyDict, PyTuple};
 use super::super::{errors, guard};
 use super::call;
 use super::codec::{self, Arrival, Objects, PackedObject, Receiver, Sender};
+use super::definition::{CallStyle, DefinitionHeader};
 use super::stopwatch::Stopwatch;
 use crate::pool::arena::{Arena, ArenaParty, ExtentKeeper};
-use crate::pool::channel::{BODY_MAX, NextTask, PoolMemory, WorkerDesk};
+use crate::pool::channel::{BODY_MAX, NextTask, PoolMemory, WorkerChannel};
 use crate::pool::message::BodyKind;
 use crate::pool::parcel::PartMode;
 use crate::pool::ring::{FragmentWriter, ReaderResult};
 use crate::pool::system::{self, WaitResult};
 
-/// How an item is passed: as the one argument, as all positional arguments, or as a pair of arguments and keywords.
-#[derive(Clone, Copy)]
-enum CallStyle {
-    One,
-    Star,
-    Call,
-}
-
-/// Flags in the first byte of a definition, next to the style: a parcel follows; the function is loaded anew for
-/// each call, which then does not see what earlier ones have changed in it.
-pub(super) const PARCEL: u8 = 0x80;
-const FRESH: u8 = 0x40;
-/// Another: the function belongs to a map, which raises one failure. A worker explains its first one; the others are
-/// copies, so that a map whose items all fail takes no longer than another.
-const GATHERED: u8 = 0x20;
-
 /// What a worker knows of a function.
 enum WorkerFunction {
     Unknown,
-    Told(Vec<u8>),
+    Unloaded(DefinitionHeader, Vec<u8>),
     Loaded(CallStyle, Py<PyAny>),
     /// The function cannot be loaded: each of its items fails with this exception.
     Broken(Py<PyAny>),
@@ -45,26 +31,26 @@ enum WorkerFunction {
 
 /// A worker's end of its channel. Use `coterie.Pool`.
 #[pyclass(frozen, module = "coterie._coterie")]
-pub(in super::super) struct PoolDesk {
+pub(in super::super) struct PoolWorkerChannel {
     memory: Arc<PoolMemory>,
     arena: Option<Arc<Arena>>,
     worker: usize,
     objects: Option<Arc<Objects>>,
     /// Taken out while it is used, so that a signal handler finds no lock taken.
-    desk: Mutex<Option<WorkerDesk>>,
+    channel: Mutex<Option<WorkerChannel>>,
 }
 
-impl PoolDesk {
+impl PoolWorkerChannel {
     pub(super) fn new(memory: Arc<PoolMemory>, worker: usize, objects: Option<Arc<Objects>>) -> Self {
-        let desk = Mutex::new(Some(WorkerDesk::new(Arc::clone(&memory), worker)));
+        let channel = Mutex::new(Some(WorkerChannel::new(Arc::clone(&memory), worker)));
         let arena = memory.arena(ArenaParty::Worker(worker));
-        Self { memory, arena, worker, objects, desk }
+        Self { memory, arena, worker, objects, channel }
     }
 }
 
 #[shielded]
 #[pymethods]
-impl PoolDesk {
+impl PoolWorkerChannel {
     #[new]
     fn open(files: Vec<i32>, workers: usize, worker: usize) -> PyResult<Self> {
         Ok(Self::new(Arc::new(PoolMemory::open(&files, workers, worker)?), worker, None))
@@ -82,32 +68,32 @@ impl PoolDesk {
 
     /// Tells the pool that the worker cannot work, and why (a pickled exception).
     fn give_up(&self, py: Python<'_>, why: &[u8]) -> PyResult<()> {
-        let mut desk = self.take(py)?;
-        send(py, &mut desk, BodyKind::Broken, why)
+        let mut channel = self.take(py)?;
+        send(py, &mut channel, BodyKind::Broken, why)
     }
 
     /// Runs items until the pool tells the worker to leave. `codec` has `loads`, `dumps`, `failure` and
     /// `encoding_failure`.
     fn run(&self, py: Python<'_>, codec: &Bound<'_, PyAny>) -> PyResult<()> {
-        let mut desk = self.take(py)?;
-        desk.ready();
+        let mut channel = self.take(py)?;
+        channel.ready();
         let worker = WorkerLoop {
             py,
             codec: codec.clone(),
             receiver: Receiver::new(codec.getattr("loads")?, self.objects.as_deref()),
             sender: Sender::new(codec.getattr("dumps")?, self.arena.as_ref(), PartMode::Owned),
             functions: Vec::new(),
-            gathered: Vec::new(),
+            fails_once: Vec::new(),
             failure: None,
             watch: Stopwatch::new(),
         };
-        worker.run(&mut desk)
+        worker.run(&mut channel)
     }
 }
 
-impl PoolDesk {
-    fn take(&self, py: Python<'_>) -> PyResult<WorkerDesk> {
-        guard::attached(py, &self.desk, Option::take)?
+impl PoolWorkerChannel {
+    fn take(&self, py: Python<'_>) -> PyResult<WorkerChannel> {
+        guard::attached(py, &self.channel, Option::take)?
             .ok_or_else(|| PyValueError::new_err("another thread uses this worker"))
     }
 }
@@ -131,34 +117,34 @@ struct WorkerLoop<'a, 'py> {
     sender: Sender<'a, 'py>,
     functions: Vec<WorkerFunction>,
     /// Which of the functions belong to a map.
-    gathered: Vec<bool>,
+    fails_once: Vec<bool>,
     /// The last function of a map that has failed, and its failure.
     failure: Option<(u32, Vec<u8>)>,
     watch: Stopwatch,
 }
 
 impl<'py> WorkerLoop<'_, 'py> {
-    fn run(mut self, desk: &mut WorkerDesk) -> PyResult<()> {
+    fn run(mut self, channel: &mut WorkerChannel) -> PyResult<()> {
         loop {
-            match desk.claim() {
+            match channel.claim() {
                 NextTask::Item => {
                     self.watch.begin();
-                    let (function, item) = match desk.read_number() {
+                    let (function, item) = match channel.read_number() {
                         Some((number, function)) => (function, codec::from_number(self.py, number)),
-                        None => self.read(desk)?,
+                        None => self.read(channel)?,
                     };
                     self.watch.lap();
                     // An item that cannot be decoded is answered with that error: each claim needs exactly
                     // one result, because results carry no index.
                     let result = item.and_then(|item| self.call(function as usize, &item));
                     self.watch.lap();
-                    self.answer(desk, function, result)?;
-                    self.watch.end(|spent| desk.spend(spent));
+                    self.answer(channel, function, result)?;
+                    self.watch.end(|spent| channel.spend(spent));
                 }
                 NextTask::Nothing => {
-                    self.watch.pause(|spent| desk.spend(spent));
-                    wait(self.py, desk, WorkerDesk::has_next)?;
-                    self.watch.go_on();
+                    self.watch.pause(|spent| channel.spend(spent));
+                    wait(self.py, channel, WorkerChannel::has_next)?;
+                    self.watch.resume();
                 }
                 NextTask::Quit => return Ok(()),
             }
@@ -167,35 +153,36 @@ impl<'py> WorkerLoop<'_, 'py> {
 
     /// Reads the claimed item; returns the function to call and the item. Definitions that come before it are
     /// stored.
-    fn read(&mut self, desk: &mut WorkerDesk) -> PyResult<(u32, PyResult<Bound<'py, PyAny>>)> {
+    fn read(&mut self, channel: &mut WorkerChannel) -> PyResult<(u32, PyResult<Bound<'py, PyAny>>)> {
         loop {
-            match desk.read() {
+            match channel.read() {
                 ReaderResult::Message(header, body) if header.kind == BodyKind::Function => {
-                    let place = header.function as usize;
+                    let number = header.function as usize;
                     // The number stands for another function from now on.
                     self.failure.take_if(|(function, _)| *function == header.function);
-                    if self.functions.len() <= place {
-                        self.functions.resize_with(place + 1, || WorkerFunction::Unknown);
-                        self.gathered.resize(place + 1, false);
+                    if self.functions.len() <= number {
+                        self.functions.resize_with(number + 1, || WorkerFunction::Unknown);
+                        self.fails_once.resize(number + 1, false);
                     }
-                    self.gathered[place] = body.first().is_some_and(|first| first & GATHERED != 0);
+                    let (definition, body) = DefinitionHeader::split(body)?;
+                    self.fails_once[number] = definition.fails_once;
                     // Loaded with its first call, so that an error in loading becomes that item's result.
-                    self.functions[place] = WorkerFunction::Told(body.to_vec());
-                    desk.release();
+                    self.functions[number] = WorkerFunction::Unloaded(definition, body.to_vec());
+                    channel.release();
                 }
                 ReaderResult::Message(header, body) => {
                     let item = self.decode(header.kind, body);
                     // Only after decoding: `body` may be lent from the ring.
-                    desk.release();
+                    channel.release();
                     return Ok((header.function, item));
                 }
                 ReaderResult::Nothing => {
                     // The fragments so far are copied out of the ring: make room for the rest, and ask for it.
-                    desk.release();
-                    desk.ring();
-                    wait(self.py, desk, WorkerDesk::has_more)?;
+                    channel.release();
+                    channel.ring();
+                    wait(self.py, channel, WorkerChannel::has_more)?;
                 }
-                ReaderResult::Nonsense => return Err(errors::internal("a task is not a message")),
+                ReaderResult::Corrupt => return Err(errors::internal("a task is not a message")),
             }
         }
     }
@@ -204,25 +191,24 @@ impl<'py> WorkerLoop<'_, 'py> {
         self.receiver.decode(kind, body, &mut self.sender.arena.map_or(Arrival::Nothing, Arrival::Pool))
     }
 
-    fn call(&mut self, place: usize, item: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
-        let Some(WorkerFunction::Told(definition)) = self.functions.get_mut(place) else {
-            return self.call_loaded(place, item);
+    fn call(&mut self, number: usize, item: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
+        let Some(WorkerFunction::Unloaded(header, body)) = self.functions.get_mut(number) else {
+            return self.call_loaded(number, item);
         };
-        let definition = std::mem::take(definition);
-        let (&flags, body) = definition.split_first().unwrap_or((&0, &[]));
-        self.functions[place] = self.load(flags, body);
-        let result = self.call_loaded(place, item);
-        if flags & FRESH != 0 {
+        let (header, body) = (*header, std::mem::take(body));
+        self.functions[number] = self.load(header, &body);
+        let result = self.call_loaded(number, item);
+        if header.is_fresh {
             // This also drops the loaded function, with whatever the call has changed in it.
-            self.functions[place] = WorkerFunction::Told(definition);
+            self.functions[number] = WorkerFunction::Unloaded(header, body);
         }
         result
     }
 
     #[inline(always)]
     #[expect(clippy::inline_always, reason = "a call for each item slows a map of numbers")]
-    fn call_loaded(&self, place: usize, item: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
-        match self.functions.get(place).unwrap_or(&WorkerFunction::Unknown) {
+    fn call_loaded(&self, number: usize, item: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
+        match self.functions.get(number).unwrap_or(&WorkerFunction::Unknown) {
             WorkerFunction::Loaded(CallStyle::One, function) => call::with_one(function.bind(self.py), item),
             WorkerFunction::Loaded(CallStyle::Star, function) => {
                 let arguments = match item.cast::<PyTuple>() {
@@ -236,51 +222,45 @@ impl<'py> WorkerLoop<'_, 'py> {
                 function.bind(self.py).call(arguments, Some(&keywords))
             }
             WorkerFunction::Broken(error) => Err(PyErr::from_value(error.bind(self.py).clone())),
-            WorkerFunction::Unknown | WorkerFunction::Told(_) => {
+            WorkerFunction::Unknown | WorkerFunction::Unloaded(..) => {
                 Err(errors::internal("a worker has not received the function of a task"))
             }
         }
     }
 
-    /// Loads a function from the first byte of its definition and the rest.
-    fn load(&mut self, flags: u8, body: &[u8]) -> WorkerFunction {
-        let style = match flags & !(PARCEL | FRESH | GATHERED) {
-            0 => CallStyle::One,
-            1 => CallStyle::Star,
-            _ => CallStyle::Call,
-        };
+    fn load(&mut self, header: DefinitionHeader, body: &[u8]) -> WorkerFunction {
         let loaded = match self.receiver.objects {
-            Some(objects) => objects.look(self.py, codec::word(body)),
-            None if flags & PARCEL != 0 => self.decode(BodyKind::Parcel, body),
+            Some(objects) => objects.get(self.py, codec::word(body)),
+            None if header.is_parcel => self.decode(BodyKind::Parcel, body),
             None => self.decode(BodyKind::Pickle, body),
         };
         match loaded {
-            Ok(function) => WorkerFunction::Loaded(style, function.unbind()),
+            Ok(function) => WorkerFunction::Loaded(header.style, function.unbind()),
             Err(error) => WorkerFunction::Broken(error.value(self.py).clone().into_any().unbind()),
         }
     }
 
     fn answer(
         &mut self,
-        desk: &mut WorkerDesk,
+        channel: &mut WorkerChannel,
         function: u32,
         result: PyResult<Bound<'py, PyAny>>,
     ) -> PyResult<()> {
         let result = match result {
             Ok(result) => result,
-            Err(error) => return self.answer_failure(desk, function, &error),
+            Err(error) => return self.answer_failure(channel, function, &error),
         };
         if let Some(objects) = self.receiver.objects {
-            return send(self.py, desk, BodyKind::Object, &objects.put(&result)?.to_le_bytes());
+            return send(self.py, channel, BodyKind::Object, &objects.put(&result)?.to_le_bytes());
         }
         // When the ring is full, the number takes the general path below, which waits for room.
-        if codec::number(&result).is_some_and(|number| desk.write_number(number)) {
+        if codec::number(&result).is_some_and(|number| channel.write_number(number)) {
             return Ok(());
         }
         let sent = self.sender.pack(&result, |packed| match packed {
-            PackedObject::Small(kind, body) => send(self.py, desk, kind, body),
+            PackedObject::Small(kind, body) => send(self.py, channel, kind, body),
             PackedObject::Parcel(body, kept) => {
-                send(self.py, desk, BodyKind::Parcel, &body)?;
+                send(self.py, channel, BodyKind::Parcel, &body)?;
                 // Given up only once the message is written. After an error above they are dropped, and so
                 // freed.
                 kept.into_iter().for_each(ExtentKeeper::send);
@@ -291,60 +271,60 @@ impl<'py> WorkerLoop<'_, 'py> {
             Ok(sent) => sent,
             Err(error) => {
                 let why = self.codec.call_method1("encoding_failure", (error.value(self.py), result))?;
-                send(self.py, desk, BodyKind::Error, why.cast::<PyBytes>()?.as_bytes())
+                send(self.py, channel, BodyKind::Error, why.cast::<PyBytes>()?.as_bytes())
             }
         }
     }
 
-    fn answer_failure(&mut self, desk: &mut WorkerDesk, function: u32, error: &PyErr) -> PyResult<()> {
-        if let Some((_, told)) = self.failure.as_ref().filter(|(failed, _)| *failed == function) {
-            return send(self.py, desk, BodyKind::Error, told);
+    fn answer_failure(&mut self, channel: &mut WorkerChannel, function: u32, error: &PyErr) -> PyResult<()> {
+        if let Some((_, failure)) = self.failure.as_ref().filter(|(failed, _)| *failed == function) {
+            return send(self.py, channel, BodyKind::Error, failure);
         }
         let value = error.value(self.py);
         // Store the traceback in the exception, or it is lost when the exception is raised again elsewhere.
         value.setattr("__traceback__", error.traceback(self.py))?;
         if let Some(objects) = self.receiver.objects {
-            return send(self.py, desk, BodyKind::ObjectError, &objects.put(value)?.to_le_bytes());
+            return send(self.py, channel, BodyKind::ObjectError, &objects.put(value)?.to_le_bytes());
         }
-        let told = self.codec.call_method1("failure", (value,))?;
-        let told = told.cast::<PyBytes>()?.as_bytes();
-        if self.gathered.get(function as usize).copied().unwrap_or_default() {
-            self.failure = Some((function, told.to_vec()));
+        let failure = self.codec.call_method1("failure", (value,))?;
+        let failure = failure.cast::<PyBytes>()?.as_bytes();
+        if self.fails_once.get(function as usize).copied().unwrap_or_default() {
+            self.failure = Some((function, failure.to_vec()));
         }
-        send(self.py, desk, BodyKind::Error, told)
+        send(self.py, channel, BodyKind::Error, failure)
     }
 }
 
 /// Sends a result of any size, and waits for room if it must.
-fn send(py: Python<'_>, desk: &mut WorkerDesk, kind: BodyKind, body: &[u8]) -> PyResult<()> {
+fn send(py: Python<'_>, channel: &mut WorkerChannel, kind: BodyKind, body: &[u8]) -> PyResult<()> {
     if body.len() <= BODY_MAX {
         loop {
             // Read before the attempt: if the pool makes room in between, the wait below ends at once.
-            let head = desk.result_head();
-            if desk.write(kind, body) {
+            let head = channel.result_head();
+            if channel.write(kind, body) {
                 return Ok(());
             }
-            desk.ring();
-            wait(py, desk, move |desk| desk.has_room_since(head))?;
+            channel.ring();
+            wait(py, channel, move |channel| channel.has_room_since(head))?;
         }
     }
     let mut stream = FragmentWriter::new(kind, 0);
     loop {
-        let head = desk.result_head();
-        if desk.write_stream(&mut stream, body) {
+        let head = channel.result_head();
+        if channel.write_stream(&mut stream, body) {
             return Ok(());
         }
-        wait(py, desk, move |desk| desk.has_room_since(head))?;
+        wait(py, channel, move |channel| channel.has_room_since(head))?;
     }
 }
 
 /// Waits, detached from the interpreter; runs signal handlers when a signal arrives.
 fn wait(
     py: Python<'_>,
-    desk: &mut WorkerDesk,
-    is_there: impl Fn(&WorkerDesk) -> bool + Send,
+    channel: &mut WorkerChannel,
+    is_there: impl Fn(&WorkerChannel) -> bool + Send,
 ) -> PyResult<()> {
-    if py.detach(|| desk.wait(is_there)) == WaitResult::Interrupted {
+    if py.detach(|| channel.wait(is_there)) == WaitResult::Interrupted {
         py.check_signals()?;
     }
     Ok(())

@@ -1,5 +1,6 @@
 //! Rings, balancers and proxies.
 
 pub(super) mod balance;
+mod keys;
 pub(super) mod proxy;
 pub(super) mod ring;

@@ -1,4 +1,5 @@
 //! The compiled part of `coterie.balance.Proxy`, on top of `crate::routing::proxy`.
+#![forbid(unsafe_code)]
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -4,20 +4,21 @@
 //! before or after a change, never a mixture, and takes no lock. A change computes the next snapshot while detached
 //! from the interpreter, and swaps it in under the lock. If another thread has changed the ring meanwhile, the change
 //! starts again. Only `BoundedLoad`'s placement is kept under the lock itself, because each `acquire` changes it.
+#![forbid(unsafe_code)]
 
 use std::any::Any;
-use std::os::raw::c_int;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use arc_swap::ArcSwap;
 use coterie_macros::shielded;
-use pyo3::buffer::{Element, ElementType, PyBuffer, PyUntypedBuffer};
-use pyo3::exceptions::{PyModuleNotFoundError, PyTypeError};
+use pyo3::buffer::PyBuffer;
+use pyo3::exceptions::PyModuleNotFoundError;
 use pyo3::gc::{PyTraverseError, PyVisit};
+use pyo3::import_exception;
 use pyo3::prelude::*;
-use pyo3::types::{PyBytes, PyDict, PyInt, PyList, PyString};
-use pyo3::{ffi, import_exception};
+use pyo3::types::{PyDict, PyList};
 
+use super::keys::{KeyBatch, read_key};
 use crate::bindings::errors::{ConfigError, EmptyRingError, UnknownNodeError};
 use crate::bindings::guard;
 use crate::routing::ring::{
@@ -27,7 +28,7 @@ use crate::routing::ring::{
 
 import_exception!(coterie.exceptions, RequestError);
 
-/// Minimum number of keys in a batch for which starting threads pays off (some 50 µs for each thread).
+/// Minimum number of keys in a batch for which starting threads pays off (about 50 µs for each thread).
 const PARALLEL_MIN: usize = 16_384;
 /// Maximum number of threads for a batch. More threads would only wait for memory.
 const THREADS_MAX: usize = 8;
@@ -532,283 +533,12 @@ fn owners_in_parallel(ring: &dyn Ring, keys: &[RingKey<'_>], owners: &mut [u32])
 }
 
 fn threads() -> usize {
-    // Cached, because `available_parallelism` reads files if control groups limit the processors. No Python
+    // Cached, because `available_parallelism` reads files if control groups limit the CPUs. No Python
     // code runs in here, so `OnceLock` cannot deadlock.
     static THREADS: OnceLock<usize> = OnceLock::new();
     *THREADS.get_or_init(|| {
         std::thread::available_parallelism().map_or(1, |threads| threads.get().min(THREADS_MAX))
     })
-}
-
-/// The keys of a batch, independent of the Python objects from which they were read: other threads may change those
-/// during the lookups, which run detached.
-#[derive(Default)]
-struct KeyBatch<'py> {
-    /// The keys. They borrow from `full`, `open` and `kept`, so they must not outlive this batch.
-    keys: Vec<RingKey<'static>>,
-    /// Buffers with the texts of short keys, one after the other. No buffer grows beyond its capacity, so no text
-    /// moves.
-    full: Vec<Vec<u8>>,
-    /// The buffer to which the next text is appended.
-    open: Vec<u8>,
-    /// The objects whose texts are too long to be copied.
-    kept: Vec<Bound<'py, PyAny>>,
-    /// Empty buffers from an earlier batch.
-    spare: Vec<Vec<u8>>,
-}
-
-/// The allocations of the last batch, reused by the next one: page faults in new memory take longer than the lookups.
-static MEMORY: Mutex<Option<Memories>> = Mutex::new(None);
-
-/// Empty vectors for keys and for texts.
-type Memories = (Vec<RingKey<'static>>, Vec<Vec<u8>>);
-
-/// Maximum capacity that is kept for the next batch, in keys.
-const MEMORY_KEYS_MAX: usize = 1 << 18;
-/// Maximum capacity that is kept for the next batch, in bytes of text.
-const MEMORY_TEXTS_MAX: usize = 1 << 23;
-
-/// Maximum length in bytes of texts that are copied; of longer texts the object is kept. Copying a short text is
-/// cheaper than keeping a reference, which has to be released at the end of the batch.
-const COPIED_MAX: usize = 256;
-/// Capacity in bytes of a buffer for texts.
-const TEXTS: usize = 1 << 16;
-
-impl<'py> KeyBatch<'py> {
-    fn read(keys: &Bound<'py, PyAny>, wraps: bool) -> PyResult<Self> {
-        let mut batch = Self::default();
-        // If another batch holds the lock or has taken the memory, start with empty vectors instead of
-        // waiting.
-        if let Some((keys, spare)) = MEMORY.try_lock().ok().and_then(|mut memory| memory.take()) {
-            (batch.keys, batch.spare) = (keys, spare);
-        }
-        if let Ok(list) = keys.cast::<PyList>() {
-            batch.keys.reserve(list.len());
-            list.iter().try_for_each(|item| batch.add(item, wraps))?;
-            return Ok(batch);
-        }
-        // A text is iterable too, and would silently become one key for each character.
-        if keys.is_instance_of::<PyString>() || keys.is_instance_of::<PyBytes>() {
-            let kind = keys.get_type().name()?;
-            return Err(PyTypeError::new_err(format!(
-                "keys is one {kind}, not several keys; for one key call get"
-            )));
-        }
-        if let Ok(buffer) = PyUntypedBuffer::get(keys)
-            && batch.read_array(keys.py(), &buffer)?
-        {
-            return Ok(batch);
-        }
-        // Another iterable, or an array that `read_array` does not support: read its elements as Python
-        // objects.
-        let items = if keys.hasattr("tolist")? { keys.call_method0("tolist")? } else { keys.clone() };
-        for item in items.try_iter()? {
-            batch.add(item?, wraps)?;
-        }
-        Ok(batch)
-    }
-
-    fn keys(&self) -> &[RingKey<'_>] {
-        &self.keys
-    }
-
-    /// Keeps the allocations for the next batch.
-    fn recycle(self) {
-        let Self { mut keys, full, open, mut spare, .. } = self;
-        keys.clear();
-        keys.shrink_to(MEMORY_KEYS_MAX);
-        // Only buffers of the usual size are kept, so that their number bounds the memory.
-        let used = full.into_iter().chain([open]).filter(|texts| texts.capacity() == TEXTS);
-        spare.extend(used.map(|mut texts| {
-            texts.clear();
-            texts
-        }));
-        spare.truncate(MEMORY_TEXTS_MAX / TEXTS);
-        if let Ok(mut memory) = MEMORY.try_lock() {
-            *memory = Some((keys, spare));
-        }
-    }
-
-    #[inline]
-    fn add(&mut self, item: Bound<'py, PyAny>, wraps: bool) -> PyResult<()> {
-        // A fast path for short strings, which nearly all keys are. It keeps the address and the length in
-        // registers: writing a `RingKey` to memory in two halves and reading it back as a whole would double
-        // the time.
-        if item.is_exact_instance_of::<PyString>() {
-            let text = item.cast_exact::<PyString>()?.to_str()?.as_bytes();
-            if text.len() <= COPIED_MAX {
-                let text = self.copied(text);
-                self.keys.push(RingKey::Text(text));
-                return Ok(());
-            }
-        }
-        self.add_any(item, wraps)
-    }
-
-    fn add_any(&mut self, item: Bound<'py, PyAny>, wraps: bool) -> PyResult<()> {
-        let mut digits = None;
-        let key = match read_key(&item, wraps, &mut digits)? {
-            RingKey::Integer(integer) => RingKey::Integer(integer),
-            RingKey::Text(text) if text.len() <= COPIED_MAX => RingKey::Text(self.copied(text)),
-            RingKey::Text(text) => {
-                // SAFETY: the bytes belong to `item` or to `digits`, which are kept for as long as the keys; an
-                // object stays where it is when the reference to it moves.
-                let text = unsafe { std::mem::transmute::<&[u8], &'static [u8]>(text) };
-                self.kept.extend(digits);
-                self.kept.push(item);
-                RingKey::Text(text)
-            }
-        };
-        self.keys.push(key);
-        Ok(())
-    }
-
-    #[inline]
-    fn copied(&mut self, text: &[u8]) -> &'static [u8] {
-        if self.open.capacity() - self.open.len() < text.len() {
-            let fits = |spare: &Vec<u8>| spare.capacity() >= text.len();
-            let next =
-                self.spare.pop().filter(fits).unwrap_or_else(|| Vec::with_capacity(TEXTS.max(text.len())));
-            self.full.push(std::mem::replace(&mut self.open, next));
-        }
-        let start = self.open.len();
-        self.open.extend_from_slice(text);
-        // SAFETY: there was room, so the bytes stay where they are until this is dropped, keys and all.
-        unsafe { std::mem::transmute::<&[u8], &'static [u8]>(&self.open[start..]) }
-    }
-
-    /// Reads the keys from an array of integers or strings. Returns false if the array has any other type.
-    fn read_array(&mut self, py: Python<'py>, buffer: &PyUntypedBuffer) -> PyResult<bool> {
-        if buffer.dimensions() != 1 {
-            let message = format!("keys has {} dimensions, not 1; call ravel on it", buffer.dimensions());
-            return Err(PyTypeError::new_err(message));
-        }
-        let format = buffer.format();
-        if format.to_bytes() == b"c" {
-            return Ok(false); // single bytes, which Python reads as `bytes` of length 1
-        }
-        // Elements in another byte order are left to `tolist`, which converts them.
-        let foreign: &[u8] = if cfg!(target_endian = "little") { b">!" } else { b"<" };
-        if format.to_bytes().first().is_some_and(|order| foreign.contains(order)) {
-            return Ok(false);
-        }
-        let integers = match ElementType::from_format(format) {
-            ElementType::SignedInteger { bytes: 1 } => widened::<i8>(py, buffer)?,
-            ElementType::SignedInteger { bytes: 2 } => widened::<i16>(py, buffer)?,
-            ElementType::SignedInteger { bytes: 4 } => widened::<i32>(py, buffer)?,
-            ElementType::SignedInteger { bytes: 8 } => widened::<i64>(py, buffer)?,
-            ElementType::UnsignedInteger { bytes: 1 } => widened::<u8>(py, buffer)?,
-            ElementType::UnsignedInteger { bytes: 2 } => widened::<u16>(py, buffer)?,
-            ElementType::UnsignedInteger { bytes: 4 } => widened::<u32>(py, buffer)?,
-            // If an element is 2^63 or greater, all elements are read as Python integers instead.
-            ElementType::UnsignedInteger { bytes: 8 } => widened::<u64>(py, buffer)?,
-            _ => return Ok(self.read_texts(buffer).is_some()),
-        };
-        Ok(integers.map(|keys| self.keys = keys).is_some())
-    }
-
-    /// Reads the texts of NumPy's `U` and `S` arrays. Returns `None` for other arrays, and if a text has no UTF-8 form.
-    fn read_texts(&mut self, buffer: &PyUntypedBuffer) -> Option<()> {
-        let format = buffer.format().to_bytes();
-        let (&unit, digits) = format.split_last()?;
-        let digits = if let [b'<' | b'>' | b'=' | b'@', digits @ ..] = digits { digits } else { digits };
-        // In a buffer's format, `s` stands for bytes and `w` for code points of four bytes, each after their
-        // count.
-        if !digits.iter().all(u8::is_ascii_digit) || (unit != b'w' && unit != b's') {
-            return None;
-        }
-        let (count, size) = (buffer.item_count(), buffer.item_size());
-        let (mut keys, mut text) = (Vec::with_capacity(count), Vec::with_capacity(size));
-        for i in 0..count {
-            // SAFETY: `i` is below the one dimension's length, and an element has `size` bytes.
-            let element = unsafe { std::slice::from_raw_parts(buffer.get_ptr(&[i]).cast::<u8>(), size) };
-            text.clear();
-            if unit == b's' {
-                text.extend_from_slice(&element[..length_without_padding(element, 1)]);
-            } else {
-                let points = element[..length_without_padding(element, 4)].chunks_exact(4);
-                let points = points.map(|point| u32::from_ne_bytes([point[0], point[1], point[2], point[3]]));
-                // ASCII is its own UTF-8, so such a text needs no encoding.
-                if points.clone().fold(0, |all, point| all | point) < 0x80 {
-                    text.extend(points.map(|point| point as u8));
-                } else {
-                    for point in points {
-                        text.extend_from_slice(char::from_u32(point)?.encode_utf8(&mut [0; 4]).as_bytes());
-                    }
-                }
-            }
-            keys.push(RingKey::Text(self.copied(&text)));
-        }
-        self.keys = keys;
-        Some(())
-    }
-}
-
-/// Returns the elements as keys; `None` if an element does not fit into a signed 64-bit integer.
-fn widened<T: Element + TryInto<i64>>(
-    py: Python<'_>,
-    buffer: &PyUntypedBuffer,
-) -> PyResult<Option<Vec<RingKey<'static>>>> {
-    let elements = buffer.as_typed::<T>()?.to_vec(py)?;
-    Ok(elements.into_iter().map(|element| element.try_into().ok().map(RingKey::Integer)).collect())
-}
-
-/// Returns the length of an element without the zeros with which NumPy pads texts, and which it ignores when reading.
-fn length_without_padding(element: &[u8], unit: usize) -> usize {
-    let last = element.chunks_exact(unit).rposition(|unit| unit.iter().any(|&byte| byte != 0));
-    last.map_or(0, |last| (last + 1) * unit)
-}
-
-/// Reads a key. It borrows from `item`, or from a new text that is stored in `kept`.
-#[inline]
-pub(in crate::bindings) fn read_key<'a, 'py: 'a>(
-    item: &'a Bound<'py, PyAny>,
-    wraps: bool,
-    kept: &'a mut Option<Bound<'py, PyAny>>,
-) -> PyResult<RingKey<'a>> {
-    // The exact type check only compares addresses, so it comes before the call that also recognizes
-    // subclasses.
-    if item.is_exact_instance_of::<PyString>() {
-        return Ok(RingKey::Text(item.cast_exact::<PyString>()?.to_str()?.as_bytes()));
-    }
-    if item.is_instance_of::<PyString>() {
-        return Ok(RingKey::Text(item.extract::<&str>()?.as_bytes()));
-    }
-    if item.is_instance_of::<PyBytes>() {
-        return Ok(RingKey::Text(item.extract()?));
-    }
-    if item.is_instance_of::<PyInt>() {
-        return read_integer(item, wraps, kept);
-    }
-    // SAFETY: any object may be asked whether it is an index.
-    if unsafe { ffi::PyIndex_Check(item.as_ptr()) } == 0 {
-        let kind = item.get_type().name()?;
-        return Err(PyTypeError::new_err(format!("a key is str, bytes or int, not {kind}")));
-    }
-    let index = item.py().import("operator")?.call_method1("index", (item,))?;
-    read_integer(&index, wraps, kept)
-}
-
-fn read_integer<'a, 'py>(
-    integer: &Bound<'py, PyAny>,
-    wraps: bool,
-    kept: &'a mut Option<Bound<'py, PyAny>>,
-) -> PyResult<RingKey<'a>> {
-    let mut overflow: c_int = 0;
-    // SAFETY: the object is an int; this neither fails nor calls Python code.
-    let small = unsafe { ffi::PyLong_AsLongLongAndOverflow(integer.as_ptr(), &raw mut overflow) };
-    if overflow == 0 {
-        return Ok(RingKey::Integer(small));
-    }
-    if wraps {
-        // Python's `&` treats a negative number as two's complement, so this is the remainder modulo 2^64.
-        let low: u64 = integer.call_method1("__and__", (u64::MAX,))?.extract()?;
-        return Ok(RingKey::Integer(low as i64));
-    }
-    // `int.__repr__` gives the digits also for a subclass that prints itself differently, such as an
-    // `IntEnum`.
-    let digits = kept.insert(integer.py().get_type::<PyInt>().call_method1("__repr__", (integer,))?);
-    Ok(RingKey::Text(Bound::cast::<PyString>(digits)?.to_str()?.as_bytes()))
 }
 
 fn empty() -> PyErr {

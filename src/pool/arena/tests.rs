@@ -37,20 +37,20 @@ fn parties(granules: usize, workers: usize) -> Vec<Arc<Arena>> {
     parties.map(|party| Arc::new(arena(party))).collect()
 }
 
-fn bytes(slot: &OwnedExtent, length: usize) -> &[u8] {
+fn bytes(extent: &OwnedExtent, length: usize) -> &[u8] {
     // SAFETY: the extent is ours and at least so long.
-    unsafe { std::slice::from_raw_parts(slot.base().as_ptr(), length) }
+    unsafe { std::slice::from_raw_parts(extent.base().as_ptr(), length) }
 }
 
 #[test]
 fn what_is_claimed_is_in_one_piece_and_nobody_elses() {
     let arenas = parties(GRANULES, 1);
-    let slots: Vec<OwnedExtent> =
+    let extents: Vec<OwnedExtent> =
         (0..GRANULES / 3).map(|_| arenas[0].claim(3 * GRANULE - 1).expect("room")).collect();
     assert!(arenas[0].claim(1).is_none(), "it is full");
-    let heads: Vec<u32> = slots.iter().map(|slot| slot.head).collect();
+    let heads: Vec<u32> = extents.iter().map(|extent| extent.head).collect();
     assert_eq!(heads, (0..GRANULES as u32).step_by(3).collect::<Vec<_>>());
-    drop(slots);
+    drop(extents);
     assert_eq!(arenas[0].used(), 0);
     assert!(arenas[1].claim(GRANULES * GRANULE).is_some(), "pieces grow together again");
 }
@@ -58,38 +58,41 @@ fn what_is_claimed_is_in_one_piece_and_nobody_elses() {
 #[test]
 fn an_argument_is_free_when_the_worker_looks_at_it_no_more() {
     let arenas = parties(GRANULES, 1);
-    let slot = arenas[0].claim(5).expect("room");
-    slot.fill(b"hello");
-    let place = slot.place(5);
-    let looked = arenas[1].adopt(&place, ArenaParty::Pool).expect("it is the pool's").look();
-    drop(slot);
+    let extent = arenas[0].claim(5).expect("room");
+    extent.fill(b"hello");
+    let location = extent.location(5);
+    let viewed = arenas[1].adopt(&location, ArenaParty::Pool).expect("it is the pool's").into_viewed();
+    drop(extent);
     assert_eq!(arenas[0].used(), GRANULE, "the pool has given away what it had");
-    drop(looked);
+    drop(viewed);
     assert_eq!(arenas[0].used(), 0);
-    assert!(arenas[1].adopt(&place, ArenaParty::Pool).is_none(), "it is there once");
+    assert!(arenas[1].adopt(&location, ArenaParty::Pool).is_none(), "it is there once");
 }
 
 #[test]
 fn what_nobody_took_over_is_free_when_the_pool_gives_it_back() {
     let arenas = parties(GRANULES, 1);
-    let slot = arenas[0].claim(5).expect("room");
-    let place = slot.place(5);
-    drop(slot);
+    let extent = arenas[0].claim(5).expect("room");
+    let location = extent.location(5);
+    drop(extent);
     assert_eq!(arenas[0].used(), 0);
     let later = arenas[0].claim(5).expect("room");
-    assert_eq!(later.head, place.head);
-    assert!(arenas[1].adopt(&place, ArenaParty::Pool).is_none(), "a later one in the same place is another");
-    assert!(!arenas[1].copy(&place, &mut [0; 5]));
-    assert!(arenas[1].copy(&later.place(5), &mut [0; 5]));
+    assert_eq!(later.head, location.head);
+    assert!(
+        arenas[1].adopt(&location, ArenaParty::Pool).is_none(),
+        "a later one in the same place is another"
+    );
+    assert!(!arenas[1].copy(&location, &mut [0; 5]));
+    assert!(arenas[1].copy(&later.location(5), &mut [0; 5]));
 }
 
 #[test]
 fn what_a_dead_worker_had_is_swept_and_what_it_sent_is_not() {
     let arenas = parties(GRANULES, 2);
     let sent = arenas[1].claim(2 * GRANULE).expect("room");
-    let place = sent.place(2 * GRANULE);
+    let location = sent.location(2 * GRANULE);
     sent.send();
-    let result = arenas[0].adopt(&place, ArenaParty::Worker(0)).expect("it was sent");
+    let result = arenas[0].adopt(&location, ArenaParty::Worker(0)).expect("it was sent");
     std::mem::forget(arenas[1].claim(7 * GRANULE).expect("room"));
     let other = arenas[2].claim(GRANULE).expect("room");
     arenas[0].sweep(0);
@@ -99,30 +102,30 @@ fn what_a_dead_worker_had_is_swept_and_what_it_sent_is_not() {
 }
 
 #[test]
-fn a_place_that_reaches_past_its_extent_is_refused() {
+fn a_location_that_reaches_past_its_extent_is_refused() {
     let arenas = parties(GRANULES, 1);
-    let slot = arenas[0].claim(GRANULE).expect("room");
+    let extent = arenas[0].claim(GRANULE).expect("room");
     let _next = arenas[0].claim(GRANULE).expect("room");
-    let place = ArenaPlace { length: GRANULE + 1, ..slot.place(0) };
-    assert!(arenas[1].adopt(&place, ArenaParty::Pool).is_none());
-    assert!(arenas[1].adopt(&ArenaPlace { head: u32::MAX, ..place }, ArenaParty::Pool).is_none());
-    assert!(arenas[1].view_shared(&ArenaPlace { offset: usize::MAX, ..place }).is_none());
+    let location = ArenaLocation { length: GRANULE + 1, ..extent.location(0) };
+    assert!(arenas[1].adopt(&location, ArenaParty::Pool).is_none());
+    assert!(arenas[1].adopt(&ArenaLocation { head: u32::MAX, ..location }, ArenaParty::Pool).is_none());
+    assert!(arenas[1].view_shared(&ArenaLocation { offset: usize::MAX, ..location }).is_none());
 }
 
 #[test]
-fn what_is_shared_goes_with_the_last_look() {
+fn what_is_shared_goes_with_the_last_view() {
     let arenas = parties(GRANULES, 2);
-    let slot = arenas[0].claim(9).expect("room");
-    let start = slot.base();
-    let shared = slot.share();
-    let (found, place) = arenas[0].find_shared(start.as_ptr().wrapping_add(2), 3).expect("it is shared");
-    assert_eq!((place.offset, place.length), (2, 3));
-    drop(found);
-    let (one, two) = (arenas[1].view_shared(&place), arenas[1].view_shared(&place));
-    let three = arenas[2].view_shared(&place).expect("it is there");
+    let extent = arenas[0].claim(9).expect("room");
+    let start = extent.base();
+    let shared = extent.share();
+    let (handle, location) = arenas[0].find_shared(start.as_ptr().wrapping_add(2), 3).expect("it is shared");
+    assert_eq!((location.offset, location.length), (2, 3));
+    drop(handle);
+    let (one, two) = (arenas[1].view_shared(&location), arenas[1].view_shared(&location));
+    let three = arenas[2].view_shared(&location).expect("it is there");
     drop(shared);
     assert!(arenas[0].find_shared(start.as_ptr(), 1).is_none(), "the pool has no handle of it");
-    assert!(arenas[2].view_shared(&place).is_none(), "and nobody looks anew");
+    assert!(arenas[2].view_shared(&location).is_none(), "and nobody looks anew");
     drop((one, two));
     assert_eq!(arenas[0].used(), GRANULE);
     drop(three);
@@ -133,8 +136,8 @@ fn what_is_shared_goes_with_the_last_look() {
 fn what_only_a_dead_worker_looked_at_is_swept() {
     let arenas = parties(GRANULES, 1);
     let shared = arenas[0].claim(9).expect("room").share();
-    let (_, place) = arenas[0].find_shared(shared.base().as_ptr(), 9).expect("it is shared");
-    std::mem::forget(arenas[1].view_shared(&place));
+    let (_, location) = arenas[0].find_shared(shared.base().as_ptr(), 9).expect("it is shared");
+    std::mem::forget(arenas[1].view_shared(&location));
     drop(shared);
     assert_eq!(arenas[0].used(), GRANULE);
     arenas[0].sweep(0);
@@ -144,11 +147,11 @@ fn what_only_a_dead_worker_looked_at_is_swept() {
 #[test]
 fn only_free_memory_is_given_back() {
     let arenas = parties(GRANULES, 1);
-    let slots: Vec<OwnedExtent> = (0..3).map(|_| arenas[0].claim(2 * GRANULE).expect("room")).collect();
-    for slot in &slots {
-        slot.fill(&vec![7; 2 * GRANULE]);
+    let extents: Vec<OwnedExtent> = (0..3).map(|_| arenas[0].claim(2 * GRANULE).expect("room")).collect();
+    for extent in &extents {
+        extent.fill(&vec![7; 2 * GRANULE]);
     }
-    let [first, second, third] = <[OwnedExtent; 3]>::try_from(slots).expect("three");
+    let [first, second, third] = <[OwnedExtent; 3]>::try_from(extents).expect("three");
     let bytes_of_second = second.base();
     drop(second);
     arenas[0].trim();
@@ -165,12 +168,12 @@ fn only_free_memory_is_given_back() {
 fn what_was_looked_at_when_the_process_forked_is_never_used_again() {
     let arenas = parties(GRANULES, 1);
     let argument = arenas[0].claim(5).expect("room");
-    let looked = arenas[1].adopt(&argument.place(5), ArenaParty::Pool).expect("there").look();
+    let viewed = arenas[1].adopt(&argument.location(5), ArenaParty::Pool).expect("there").into_viewed();
     let mut kept = Vec::new();
     arenas[1].pin(|start, length| kept.push((start, length)));
     arenas[1].pin(|_, _| panic!("once is enough"));
-    assert_eq!(kept, [(looked.base(), GRANULE)]);
-    drop(looked);
+    assert_eq!(kept, [(viewed.base(), GRANULE)]);
+    drop(viewed);
     arenas[0].sweep(0);
     assert_eq!(arenas[0].used(), GRANULE);
 }
@@ -190,9 +193,9 @@ proptest! {
             match random.below(10) {
                 0..5 => {
                     let length = 1 + random.below(6 * GRANULE as u64) as usize;
-                    let Some(slot) = arenas[who].claim(length) else { continue };
-                    slot.fill(&vec![mark; length]);
-                    held[who].push((slot, length, mark));
+                    let Some(extent) = arenas[who].claim(length) else { continue };
+                    extent.fill(&vec![mark; length]);
+                    held[who].push((extent, length, mark));
                 }
                 5..7 if !held[who].is_empty() => {
                     let at = random.below(held[who].len() as u64) as usize;
@@ -201,24 +204,24 @@ proptest! {
                 7..9 if !held[who].is_empty() => {
                     // From a worker to the pool, or from the pool to a worker.
                     let at = random.below(held[who].len() as u64) as usize;
-                    let (slot, length, mark) = held[who].swap_remove(at);
+                    let (extent, length, mark) = held[who].swap_remove(at);
                     let to = if who == 0 { 1 + random.below(workers as u64) as usize } else { 0 };
                     let from = if who == 0 { ArenaParty::Pool } else { ArenaParty::Worker(who - 1) };
-                    let place = slot.place(length);
-                    slot.send();
-                    held[to].push((arenas[to].adopt(&place, from).expect("sent"), length, mark));
+                    let location = extent.location(length);
+                    extent.send();
+                    held[to].push((arenas[to].adopt(&location, from).expect("sent"), length, mark));
                 }
                 9 if who > 0 => {
-                    held[who].drain(..).for_each(|(slot, ..)| slot.send()); // a dead worker drops nothing
+                    held[who].drain(..).for_each(|(extent, ..)| extent.send()); // a dead worker drops nothing
                     arenas[0].sweep(who - 1);
                 }
                 _ => {}
             }
             // One byte of each granule is enough: a party with an overlapping extent writes there.
-            for (slot, length, mark) in held.iter().flatten() {
-                let found = bytes(slot, *length);
-                prop_assert!((0..*length).step_by(GRANULE).all(|at| found[at] == *mark));
-                prop_assert_eq!(found[*length - 1], *mark);
+            for (extent, length, mark) in held.iter().flatten() {
+                let contents = bytes(extent, *length);
+                prop_assert!((0..*length).step_by(GRANULE).all(|at| contents[at] == *mark));
+                prop_assert_eq!(contents[*length - 1], *mark);
             }
         }
         held.clear();
@@ -237,21 +240,21 @@ fn parties_that_claim_and_free_at_the_same_time_never_meet() {
                 let mut held = Vec::new();
                 for _ in 0..3000 {
                     let length = 1 + random.below(5 * GRANULE as u64) as usize;
-                    if let Some(slot) = arena.claim(length) {
+                    if let Some(extent) = arena.claim(length) {
                         let mark = party as u8;
                         // One byte of each granule is enough: a party with an overlapping extent writes its
                         // own mark there.
                         for at in (0..length).step_by(GRANULE).chain([length - 1]) {
                             // SAFETY: inside the extent.
-                            unsafe { slot.base().add(at).write(mark) };
+                            unsafe { extent.base().add(at).write(mark) };
                         }
-                        held.push((slot, length));
+                        held.push((extent, length));
                     }
                     if held.len() > random.below(4) as usize {
-                        let (slot, length) = held.swap_remove(random.below(held.len() as u64) as usize);
-                        let found = bytes(&slot, length);
-                        assert!((0..length).step_by(GRANULE).all(|at| found[at] == party as u8));
-                        assert_eq!(found[length - 1], party as u8);
+                        let (extent, length) = held.swap_remove(random.below(held.len() as u64) as usize);
+                        let contents = bytes(&extent, length);
+                        assert!((0..length).step_by(GRANULE).all(|at| contents[at] == party as u8));
+                        assert_eq!(contents[length - 1], party as u8);
                     }
                 }
             });

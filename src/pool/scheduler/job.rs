@@ -68,17 +68,17 @@ impl PoolJob {
 
     /// Removes one waiting item; returns false if it was not waiting.
     pub(super) fn withdraw(&mut self, index: u64) -> bool {
-        let place = self.pending.partition_point(|range| range.end <= index);
-        let Some(range) = self.pending.get_mut(place).filter(|range| range.start <= index) else {
+        let position = self.pending.partition_point(|range| range.end <= index);
+        let Some(range) = self.pending.get_mut(position).filter(|range| range.start <= index) else {
             return false;
         };
         let before = range.start..index;
         range.start = index + 1;
         if range.is_empty() {
-            self.pending.remove(place);
+            self.pending.remove(position);
         }
         if !before.is_empty() {
-            self.pending.insert(place, before);
+            self.pending.insert(position, before);
         }
         self.waiting -= 1;
         self.finished += 1;
@@ -94,18 +94,18 @@ impl PoolJob {
             return;
         }
         self.waiting += items.end - items.start;
-        let place = self.pending.partition_point(|range| range.start < items.start);
+        let position = self.pending.partition_point(|range| range.start < items.start);
         // Neighbouring ranges are merged, because a run never reaches beyond one range.
-        let joins_next = self.pending.get(place).is_some_and(|next| next.start == items.end);
-        let joins_last = place > 0 && self.pending[place - 1].end == items.start;
+        let joins_next = self.pending.get(position).is_some_and(|next| next.start == items.end);
+        let joins_last = position > 0 && self.pending[position - 1].end == items.start;
         match (joins_last, joins_next) {
             (true, true) => {
-                self.pending[place - 1].end = self.pending[place].end;
-                self.pending.remove(place);
+                self.pending[position - 1].end = self.pending[position].end;
+                self.pending.remove(position);
             }
-            (true, false) => self.pending[place - 1].end = items.end,
-            (false, true) => self.pending[place].start = items.start,
-            (false, false) => self.pending.insert(place, items),
+            (true, false) => self.pending[position - 1].end = items.end,
+            (false, true) => self.pending[position].start = items.start,
+            (false, false) => self.pending.insert(position, items),
         }
     }
 

@@ -102,11 +102,11 @@ impl TestPool {
     }
 
     fn claim(&mut self, worker: usize) -> Option<u64> {
-        let found = &mut self.rings.0[worker];
-        let item = found.queue.pop_front()?;
-        found.running = Some(item);
-        found.claims += 1;
-        self.scheduler.claimed(worker, found.claims, self.now);
+        let ring = &mut self.rings.0[worker];
+        let item = ring.queue.pop_front()?;
+        ring.running = Some(item);
+        ring.claims += 1;
+        self.scheduler.claimed(worker, ring.claims, self.now);
         Some(item.1)
     }
 
@@ -431,8 +431,8 @@ proptest! {
     fn every_item_ends_exactly_once(seed in any::<u64>(), workers in 1_usize..5, retries in 0_u32..3) {
         let mut random = Random::new(seed);
         let mut pool = TestPool::new(PoolSettings { retries, ..settings(workers) });
-        for found in &mut pool.rings.0 {
-            found.room = 7; // rings are small, too
+        for ring in &mut pool.rings.0 {
+            ring.room = 7; // rings are small, too
         }
         let counts = [random.below(200), random.below(50)];
         for (job, &count) in counts.iter().enumerate() {

@@ -298,8 +298,8 @@ impl Balancer {
     }
 
     /// Replaces the ring of a policy that places requests by key.
-    pub fn place(&mut self, places: RingBackends) {
-        self.policy.place(places);
+    pub fn set_ring(&mut self, backends: RingBackends) {
+        self.policy.set_ring(backends);
     }
 
     /// Stops new requests for `slot`. Afterwards [`Balancer::remove_if_drained`] removes the backend once its last request has

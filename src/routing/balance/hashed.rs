@@ -24,7 +24,7 @@ impl RingBackends {
     pub fn policy(self) -> Box<dyn Policy> {
         match self.bounded() {
             Some(ring) => Box::new(BoundedHashed { ring, slots: self.slots }),
-            None => Box::new(Hashed { places: Arc::new(self) }),
+            None => Box::new(Hashed { backends: Arc::new(self) }),
         }
     }
 
@@ -73,16 +73,16 @@ fn first_candidate(
 /// Chooses the owner of the request's key, or the next available node if the owner is unavailable.
 #[derive(Clone, Debug)]
 struct Hashed {
-    places: Arc<RingBackends>,
+    backends: Arc<RingBackends>,
 }
 
 impl Stateless for Hashed {
     fn pick(&self, request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
-        first_candidate((&*self.places.ring, request.key?), &self.places.slots, candidates)
+        first_candidate((&*self.backends.ring, request.key?), &self.backends.slots, candidates)
     }
 
-    fn place(&mut self, places: RingBackends) {
-        self.places = Arc::new(places);
+    fn set_ring(&mut self, backends: RingBackends) {
+        self.backends = Arc::new(backends);
     }
 }
 
@@ -116,15 +116,15 @@ impl Policy for BoundedHashed {
         }
     }
 
-    fn place(&mut self, places: RingBackends) {
-        let Some(ring) = places.bounded() else { return };
+    fn set_ring(&mut self, backends: RingBackends) {
+        let Some(ring) = backends.bounded() else { return };
         // Open requests carry over by slot, because positions change with the ring.
         let load = |slot: BackendIndex| match self.position(slot) {
             Some(before) if slot != NOWHERE => self.ring.loads()[before as usize],
             _ => 0,
         };
-        let loads = places.slots.iter().map(|&slot| load(slot)).collect();
+        let loads = backends.slots.iter().map(|&slot| load(slot)).collect();
         let Ok(ring) = ring.with_loads(loads) else { return };
-        (self.ring, self.slots) = (ring, places.slots);
+        (self.ring, self.slots) = (ring, backends.slots);
     }
 }

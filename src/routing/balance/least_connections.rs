@@ -153,11 +153,11 @@ impl Policy for LeastConnections {
         }
         if self.load.idle_turn(candidates[chosen]).is_some() {
             let mut next = f64::INFINITY;
-            for place in (first..candidates.len()).chain(0..first) {
-                if let Some(turn) = self.load.idle_turn(candidates[place])
+            for position in (first..candidates.len()).chain(0..first) {
+                if let Some(turn) = self.load.idle_turn(candidates[position])
                     && turn < next
                 {
-                    (next, chosen) = (turn, place);
+                    (next, chosen) = (turn, position);
                 }
             }
         }

@@ -13,6 +13,7 @@
 //! from slots to the actual backends.
 //!
 //! Callers pass the time, and random numbers are seeded, so simulated requests always give the same result.
+#![forbid(unsafe_code)]
 
 use std::time::Duration;
 

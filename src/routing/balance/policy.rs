@@ -47,7 +47,7 @@ pub trait Policy: Debug + Send {
     fn done(&mut self, _now: Instant, _slot: BackendIndex, _outcome: RequestOutcome) {}
 
     /// Replaces the ring of a policy that places requests by key.
-    fn place(&mut self, _places: RingBackends) {}
+    fn set_ring(&mut self, _backends: RingBackends) {}
 
     /// Returns whether `pick` and `done` use the time.
     fn timed(&self) -> bool {

@@ -15,7 +15,7 @@ pub trait Stateless: Debug + Send + Sync {
     fn weigh(&mut self, _slot: BackendIndex, _weight: f64) {}
 
     /// As [`Policy::place`].
-    fn place(&mut self, _places: RingBackends) {}
+    fn set_ring(&mut self, _backends: RingBackends) {}
 
     /// Chooses one of `candidates`. Returns `None` if the request lacks the key that the policy needs.
     fn pick(&self, request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex>;
@@ -31,8 +31,8 @@ impl<S: Stateless + Clone + 'static> Policy for S {
     fn pick(&mut self, request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
         Stateless::pick(self, request, candidates)
     }
-    fn place(&mut self, places: RingBackends) {
-        Stateless::place(self, places);
+    fn set_ring(&mut self, backends: RingBackends) {
+        Stateless::set_ring(self, backends);
     }
     fn stateless(&self) -> Option<Arc<dyn Stateless>> {
         Some(Arc::new(self.clone()))

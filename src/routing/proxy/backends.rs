@@ -100,17 +100,17 @@ impl ProxyState {
         }
         // Waiting can help only if some backend was left out for being full.
         let is_busy = avoided.len() > failed.len();
-        let found = if self.silent_count.load(Ordering::Relaxed) > 0 {
+        let choice = if self.silent_count.load(Ordering::Relaxed) > 0 {
             let others = avoided.len();
             avoided.extend(locked(&self.silent).keys());
-            let found = self.chooser.pick(key, &avoided);
+            let choice = self.chooser.pick(key, &avoided);
             avoided.truncate(others);
             // A backend that did not answer may be back already, which is better than a certain failure.
-            found.or_else(|_| self.chooser.pick(key, &avoided))
+            choice.or_else(|_| self.chooser.pick(key, &avoided))
         } else {
             self.chooser.pick(key, &avoided)
         };
-        if let Ok((slot, _)) = &found
+        if let Ok((slot, _)) = &choice
             && self.settings.requests_max.is_some()
         {
             let mut busy = locked(&self.busy);
@@ -120,7 +120,7 @@ impl ProxyState {
             }
             busy[slot] += 1;
         }
-        found.map_err(|reason| NoChoice { reason, is_busy })
+        choice.map_err(|reason| NoChoice { reason, is_busy })
     }
 
     /// Chooses a backend. If all have as many requests as they may, waits until one has ended.
@@ -134,7 +134,7 @@ impl ProxyState {
         loop {
             let freed = self.freed.notified();
             match self.choose(key, failed) {
-                Ok(found) => return Ok(found),
+                Ok(choice) => return Ok(choice),
                 Err(NoChoice { is_busy: false, reason }) => return Err(reason),
                 Err(_) => timeout_at(until, freed)
                     .await
@@ -155,15 +155,15 @@ impl ProxyState {
     /// Connects to a backend, encrypted if its address says so.
     async fn dial(&self, address: &str) -> io::Result<Stream> {
         let connecting = async {
-            let (secure, place) = match address.split_once("://") {
-                Some((scheme, place)) => (scheme == "https", place.trim_end_matches('/')),
+            let (secure, authority) = match address.split_once("://") {
+                Some((scheme, authority)) => (scheme == "https", authority.trim_end_matches('/')),
                 None => (false, address),
             };
-            let stream = TcpStream::connect(place).await?;
+            let stream = TcpStream::connect(authority).await?;
             stream.set_nodelay(true)?;
             match &self.connector {
                 Some(connector) if secure => {
-                    let host = place.rsplit_once(':').map_or(place, |(host, _)| host);
+                    let host = authority.rsplit_once(':').map_or(authority, |(host, _)| host);
                     tls::connect(connector, host, stream).await
                 }
                 _ if secure => Err(io::Error::other("the proxy has no file of authorities")),
@@ -178,7 +178,7 @@ impl ProxyState {
     async fn check(&self, address: &str) -> io::Result<()> {
         let mut stream = self.dial(address).await?;
         let Some(path) = &self.settings.check else { return Ok(()) };
-        let host = address.split_once("://").map_or(address, |(_, place)| place);
+        let host = address.split_once("://").map_or(address, |(_, authority)| authority);
         let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
         let asking = async {
             stream.write_all(request.as_bytes()).await?;

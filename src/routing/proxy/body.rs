@@ -11,10 +11,10 @@ pub enum Body {
     UntilClose,
 }
 
-/// A place in a chunked body.
+/// The state of the parser of a chunked body.
 #[derive(Clone, Debug)]
 pub struct Chunks {
-    place: Place,
+    state: ChunkState,
     /// What is left of the current chunk.
     left: u64,
     /// The number of bytes since the last data that belong to no chunk.
@@ -22,7 +22,7 @@ pub struct Chunks {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
+enum ChunkState {
     /// The length of a chunk. The flag says whether there was a digit.
     Length(bool),
     /// Whatever follows a length. Nobody uses it, but it is allowed.
@@ -49,14 +49,14 @@ pub struct MalformedBody;
 impl Body {
     /// Returns a chunked body at its start.
     pub fn chunked() -> Self {
-        Self::Chunked(Chunks { place: Place::Length(false), left: 0, between: 0 })
+        Self::Chunked(Chunks { state: ChunkState::Length(false), left: 0, between: 0 })
     }
 
     /// Returns whether all bytes of the body have been taken.
     pub fn is_over(&self) -> bool {
         match self {
             Self::Known(left) => *left == 0,
-            Self::Chunked(chunks) => chunks.place == Place::Over,
+            Self::Chunked(chunks) => chunks.state == ChunkState::Over,
             Self::UntilClose => false,
         }
     }
@@ -78,19 +78,19 @@ impl Body {
 impl Chunks {
     fn take(&mut self, bytes: &[u8]) -> Result<usize, MalformedBody> {
         let mut at = 0;
-        while at < bytes.len() && self.place != Place::Over {
+        while at < bytes.len() && self.state != ChunkState::Over {
             // Data is skipped as a whole; only the bytes between chunks are examined.
-            if self.place == Place::Data {
+            if self.state == ChunkState::Data {
                 let skipped =
                     usize::try_from(self.left).map_or(bytes.len() - at, |left| left.min(bytes.len() - at));
                 self.left -= skipped as u64;
                 at += skipped;
                 if self.left == 0 {
-                    (self.place, self.between) = (Place::DataReturn, 0);
+                    (self.state, self.between) = (ChunkState::DataReturn, 0);
                 }
                 continue;
             }
-            self.place = self.step(bytes[at])?;
+            self.state = self.step(bytes[at])?;
             self.between += 1;
             // Extensions and trailers have no length of their own, and could go on for ever.
             if self.between > BETWEEN_MAX {
@@ -101,9 +101,9 @@ impl Chunks {
         Ok(at)
     }
 
-    fn step(&mut self, byte: u8) -> Result<Place, MalformedBody> {
-        Ok(match (self.place, byte) {
-            (Place::Length(_), b'0'..=b'9' | b'a'..=b'f' | b'A'..=b'F') => {
+    fn step(&mut self, byte: u8) -> Result<ChunkState, MalformedBody> {
+        Ok(match (self.state, byte) {
+            (ChunkState::Length(_), b'0'..=b'9' | b'a'..=b'f' | b'A'..=b'F') => {
                 // One more digit would reach 2^63, which a backend may read as a negative or a shorter
                 // length.
                 if self.left >> 59 != 0 {
@@ -111,22 +111,22 @@ impl Chunks {
                 }
                 let digit = (byte as char).to_digit(16).unwrap_or_default();
                 self.left = self.left << 4 | u64::from(digit);
-                Place::Length(true)
+                ChunkState::Length(true)
             }
-            (Place::Length(true), b';' | b' ' | b'\t') => Place::Extension,
-            (Place::Length(true) | Place::Extension, b'\r') => Place::LengthEnd,
-            (Place::LengthEnd, b'\n') if self.left == 0 => Place::Trailer,
-            (Place::LengthEnd, b'\n') => Place::Data,
-            (Place::DataReturn, b'\r') => Place::DataEnd,
-            (Place::DataEnd, b'\n') => Place::Length(false),
-            (Place::Trailer, b'\r') => Place::LastEnd,
-            (Place::TrailerLine, b'\r') => Place::TrailerEnd,
-            (Place::TrailerEnd, b'\n') => Place::Trailer,
-            (Place::LastEnd, b'\n') => Place::Over,
+            (ChunkState::Length(true), b';' | b' ' | b'\t') => ChunkState::Extension,
+            (ChunkState::Length(true) | ChunkState::Extension, b'\r') => ChunkState::LengthEnd,
+            (ChunkState::LengthEnd, b'\n') if self.left == 0 => ChunkState::Trailer,
+            (ChunkState::LengthEnd, b'\n') => ChunkState::Data,
+            (ChunkState::DataReturn, b'\r') => ChunkState::DataEnd,
+            (ChunkState::DataEnd, b'\n') => ChunkState::Length(false),
+            (ChunkState::Trailer, b'\r') => ChunkState::LastEnd,
+            (ChunkState::TrailerLine, b'\r') => ChunkState::TrailerEnd,
+            (ChunkState::TrailerEnd, b'\n') => ChunkState::Trailer,
+            (ChunkState::LastEnd, b'\n') => ChunkState::Over,
             // A bare line feed is refused everywhere: a backend might take it for the end of the line, and
             // then find another end of the body.
-            (Place::Extension, byte) if byte != b'\n' => Place::Extension,
-            (Place::Trailer | Place::TrailerLine, byte) if byte != b'\n' => Place::TrailerLine,
+            (ChunkState::Extension, byte) if byte != b'\n' => ChunkState::Extension,
+            (ChunkState::Trailer | ChunkState::TrailerLine, byte) if byte != b'\n' => ChunkState::TrailerLine,
             _ => return Err(MalformedBody),
         })
     }

@@ -467,9 +467,8 @@ mod tests {
 
     #[test]
     fn the_length_of_a_response_depends_on_the_request_and_the_status() {
-        let read = |text: &str, to_head| {
-            response(text.as_bytes(), to_head).map(|found| found.map(|found| found.body))
-        };
+        let read =
+            |text: &str, to_head| response(text.as_bytes(), to_head).map(|head| head.map(|head| head.body));
         let known = |body| match body {
             Ok(Some(Body::Known(length))) => Some(length),
             _ => None,

@@ -47,7 +47,7 @@ enum Silence {
     /// The backend has failed before the first byte of its response.
     Backend(io::Error),
     /// The response makes no sense.
-    Nonsense(&'static str),
+    Malformed(&'static str),
 }
 
 /// Serves a client until it closes its connection, or must not send more.
@@ -121,7 +121,7 @@ impl Conversation {
         loop {
             let (mut open, mut backend) =
                 match self.state.connect(self.peer.address(), age_max, &mut failed).await {
-                    Ok(found) => found,
+                    Ok(connected) => connected,
                     Err((status, reason)) => {
                         // The failure of the backend that had the request says more than that no other one is
                         // left.
@@ -153,10 +153,10 @@ impl Conversation {
                     self.log(GONE, 0, &open.address);
                     return false;
                 }
-                Silence::Nonsense(reason) => (502, reason.to_owned()),
+                Silence::Malformed(reason) => (502, reason.to_owned()),
                 Silence::Backend(error) => {
                     let is_late = error.kind() == io::ErrorKind::TimedOut;
-                    let found = (if is_late { 504 } else { 502 }, format!("{}: {error}", open.address));
+                    let failure = (if is_late { 504 } else { 502 }, format!("{}: {error}", open.address));
                     let repeats = whole && request.is_idempotent;
                     // The backend has closed the connection that it had kept. A new one tells more.
                     let is_stale = open.is_reused && !is_late && repeats;
@@ -174,13 +174,13 @@ impl Conversation {
                             failed.push(open.slot);
                             open.end(RequestOutcome::Failed);
                         }
-                        last = Some(found);
+                        last = Some(failure);
                         self.input.append(&mut later);
                         self.out = up.into_buffer();
                         self.alarm.restart();
                         continue;
                     }
-                    found
+                    failure
                 }
             };
             open.end(RequestOutcome::Failed);
@@ -222,7 +222,7 @@ impl Conversation {
                     // Before the read, because the head may have arrived together with an interim response.
                     if !reply.is_empty()
                         && let Some(response) =
-                            head::response(reply, request.is_head).map_err(Silence::Nonsense)?
+                            head::response(reply, request.is_head).map_err(Silence::Malformed)?
                     {
                         return Poll::Ready(Ok(response));
                     }
@@ -242,7 +242,7 @@ impl Conversation {
             })
             .await?;
             if response.status == 101 && !request.upgrades {
-                return Err(Silence::Nonsense(
+                return Err(Silence::Malformed(
                     "the backend speaks another protocol, which nobody has asked for",
                 ));
             }

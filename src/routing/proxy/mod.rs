@@ -8,7 +8,8 @@
 //!
 //! Heads are read with `httparse`, as in hyper, but hyper itself drops a second length without a word, where a proxy has to
 //! refuse the request. Bytes are passed on as they came wherever nothing has to be changed: that costs a third less
-//! processor time than to take each message apart and build it again.
+//! CPU time than to take each message apart and build it again.
+#![forbid(unsafe_code)]
 
 use std::io;
 use std::net::SocketAddr;
@@ -178,10 +179,10 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     bound.map_err(|error| io::Error::new(error.kind(), format!("cannot listen at {address}: {error}")))
 }
 
-/// How often the proxy looks after its connections, its files and its backends.
+/// How often the proxy checks its connections, its files and its backends.
 const ROUND: Duration = Duration::from_secs(1);
 
-async fn look_after(state: Arc<ProxyState>) {
+async fn maintain(state: Arc<ProxyState>) {
     let mut rounds = interval(ROUND);
     loop {
         rounds.tick().await;
@@ -193,11 +194,11 @@ async fn look_after(state: Arc<ProxyState>) {
 }
 
 async fn accept(listener: OwnedSocket<TcpListener>, state: Arc<ProxyState>) {
-    tokio::spawn(look_after(Arc::clone(&state)));
-    let places = Arc::new(Semaphore::new(state.settings.connections_max));
+    tokio::spawn(maintain(Arc::clone(&state)));
+    let permits = Arc::new(Semaphore::new(state.settings.connections_max));
     loop {
-        // The place is taken before the connection is accepted, so further clients wait in the backlog.
-        let Ok(place) = Arc::clone(&places).acquire_owned().await else { return };
+        // The permit is taken before the connection is accepted, so further clients wait in the backlog.
+        let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
         match listener.accept().await {
             Ok((stream, peer)) => {
                 let state = Arc::clone(&state);
@@ -209,7 +210,7 @@ async fn accept(listener: OwnedSocket<TcpListener>, state: Arc<ProxyState>) {
                         tracing::debug!(target: "coterie::proxy", "{peer}: {error}");
                     }
                     counters.connections_open.fetch_sub(1, Ordering::Relaxed);
-                    drop(place);
+                    drop(permit);
                 });
             }
             Err(error) => {
@@ -243,8 +244,8 @@ async fn serve(mut stream: TcpStream, mut peer: SocketAddr, state: Arc<ProxyStat
         return Ok(());
     }
     // A stream of bytes always needs a new connection.
-    let found = state.connect(&address, Duration::ZERO, &mut Vec::new()).await;
-    let (mut open, mut backend) = found.map_err(|(_, reason)| {
+    let connected = state.connect(&address, Duration::ZERO, &mut Vec::new()).await;
+    let (mut open, mut backend) = connected.map_err(|(_, reason)| {
         state.refused(503, &address, &reason);
         io::Error::other(reason)
     })?;

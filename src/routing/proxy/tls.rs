@@ -92,8 +92,9 @@ impl Identity {
 /// Returns what checks the certificates of backends by the authorities in a PEM file.
 pub(super) fn connector(authorities: &std::path::Path) -> io::Result<TlsConnector> {
     let mut roots = RootCertStore::empty();
-    let found = CertificateDer::pem_file_iter(authorities).map_err(|error| wrong(authorities, error))?;
-    for root in found {
+    let certificates =
+        CertificateDer::pem_file_iter(authorities).map_err(|error| wrong(authorities, error))?;
+    for root in certificates {
         // Collections of authorities may contain some that are too old for us.
         let _ = roots.add(root.map_err(|error| wrong(authorities, error))?);
     }

@@ -132,11 +132,11 @@ impl Buckets {
     fn remove(&mut self, bucket: u32) {
         self.removed.push(bucket);
         let left = self.in_use();
-        let (place, last) = (self.location[bucket as usize], self.working[left]);
+        let (position, last) = (self.location[bucket as usize], self.working[left]);
         self.removed_at[bucket as usize] = left as u32;
-        self.working[place as usize] = last;
+        self.working[position as usize] = last;
         self.successor[bucket as usize] = last;
-        self.location[last as usize] = place;
+        self.location[last as usize] = position;
     }
 
     /// Undoes the latest removal, and returns its bucket (the paper's ADDBUCKET); `None` if all are in use.

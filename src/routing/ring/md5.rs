@@ -74,10 +74,10 @@ pub fn digests(keys: &[RingKey<'_>], out: &mut [Md5Digest]) {
 pub(super) fn each_digest(keys: &[RingKey<'_>], mut take: impl FnMut(usize, Md5Digest)) {
     /// Number of keys that are hashed together before their lookups: their digests fit into the first-level cache.
     const BATCH: usize = 64;
-    let mut found = [Md5Digest::default(); BATCH];
+    let mut hashed = [Md5Digest::default(); BATCH];
     for (batch, keys) in keys.chunks(BATCH).enumerate() {
-        digests(keys, &mut found[..keys.len()]);
-        for (i, &digest) in found[..keys.len()].iter().enumerate() {
+        digests(keys, &mut hashed[..keys.len()]);
+        for (i, &digest) in hashed[..keys.len()].iter().enumerate() {
             take(batch * BATCH + i, digest);
         }
     }
@@ -135,6 +135,7 @@ fn one(state: Md5Digest, words: &[u32; 16]) -> Md5Digest {
     steps(state.map(|word| [word]), &message).map(|[word]| word)
 }
 
+#[cfg_attr(target_arch = "x86_64", expect(unsafe_code, reason = "AVX2 is chosen at run time"))]
 fn compress(message: &[[u32; LANES]; 16]) -> [[u32; LANES]; 4] {
     #[cfg(target_arch = "x86_64")]
     if is_x86_feature_detected!("avx2") {

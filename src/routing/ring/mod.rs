@@ -24,6 +24,7 @@
 //! A ring identifies its nodes by position, in the order in which they were added. Removing a node decreases the
 //! positions of all later nodes by one. Placements depend only on names, weights, keys and the order of changes: there
 //! is no clock, no randomness, and no iteration over hash tables.
+#![deny(unsafe_code)]
 
 pub mod anchor;
 pub mod bounded;
@@ -349,10 +350,10 @@ fn by_name(nodes: &[RingNode]) -> Vec<u32> {
 /// `owners` lacks come last, in their order. Without nodes, `owners` is not read.
 fn first_distinct(owners: impl Iterator<Item = u32>, nodes: usize, count: usize) -> Vec<u32> {
     let count = count.min(nodes);
-    let (mut seen, mut found) = (vec![false; nodes], Vec::with_capacity(count));
+    let (mut seen, mut distinct) = (vec![false; nodes], Vec::with_capacity(count));
     let is_new = |owner: &u32| !std::mem::replace(&mut seen[*owner as usize], true);
-    found.extend(owners.chain(0..nodes as u32).filter(is_new).take(count));
-    found
+    distinct.extend(owners.chain(0..nodes as u32).filter(is_new).take(count));
+    distinct
 }
 
 /// Returns `count` distinct nodes for a key of `hash`, on a ring that can only compute a single owner for a hash.

@@ -71,7 +71,7 @@ pub enum CommitMessage {
     },
 }
 
-/// The records in the journal: each state that other members have learned or will learn.
+/// The records in the write-ahead log: each state that other members have learned or will learn.
 pub type CommitRecord = CommitState;
 
 /// The only timer of the protocol.

@@ -52,7 +52,7 @@ pub enum ElectionMessage {
     },
 }
 
-/// The record in the journal: a vote.
+/// The record in the write-ahead log: a vote.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Wire)]
 pub struct ElectionVote {
     /// The term of the election.

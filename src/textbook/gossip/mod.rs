@@ -215,7 +215,7 @@ impl Protocol for Gossip {
                 if value.version == self.current.version {
                     out.notify(GossipEvent::Changed { to: value.clone(), by: from });
                 }
-                // The journal keeps its order, so all earlier writes are durable, too.
+                // The write-ahead log keeps its order, so all earlier writes are durable, too.
                 self.waiting.retain(|(version, id)| {
                     let is_done = *version <= value.version;
                     if is_done {

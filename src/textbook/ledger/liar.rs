@@ -241,8 +241,8 @@ impl Protocol for LedgerMember {
         if let Self::Liar(liar) = self
             && liar.has(REPEATS)
         {
-            let place = liar.random.below(HEARD_MAX as u64) as usize;
-            match liar.heard.get_mut(place) {
+            let slot = liar.random.below(HEARD_MAX as u64) as usize;
+            match liar.heard.get_mut(slot) {
                 Some(old) => drop(mem::replace(old, message.clone())),
                 None => liar.heard.push(message.clone()),
             }

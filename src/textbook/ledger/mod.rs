@@ -4,7 +4,7 @@
 //!   leader of the height   Propose block ──►  members
 //!   each member            Vote notarize ──►  members    two thirds: the block is notarized, the next height begins
 //!                          Vote finalize ──►  members    two thirds: the block and all before it are final
-//!   after a time-out       Vote skip     ──►  members    two thirds: the next height begins without a block
+//!   after a timeout       Vote skip     ──►  members    two thirds: the next height begins without a block
 //! ```
 //!
 //! An honest member notarizes one block a height, and never votes both to skip a height and to finalize its block.
@@ -82,7 +82,7 @@ impl fmt::Debug for LedgerMessage {
     }
 }
 
-/// The records in the journal.
+/// The records in the write-ahead log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
 pub enum LedgerRecord {
     /// The member has voted. With a vote to notarize comes the block, so that the voters of a block have it.
@@ -376,7 +376,7 @@ impl Ledger {
         self.notarize(out);
         let is_waiting =
             !self.pending.is_empty() && !self.given.contains_key(&(self.height, BallotKind::Skip));
-        // The time-out runs only while entries wait, so an idle ledger does not skip height after height.
+        // The timeout runs only while entries wait, so an idle ledger does not skip height after height.
         if is_waiting && !self.is_timing {
             out.set(LedgerTimer::Skip, now + SKIP_TIMEOUT);
         } else if self.is_timing && !is_waiting {

@@ -70,7 +70,7 @@ pub enum PaxosMessage {
     Learned,
 }
 
-/// The records in the journal.
+/// The records in the write-ahead log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
 pub enum PaxosRecord {
     /// The member has promised to accept nothing below this ballot.

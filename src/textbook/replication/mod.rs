@@ -6,7 +6,7 @@
 //!   a client     Write value ──►  primary    Update ──►  every backup    Held ──►  primary   ──►  done
 //! ```
 //!
-//! The primary is chosen outside of this protocol, by a person or by a group with consensus: no time-out promotes a
+//! The primary is chosen outside of this protocol, by a person or by a group with consensus: no timeout promotes a
 //! member. A member refuses messages of earlier epochs, so a replaced primary can complete no more writes. It can
 //! complete no reads either, because a read takes the same path as a write. If a member of the view is down, writes
 //! wait for the next view.
@@ -65,7 +65,7 @@ pub enum ReplicationMessage {
     Superseded(u64),
 }
 
-/// The records in the journal.
+/// The records in the write-ahead log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
 pub enum ReplicationRecord {
     /// The member entered this view, and takes no writes of earlier epochs.

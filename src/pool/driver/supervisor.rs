@@ -6,9 +6,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use super::driver::{Pool, PoolFailure, PoolState, WorkerProcess};
-use super::system::{self, Signal};
+use super::{Pool, PoolFailure, PoolState, WorkerProcess};
 use crate::base::time::Instant;
+use crate::pool::system::{self, Signal};
 
 /// How often an arena that is in use returns its free memory to the operating system. Memory that is reused
 /// sooner needs no new pages.
@@ -25,7 +25,7 @@ struct MemoryTrimmer {
 impl MemoryTrimmer {
     /// Trims the arena if that is due. Returns when to call this again: never while the arena is unused,
     /// because the pool rings when it is used again.
-    fn look(&mut self, pool: &Pool, now: Instant) -> Instant {
+    fn trim_if_due(&mut self, pool: &Pool, now: Instant) -> Instant {
         let Some(arena) = pool.arena() else { return Instant::NEVER };
         if self.due.is_some_and(|due| now >= due) {
             self.due = None;
@@ -93,12 +93,12 @@ impl Pool {
 
     /// Runs the body of one of the pool's threads. A panic makes the pool fail. Returns whether there was
     /// none.
-    fn guarded(&self, life: fn(&Self)) -> bool {
-        let lived = catch_unwind(AssertUnwindSafe(|| life(self))).is_ok();
-        if !lived {
+    fn guarded(&self, body: fn(&Self)) -> bool {
+        let has_returned = catch_unwind(AssertUnwindSafe(|| body(self))).is_ok();
+        if !has_returned {
             self.fail(PoolFailure::CannotStart("one of its threads panicked; please report it".to_owned()));
         }
-        lived
+        has_returned
     }
 
     /// Stops the pool after the supervisor has panicked: kills all workers, and releases the threads that
@@ -123,7 +123,7 @@ impl Pool {
         let mut is_dismissed = false;
         loop {
             let (workers, deadline) = self.watched_workers();
-            let deadline = deadline.min(trimmer.look(self, system::now()));
+            let deadline = deadline.min(trimmer.trim_if_due(self, system::now()));
             let watched: Vec<i32> = workers.iter().map(|&(_, watched)| watched).collect();
             let ended = system::ended(Some(self.bell.descriptor()), &watched, deadline);
             // Before the state is read: a ring after this point ends the next sleep at once.

@@ -1,0 +1,58 @@
+//! The definition of a function that tasks call: a header, and then a pickle, a parcel or a handle.
+#![forbid(unsafe_code)]
+
+use pyo3::prelude::*;
+
+use super::super::errors::internal;
+
+/// How an item is passed: as the one argument, as all positional arguments, or as a pair of arguments and keywords.
+#[derive(Clone, Copy)]
+pub(super) enum CallStyle {
+    One,
+    Star,
+    Call,
+}
+
+impl CallStyle {
+    pub(super) fn named(name: &str) -> PyResult<Self> {
+        match name {
+            "one" => Ok(Self::One),
+            "star" => Ok(Self::Star),
+            "call" => Ok(Self::Call),
+            _ => Err(internal(&format!("there is no call style {name:?}"))),
+        }
+    }
+}
+
+/// How a worker loads and calls a function. Each field is sent as one byte.
+#[derive(Clone, Copy)]
+pub(super) struct DefinitionHeader {
+    pub(super) style: CallStyle,
+    /// Whether the pickle refers to buffers in the arena.
+    pub(super) is_parcel: bool,
+    /// Whether the function is loaded anew for each call, which then does not see what earlier ones have changed in it.
+    pub(super) is_fresh: bool,
+    /// Whether the function belongs to a map, which raises one failure. A worker explains its first one; the others are
+    /// copies, so that a map whose items all fail takes no longer than another.
+    pub(super) fails_once: bool,
+}
+
+impl DefinitionHeader {
+    /// Returns the definition that consists of this header and `body`.
+    pub(super) fn join(self, body: &[u8]) -> Vec<u8> {
+        [&[self.style as u8, self.is_parcel.into(), self.is_fresh.into(), self.fails_once.into()], body]
+            .concat()
+    }
+
+    /// Returns the header and the body of a definition.
+    pub(super) fn split(definition: &[u8]) -> PyResult<(Self, &[u8])> {
+        let &[style @ 0..3, is_parcel, is_fresh, fails_once, ref body @ ..] = definition else {
+            return Err(internal("the definition of a function has no header"));
+        };
+        let style = [CallStyle::One, CallStyle::Star, CallStyle::Call][usize::from(style)];
+        Ok((
+            Self { style, is_parcel: is_parcel != 0, is_fresh: is_fresh != 0, fails_once: fails_once != 0 },
+            body,
+        ))
+    }
+}

@@ -1,0 +1,65 @@
+//! Finds backends by object identity.
+
+use std::hash::{BuildHasherDefault, Hasher};
+
+use pyo3::prelude::*;
+
+use crate::base::random::GOLDEN;
+use crate::routing::balance::{BackendIndex, cell};
+
+/// The slot of each backend, found by object identity. `done` usually gets the same object that `pick` returned, so the
+/// lookup needs no call of `__hash__` or `__eq__`.
+#[derive(Clone, Default)]
+pub(super) struct Identities {
+    /// The address of each slot's object; 0 for a free slot.
+    few: Vec<usize>,
+    #[expect(clippy::disallowed_types, reason = "only ever asked for one key, so its order shows nowhere")]
+    many: std::collections::HashMap<usize, BackendIndex, BuildHasherDefault<AddressHasher>>,
+}
+
+/// Maximum number of slots for which comparing all addresses is faster than a hash table.
+const FEW: usize = 12;
+
+impl Identities {
+    #[inline]
+    pub(super) fn find(&self, backend: *mut pyo3::ffi::PyObject) -> Option<BackendIndex> {
+        let address = backend as usize;
+        if self.few.len() <= FEW {
+            return self.few.iter().position(|&other| other == address).map(|slot| slot as BackendIndex);
+        }
+        self.many.get(&address).copied()
+    }
+
+    pub(super) fn add(&mut self, slot: BackendIndex, backend: *mut pyo3::ffi::PyObject) {
+        let address = backend as usize;
+        *cell(&mut self.few, slot) = address;
+        self.many.insert(address, slot);
+    }
+
+    /// Returns the identities of the backends in all slots.
+    pub(super) fn of<'a>(backends: impl Iterator<Item = Option<&'a Py<PyAny>>>) -> Self {
+        let few: Vec<usize> =
+            backends.map(|backend| backend.map_or(0, |object| object.as_ptr() as usize)).collect();
+        Self { many: few.iter().copied().zip(0..).collect(), few }
+    }
+}
+
+/// A hasher for object addresses. They are multiples of 16 and close together, so a single multiplication spreads them.
+#[derive(Default)]
+struct AddressHasher(u64);
+
+impl Hasher for AddressHasher {
+    fn finish(&self) -> u64 {
+        self.0
+    }
+    fn write(&mut self, bytes: &[u8]) {
+        for &byte in bytes {
+            self.write_usize(usize::from(byte));
+        }
+    }
+    fn write_usize(&mut self, address: usize) {
+        // The low bits of the product are as empty as those of the address, but the table uses them. The
+        // rotation brings better ones there.
+        self.0 = (self.0 ^ address as u64).wrapping_mul(GOLDEN).rotate_right(20);
+    }
+}

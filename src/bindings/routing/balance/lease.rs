@@ -1,0 +1,71 @@
+//! The compiled part of `coterie.balance.Lease`.
+
+use coterie_macros::shielded;
+use pyo3::gc::{PyTraverseError, PyVisit};
+use pyo3::prelude::*;
+
+use super::{PyBalancer, seconds};
+use crate::base::time::Instant;
+use crate::bindings::guard;
+use crate::routing::balance::{BackendRequest, OpenRequestId, RequestOutcome};
+
+/// An open request. Closing the lease reports the end of the request, as `done` does.
+#[pyclass(frozen, subclass, name = "Lease", module = "coterie._coterie")]
+pub(in crate::bindings) struct PyLease {
+    balancer: Py<PyBalancer>,
+    backend: Py<PyAny>,
+    id: OpenRequestId,
+}
+
+#[shielded]
+#[pymethods]
+impl PyLease {
+    #[new]
+    fn new(
+        balancer: &Bound<'_, PyBalancer>,
+        key: Option<&Bound<'_, PyAny>>,
+        exclude: Option<&Bound<'_, PyAny>>,
+        timeout: Option<f64>,
+    ) -> PyResult<Self> {
+        let py = balancer.py();
+        let this = balancer.get();
+        let now = this.shared.now(py)?;
+        // No thread watches the timeouts. Expired leases end here, before their load could affect the
+        // choice.
+        guard::attached(py, &this.shared.inner, |inner| inner.balancer.expire(now, &this.view))?;
+        let exclude = this.shared.slots_of(exclude)?;
+        let until = timeout.map_or(Instant::NEVER, |timeout| now + seconds(timeout));
+        let mut kept = None;
+        let key = this.shared.key(key, &mut kept)?;
+        let (backend, id) =
+            this.choose(py, BackendRequest { now, key, exclude: &exclude }, |balancer, slot| {
+                balancer.lease(now, slot, until)
+            })?;
+        Ok(Self { balancer: balancer.clone().unbind(), backend, id })
+    }
+
+    /// The backend that serves the request.
+    #[getter]
+    fn backend(&self, py: Python<'_>) -> Py<PyAny> {
+        self.backend.clone_ref(py)
+    }
+
+    /// End the lease. `ok` says whether the request succeeded; None if that is unknown. Return False if it had ended
+    /// before.
+    #[pyo3(name = "_finish")]
+    fn finish(&self, py: Python<'_>, ok: Option<bool>) -> PyResult<bool> {
+        let balancer = self.balancer.get();
+        let now = balancer.shared.now(py)?;
+        let outcome = |latency| match ok {
+            Some(true) => RequestOutcome::Answered(latency),
+            Some(false) => RequestOutcome::Failed(latency),
+            None => RequestOutcome::Abandoned(latency),
+        };
+        balancer.shared.reporting(py, |inner| inner.balancer.close(now, self.id, outcome, &balancer.view))
+    }
+
+    fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
+        visit.call(&self.balancer)?;
+        visit.call(&self.backend)
+    }
+}

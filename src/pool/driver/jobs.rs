@@ -1,0 +1,365 @@
+//! The jobs of a pool: their items enter, wait for room, finish or are dropped, and their results are fetched.
+
+use super::{ItemOffer, LockedPool, Pool, PoolNotice, PoolState};
+use crate::pool::arena::ExtentKeeper;
+use crate::pool::backlog::Backlog;
+use crate::pool::message::{BodyKind, handles};
+use crate::pool::scheduler::JobId;
+use crate::pool::store::{PendingItems, PendingResults, ResultOrder, ResultRun, single};
+
+pub(super) struct JobState {
+    pub(super) results: PendingResults,
+    /// Whether no more items will come.
+    sealed: bool,
+    /// Whether the job is dropped as soon as it is over.
+    abandoned: bool,
+    /// For a job that the host observes: whether it was told that results may be fetched, and has not fetched any
+    /// since. Then it is not told again.
+    is_notified: Option<bool>,
+    backlog: Backlog,
+}
+
+impl JobState {
+    fn fetch(&mut self, call: Option<u64>) -> Vec<ResultRun> {
+        self.is_notified = self.is_notified.map(|_| false);
+        self.results.fetch(call)
+    }
+
+    /// Appends the notice that the host should look at the job, if it observes the job.
+    pub(super) fn notify(&mut self, job: JobId, notices: &mut Vec<PoolNotice>) {
+        if self.is_notified == Some(false) {
+            self.is_notified = Some(true);
+            notices.push(PoolNotice::Results(job));
+        }
+    }
+}
+
+impl Pool {
+    /// Opens a job; `is_observed`: the host is told when results may be fetched. Returns `None` when the pool
+    /// accepts no work.
+    pub fn open(&self, order: ResultOrder, chunk: u64, is_observed: bool) -> Option<JobId> {
+        let mut core = self.lock();
+        if core.state != PoolState::Running {
+            return None;
+        }
+        let job = core.next_job;
+        core.next_job += 1;
+        core.scheduler.open(job, chunk);
+        core.rings.items.insert(job, PendingItems::default());
+        let state = JobState {
+            results: PendingResults::new(order),
+            sealed: false,
+            abandoned: false,
+            is_notified: is_observed.then_some(false),
+            backlog: Backlog::default(),
+        };
+        core.jobs.insert(job, state);
+        Some(job)
+    }
+
+    /// Adds items to a job and hands out as many as possible. Returns the index of the first. `sealed`: no
+    /// more items will come. `waits`: the caller will wait for the items, so no other thread needs to watch
+    /// for them.
+    pub fn offer(&self, job: JobId, function: u32, offer: ItemOffer, sealed: bool, waits: bool) -> u64 {
+        let ItemOffer { bytes, starts, kept } = offer;
+        let core = &mut *self.lock();
+        let Some(items) = core.rings.items.get_mut(&job) else { return self.refuse(core, &bytes) };
+        let (first, count) = (items.count(), starts.len() as u64);
+        if count > 0 {
+            // Large buffers count too: the messages that refer to them are only a few words long.
+            let kept_bytes = kept.iter().flat_map(|(_, kept)| kept).map(ExtentKeeper::size).sum::<usize>();
+            core.load.add(job, first, bytes.len() + kept_bytes);
+            // Each batch is a user of its function, so the definition outlives the caller's handle of it.
+            if items.push(function, bytes, starts) {
+                core.rings.functions.share(function);
+            }
+            if !kept.is_empty() {
+                self.arena_is_used();
+            }
+            for (offset, kept) in kept {
+                items.keep(first + u64::from(offset), kept);
+            }
+            core.scheduler.offer(job, count);
+            core.entered(job);
+        }
+        if sealed {
+            core.seal(job);
+        }
+        self.pump(core);
+        self.wake_dispatcher_if_due(core, waits);
+        first
+    }
+
+    /// Adds an item that is not handed out: one that cannot be encoded, with its outcome, or a single call that was
+    /// withdrawn while it waited for room. Returns the item's index.
+    pub fn offer_finished(&self, job: JobId, outcome: Option<(BodyKind, &[u8])>) -> u64 {
+        let mut core = self.lock();
+        let Some(items) = core.rings.items.get_mut(&job) else {
+            return outcome.map_or(0, |(kind, body)| self.refuse(&mut core, &single(0, kind, body).bytes));
+        };
+        // The item takes an index in both the store and the scheduler, so that later items keep theirs.
+        let index = items.skip();
+        core.scheduler.offer_finished(job);
+        core.entered(job);
+        if let Some((kind, body)) = outcome {
+            core.deliver(job, single(index, kind, body));
+            self.wake_waiters(&core);
+        }
+        index
+    }
+
+    /// Releases the objects of messages whose job has ended meanwhile. Returns 0 in place of an index.
+    fn refuse(&self, core: &mut LockedPool, messages: &[u8]) -> u64 {
+        core.discard(messages);
+        self.wake_waiters(core);
+        0
+    }
+
+    /// Keeps the chunks of the job together that are offered from now on: one worker runs all items of a chunk.
+    pub fn keep_together(&self, job: JobId) {
+        self.lock().scheduler.keep_together(job);
+    }
+
+    /// Registers a single call. Returns `None` if it may be encoded and offered at once. Otherwise returns
+    /// its index, and the call must wait until the host is told of [`PoolNotice::Room`].
+    pub fn enter(&self, job: JobId) -> Option<u64> {
+        let mut core = self.lock();
+        // Stricter than `has_room`: the caller, which may be an event loop, encodes only when workers may run
+        // out of work. Otherwise the dispatcher does it.
+        let (count, has_room) = (core.rings.items.get(&job)?.count(), core.load.is_short());
+        let index = core.jobs.get_mut(&job)?.backlog.enter(count, has_room);
+        if index.is_some() {
+            core.backlogged.insert(job);
+        }
+        index
+    }
+
+    /// Returns whether more items of the job should be encoded now.
+    pub fn has_room(&self, job: JobId) -> bool {
+        let core = self.lock();
+        // New items must not overtake those of the same job that wait.
+        !core.backlogged.contains(&job) && core.load.has_room()
+    }
+
+    /// Registers that the rest of a job's items waits until the host is told of [`PoolNotice::Room`]. Returns the
+    /// position of the rest in the order of entry.
+    pub fn wait_for_room(&self, job: JobId) -> Option<u64> {
+        let mut core = self.lock();
+        let count = core.rings.items.get(&job)?.count();
+        let position = core.jobs.get_mut(&job)?.backlog.wait(count);
+        core.backlogged.insert(job);
+        Some(position)
+    }
+
+    /// Returns the job's number of items if its next waiting offer may enter, or else `None`. To be called
+    /// after the host was told of [`PoolNotice::Room`].
+    pub fn next_waiting(&self, job: JobId) -> Option<u64> {
+        let mut core = self.lock();
+        let has_room = core.load.has_room();
+        // Recorded even without room: otherwise the host would never be told again.
+        let is_next = core.jobs.get_mut(&job)?.backlog.host_responded();
+        (is_next && has_room).then(|| core.rings.items.get(&job).map(PendingItems::count))?
+    }
+
+    /// Registers that all items of a map that had to wait have entered.
+    pub fn served(&self, job: JobId) {
+        let mut core = self.lock();
+        if let Some(state) = core.jobs.get_mut(&job) {
+            state.backlog.served();
+        }
+        core.update_backlogged(job);
+    }
+
+    /// Marks the results of the job as unwanted. Its items are run all the same.
+    pub fn abandon(&self, job: JobId) {
+        let mut core = self.lock();
+        if let Some(state) = core.jobs.get_mut(&job) {
+            state.abandoned = true;
+        }
+        core.conclude(job);
+        self.wake_waiters(&core);
+    }
+
+    /// Discards the result of a single call, now or when it arrives.
+    pub fn forget_single(&self, job: JobId, index: u64) {
+        let mut core = self.lock();
+        if let Some(run) = core.jobs.get_mut(&job).and_then(|state| state.results.forget(index)) {
+            core.discard(&run.bytes);
+            self.wake_waiters(&core);
+        }
+    }
+
+    /// Removes and returns the results that may be fetched now, or that of a single `call`.
+    pub fn fetch(&self, job: JobId, call: Option<u64>) -> Vec<ResultRun> {
+        self.lock().jobs.get_mut(&job).map_or_else(Vec::new, |state| state.fetch(call))
+    }
+
+    /// Pumps once. Returns the results that may be fetched now, whether the job is over, and how many more items
+    /// should be offered so that no worker runs out of work; `None` when the job was dropped.
+    pub fn turn(&self, job: JobId) -> Option<(Vec<ResultRun>, bool, u64)> {
+        let mut core = self.lock();
+        self.pump(&mut core);
+        let runs = core.jobs.get_mut(&job)?.fetch(None);
+        // Two windows, so that workers have work while the caller decodes these results.
+        let wanted = (2 * core.scheduler.window(job)).saturating_sub(core.scheduler.unfinished(job));
+        Some((runs, core.is_over(job), wanted))
+    }
+
+    /// Returns how many more items should be drawn from the job's input, so that no worker runs out of work
+    /// and at most `most` items are offered and not yet fetched.
+    pub fn wanted_items(&self, job: JobId, most: u64) -> u64 {
+        let core = self.lock();
+        let Some(state) = core.jobs.get(&job) else { return 0 };
+        let there = core.rings.items.get(&job).map_or(0, PendingItems::count);
+        // Results that were not fetched count as well, so a slow reader slows the input down.
+        core.scheduler.window(job).min(most).saturating_sub(there - state.results.fetched())
+    }
+
+    /// Drops the job. No further item is begun, and the results of running items are discarded.
+    pub fn cancel(&self, job: JobId) {
+        let core = &mut *self.lock();
+        // Items are taken back from the rings first, or workers would run them for nobody.
+        core.scheduler.cancel(job, &mut core.rings);
+        core.forget(job);
+        self.pump(core);
+    }
+
+    /// Withdraws a single call that has not been begun. Returns false if it is too late.
+    pub fn withdraw(&self, job: JobId, index: u64) -> bool {
+        let core = &mut *self.lock();
+        let withdrawn = core.scheduler.withdraw(job, index, &mut core.rings);
+        // The item gets no result, so `deliver` never frees it.
+        if withdrawn {
+            let item = core.rings.items.get(&job).and_then(|items| items.find(index));
+            if let Some((batch, offset)) = item.filter(|_| core.has_handles) {
+                let (bytes, starts) = batch.run(offset, 1);
+                core.notices.push(PoolNotice::Discarded(handles(&bytes[starts[0] as usize..])));
+            }
+            core.finish_items(job, index, 1);
+        }
+        self.pump(core);
+        withdrawn
+    }
+
+    /// Returns how many items of the job are finished, how many there are, and whether the job is over: no more
+    /// will come. Returns `None` when the job was dropped.
+    pub fn progress(&self, job: JobId) -> Option<(u64, u64, bool)> {
+        let mut core = self.lock();
+        self.pump(&mut core);
+        let count = core.rings.items.get(&job)?.count();
+        Some((count - core.scheduler.unfinished(job), count, core.is_over(job)))
+    }
+}
+
+impl LockedPool {
+    /// Tells the host that waiting offers may enter, if there is room.
+    pub(super) fn announce_room(&mut self) {
+        if self.backlogged.is_empty() || !self.load.has_room() {
+            return;
+        }
+        for &job in &self.backlogged {
+            if self.jobs.get_mut(&job).is_some_and(|state| state.backlog.call()) {
+                self.notices.push(PoolNotice::Room(job));
+            }
+        }
+    }
+
+    /// Updates the backlog after an item was added: a single call no longer waits.
+    fn entered(&mut self, job: JobId) {
+        let Some(state) = self.jobs.get_mut(&job) else { return };
+        if state.results.is_single() {
+            state.backlog.entered();
+            self.update_backlogged(job);
+        }
+    }
+
+    fn update_backlogged(&mut self, job: JobId) {
+        // `announce_room` walks through this set in every pump, so it holds only jobs that wait.
+        if self.jobs.get(&job).is_none_or(|state| !state.backlog.is_waiting()) {
+            self.backlogged.remove(&job);
+        }
+    }
+
+    fn seal(&mut self, job: JobId) {
+        if let Some(state) = self.jobs.get_mut(&job) {
+            state.sealed = true;
+        }
+        self.conclude(job);
+    }
+
+    pub(super) fn is_over(&self, job: JobId) -> bool {
+        self.jobs.get(&job).is_none_or(|state| state.sealed && self.scheduler.unfinished(job) == 0)
+    }
+
+    /// If the job is over, notifies the host, and drops an abandoned job.
+    fn conclude(&mut self, job: JobId) {
+        if !self.is_over(job) {
+            return;
+        }
+        let Some(state) = self.jobs.get_mut(&job) else { return };
+        state.notify(job, &mut self.notices);
+        if state.abandoned {
+            self.forget(job);
+        }
+    }
+
+    /// Drops items that are finished, and their users of functions.
+    fn finish_items(&mut self, job: JobId, first: u64, count: u64) {
+        if let Some(items) = self.rings.items.get_mut(&job) {
+            items.finished(first, count, |function| self.rings.functions.release(function));
+        }
+        self.load.remove(job, first..first + count);
+    }
+
+    pub(super) fn forget(&mut self, job: JobId) {
+        self.scheduler.close(job);
+        self.load.remove(job, 0..u64::MAX);
+        self.backlogged.remove(&job);
+        let items = self.rings.items.remove(&job).unwrap_or_default();
+        items.functions().for_each(|function| self.rings.functions.release(function));
+        items.messages().for_each(|messages| self.discard(messages));
+        if let Some(mut state) = self.jobs.remove(&job) {
+            state.results.messages().for_each(|messages| self.discard(messages));
+            state.notify(job, &mut self.notices);
+        }
+    }
+
+    /// Has the host release the objects of messages that nobody will read.
+    fn discard(&mut self, messages: &[u8]) {
+        let objects = if self.has_handles { handles(messages) } else { Vec::new() };
+        if !objects.is_empty() {
+            self.notices.push(PoolNotice::Discarded(objects));
+        }
+    }
+
+    /// Returns whether no work is left, or the pool has failed.
+    pub(super) fn is_idle(&self) -> bool {
+        self.failure.is_some()
+            || self.jobs.iter().all(|(&job, state)| {
+                // The stream of single calls is never sealed: a pool that closes takes no more of them.
+                (state.sealed || state.results.is_single())
+                    && !state.backlog.is_waiting()
+                    && self.scheduler.unfinished(job) == 0
+            })
+    }
+
+    pub(super) fn deliver(&mut self, job: JobId, run: ResultRun) {
+        if !self.jobs.contains_key(&job) {
+            self.discard(&run.bytes);
+            return;
+        }
+        self.finish_items(job, run.first, run.count);
+        self.past.done += run.count;
+        let Some(state) = self.jobs.get_mut(&job) else { return };
+        state.results.put(run, |message| {
+            if self.has_handles {
+                self.notices.push(PoolNotice::Discarded(handles(message)));
+            }
+        });
+        // A sorted job has nothing to fetch while an earlier result is missing.
+        if state.results.has(None) {
+            state.notify(job, &mut self.notices);
+        }
+        self.conclude(job);
+    }
+}

@@ -1,0 +1,142 @@
+//! Reads results from the rings, reports them to the scheduler, and hands out items.
+
+use std::collections::VecDeque;
+
+use super::{LockedPool, Pool, PoolFailure, PoolState};
+use crate::base::time::Instant;
+use crate::pool::arena::{ArenaParty, OwnedExtent};
+use crate::pool::channel::ReadRun;
+use crate::pool::message::{BodyKind, append, split};
+use crate::pool::parcel::{self, PartMode};
+use crate::pool::ring::ReaderResult;
+use crate::pool::store::ResultRun;
+use crate::pool::system;
+
+impl Pool {
+    /// Pumps once: reads new results, and tells the host if waiting offers may enter.
+    pub fn pump_once(&self) {
+        self.pump(&mut self.lock());
+    }
+
+    /// Reads results, reports them to the scheduler, and hands out items.
+    pub(super) fn pump(&self, core: &mut LockedPool) {
+        let now = system::now();
+        let mut arrived = false;
+        for worker in 0..core.processes.len() {
+            arrived |= core.read_worker(worker, now);
+        }
+        if std::mem::take(&mut core.has_adopted) {
+            self.arena_is_used();
+        }
+        // After the results: they tell which workers are idle, and free the room that waiting offers need.
+        core.schedule(now);
+        core.announce_room();
+        if arrived || !core.notices.is_empty() {
+            self.wake_waiters(core);
+        }
+        // Not before: until the last item is finished, any worker may be needed for a retry.
+        if core.state == PoolState::Closing && core.is_idle() {
+            core.rings.quit();
+            self.bell.ring();
+        }
+        core.past.pumping += (system::now() - now).as_nanos() as u64;
+    }
+}
+
+impl LockedPool {
+    /// Reads a worker's results and claims, and continues a large message to it. Returns whether results had
+    /// arrived.
+    pub(super) fn read_worker(&mut self, worker: usize, now: Instant) -> bool {
+        if self.processes[worker].is_none() {
+            return false;
+        }
+        let mut arrived = false;
+        while self.rings.lanes[worker].has_results() && self.read(worker) {
+            arrived = true;
+        }
+        if arrived {
+            // Once for all results, because the release may have to wake the worker.
+            self.rings.lanes[worker].release();
+            self.scheduler.measure(worker, now);
+        }
+        // Read after the results, so that the count includes the claim of each result that was read.
+        let claimed = self.rings.lanes[worker].claimed();
+        self.scheduler.claimed(worker, claimed, now);
+        self.rings.outgoing[worker].resume(&mut self.rings.lanes[worker]);
+        arrived
+    }
+
+    fn read(&mut self, worker: usize) -> bool {
+        // Results carry no index: a worker answers in order, so they belong to the oldest items that it was
+        // handed.
+        let piece = self.scheduler.front(worker);
+        let mut bytes = Vec::new();
+        let mut run = piece.map_or_else(ReadRun::default, |piece| {
+            self.rings.lanes[worker].read_run(piece.count, &mut bytes)
+        });
+        // A pad, a fragment or a report of failure ends a run, and is read by itself.
+        if run.count == 0 {
+            match self.rings.lanes[worker].read_one() {
+                ReaderResult::Message(header, body) if header.kind == BodyKind::Broken => {
+                    let failure = PoolFailure::Initializer(body.into());
+                    self.fail(failure);
+                    return true;
+                }
+                ReaderResult::Message(header, body) => {
+                    append(&mut bytes, header.kind, 0, body);
+                    run = ReadRun { count: 1, has_parcels: header.kind == BodyKind::Parcel };
+                }
+                ReaderResult::Nothing => {
+                    self.rings.lanes[worker].release(); // fragments were read: their space is free for more
+                    return false;
+                }
+                ReaderResult::Corrupt => {
+                    // The worker has overwritten the shared memory, so nothing that it writes can be trusted.
+                    self.kill(worker);
+                    return false;
+                }
+            }
+        }
+        let Some(piece) = piece else { return false };
+        // Taken over at once, or the sweep would free them if the worker dies before the results are fetched.
+        let extents = if run.has_parcels { self.adopt(worker, &bytes) } else { Some(VecDeque::new()) };
+        let Some(extents) = extents else {
+            self.kill(worker); // it sent extents that it does not own
+            return false;
+        };
+        self.has_adopted |= run.has_parcels;
+        self.scheduler.finished(worker, run.count);
+        self.deliver(piece.job, ResultRun { first: piece.first, count: run.count, bytes, extents });
+        true
+    }
+
+    /// Takes over the arena extents that these results of a worker refer to. Returns `None` if one is not the
+    /// worker's.
+    fn adopt(&self, worker: usize, mut bytes: &[u8]) -> Option<VecDeque<OwnedExtent>> {
+        let mut extents = VecDeque::new();
+        while !bytes.is_empty() {
+            let (header, body, rest) = split(bytes)?;
+            if header.kind == BodyKind::Parcel {
+                for (mode, location) in parcel::locations(body)? {
+                    if mode == PartMode::Owned {
+                        let arena = self.arena.as_ref()?;
+                        extents.push_back(arena.adopt(&location, ArenaParty::Worker(worker))?);
+                    }
+                }
+            }
+            bytes = rest;
+        }
+        Some(extents)
+    }
+
+    fn schedule(&mut self, now: Instant) {
+        if self.failure.is_none() {
+            self.scheduler.poll(now, &mut self.rings);
+        }
+        // The scheduler sees only the rings, so its kills are carried out here.
+        for worker in std::mem::take(&mut self.rings.overdue) {
+            self.kill(worker);
+        }
+        self.deadline = self.scheduler.deadline(now);
+    }
+}

@@ -1,0 +1,62 @@
+//! The counts and times that a pool reports.
+
+use super::Pool;
+use crate::pool::system;
+
+/// Statistics of a pool.
+#[derive(Clone, Debug, Default)]
+pub struct PoolStatistics {
+    /// Seconds since the pool was made.
+    pub seconds: f64,
+    /// Finished items, failed ones included.
+    pub done: u64,
+    /// Items that are not finished.
+    pub waiting: u64,
+    /// Workers started.
+    pub started: u64,
+    /// Workers that died unexpectedly.
+    pub deaths: u64,
+    /// Bytes of tasks and of results that went through the rings.
+    pub traffic: [u64; 2],
+    /// Nanoseconds that workers spent on reading arguments, in calls, on writing results.
+    pub spent: [u64; 3],
+    /// Nanoseconds in which the pool moved tasks and results.
+    pub pumping: u64,
+    /// Bytes of shared memory: the limit for large buffers, and what they take now.
+    pub memory: [usize; 2],
+    /// For each running worker: its process id, and nanoseconds as in `spent`.
+    pub workers: Vec<(i32, [u64; 3])>,
+}
+
+impl Pool {
+    /// Returns the statistics of the pool.
+    pub fn statistics(&self) -> PoolStatistics {
+        let mut core = self.lock();
+        self.pump(&mut core);
+        let now = system::now();
+        let mut statistics = PoolStatistics {
+            seconds: (now - core.created_at).as_secs_f64(),
+            waiting: core.jobs.keys().map(|&job| core.scheduler.unfinished(job)).sum(),
+            memory: self.arena.as_ref().map_or([0; 2], |arena| [arena.capacity(), arena.used()]),
+            ..core.past.clone()
+        };
+        for (worker, lane) in core.rings.lanes.iter().enumerate() {
+            let mut spent = lane.spent();
+            // Workers report the time of an item when it ends. The running item is added here, so that a long
+            // one shows at once.
+            spent[1] += core.scheduler.runs_for(worker, now).map_or(0, |span| span.as_nanos() as u64);
+            add(&mut statistics.traffic, lane.traffic());
+            add(&mut statistics.spent, spent);
+            if let Some(process) = &core.processes[worker] {
+                statistics.workers.push((process.id, spent));
+            }
+        }
+        statistics
+    }
+}
+
+pub(super) fn add<const N: usize>(to: &mut [u64; N], more: [u64; N]) {
+    for (sum, value) in to.iter_mut().zip(more) {
+        *sum += value;
+    }
+}

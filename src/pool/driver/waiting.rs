@@ -1,0 +1,239 @@
+//! How the pool's threads, and those of the user, sleep and are woken.
+//!
+//! A worker that needs attention rings the bell. No thread is woken if one is counted in `awake`, because
+//! that thread checks the bell again before it sleeps. Otherwise the helper is woken if it sleeps, or else
+//! the dispatcher.
+
+use std::sync::PoisonError;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use super::{LockedPool, Pool, PoolState, WaitEnd};
+use crate::base::time::Instant;
+use crate::pool::scheduler::JobId;
+use crate::pool::system::{self, Sleeper, WaitResult};
+
+impl Pool {
+    /// Waits until the result of a single `call` may be fetched. Without `call`, waits until any result may be
+    /// fetched, or until all items that were offered are finished.
+    pub fn wait_results<E>(
+        &self,
+        job: JobId,
+        call: Option<u64>,
+        deadline: Instant,
+        check: impl FnMut() -> Result<(), E>,
+    ) -> Result<WaitEnd, E> {
+        let is_there = |core: &LockedPool| {
+            let Some(state) = core.jobs.get(&job) else { return true };
+            // With nothing in flight no result can come: the caller has to offer more items, or the job is
+            // over.
+            state.results.has(call) || call.is_none() && core.scheduler.unfinished(job) == 0
+        };
+        self.wait(|core| core.outcome(is_there(core)), deadline, check)
+    }
+
+    /// Waits until no worker is left.
+    pub fn wait_stopped<E>(
+        &self,
+        deadline: Instant,
+        check: impl FnMut() -> Result<(), E>,
+    ) -> Result<WaitEnd, E> {
+        self.wait(|core| (core.state == PoolState::Stopped).then_some(WaitEnd::Over), deadline, check)
+    }
+
+    /// Runs the dispatcher thread until the pool has stopped.
+    pub fn dispatch(&self) {
+        system::block_signals();
+        loop {
+            // Read before the rings, as in `wait`: a result that arrives later changes the bell, and ends the
+            // sleep.
+            let bell = self.memory.pool().bell.load(Ordering::SeqCst);
+            let mut core = self.lock();
+            self.pump(&mut core);
+            let notices = std::mem::take(&mut core.notices);
+            // The last notices are delivered first: they fail the futures and callbacks that still wait.
+            if notices.is_empty() && core.state == PoolState::Stopped {
+                return;
+            }
+            // A helper watches the deadline itself, and wakes the dispatcher when it gives up its role.
+            let until = if self.has_helper.load(Ordering::SeqCst) { Instant::NEVER } else { core.deadline };
+            self.dispatcher_until.store(until.as_nanos(), Ordering::SeqCst);
+            // The host runs Python code, which may call the pool.
+            drop(core);
+            if notices.is_empty() {
+                self.memory.sleep(Sleeper::Dispatcher, bell, until);
+            } else {
+                self.host.notify(notices);
+            }
+        }
+    }
+
+    /// Waits until `outcome` returns a result, and pumps meanwhile. `check` is called after a signal, and
+    /// twenty times a second.
+    fn wait<E>(
+        &self,
+        outcome: impl Fn(&LockedPool) -> Option<WaitEnd>,
+        deadline: Instant,
+        mut check: impl FnMut() -> Result<(), E>,
+    ) -> Result<WaitEnd, E> {
+        let mut role = HelperRole { pool: self, helps: false, bell_read: 0 };
+        let mut checked = system::now();
+        loop {
+            // In each round, because the previous helper may have left meanwhile.
+            role.help();
+            // Read the bell before the rings: a result that arrives after the rings were read rings again,
+            // and the sleep below ends at once.
+            let bell = self.memory.pool().bell.load(Ordering::SeqCst);
+            let mut core = self.lock();
+            self.pump(&mut core);
+            role.bell_read = bell; // what rang before this is read
+            if let Some(end) = outcome(&core) {
+                role.leave(&core);
+                return Ok(end);
+            }
+            let now = system::now();
+            if now >= deadline {
+                role.leave(&core);
+                return Ok(WaitEnd::TimedOut);
+            }
+            let until = deadline.min(checked + SIGNAL_CHECK_INTERVAL);
+            let waited = if role.helps {
+                // The dispatcher leaves the scheduler's deadline to the helper.
+                let until = until.min(core.deadline);
+                drop(core);
+                self.listen(bell, until)
+            } else {
+                // Another thread is the helper; it notifies `changed` when results arrive.
+                core.waiting += 1;
+                let (mut core, _) =
+                    self.changed.wait_timeout(core, until - now).unwrap_or_else(PoisonError::into_inner);
+                core.waiting -= 1;
+                WaitResult::Woken
+            };
+            // Without the lock: `check` runs Python's signal handlers, which may call the pool.
+            if waited == WaitResult::Interrupted || system::now() - checked >= SIGNAL_CHECK_INTERVAL {
+                checked = system::now();
+                if let Err(error) = check() {
+                    role.leave(&self.lock());
+                    return Err(error);
+                }
+            }
+        }
+    }
+
+    /// Spins briefly, then sleeps on the bell as the helper.
+    fn listen(&self, bell: u32, until: Instant) -> WaitResult {
+        let words = self.memory.pool();
+        // A short task is answered sooner than a sleeping thread wakes. The spin doubles when it pays, and
+        // halves when it does not. Relaxed: the caller reads the bell again before it reads the rings.
+        for _ in 0..SPIN.load(Ordering::Relaxed) {
+            if words.bell.load(Ordering::Relaxed) != bell {
+                SPIN.store((SPIN.load(Ordering::Relaxed) * 2).min(SPIN_MAX), Ordering::Relaxed);
+                return WaitResult::Woken;
+            }
+            std::hint::spin_loop();
+        }
+        SPIN.store((SPIN.load(Ordering::Relaxed) / 2).max(SPIN_MIN), Ordering::Relaxed);
+        // A worker that rang while this thread counted as awake has woken nobody. But it has changed the
+        // bell, so the sleep ends at once.
+        words.awake.fetch_sub(1, Ordering::SeqCst);
+        let waited = self.memory.sleep(Sleeper::Helper, bell, until);
+        words.awake.fetch_add(1, Ordering::SeqCst);
+        waited
+    }
+
+    /// Wakes the threads that may wait for what has just happened, and the dispatcher if it has something to
+    /// deliver.
+    pub(super) fn wake_waiters(&self, core: &LockedPool) {
+        // Counted, so that a pool without waiters pays nothing for a notification.
+        if core.waiting > 0 {
+            self.changed.notify_all();
+        }
+        if !core.notices.is_empty() {
+            self.poke_dispatcher();
+        }
+    }
+
+    /// Wakes the dispatcher if it would sleep past the deadline, unless the caller or a helper watches the
+    /// deadline.
+    pub(super) fn wake_dispatcher_if_due(&self, core: &LockedPool, waits: bool) {
+        let until = self.dispatcher_until.load(Ordering::SeqCst);
+        if !waits && core.deadline.as_nanos() < until && !self.has_helper.load(Ordering::SeqCst) {
+            self.poke_dispatcher();
+        }
+    }
+
+    pub(super) fn poke_dispatcher(&self) {
+        // The bell changes first: a dispatcher that is about to sleep on the old value then does not.
+        self.memory.pool().bell.fetch_add(1, Ordering::SeqCst);
+        self.memory.wake(Sleeper::Dispatcher);
+    }
+
+    /// Wakes all threads that wait, so that they check the pool's state again.
+    pub(super) fn wake_all_waiters(&self) {
+        self.changed.notify_all();
+        self.memory.pool().bell.fetch_add(1, Ordering::SeqCst);
+        self.memory.wake(Sleeper::Helper);
+        self.memory.wake(Sleeper::Dispatcher);
+    }
+}
+
+impl LockedPool {
+    /// Returns how a wait for a result ends, or `None` if it goes on. `is_there`: whether the result has
+    /// arrived.
+    fn outcome(&self, is_there: bool) -> Option<WaitEnd> {
+        if is_there {
+            // A job that `terminate` dropped is "over" too; jobs that were finished before keep their
+            // results.
+            return Some(WaitEnd::Over);
+        }
+        if let Some(failure) = &self.failure {
+            // While the pool terminates, the caller waits until the workers have ended.
+            return (self.state != PoolState::Terminating).then(|| WaitEnd::Failed(failure.clone()));
+        }
+        (self.state == PoolState::Stopped).then_some(WaitEnd::Stopped)
+    }
+}
+
+/// The role of the helper, which at most one thread has.
+struct HelperRole<'a> {
+    pool: &'a Pool,
+    helps: bool,
+    bell_read: u32,
+}
+
+impl HelperRole<'_> {
+    fn help(&mut self) {
+        if !self.helps && !self.pool.has_helper.swap(true, Ordering::SeqCst) {
+            self.helps = true;
+            self.pool.memory.pool().awake.fetch_add(1, Ordering::SeqCst);
+        }
+    }
+
+    /// Gives up the role, and wakes the dispatcher if a ring of the bell or a deadline would be missed
+    /// otherwise.
+    fn leave(&mut self, core: &LockedPool) {
+        if !self.helps {
+            return;
+        }
+        self.helps = false;
+        let words = self.pool.memory.pool();
+        words.awake.fetch_sub(1, Ordering::SeqCst);
+        self.pool.has_helper.store(false, Ordering::SeqCst);
+        // Checked after `awake` has gone down: a worker that rings from now on wakes the dispatcher itself.
+        let until = self.pool.dispatcher_until.load(Ordering::SeqCst);
+        if words.bell.load(Ordering::SeqCst) != self.bell_read || core.deadline.as_nanos() < until {
+            self.pool.poke_dispatcher();
+        }
+        if core.waiting > 0 {
+            self.pool.changed.notify_all(); // another waiting thread may become the helper
+        }
+    }
+}
+
+/// How often a waiting thread checks for a signal that did not wake it.
+const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// Iterations of the helper's spin before it sleeps: at most about 10 µs.
+static SPIN: AtomicU32 = AtomicU32::new(SPIN_MAX);
+const SPIN_MAX: u32 = 1000;
+const SPIN_MIN: u32 = 32;

@@ -1,0 +1,216 @@
+//! Registers the start and the end of workers, and sends them signals.
+
+use super::statistics::add;
+use super::{LockedPool, Pool, PoolFailure, WorkerProcess};
+use crate::base::time::Instant;
+use crate::pool::channel::WorkerLane;
+use crate::pool::outgoing::OutgoingItems;
+use crate::pool::scheduler::{ItemVerdict, JobId, WorkerStage};
+use crate::pool::store::{died, timed_out};
+use crate::pool::system::{self, Signal};
+
+impl Pool {
+    /// Interrupts the running items of this job, or only `item`, by SIGINT. Without `item`, no further item
+    /// of the job is begun. Returns the number of worker processes that are interrupted.
+    pub fn interrupt(&self, job: JobId, item: Option<u64>) -> usize {
+        let core = &mut *self.lock();
+        if item.is_none() {
+            core.scheduler.cancel(job, &mut core.rings);
+        }
+        self.pump(core);
+        let mut count = 0;
+        for worker in 0..core.processes.len() {
+            let Some(claim) = core.runs(worker, job, item) else { continue };
+            // The claim first: the worker's handler ignores a SIGINT that is not meant for its current item.
+            core.rings.lanes[worker].interrupt(claim);
+            core.signal(worker, Signal::INT);
+            count += usize::from(core.is_process(worker));
+        }
+        count
+    }
+
+    /// Returns the workers that run an item of this job, or only `item`.
+    pub fn runners(&self, job: JobId, item: Option<u64>) -> Vec<usize> {
+        let mut core = self.lock();
+        self.pump(&mut core);
+        (0..core.processes.len()).filter(|&worker| core.runs(worker, job, item).is_some()).collect()
+    }
+
+    /// Kills the workers that still run an item of this job, or `item`, and returns how many. The supervisor
+    /// replaces them.
+    pub fn kill_runners(&self, job: JobId, item: Option<u64>) -> usize {
+        let mut core = self.lock();
+        self.pump(&mut core);
+        let mut count = 0;
+        for worker in 0..core.processes.len() {
+            if core.is_process(worker) && core.runs(worker, job, item).is_some() {
+                // The item still gets an outcome, wanted or not: a pool that closes waits for all items.
+                core.scheduler.mark_overdue(worker);
+                core.kill(worker);
+                count += 1;
+            }
+        }
+        count
+    }
+
+    /// Marks a missing worker as being started. Returns its number, or `None` if no worker is to be started.
+    pub(super) fn claim_absent(&self) -> Option<usize> {
+        let mut core = self.lock();
+        if core.failure.is_some() || core.is_ending() {
+            return None;
+        }
+        // The scheduler counts a worker as absent until `register_started`. The entry in `processes` keeps
+        // another thread from starting it twice.
+        let worker = core.scheduler.absent().find(|&worker| core.processes[worker].is_none())?;
+        core.past.started += 1;
+        core.processes[worker] = Some(WorkerProcess::default());
+        Some(worker)
+    }
+
+    /// Registers a worker that `claim_absent` returned and that was started, with its process id (zero for a
+    /// thread).
+    pub(super) fn register_started(&self, worker: usize, id: i32) {
+        let handle = if id == 0 { None } else { system::Process::open(id).ok() };
+        let mut core = self.lock();
+        // The worker may have ended already: a thread has reported it, a process is not found.
+        let has_left = core.processes[worker].as_ref().is_some_and(|process| process.ended);
+        let ended = has_left || id != 0 && handle.is_none();
+        core.processes[worker] = Some(WorkerProcess { id, handle, ended, ..WorkerProcess::default() });
+        core.scheduler.start(worker, system::now());
+        self.pump(&mut core);
+        // The new worker may have brought a deadline, and the supervisor must add it to those that it
+        // watches.
+        self.wake_dispatcher_if_due(&core, false);
+        self.bell.ring();
+    }
+
+    /// Registers all workers as starting, so that they may be handed items. The supervisor asks the host for
+    /// their process ids.
+    pub fn expect(&self) {
+        let mut core = self.lock();
+        core.past.started += core.processes.len() as u64;
+        for worker in 0..core.processes.len() {
+            core.processes[worker] =
+                Some(WorkerProcess { is_unidentified: true, ..WorkerProcess::default() });
+            core.scheduler.start(worker, system::now());
+        }
+    }
+
+    /// Registers the process id of a worker that `expect` announced.
+    pub(super) fn register_pid(&self, worker: usize, id: i32) {
+        let handle = system::Process::open(id).ok();
+        let ended = handle.is_none();
+        let mut core = self.lock();
+        let process = WorkerProcess { id, handle, ended, ..WorkerProcess::default() };
+        let before = core.processes[worker].replace(process);
+        // The worker may run items already. It could not be killed or interrupted while its process id was
+        // unknown.
+        if before.is_some_and(|before| before.is_kill_pending) {
+            core.kill(worker);
+        } else if self.memory.is_interrupted(worker) {
+            core.signal(worker, Signal::INT);
+        }
+    }
+
+    /// Resets the channel of a worker that has ended. The next worker may use the channel before `register_started`
+    /// registers it.
+    pub(super) fn clear(&self, core: &mut LockedPool, worker: usize) {
+        add(&mut core.past.traffic, core.rings.lanes[worker].traffic());
+        add(&mut core.past.spent, core.rings.lanes[worker].spent());
+        // `handle_exit` has adopted the extents of the worker's last results, so whatever it still owns is
+        // garbage.
+        if let Some(arena) = &core.arena {
+            arena.sweep(worker);
+        }
+        core.rings.lanes[worker] = WorkerLane::new(&self.memory, worker);
+        core.rings.outgoing[worker] = OutgoingItems::default();
+    }
+
+    /// Registers that the worker could not be started: the pool fails.
+    pub(super) fn start_failed(&self, worker: usize, why: String) {
+        let mut core = self.lock();
+        core.processes[worker] = None;
+        core.fail(PoolFailure::CannotStart(why));
+        self.changed.notify_all();
+        self.poke_dispatcher();
+    }
+
+    /// Registers that a worker thread has ended.
+    pub fn left(&self, worker: usize) {
+        if let Some(process) = &mut self.lock().processes[worker] {
+            process.ended = true;
+        }
+        self.bell.ring();
+    }
+}
+
+impl LockedPool {
+    /// Returns the number of the worker's claim if the worker runs an item of the job, and `item` if one is
+    /// given.
+    fn runs(&self, worker: usize, job: JobId, item: Option<u64>) -> Option<u64> {
+        let (whose, index, claim) = self.scheduler.running(worker)?;
+        (whose == job && item.is_none_or(|item| item == index)).then_some(claim)
+    }
+
+    /// Kills a worker, and the programs that it has started.
+    pub(super) fn kill(&mut self, worker: usize) {
+        if let Some(process) = &mut self.processes[worker] {
+            process.is_kill_pending = process.is_unidentified;
+            if let Some(handle) = process.handle.as_ref().filter(|_| !process.ended) {
+                handle.signal(Signal::STOP);
+                system::kill_descendants(process.id);
+            }
+        }
+        self.signal(worker, Signal::KILL);
+    }
+
+    pub(super) fn signal(&self, worker: usize, signal: Signal) {
+        if let Some(handle) = self.processes[worker].as_ref().and_then(|process| process.handle.as_ref()) {
+            handle.signal(signal);
+        }
+    }
+
+    /// Returns whether the worker can be sent signals, now or as soon as its process id is known.
+    fn is_process(&self, worker: usize) -> bool {
+        self.processes[worker]
+            .as_ref()
+            .is_some_and(|process| process.handle.is_some() || process.is_unidentified)
+    }
+
+    /// Handles the end of a worker: reads its last results, and settles the item that it was running.
+    pub(super) fn handle_exit(&mut self, worker: usize, status: Option<i32>, now: Instant) {
+        #[cfg(feature = "mutants")]
+        let reads = self.scheduler.mutant() != Some(crate::pool::scheduler::PoolMutant::Unread);
+        #[cfg(not(feature = "mutants"))]
+        let reads = true;
+        // A worker may have published results just before it died. Unread, their items would run again.
+        if reads {
+            self.read_worker(worker, now);
+        }
+        let Some(process) = self.processes[worker].take() else { return };
+        // An exit code, unlike a signal, means that the worker's own start has failed, as when a script lacks
+        // its `__main__` guard.
+        let failed_start = status.filter(|&status| status > 0 && !self.rings.lanes[worker].is_ready());
+        if let Some(code) = failed_start.filter(|_| process.id != 0) {
+            // Every replacement would fail in the same way.
+            let why = format!("worker {} ended with exit code {code} before it could work", process.id);
+            self.fail(PoolFailure::CannotStart(why));
+        }
+        if self.scheduler.stage(worker) == WorkerStage::Working {
+            if self.is_ending() {
+                self.scheduler.give_up(worker);
+            } else {
+                self.past.deaths += 1;
+            }
+        }
+        let signal = status.filter(|&status| status < 0).map_or(0, |status| -status);
+        match self.scheduler.died(worker, now) {
+            Some(ItemVerdict::Died { job, index }) => self.deliver(job, died(index, process.id, signal)),
+            Some(ItemVerdict::TimedOut { job, index }) => self.deliver(job, timed_out(index, process.id)),
+            None => {}
+        }
+        if self.scheduler.is_hopeless() {
+            self.fail(PoolFailure::Hopeless(process.id, signal));
+        }
+    }
+}
