@@ -82,7 +82,7 @@ class _MappedFiles:
         # wants files.
         is_told = self.settings != (_MAX_NBYTES, None, "r")
         self._largest = max_nbytes if is_told and max_nbytes is not None else float("inf")
-        self._copies = pool._copies
+        self._copies = pool._runtime.copies
         # The large arrays that were sent. As with joblib's own backends, they must not be changed before the
         # call of joblib ends, so they need not be compared with their copies.
         self._sent: set[Key] = set()
@@ -211,7 +211,7 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
         if n_jobs is None:
             return 1
-        # As in joblib, -1 means all processors, and -2 all but one.
+        # As in joblib, -1 means all CPUs, and -2 all but one.
         return n_jobs if n_jobs > 0 else max(cpus.available() + 1 + n_jobs, 1)
 
     def configure(
@@ -270,8 +270,8 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         """End the workers, with all calls that still run."""
         if self._pool is not None:
             # As loky does, this also ends the programs that those calls have started.
-            if self._pool._told_calls is not None:
-                self._pool._told_calls.job.kill_runners(None)
+            if (calls := self._pool._runtime.observed_calls) is not None:
+                calls.job.kill_runners(None)
             self._pool.terminate()
             self._pool = None
         settings = () if self._files is None else self._files.settings
@@ -295,11 +295,11 @@ class _Idle:
 
     def take(self, wanted: _Wanted) -> Pool:
         """Return the idle pool if it has these settings; otherwise end it and return a new pool."""
-        found = self._swap(None)
-        if found is not None:
-            if found[0] == wanted and found[1]._is_alive():
-                return found[1]
-            found[1].terminate()
+        idle = self._swap(None)
+        if idle is not None:
+            if idle[0] == wanted and idle[1]._runtime.is_alive():
+                return idle[1]
+            idle[1].terminate()
         workers, inner_threads, initializer, initargs = wanted
         return Pool(workers, initializer, initargs, blas_threads=inner_threads)
 
@@ -313,7 +313,7 @@ class _Idle:
         """Replace the idle pool. Return the previous one, unless a fork has inherited it from the parent."""
         with self._lock:
             before, self._pool = self._pool, idle
-        return before if before is not None and before[1]._owner == os.getpid() else None
+        return before if before is not None and before[1]._runtime.owner == os.getpid() else None
 
 
 _idle = _Idle()

@@ -111,13 +111,13 @@ def test_an_iterator_draws_no_more_than_is_wanted(pool: coterie.Pool) -> None:
 
 
 def test_progress_counts_items(pool: coterie.Pool) -> None:
-    told = list[tuple[int, int | None]]()
-    pool._progress = lambda done, total: told.append((done, total))
+    counts = list[tuple[int, int | None]]()
+    pool._runtime.progress = lambda done, total: counts.append((done, total))
     try:
         pool.map(abs, range(10), chunksize=3)
     finally:
-        pool._progress = False
-    assert told[-1] == (10, 10)
+        pool._runtime.progress = False
+    assert counts[-1] == (10, 10)
 
 
 def test_ctrl_c_ends_the_map(pool: coterie.Pool) -> None:

@@ -1,12 +1,14 @@
-"""The process and thread pool. `pool.py` has its public class; the other files support it.
+"""The process and thread pool.
 
-- `results.py`, `outcome.py`, `stats.py`, `progress.py`: results, statistics, and progress bars.
-- `functions.py`: pickling of functions, arguments and results.
-- `starters.py`, `template.py`, `worker.py`: starting workers, and the workers' main function.
-- `relay.py`, `seeds.py`, `limits.py`: output, random numbers and numeric threads of tasks.
-- `cpus.py`: the number of processors, which is the default number of workers.
-- `executor.py`, `asynchronous.py`: the same core with the interfaces of `concurrent.futures` and of asyncio.
-- `elsewhere.py`: placeholders for all of these on systems other than Linux and macOS.
+- `pool.py`, `executor.py`, `asynchronous.py`: the interfaces of multiprocessing, `concurrent.futures` and asyncio.
+- `options.py`, `runtime.py`, `host.py`, `shutdown.py`: a pool's options, its state, the core's callbacks, and its end.
+- `results.py`, `outcome.py`, `timeouts.py`, `stats.py`, `progress.py`: results, statistics, and progress bars.
+- `functions.py`, `by_value.py`, `reach.py`, `initialized.py`, `chunks.py`, `copies.py`: pickling.
+- `starters/`, `method.py`, `template.py`, `worker.py`: starting workers, and the workers' main function.
+- `forks.py`, `native_threads.py`, `fork_hooks.py`: when this process can be forked, and what precedes a fork.
+- `relay.py`, `seeds.py`, `limits.py`, `cpus.py`: output, random numbers and numeric threads of tasks; the number of CPUs.
+- `remote/`: workers on a Dask or Ray cluster.
+- `unsupported.py`: placeholders on systems other than Linux and macOS.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, ParamSpec,
 
 from coterie._base.exports import public
 from coterie._pool import pool as synchronous, progress as bars, stats as statistics
-from coterie._pool.functions import ONE, STAR
+from coterie._pool.functions import ONE, STAR, CallStyle
 from coterie._pool.outcome import Outcome
 from coterie._pool.results import Calls, IMapIterator, MapResult, typed_as
 
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
     from coterie._coterie import PoolFunction
     from coterie._pool.chunks import Chunks
+    from coterie._pool.runtime import Runtime
 
 
 P = ParamSpec("P")
@@ -110,16 +111,16 @@ class _Waker:
 
     awaited: _Awaited | None = None
 
-    def _notify(self, _pool: synchronous.Pool) -> None:
+    def _notify(self, _runtime: Runtime) -> None:
         if self.awaited is not None:
             self.awaited._receive(False, None)
 
 
-def _cancel_calls(whose: weakref.ref[synchronous.Pool], job: int) -> None:
-    pool = whose()
-    calls = None if pool is None else pool._listeners.get(job)
-    if pool is not None and isinstance(calls, Calls):
-        pool._drop(calls.job)
+def _cancel_calls(whose: weakref.ref[Runtime], job: int) -> None:
+    runtime = whose()
+    calls = None if runtime is None else runtime.listeners.get(job)
+    if runtime is not None and isinstance(calls, Calls):
+        runtime.drop(calls.job)
 
 
 class AsyncResults(AsyncIterator[R], Generic[R]):
@@ -127,8 +128,8 @@ class AsyncResults(AsyncIterator[R], Generic[R]):
 
     def __init__(self, results: IMapIterator[R], queue: _LoopQueue) -> None:
         self._results, self._loop_queue, self._waker = results, queue, _Waker()
-        if results._pool is not None:
-            results._pool._listeners[results._job.id] = self._waker
+        if results._runtime is not None:
+            results._runtime.listeners[results._job.id] = self._waker
 
     def __aiter__(self) -> AsyncResults[R]:
         return self
@@ -137,12 +138,12 @@ class AsyncResults(AsyncIterator[R], Generic[R]):
         """Return the next result, or raise its exception."""
         results = self._results
         while not results._ready:
-            pool = results._pool
-            if pool is None:
+            runtime = results._runtime
+            if runtime is None:
                 raise StopAsyncIteration
             # Before the look for results: the waker misses none that arrives after it.
             self._waker.awaited = awaited = _Awaited(self._loop_queue)
-            if results._fetch_ready(pool):
+            if results._fetch_ready(runtime):
                 continue
             results._grow_window()
             try:
@@ -209,21 +210,20 @@ class Pool:
         self, func: Callable[..., R], args: Iterable[Any] = (), kwds: Mapping[str, Any] = _NOTHING
     ) -> R:
         """Return `func(*args, **kwds)`, called in a worker. It raises the same exceptions as `coterie.Pool.apply`."""
-        pool = self._pool
-        pool._check_running()
+        runtime = self._pool._check_running()
         queue = self._queue_of_loop()
         with self._lock:
             if queue.calls is None:
-                queue.calls = Calls(pool)
+                queue.calls = Calls(runtime)
                 # Once the loop is gone, no task can receive these results: cancel the calls.
                 loop = asyncio.get_running_loop()
-                weakref.finalize(loop, _cancel_calls, weakref.ref(pool), queue.calls.job.id).atexit = False
+                weakref.finalize(loop, _cancel_calls, weakref.ref(runtime), queue.calls.job.id).atexit = False
         awaited = _Awaited(queue)
-        queue.calls.submit(pool, func, args, kwds, awaited)
+        queue.calls.submit(runtime, func, args, kwds, awaited)
         try:
             value: R = await awaited.future
         except asyncio.CancelledError:
-            queue.calls.withdraw(pool, awaited)
+            queue.calls.withdraw(runtime, awaited)
             raise
         return value
 
@@ -305,7 +305,7 @@ class Pool:
     def _end(self) -> None:
         self._pool.terminate()
         self._pool.join()
-        self._pool._listeners.clear()
+        self._pool._runtime.listeners.clear()
 
     def _queue_of_loop(self) -> _LoopQueue:
         loop = asyncio.get_running_loop()
@@ -313,19 +313,18 @@ class Pool:
             return self._queues.get(loop) or self._queues.setdefault(loop, _LoopQueue(loop))
 
     async def _map(
-        self, func: Callable[..., R], iterable: Iterable[Any], style: int, chunksize: int | None
+        self, func: Callable[..., R], iterable: Iterable[Any], style: CallStyle, chunksize: int | None
     ) -> list[R]:
-        pool = self._pool
-        pool._check_running()
+        runtime = self._pool._check_running()
         awaited = _Awaited(self._queue_of_loop())
         receive = awaited._receive
         result: MapResult[R] = MapResult(
-            pool, lambda values: receive(False, values), lambda error: receive(True, error)
+            runtime, lambda values: receive(False, values), lambda error: receive(True, error)
         )
         items = iterable if isinstance(iterable, Sized) else list(iterable)
         bar: bars.Bar | None = None
         try:
-            opened = pool._open_map(result, func, items, style, chunksize)
+            opened = result._open(func, items, style, chunksize)
             bar, result._bar = result._bar, None  # this thread draws it
             await self._hand_out(result, *opened)
             while bar is not None and not awaited.future.done():
@@ -361,10 +360,12 @@ class Pool:
                 turn = time.monotonic()
 
     def _imap(
-        self, func: Callable[..., Any], iterable: Iterable[Any], chunksize: int, **settings: bool
+        self, func: Callable[..., Any], iterable: Iterable[Any], chunksize: int, **settings: Any
     ) -> AsyncResults[Any]:
         queue = self._queue_of_loop()
-        results = self._pool._imap(func, iterable, chunksize, is_observed=True, **settings)
+        results: IMapIterator[Any] = IMapIterator(
+            self._pool._check_running(), func, iterable, chunksize, is_observed=True, **settings
+        )
         return AsyncResults(results, queue)
 
     async def _in_thread(self, task: Callable[[], None]) -> None:

@@ -16,7 +16,7 @@ from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 from coterie._coterie import PoolFunction
-from coterie._pool.functions import FAILS_ONCE, ONE, Dumper, Main, is_importable
+from coterie._pool.functions import ONE, CallStyle, Dumper, Main, is_importable
 
 # The modules whose types are compared by value and never change, like `Path` and `Decimal`.
 _VALUES = frozenset(
@@ -29,13 +29,13 @@ _LONG = 4096
 class Chunk:
     """The items of a chunk with the function that is called for each. A task is the number of an item."""
 
-    def __init__(self, function: Callable[..., Any], style: int, items: Sequence[Any]) -> None:
+    def __init__(self, function: Callable[..., Any], style: CallStyle, items: Sequence[Any]) -> None:
         self._function, self._style, self._items = function, style, items
 
     def __call__(self, number: int) -> Any:
         function, item = self._function, self._items[number]
         if number == len(self._items) - 1:
-            del self._function, self._items  # the worker keeps this object until its place is used again
+            del self._function, self._items  # the worker keeps this object until its number is used again
         return function(item) if self._style == ONE else function(*item)
 
 
@@ -47,14 +47,16 @@ class Chunks:
         dumper: Dumper,
         define: Callable[..., PoolFunction],
         function: Callable[..., Any],
-        style: int,
+        style: CallStyle,
         size: int,
+        *,
+        fails_once: bool,
     ) -> None:
         self.size = size
         # Whether `join` is called for all chunks, and not only where items are pickled.
         self.is_always = not is_constant(function, dumper.main)
         self._dumper, self._define, self._function = dumper, define, function
-        self._style, self._flag = style & ~FAILS_ONCE, style & FAILS_ONCE
+        self._style, self._fails_once = style, fails_once
 
     def join(self, items: list[Any]) -> PoolFunction | None:
         """Return a function that takes the numbers of these items; None if they share nothing that may change."""
@@ -64,7 +66,7 @@ class Chunks:
             definition = self._dumper.chunk(Chunk(self._function, self._style, items))
         except Exception:  # noqa: BLE001 - sent one by one, the item that cannot be pickled gets this error
             return None
-        return self._define(ONE | self._flag, *definition)
+        return self._define(ONE, *definition, fails_once=self._fails_once)
 
 
 def is_constant(thing: Any, main: Main, known: frozenset[int] = frozenset()) -> bool:
@@ -129,16 +131,16 @@ def _share_objects(items: list[Any], dumper: Dumper) -> bool:
     seen: dict[int, Any] = {}  # keeps the objects alive, so that no address is used twice
     for item in items[:2]:
         # Without pickling: the table in `[(table, 1), (table, 2)]`.
-        found = {id(part): part for part in (item if type(item) in (tuple, list) else [item])}
-        if _matter(seen, found):
+        parts = {id(part): part for part in (item if type(item) in (tuple, list) else [item])}
+        if _matter(seen, parts):
             return True
-        seen = found
+        seen = parts
     seen = {}
     for item in items:
-        found = dumper.contents(item)
-        if _matter(seen, found):
+        parts = dumper.contents(item)
+        if _matter(seen, parts):
             return True
-        seen |= found
+        seen |= parts
     return False
 
 
@@ -149,9 +151,9 @@ def _has_values(item: Any) -> bool:
     return type(item) is dict and all(map(_is_value, item.values()))
 
 
-def _matter(seen: dict[int, Any], found: dict[int, Any]) -> bool:
+def _matter(seen: dict[int, Any], parts: dict[int, Any]) -> bool:
     """Return whether the objects that are in both, by their addresses, should be sent together."""
-    return any(_matters(found[address]) for address in seen.keys() & found.keys())
+    return any(_matters(parts[address]) for address in seen.keys() & parts.keys())
 
 
 def _matters(thing: Any) -> bool:

@@ -1,4 +1,4 @@
-"""How many processors this process may use."""
+"""How many CPUs this process may use."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from coterie.exceptions import ConfigError
 
 
 # How deeply pools may be nested, how deep this process is (0: it is no worker), and how many workers share
-# the processors with it.
+# the CPUs with it.
 DEPTH_MAX = 3
 depth = 0
 sharers = 1
 
 
 def descend(new_depth: int, new_sharers: int) -> None:
-    """Record that this process is a worker, its nesting depth, and how many workers share the processors."""
+    """Record that this process is a worker, its nesting depth, and how many workers share the CPUs."""
     global depth, sharers
     depth, sharers = new_depth, new_sharers
 
@@ -34,7 +34,7 @@ def check_depth() -> None:
 
 
 def available() -> int:
-    """Return how many processors this process may use.
+    """Return how many CPUs this process may use.
 
     The number follows from its CPU affinity, the quota of its control group, and its share if it is a worker.
     """
@@ -42,27 +42,27 @@ def available() -> int:
 
 
 def _allowed() -> int:
-    told = _told()
-    if told is not None:
-        return told
+    count = _configured()
+    if count is not None:
+        return count
     try:
         allowed = len(os.sched_getaffinity(0))
     except (AttributeError, OSError):
         allowed = os.cpu_count() or 1
     quota = _quota("/sys/fs/cgroup", "/proc/self/cgroup")
-    # A quota is rounded up: one of 1.5 processors allows two workers.
+    # A quota is rounded up: one of 1.5 CPUs allows two workers.
     return max(1, allowed if quota is None else min(allowed, int(quota + 0.999)))
 
 
-def _told() -> int | None:
+def _configured() -> int | None:
     """Return the count set by ``python -X cpu_count=4`` or ``PYTHON_CPU_COUNT=4``, as Python 3.13 does."""
     variable = None if sys.flags.ignore_environment else os.environ.get("PYTHON_CPU_COUNT")
-    told = str(sys._xoptions.get("cpu_count", variable))
-    return int(told) if told.isascii() and told.isdigit() and int(told) > 0 else None
+    text = str(sys._xoptions.get("cpu_count", variable))
+    return int(text) if text.isascii() and text.isdigit() and int(text) > 0 else None
 
 
 def _quota(root: str, membership: str) -> float | None:
-    """Return the least CPU quota of this process's control group and its ancestors, in processors."""
+    """Return the least CPU quota of this process's control group and its ancestors, in CPUs."""
     try:
         lines = _read(membership).splitlines()
     except (OSError, ValueError):
@@ -72,16 +72,16 @@ def _quota(root: str, membership: str) -> float | None:
         _, controllers, path = line.split(":", 2)
         # Version 2 of control groups names no controllers.
         if not controllers:
-            folder, read = root, _quota_of_version_2
+            directory, read = root, _quota_of_version_2
         elif "cpu" in controllers.split(","):
-            folder, read = f"{root}/cpu", _quota_of_version_1
+            directory, read = f"{root}/cpu", _quota_of_version_1
         else:
             continue
         names = [name for name in path.split("/") if name]
         for depth in range(len(names) + 1):
             # A group has these files only if its CPU controller is enabled.
             with contextlib.suppress(OSError, ValueError, ZeroDivisionError):
-                quotas.append(read("/".join([folder, *names[:depth]])))
+                quotas.append(read("/".join([directory, *names[:depth]])))
     return min((quota for quota in quotas if quota is not None), default=None)
 
 

@@ -31,6 +31,7 @@ from coterie._pool.functions import ONE, STAR
 from coterie._pool.pool import Pool
 from coterie._pool.progress import Watcher
 from coterie._pool.results import Calls, IMapIterator
+from coterie._pool.runtime import Runtime
 from coterie.exceptions import ConfigError, StoppedError, WorkerDiedError
 
 P = ParamSpec("P")
@@ -75,7 +76,7 @@ class Future(concurrent.futures.Future[R]):
             cancelled.
         """
         works = self._works
-        if works is not None and not self.done() and not works.withdraw(works.pool, self, force=force):
+        if works is not None and not self.done() and not works.withdraw(works.runtime, self, force=force):
             return False
         self._works = None
         if not super().cancel():
@@ -107,23 +108,23 @@ class _Works(Calls):
     """The pool and the open futures of an executor. Outlives the executor while calls are unfinished."""
 
     def __init__(self, pool: Pool) -> None:
-        self.pool = pool
+        self.pool, self.runtime = pool, pool._runtime
         self._maps: weakref.WeakSet[IMapIterator[Any]] = weakref.WeakSet()
         self.closed: str | None = None
         self.ended: str | None = None
-        super().__init__(pool)
+        super().__init__(self.runtime)
 
-    def _termination_error(self, pool: Pool) -> BaseException:
-        return self.broken() or super()._termination_error(pool)
+    def _termination_error(self, runtime: Runtime) -> BaseException:
+        return self.broken() or super()._termination_error(runtime)
 
     def broken(self) -> BaseException | None:
         """Return the error that says why the executor accepts no more calls, or None while it works."""
         if self.ended is not None:
             return BrokenProcessPool(self.ended)
-        if self.pool._core.failure() is None:
+        if self.runtime.core.failure() is None:
             return None
-        why = self.pool._termination_error()
-        kind = BrokenThreadPool if self.pool._threads else BrokenProcessPool
+        why = self.runtime.termination_error()
+        kind = BrokenThreadPool if self.runtime.threads else BrokenProcessPool
         error: BaseException = kind(f"the executor is broken: {why}")
         error.__cause__ = why
         return error
@@ -136,7 +137,7 @@ class _Works(Calls):
 
     def leave(self, why: str, *, cancel: bool = False) -> None:
         """Do the same, and release what belongs to the workers as soon as they have ended."""
-        if self.pool._owner == os.getpid():
+        if self.runtime.owner == os.getpid():
             self.close(why, cancel=cancel)
             # Not by `threading`, because the garbage collector may call this while a thread holds a lock there.
             _thread.start_new_thread(self.join, ())
@@ -147,7 +148,7 @@ class _Works(Calls):
         CPython's own worker processes receive the signal themselves; these do not.
         """
         self._cancel(interrupt=True)
-        self.pool._interrupt(self.job, None)
+        self.runtime.interrupt(self.job, None)
 
     def _cancel(self, *, interrupt: bool = False) -> None:
         with self._lock:
@@ -159,7 +160,7 @@ class _Works(Calls):
 
     def join(self) -> None:
         self.pool.join()
-        self.pool._listeners.clear()  # breaks the reference cycle through the pool
+        self.runtime.listeners.clear()  # breaks the reference cycle through the pool
         _all_works.discard(self)
 
 
@@ -288,12 +289,12 @@ class Executor(concurrent.futures.Executor):
 
     @property
     def _processes(self) -> dict[int, Any]:
-        self._works.pool._begin()
+        self._works.runtime.begin()
         return {worker.pid: worker for worker in self._works.pool._pool if hasattr(worker, "pid")}
 
     @property
     def _broken(self) -> bool:
-        return self._works.pool._core.failure() is not None
+        return self._works.runtime.core.failure() is not None
 
     def submit(self, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Future[R]:
         """Call `fn(*args, **kwargs)` in a worker, and return a future for the result.
@@ -314,7 +315,7 @@ class Executor(concurrent.futures.Executor):
         future: Future[R] = Future()
         future._works = self._works
         try:
-            self._works.submit(self._works.pool, fn, args, kwargs, future)
+            self._works.submit(self._works.runtime, fn, args, kwargs, future)
         except Exception as error:  # noqa: BLE001 - a function that cannot be pickled fails its future
             future._receive(True, error)
         return future
@@ -362,8 +363,14 @@ class Executor(concurrent.futures.Executor):
             return self._map_by_submit(zip(*iterables), fn, deadline, buffersize)  # noqa: B905 - as `map` does
         items: Iterable[Any] = iterables[0] if len(iterables) == 1 else zip(*iterables)  # noqa: B905 - as `map` does
         style = ONE if len(iterables) == 1 else STAR
-        results: IMapIterator[R] = self._works.pool._imap(
-            fn, items, chunksize, style=style, window=buffersize, keeps=True
+        results: IMapIterator[R] = IMapIterator(
+            self._works.pool._check_running(),
+            fn,
+            items,
+            chunksize,
+            style=style,
+            window=buffersize,
+            keeps=True,
         )
         # As in `concurrent.futures`, all calls are submitted before the first result is asked for.
         if buffersize is None:
@@ -430,7 +437,7 @@ class Executor(concurrent.futures.Executor):
 
     def _end_workers(self, *, kill: bool = False) -> None:
         works = self._works
-        if works.pool._threads:
+        if works.runtime.threads:
             raise ConfigError(
                 "threads and workers of other engines cannot be ended, only processes on this machine"
             )
@@ -453,15 +460,15 @@ class Executor(concurrent.futures.Executor):
 
     def stats(self) -> statistics.PoolStats:
         """Return the executor's counters, and how its time was spent; see `Pool.stats`."""
-        pool = self._works.pool
-        return statistics.read(pool._core.statistics(), pool._name or type(self).__name__)
+        runtime = self._works.runtime
+        return statistics.read(runtime.core.statistics(), runtime.name or type(self).__name__)
 
     def _check(self) -> None:
-        if self._works.pool._owner != os.getpid():
+        if self._works.runtime.owner != os.getpid():
             if self._is_used:
                 raise StoppedError("this executor belongs to the parent process; make a new one here")
             with _renewal:
-                if self._works.pool._owner != os.getpid():
+                if self._works.runtime.owner != os.getpid():
                     Executor.__init__(self, **self._settings)
         self._is_used = True
         works = self._works
@@ -472,7 +479,7 @@ class Executor(concurrent.futures.Executor):
             raise RuntimeError("cannot schedule new futures after interpreter shutdown")
         if works.closed is not None:
             raise RuntimeError(works.closed)
-        works.pool._begin()
+        works.runtime.begin()
 
 
 @functools.cache
@@ -540,7 +547,7 @@ def _at_exit() -> None:
     """Finish all submitted calls before the interpreter ends."""
     global _exits  # noqa: PLW0603 - there is one interpreter
     _exits = True
-    ours = [works for works in _all_works if works.pool._owner == os.getpid()]
+    ours = [works for works in _all_works if works.runtime.owner == os.getpid()]
     # All are closed before any is joined, so that their workers end at the same time.
     for works in ours:
         works.close("the interpreter ends")

@@ -15,7 +15,7 @@ from importlib import _bootstrap
 
 from coterie._pool import native_threads
 
-# Threads that used no processor time in so many looks, with this many seconds between them, are stuck. Time alone
+# Threads that used no CPU time in so many looks, with this many seconds between them, are stuck. Time alone
 # proves nothing on a busy machine.
 _LOOKS, _INTERVAL = 20, 0.05
 # The obstacles that were logged: each is reported once.
@@ -78,7 +78,7 @@ def importers() -> list[int]:
 def goes_on(is_done: Callable[[float], bool], tasks: Callable[[], Iterable[str]]) -> bool:
     """Wait until `is_done`, which is given the seconds that it may wait.
 
-    Returns False if the threads behind `tasks`, folders in ``/proc``, are stuck.
+    Returns False if the threads behind `tasks`, directories in ``/proc``, are stuck.
     """
     before, looks = None, 0
     while not is_done(_INTERVAL):

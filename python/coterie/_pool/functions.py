@@ -18,7 +18,7 @@ import sys
 from collections.abc import Callable, Mapping
 from multiprocessing.reduction import ForkingPickler
 from types import BuiltinFunctionType, CodeType, FunctionType, WrapperDescriptorType
-from typing import Any, cast
+from typing import Any, Literal, cast
 
 from coterie._coterie import PoolCore
 from coterie._pool import by_value, reach
@@ -35,10 +35,10 @@ Reducers = dict[type, Callable[[Any], Any]]
 
 # How an item is passed to the function: as the only argument, as all positional arguments, or as a pair of
 # positional and keyword arguments.
-ONE, STAR, CALL = range(3)
-# Added to one of these for a function that is loaded anew for each call, which so does not see what others have changed,
-# and after which the worker drops it; and for the function of a map, which raises only one of its failures.
-FRESH, FAILS_ONCE = 0x40, 0x20
+CallStyle = Literal["one", "star", "call"]
+ONE: CallStyle = "one"
+STAR: CallStyle = "star"
+CALL: CallStyle = "call"
 # A pickle contains the names of the modules that it refers to. Only this many bytes are searched for
 # ``__main__``.
 _LOOK = 1 << 16
@@ -92,7 +92,7 @@ class ImportedMain(Main):
     def knows(self, thing: Any) -> bool:
         main = sys.modules.get("__main__")
         file = getattr(main, "__file__", None)
-        # The `__main__.py` of a folder or a package runs as a whole, so multiprocessing never imports it in a child.
+        # The `__main__.py` of a directory or a package runs as a whole, so multiprocessing never imports it in a child.
         name = getattr(getattr(main, "__spec__", None), "name", "")
         if name == "__main__" or name.endswith(".__main__"):
             return False
@@ -159,10 +159,10 @@ def _is_stray(thing: Any) -> bool:
 
 def flat(chain: Any) -> Reducers:
     """Return cloudpickle's `ChainMap` of reducers as a dict, which pickle looks into many times as fast."""
-    found: Reducers = {}
+    reducers: Reducers = {}
     for table in reversed(chain.maps):
-        found.update(table)
-    return found
+        reducers.update(table)
+    return reducers
 
 
 @functools.cache
@@ -254,8 +254,10 @@ def _errors_of_tblib() -> Reducers:
 
 @functools.lru_cache(1)
 def _find_errors(_: int) -> Reducers:
-    found = copyreg.dispatch_table.items()
-    return {kind: _reduce_error for kind, reduce in found if reduce.__module__ == "tblib.pickling_support"}
+    registered = copyreg.dispatch_table.items()
+    return {
+        kind: _reduce_error for kind, reduce in registered if reduce.__module__ == "tblib.pickling_support"
+    }
 
 
 def _reduce_error(error: Any) -> Any:
@@ -422,7 +424,7 @@ class Dumper:
                 pickler = make()
                 pickler.dump(thing)
                 # The memo holds each object that the pickler has seen and might have to refer to again.
-                return {address: found for address, (_, found) in pickler.memo.copy().items()}
+                return {address: part for address, (_, part) in pickler.memo.copy().items()}
         return {}
 
     def parted(self, thing: Any) -> tuple[Any, list[memoryview]]:

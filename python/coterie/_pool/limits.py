@@ -1,4 +1,4 @@
-"""Limits the threads of numeric libraries in workers: together as many as there are processors."""
+"""Limits the threads of numeric libraries in workers: together as many as there are CPUs."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _LIBRARIES = ("openblas", "mkl_rt", "blis", "flexiblas", "vcomp", *OPENMP)
 _LOADERS = ("numpy", "scipy", "torch", "sklearn", "numexpr")
 
 
-# More threads than any machine has processors: a larger number in a library's memory is no thread count.
+# More threads than any machine has CPUs: a larger number in a library's memory is no thread count.
 _SANE = 1 << 16
 # Whether this process is a worker in which `announce` has set the variables.
 _is_worker = False
@@ -80,8 +80,8 @@ def loaded() -> tuple[str, ...]:
     # Libraries are loaded by imports, so the search is repeated only when the number of modules has changed.
     if _seen[0] != len(sys.modules):
         paths = _images() if sys.platform == "darwin" else _mapped()
-        found = (path for path in paths if any(name in path.rsplit("/", 1)[1] for name in _LIBRARIES))
-        _seen = (len(sys.modules), tuple(found))
+        numeric = (path for path in paths if any(name in path.rsplit("/", 1)[1] for name in _LIBRARIES))
+        _seen = (len(sys.modules), tuple(numeric))
     return _seen[1]
 
 
@@ -98,7 +98,7 @@ def _images() -> set[str]:
     linker = ctypes.CDLL(None)
     name = linker._dyld_get_image_name
     name.restype, name.argtypes = ctypes.c_char_p, [ctypes.c_uint32]
-    paths = (name(place) for place in range(linker._dyld_image_count()))
+    paths = (name(index) for index in range(linker._dyld_image_count()))
     return {path.decode(errors="replace") for path in paths if path and b"/" in path}
 
 

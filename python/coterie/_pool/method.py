@@ -21,7 +21,7 @@ _default = _state._default_context = copy.copy(_state._default_context)
 _before = _state._actual_context if "multiprocessing.synchronize" in sys.modules else None
 
 
-def wished(context: BaseContext | None) -> str | None:
+def chosen_method(context: BaseContext | None) -> str | None:
     """Return the start method that the user has chosen; None if the pool may choose."""
     if context is not None:
         return context.get_start_method()

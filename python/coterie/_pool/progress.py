@@ -24,11 +24,11 @@ class Bar(Protocol):
         """Finish the bar; no update follows."""
 
 
-def bar(wish: bool | Watcher, total: int | None, name: str | None) -> Bar | None:
+def bar(setting: bool | Watcher, total: int | None, name: str | None) -> Bar | None:
     """Return the bar for a `progress` setting; True draws tqdm's bar if that is installed, else a line."""
-    if callable(wish):
-        return _Told(wish, total)
-    if not wish:
+    if callable(setting):
+        return _Callback(setting, total)
+    if not setting:
         return None
     try:
         with warnings.catch_warnings():
@@ -46,7 +46,7 @@ def bar(wish: bool | Watcher, total: int | None, name: str | None) -> Bar | None
         return _Line(total, name)
 
 
-class _Told:
+class _Callback:
     def __init__(self, watcher: Watcher, total: int | None) -> None:
         self._watcher, self._total = watcher, total
         self._done = -1

@@ -9,16 +9,19 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from multiprocessing import TimeoutError as PoolTimeoutError
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, cast
 
+from coterie._coterie import PoolMap
+from coterie._pool import progress as bars
+from coterie._pool.functions import ONE, CallStyle
 from coterie._pool.progress import INTERVAL, Bar
 
 if TYPE_CHECKING:
-    from coterie._coterie import PoolFunction, PoolJob, PoolMap
+    from coterie._coterie import PoolFunction, PoolJob
     from coterie._pool.chunks import Chunks
-    from coterie._pool.pool import Pool
+    from coterie._pool.runtime import Runtime
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -41,26 +44,26 @@ class Receiver(Protocol):
 class Calls:
     """Single calls whose results are passed on as they arrive: to callbacks, futures and event loops."""
 
-    def __init__(self, pool: Pool) -> None:
-        self.job = pool._core.open_calls(True)
+    def __init__(self, runtime: Runtime) -> None:
+        self.job = runtime.core.open_calls(True)
         self._lock = threading.Lock()
         self._receivers: dict[int, Receiver] = {}
         # Results that arrived before `submit` had registered their receivers.
         self._early: dict[int, tuple[bool, Any]] = {}
         # Cancelled calls whose worker was killed: their results, which still arrive, are dropped.
         self._ended: set[int] = set()
-        pool._listeners[self.job.id] = self
+        runtime.listeners[self.job.id] = self
 
     def submit(
         self,
-        pool: Pool,
+        runtime: Runtime,
         func: Callable[..., Any],
         args: Iterable[Any],
         kwds: Any,
         receiver: Receiver,
     ) -> None:
         """Call `func(*args, **kwds)` in a worker, and pass the result to the receiver."""
-        function, item = pool._prepare(func, args, kwds)
+        function, item = runtime.prepare(func, args, kwds)
         # Outside the lock, because pickling may take long. So the result may arrive before the receiver is
         # registered.
         receiver._index = index = self.job.offer_call(function, item, False)
@@ -70,10 +73,10 @@ class Calls:
                 self._receivers[index] = receiver
         if early is not None:
             receiver._receive(*early)
-        elif not pool._is_alive():
-            self._notify(pool)  # the pool ended before this call was registered: fail it here
+        elif not runtime.is_alive():
+            self._notify(runtime)  # the pool ended before this call was registered: fail it here
 
-    def withdraw(self, pool: Pool, receiver: Receiver, *, force: bool = False) -> bool:
+    def withdraw(self, runtime: Runtime, receiver: Receiver, *, force: bool = False) -> bool:
         """Cancel a call, by killing its worker if `force`; return whether the call was cancelled in time."""
         index = cast("int", receiver._index)
         # Under the lock, `_notify` cannot pass on the result at the same time.
@@ -81,18 +84,18 @@ class Calls:
             if index not in self._receivers:
                 return False
             if not self.job.withdraw(index):
-                if not force or not pool._end_runners(self.job, index):
+                if not force or not runtime.end_runners(self.job, index):
                     return False
                 self._ended.add(index)
             del self._receivers[index]
         return True
 
-    def _notify(self, pool: Pool) -> None:
+    def _notify(self, runtime: Runtime) -> None:
         """Pass on the results that have arrived; if the pool has ended, fail all other calls."""
-        found = self.job.outcomes()
+        outcomes = self.job.outcomes()
         received = []
         with self._lock:
-            for index, failed, value in found:
+            for index, failed, value in outcomes:
                 receiver = self._receivers.pop(index, None)
                 if index in self._ended:
                     self._ended.remove(index)
@@ -100,9 +103,9 @@ class Calls:
                     self._early[index] = (failed, value)
                 else:
                     received.append((receiver, failed, value))
-        del found
+        del outcomes
         if received:
-            pool._catch_up()
+            runtime.catch_up()
         # Receivers run the user's callbacks, so the lock is released first. Values are popped one by one, so
         # that only the receiver keeps a reference to its value.
         received.reverse()
@@ -110,15 +113,15 @@ class Calls:
             receiver, failed, value = received.pop()
             receiver._receive(failed, value)
             del receiver, value
-        pool._copies.release()
-        if not pool._is_alive():
+        runtime.copies.release()
+        if not runtime.is_alive():
             with self._lock:
                 left, self._receivers = self._receivers, {}
             for receiver in left.values():
-                receiver._receive(True, self._termination_error(pool))
+                receiver._receive(True, self._termination_error(runtime))
 
-    def _termination_error(self, pool: Pool) -> BaseException:
-        return pool._termination_error()
+    def _termination_error(self, runtime: Runtime) -> BaseException:
+        return runtime.termination_error()
 
 
 class AsyncResult(abc.ABC, Generic[R]):
@@ -130,11 +133,12 @@ class AsyncResult(abc.ABC, Generic[R]):
 
     def __init__(
         self,
-        pool: Pool,
+        runtime: Runtime,
         callback: Callable[[Any], object] | None,
         error_callback: Callable[[BaseException], object] | None,
     ) -> None:
-        self._pool: Pool | None = pool
+        self._runtime: Runtime | None = runtime
+        self._pool = runtime.pool()  # as in multiprocessing, a result keeps its pool from being collected
         self._callback, self._error_callback = callback, error_callback
         # Held by the thread that takes the result from the pool.
         self._lock = threading.RLock()
@@ -190,17 +194,17 @@ class AsyncResult(abc.ABC, Generic[R]):
             return False
         try:
             # Otherwise another thread has received the result while this one waited for the lock.
-            if self._pool is not None:
-                found = self._take(self._pool, end)
-                if found is None:
+            if self._runtime is not None:
+                outcome = self._take(self._runtime, end)
+                if outcome is None:
                     return False
-                self._receive(*found)
+                self._receive(*outcome)
             return True
         finally:
             self._lock.release()
 
     @abc.abstractmethod
-    def _take(self, pool: Pool, end: float | None) -> tuple[bool, Any] | None:
+    def _take(self, runtime: Runtime, end: float | None) -> tuple[bool, Any] | None:
         """Wait for the result, and take it from the pool: whether the call has failed, and its value or exception.
 
         Return None at the time `end`.
@@ -214,10 +218,11 @@ class AsyncResult(abc.ABC, Generic[R]):
         """Take the value, or the exception of a call that has failed, and run the callback."""
         self._success, self._value = not failed, value
         self._done = True
-        pool, self._pool, self._job = self._pool, None, None  # the job would keep the pool's memory
-        if pool is not None:
-            pool._catch_up()
-            pool._copies.release()
+        runtime, self._runtime, self._job = self._runtime, None, None  # the job would keep the pool's memory
+        self._pool = None
+        if runtime is not None:
+            runtime.catch_up()
+            runtime.copies.release()
         if self._callback_done is None:
             return
         callback = self._error_callback if failed else self._callback
@@ -233,21 +238,21 @@ class AsyncResult(abc.ABC, Generic[R]):
 class CallResult(AsyncResult[R]):
     """The result of a single call."""
 
-    def _take(self, pool: Pool, end: float | None) -> tuple[bool, Any] | None:
+    def _take(self, runtime: Runtime, end: float | None) -> tuple[bool, Any] | None:
         job = cast("PoolJob", self._job)
         if not job.wait(_left(end), self._index):
             return None
         for _, failed, value in job.outcomes(self._index):
             return failed, value
         # The wait has ended without a result, so none will come.
-        return True, pool._termination_error()
+        return True, runtime.termination_error()
 
     def _drop(self) -> None:
         if self._job is not None and self._index is not None:
             self._job.forget(self._index)
 
     def __del__(self) -> None:
-        if getattr(self, "_pool", None) is not None and self._callback_done is None:
+        if getattr(self, "_runtime", None) is not None and self._callback_done is None:
             self._drop()
 
 
@@ -262,46 +267,77 @@ class MapResult(AsyncResult[R]):
     # other sequences may make their items one by one, in the same memory.
     _is_fed = _is_list = False
 
-    def _take(self, pool: Pool, end: float | None) -> tuple[bool, Any] | None:
+    def _open(
+        self,
+        func: Callable[..., Any],
+        items: Any,
+        style: CallStyle,
+        chunksize: int | None,
+        *,
+        waits: bool = False,
+    ) -> tuple[PoolFunction, Any, Chunks | None]:
+        """Open the job, and return what to hand out; if the caller `waits`, the wait hands it out."""
+        runtime = cast("Runtime", self._runtime)
+        self._count, self._is_fed = len(items), waits
+        func, style, items = runtime.with_seeds(func, style, items)
+        if chunksize is None:
+            # The default of multiprocessing: four chunks for each worker, rounded up.
+            chunksize = -(-self._count // (4 * runtime.processes))
+        function = runtime.function_of_map(func, style, chunksize, fails_once=True)
+        is_observed = self._callback_done is not None
+        # Results are taken as they arrive, because each has its slot in the list already.
+        self._job = job = runtime.core.open_map(max(1, chunksize), False, is_observed)
+        chunks = runtime.chunks(func, style, items, chunksize, fails_once=True)
+        items, self._of_each = runtime.spread(items, chunksize)
+        items = items if isinstance(items, Sized) else list(items)
+        self._is_list = isinstance(items, (list, tuple))
+        self._bar = bars.bar(runtime.progress, self._count, runtime.name)
+        self._map = PoolMap(job, function, len(items), items if waits else None, chunks)
+        if is_observed:
+            # Before any item is handed out, so that no notice is missed.
+            runtime.listeners[job.id] = self
+        return function, items, chunks
+
+    def _take(self, runtime: Runtime, end: float | None) -> tuple[bool, Any] | None:
         while True:
             left = _left(end)
             # With a progress bar the wait is cut into steps, and the bar is updated between them.
             step = left if self._bar is None else min(INTERVAL, INTERVAL if left is None else left)
-            is_over = self._advance(pool, step)
+            is_over = self._advance(runtime, step)
             if self._bar is not None:
                 self._show(self._bar)
             if is_over:
                 break
             if step == left:
                 return None
-        found = self._map.results()
+        outcome = self._map.results()
         del self._map
         self._drop()
-        if found is None:
+        if outcome is None:
             # The pool has ended before the map.
-            return True, pool._termination_error()
-        values, failure = found if pool._cluster is None else gathered(*found)
+            return True, runtime.termination_error()
+        values, failure = outcome if runtime.cluster is None else gathered(*outcome)
         return (False, values) if failure is None else (True, failure)
 
-    def _unchanged(self, pool: Pool) -> contextlib.AbstractContextManager[object]:
-        return pool._copies.unchanged() if self._is_list else contextlib.nullcontext()
+    def _unchanged(self, runtime: Runtime) -> contextlib.AbstractContextManager[object]:
+        return runtime.copies.unchanged() if self._is_list else contextlib.nullcontext()
 
     def _hand_out(
         self, function: PoolFunction, items: Any, chunks: Chunks | None, *, sealed: bool = True
     ) -> None:
         """Hand out items, which are the last ones if `sealed`. Large ones wait until workers need them."""
-        pool, job = cast("Pool", self._pool), cast("PoolJob", self._job)
-        with self._unchanged(pool):
+        runtime, job = cast("Runtime", self._runtime), cast("PoolJob", self._job)
+        with self._unchanged(runtime):
             job.offer(function, items, sealed, chunks)
-        if self._callback_done is not None and not pool._is_alive():
-            self._notify(pool)  # the pool ended before this map was registered: fail it here
+        if self._callback_done is not None and not runtime.is_alive():
+            self._notify(runtime)  # the pool ended before this map was registered: fail it here
 
-    def _advance(self, pool: Pool, timeout: float | None) -> bool:
+    def _advance(self, runtime: Runtime, timeout: float | None) -> bool:
         try:
-            with self._unchanged(pool):
+            with self._unchanged(runtime):
                 return self._map.advance(timeout)
         except KeyboardInterrupt:
-            raise  # the waiting caller interrupts the running tasks: see `Pool._await_result`
+            raise  # the waiting caller interrupts the running tasks: see `wait_for`
         except BaseException as error:
             # The user's iterator or signal handler raised it. If this thread has yet to hand out the remaining items,
             # nobody else will.
@@ -316,23 +352,88 @@ class MapResult(AsyncResult[R]):
         if progress is not None:
             bar.to(min(self._count, progress[0] * self._of_each))
 
-    def _notify(self, _pool: Pool) -> None:
+    def _notify(self, _runtime: Runtime) -> None:
         """Take the results that have arrived."""
         self._arrive(0.0)
 
     def _drop(self) -> None:
         if self._bar is not None:
             self._bar.close()
-        if self._pool is not None and self._job is not None:
-            self._pool._drop(self._job)
+        if self._runtime is not None and self._job is not None:
+            self._runtime.drop(self._job)
 
     def __del__(self) -> None:
-        if getattr(self, "_pool", None) is None or self._job is None or self._callback_done is not None:
+        if getattr(self, "_runtime", None) is None or self._job is None or self._callback_done is not None:
             return
         if self._is_fed:
             self._drop()  # no thread is left to hand out the remaining items
         else:
             self._job.abandon()  # as in multiprocessing, the map is completed even if its result was dropped
+
+
+def start_call(
+    runtime: Runtime,
+    func: Callable[..., R],
+    args: Iterable[Any],
+    kwds: Mapping[str, Any],
+    callback: Any = None,
+    error_callback: Any = None,
+    *,
+    waits: bool = False,
+) -> CallResult[R]:
+    """Hand out a single call. If the caller `waits` for the result, no other thread needs to watch for it."""
+    result: CallResult[R] = CallResult(runtime, callback, error_callback)
+    try:
+        # Without callbacks the caller fetches the result itself, and the pool's thread need not run Python.
+        if result._callback_done is None:
+            function, item = runtime.prepare(func, args, kwds)
+            result._job, result._index = runtime.calls, runtime.calls.offer_call(function, item, waits)
+        else:
+            runtime.observe_calls().submit(runtime, func, args, kwds, result)
+    except Exception as error:  # noqa: BLE001 - it belongs to the result, as in multiprocessing
+        result._receive(True, error)
+    return result
+
+
+def start_map(
+    runtime: Runtime,
+    func: Callable[..., Any],
+    iterable: Iterable[Any],
+    style: CallStyle,
+    chunksize: int | None,
+    callback: Any = None,
+    error_callback: Any = None,
+    *,
+    waits: bool = False,
+) -> MapResult[list[Any]]:
+    """Begin a map. If the caller `waits` for the result, the items are handed out during that wait."""
+    items = iterable if isinstance(iterable, Sized) else list(iterable)
+    result: MapResult[list[Any]] = MapResult(runtime, callback, error_callback)
+    try:
+        opened = result._open(func, items, style, chunksize, waits=waits)
+        if not waits:
+            result._hand_out(*opened)
+    except BaseException as error:
+        result._drop()
+        result._receive(True, error)
+        if not isinstance(error, Exception):  # others belong to the result, as in multiprocessing
+            raise
+    return result
+
+
+def wait_for(result: AsyncResult[R]) -> R:
+    """Wait for a result. On Ctrl-C interrupt its tasks and drop the result."""
+    try:
+        return result.get()
+    except KeyboardInterrupt:
+        # The exception may instead be the result itself: a task can raise KeyboardInterrupt too.
+        if not result._done and result._runtime is not None and result._job is not None:
+            try:
+                result._runtime.interrupt(result._job, result._index)
+            finally:
+                result._drop()
+                result._receive(True, KeyboardInterrupt())
+        raise
 
 
 def typed_as(_other: F) -> Callable[[Callable[..., Any]], F]:
@@ -355,11 +456,11 @@ def batches(items: Iterable[T], size: int) -> Iterator[list[T]]:
         yield batch
 
 
-def gathered(found: list[Any], failure: BaseException | None) -> tuple[list[Any], BaseException | None]:
+def gathered(results: list[Any], failure: BaseException | None) -> tuple[list[Any], BaseException | None]:
     """Return the values of the items of all batches, and the first failure or None."""
-    told = list(itertools.chain.from_iterable(found)) if failure is None else []
-    failure = failure or next((value for failed, value in told if failed), None)
-    return [value for _, value in told], failure
+    outcomes = list(itertools.chain.from_iterable(results)) if failure is None else []
+    failure = failure or next((value for failed, value in outcomes if failed), None)
+    return [value for _, value in outcomes], failure
 
 
 class _Raised:
@@ -371,9 +472,9 @@ class _Raised:
         if isinstance(error, (StopIteration, StopAsyncIteration)):
             # A loop over the results would take the exception for their end. Generators convert it too (PEP
             # 479).
-            told = RuntimeError(f"an item raised {type(error).__name__}")
-            told.__cause__ = error
-            error = told
+            converted = RuntimeError(f"an item raised {type(error).__name__}")
+            converted.__cause__ = error
+            error = converted
         self.error = error
 
 
@@ -387,38 +488,49 @@ class IMapIterator(Iterator[R]):
 
     def __init__(
         self,
-        pool: Pool,
-        job: PoolJob,
-        function: PoolFunction,
+        runtime: Runtime,
+        func: Callable[..., Any],
         iterable: Iterable[Any],
         chunksize: int,
-        chunks: Chunks | None = None,
         *,
+        style: CallStyle = ONE,
+        is_sorted: bool = True,
+        is_observed: bool = False,
         outcomes: bool = False,
         window: int | None = None,
-        bar: Bar | None = None,
         keeps: bool = False,
-        of_each: int = 1,
     ) -> None:
-        self._pool: Pool | None = pool
+        if chunksize < 1:
+            raise ValueError(f"Chunksize must be 1+, not {chunksize!r}")
+        func, style, iterable = runtime.with_seeds(func, style, iterable)
+        self._function = runtime.function_of_map(func, style, chunksize)
+        self._job = runtime.core.open_map(chunksize, is_sorted, is_observed)
+        self._chunks = runtime.chunks(func, style, iterable, chunksize)
+        total = len(iterable) if isinstance(iterable, Sized) else None
         # The number of items in each task of a cluster; 1 for workers on this machine.
-        self._of_each = of_each
+        iterable, self._of_each = runtime.spread(iterable, chunksize)
+        self._chunksize = chunksize if runtime.cluster is None else 1
+        self._bar = bars.bar(runtime.progress, total, runtime.name)
+        self._runtime: Runtime | None = runtime
+        self._pool = runtime.pool()  # as in `AsyncResult`
         # Whether items that were handed out are still run after this iterator is dropped.
         self._keeps = keeps
         self._cancelled = False
-        self._outcomes, self._bar = outcomes, bar
+        self._outcomes = outcomes
         self._count = 0
-        self._job, self._function, self._chunksize, self._chunks = job, function, chunksize, chunks
         self._input = iter(iterable)
         self._sealed = False
         self._error: BaseException | None = None
         self._ready: deque[R | _Raised] = deque()
         self._low = 0
-        self._window = window or (2 * len(pool._pool) + 2) * (chunksize if chunks else 1)
+        self._window = window or (2 * len(runtime.starter.workers()) + 2) * (
+            self._chunksize if self._chunks else 1
+        )
         self._window_max = window or _WINDOW_MAX
         self._lock = threading.RLock()
         with self._lock:
             self._feed()
+        runtime.lazy_maps.add(self)
 
     def __iter__(self) -> IMapIterator[R]:
         return self
@@ -475,14 +587,14 @@ class IMapIterator(Iterator[R]):
     def _fill(self, timeout: float | None) -> None:
         end = None if timeout is None else time.monotonic() + timeout
         while not self._ready:
-            pool = self._pool
-            if pool is None:
+            runtime = self._runtime
+            if runtime is None:
                 if self._cancelled:
                     from concurrent.futures import CancelledError  # noqa: PLC0415 - few are cancelled
 
                     raise CancelledError
                 raise StopIteration
-            if self._fetch_ready(pool):
+            if self._fetch_ready(runtime):
                 continue
             if not self._job.wait(_left(end)):
                 raise PoolTimeoutError
@@ -492,47 +604,47 @@ class IMapIterator(Iterator[R]):
         """Double the window of items that are drawn ahead, because the reader had to wait."""
         self._window = min(2 * self._window, self._window_max)
 
-    def _fetch_ready(self, pool: Pool) -> bool:
+    def _fetch_ready(self, runtime: Runtime) -> bool:
         """Fetch the results that have arrived; return False if the caller has to wait for more."""
         self._feed()
         # Before the fetch, which so misses no late result.
         progress = self._job.progress() if self._sealed else (0, 0, False)
-        if self._fetch(pool):
+        if self._fetch(runtime):
             return True
         if progress is not None and progress[2]:
-            self._finish(pool)
+            self._finish(runtime)
             return True
-        if progress is not None and pool._is_alive():
+        if progress is not None and runtime.is_alive():
             return False
-        if self._fetch(pool):  # it came before the pool has ended
+        if self._fetch(runtime):  # it came before the pool has ended
             return True
-        self._give_up(pool)
-        raise pool._termination_error()
+        self._give_up(runtime)
+        raise runtime.termination_error()
 
-    def _fetch(self, pool: Pool) -> bool:
+    def _fetch(self, runtime: Runtime) -> bool:
         values: list[Any]
         if self._outcomes:
             from coterie._pool.outcome import Outcome  # noqa: PLC0415 - dataclasses take longer to load than a worker
 
-            found = self._job.outcomes()
-            if pool._cluster is not None:
-                found = [
-                    (index * self._of_each + place, told[0], told[1])
-                    for index, _, batch in found
-                    for place, told in enumerate(batch)
+            outcomes = self._job.outcomes()
+            if runtime.cluster is not None:
+                outcomes = [
+                    (index * self._of_each + position, failed, value)
+                    for index, _, batch in outcomes
+                    for position, (failed, value) in enumerate(batch)
                 ]
             values = [
                 Outcome(index, error=value) if failed else Outcome(index, value)
-                for index, failed, value in found
+                for index, failed, value in outcomes
             ]
         else:
             values, failures = self._job.fetch()
-            for place in failures:
-                values[place] = _Raised(values[place])
-            if pool._cluster is not None:
+            for position in failures:
+                values[position] = _Raised(values[position])
+            if runtime.cluster is not None:
                 values = [_Raised(value) if failed else value for batch in values for failed, value in batch]
         if values:
-            pool._catch_up()
+            runtime.catch_up()
             self._ready.extend(values)
             self._low = len(values) // 2
             if self._bar is not None:
@@ -541,26 +653,26 @@ class IMapIterator(Iterator[R]):
             self._feed()
         return bool(values)
 
-    def _finish(self, pool: Pool) -> None:
-        self._give_up(pool)
+    def _finish(self, runtime: Runtime) -> None:
+        self._give_up(runtime)
         if self._error is not None:
             # The input's exception comes after the results of the items that were drawn before it.
             self._ready.append(_Raised(self._error))
             self._error = None
 
-    def _give_up(self, pool: Pool) -> None:
-        self._pool = None
+    def _give_up(self, runtime: Runtime) -> None:
+        self._runtime = self._pool = None
         if self._bar is not None:
             self._bar.close()
-        pool._drop(self._job)
+        runtime.drop(self._job)
         del self._function  # a large one takes shared memory
-        pool._copies.release()
+        runtime.copies.release()
 
     def _feed(self, everything: bool = False) -> None:
         """Draw items from the input in whole chunks, and hand them out."""
-        pool = self._pool
-        while pool is not None and not self._sealed:
-            wanted = 1 << 12 if everything else self._job.appetite(self._window)
+        runtime = self._runtime
+        while runtime is not None and not self._sealed:
+            wanted = 1 << 12 if everything else self._job.wanted_items(self._window)
             if wanted == 0:
                 return
             # Rounded up to whole chunks: all items of a chunk that stays together must be offered at once.
@@ -584,19 +696,19 @@ class IMapIterator(Iterator[R]):
     def _cancel(self, *, interrupt: bool = False) -> None:
         """Cancel the items that no worker has started; with `interrupt` also the running ones."""
         with self._lock:
-            pool = self._pool
-            if pool is not None:
+            runtime = self._runtime
+            if runtime is not None:
                 self._cancelled = True
                 self._ready.clear()
                 try:
                     if interrupt:
-                        pool._interrupt(self._job, None)
+                        runtime.interrupt(self._job, None)
                 finally:
-                    self._give_up(pool)
+                    self._give_up(runtime)
 
     def __del__(self) -> None:
-        pool = getattr(self, "_pool", None)
-        if pool is None:
+        runtime = getattr(self, "_runtime", None)
+        if runtime is None:
             return
         # Input that was not drawn yet cannot be run without this iterator.
         if self._keeps and self._sealed:
@@ -604,4 +716,10 @@ class IMapIterator(Iterator[R]):
             if self._bar is not None:
                 self._bar.close()
         else:
-            self._give_up(pool)
+            self._give_up(runtime)
+
+
+def exhaust_lazy_maps(runtime: Runtime) -> None:
+    """Hand out the input of all lazy maps: they draw it only while they are read, and a closing pool waits for it."""
+    for iterator in list(runtime.lazy_maps):
+        iterator._exhaust()

@@ -9,7 +9,7 @@ import random
 from collections.abc import Callable
 from typing import Any
 
-from coterie._pool.functions import ONE, STAR
+from coterie._pool.functions import ONE, STAR, CallStyle
 
 
 class Seeds:
@@ -19,12 +19,12 @@ class Seeds:
         self._seed = seed
         self._calls = itertools.count()
 
-    def of(self, function: Callable[..., Any], style: int) -> Callable[..., Any]:
+    def of(self, function: Callable[..., Any], style: CallStyle) -> Callable[..., Any]:
         """Wrap `function` for the next call of the pool; its items become pairs of index and item."""
         return functools.partial(_call_seeded, function, style, f"{self._seed}/{next(self._calls)}")
 
 
-def _call_seeded(function: Callable[..., Any], style: int, call: str, numbered: tuple[int, Any]) -> Any:
+def _call_seeded(function: Callable[..., Any], style: CallStyle, call: str, numbered: tuple[int, Any]) -> Any:
     """Call a function after seeding Python's `random` and NumPy's legacy global generator."""
     index, item = numbered
     digest = hashlib.blake2b(f"{call}/{index}".encode(), digest_size=32).digest()
@@ -34,7 +34,7 @@ def _call_seeded(function: Callable[..., Any], style: int, call: str, numbered: 
     except ImportError:
         pass
     else:
-        words = [int.from_bytes(digest[place : place + 4], "little") for place in range(0, 32, 4)]
+        words = [int.from_bytes(digest[offset : offset + 4], "little") for offset in range(0, 32, 4)]
         numpy.random.seed(words)  # noqa: NPY002 - the global one is what tasks draw from
     if style == ONE:
         return function(item)

@@ -76,24 +76,26 @@ class PoolStats:
         ]
 
 
-def read(told: Mapping[str, Any], name: str) -> PoolStats:
+def read(report: Mapping[str, Any], name: str) -> PoolStats:
     """Convert the statistics of the pool's core, whose times are in nanoseconds."""
-    age = max(told["seconds"], 1e-9)
-    load, call, dump = told["spent"]
-    workers = tuple(WorkerStats(pid, min(1.0, sum(spent) / _SECOND / age)) for pid, spent in told["workers"])
+    age = max(report["seconds"], 1e-9)
+    load, call, dump = report["spent"]
+    workers = tuple(
+        WorkerStats(pid, min(1.0, sum(spent) / _SECOND / age)) for pid, spent in report["workers"]
+    )
     return PoolStats(
         name=name,
-        age=told["seconds"],
-        done=told["done"],
-        waiting=told["waiting"],
+        age=report["seconds"],
+        done=report["done"],
+        waiting=report["waiting"],
         workers=workers,
-        started=told["started"],
-        deaths=told["deaths"],
-        bytes_to_workers=told["traffic"][0],
-        bytes_from_workers=told["traffic"][1],
-        memory_limit=told["memory"][0],
-        memory_used=told["memory"][1],
+        started=report["started"],
+        deaths=report["deaths"],
+        bytes_to_workers=report["traffic"][0],
+        bytes_from_workers=report["traffic"][1],
+        memory_limit=report["memory"][0],
+        memory_used=report["memory"][1],
         user_code=call / _SECOND,
-        pickling=(load + dump + told["encoding"] + told["decoding"]) / _SECOND,
-        transport=told["pumping"] / _SECOND,
+        pickling=(load + dump + report["encoding"] + report["decoding"]) / _SECOND,
+        transport=report["pumping"] / _SECOND,
     )

@@ -14,7 +14,7 @@ from multiprocessing import process as processes
 from typing import Any, NamedTuple
 
 from coterie._pool.relay import Begin
-from coterie._pool.worker import Place, work
+from coterie._pool.worker import WorkerEnvironment, work
 
 REQUEST = struct.Struct("=cii")
 REPLY = struct.Struct("=i")
@@ -28,7 +28,7 @@ class Settings(NamedTuple):
 
     # The descriptors that each worker inherits.
     files: list[tuple[int, ...]]
-    place: Place
+    environment: WorkerEnvironment
     initializer: Begin
     initargs: tuple[Any, ...]
     names: str
@@ -54,7 +54,7 @@ def serve(channel: socket.socket, plan: Plan) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})  # see `FreshTemplate`
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # it ends with the pool's process
-    plan.settings.place.take()  # once for all workers
+    plan.settings.environment.apply()  # once for all workers
     workers: set[int] = set()
 
     def start(worker: int, number: int) -> int:
@@ -117,8 +117,8 @@ def _start(channel: socket.socket, plan: Plan, worker: int, number: int) -> int:
 
 
 def _process(plan: Plan, worker: int, number: int) -> Any:
-    files, place, initializer, initargs, names, kind = plan.settings
-    arguments = (files[worker], len(files), worker, plan.sentinel, True, place, initializer, initargs)
+    files, environment, initializer, initargs, names, kind = plan.settings
+    arguments = (files[worker], len(files), worker, plan.sentinel, True, environment, initializer, initargs)
     process: Any = kind(target=work, args=arguments)
     # Workers appear as children of the pool's process, not of the template.
     process._identity = (*plan.identity, number)

@@ -12,9 +12,10 @@ from multiprocessing import util
 from types import CodeType, FrameType, TracebackType
 from typing import Any, NamedTuple
 
-from coterie._coterie import PoolDesk, pool_follow
+from coterie._coterie import PoolWorkerChannel, pool_follow
 from coterie._pool import copies, cpus, limits
 from coterie._pool.functions import Dumper, LeftOut, Main, dump_by_name, dump_by_value, is_large, loads
+from coterie.exceptions import TaskError
 
 # Seconds that a failing worker waits for the objects that its initializer has put into queues to be sent.
 _TIMEOUT = 1.0
@@ -43,6 +44,25 @@ class Codec:
         return self.failure(_unencodable(why, result))
 
 
+def rebuild_error(failure: bytes, what: str, index: int | None = None) -> BaseException:
+    """Return the exception that `Codec.failure` has pickled, with the worker's traceback as its cause."""
+    # The exception has a pickle of its own inside, so the text survives even if it cannot be rebuilt.
+    text, summary, body = loads(failure)
+    error: BaseException
+    try:
+        error = loads(body)
+        if not isinstance(error, BaseException):
+            raise TypeError(f"{error!r} is not an exception")  # noqa: TRY301 - said below
+    except Exception as why:  # noqa: BLE001 - whatever a user's class raises
+        error = TaskError(
+            f"{what} raised an exception that cannot be rebuilt here ({why!r}): {summary}", index=index
+        )
+    from multiprocessing.pool import RemoteTraceback  # type: ignore[attr-defined]  # noqa: PLC0415 - it loads slowly
+
+    error.__cause__ = RemoteTraceback(text)
+    return error
+
+
 class _Explained:
     """The text of the last error. A map whose items all fail would format the same lines again and again.
 
@@ -52,7 +72,7 @@ class _Explained:
     def __init__(self) -> None:
         # Where the last error and its causes were raised, what they said, and the text before the last line.
         self._path: list[tuple[CodeType, int]] = []
-        self._said: list[str] = []
+        self._messages: list[str] = []
         self._text = ""
 
     def text(self, error: BaseException) -> tuple[str, str]:
@@ -60,17 +80,17 @@ class _Explained:
         import traceback  # noqa: PLC0415 - what a worker may never need, no worker waits for
 
         chain = _chain(error)
-        said = ["".join(traceback.format_exception_only(type(each), each)) for each in chain]
-        path = [place for each in chain for place in _path(each.__traceback__)]
+        messages = ["".join(traceback.format_exception_only(type(each), each)) for each in chain]
+        path = [frame for each in chain for frame in _path(each.__traceback__)]
         is_group = any(isinstance(each, BaseExceptionGroup) for each in chain)
         # The text is reused if only the last line differs. That of a group has its members' tracebacks below
         # that line.
-        if is_group or path != self._path or said[1:] != self._said[1:]:
+        if is_group or path != self._path or messages[1:] != self._messages[1:]:
             text = "".join(traceback.format_exception(type(error), error, error.__traceback__))
-            if is_group or not text.endswith(said[0]):
-                return text, said[0].strip()
-            self._path, self._said, self._text = path, said, text.removesuffix(said[0])
-        return self._text + said[0], said[0].strip()
+            if is_group or not text.endswith(messages[0]):
+                return text, messages[0].strip()
+            self._path, self._messages, self._text = path, messages, text.removesuffix(messages[0])
+        return self._text + messages[0], messages[0].strip()
 
 
 def _chain(error: BaseException) -> list[BaseException]:
@@ -151,13 +171,13 @@ def _unencodable(why: BaseException, thing: object) -> BaseException:
     return error
 
 
-class Place(NamedTuple):
-    """A worker's nesting depth and share of the processors, which a new interpreter could not find out."""
+class WorkerEnvironment(NamedTuple):
+    """A worker's nesting depth and share of the CPUs, which a new interpreter could not find out."""
 
     # How deeply pools are nested: 1 for a worker of the main program's pool, 2 for a worker of that worker's
     # pool.
     depth: int
-    # How many workers share the processors.
+    # How many workers share the CPUs.
     sharers: int
     # How many threads each numeric library may use; 0 leaves the libraries' own settings.
     threads: int
@@ -168,8 +188,8 @@ class Place(NamedTuple):
     outlives_sigterm: bool
 
     @classmethod
-    def below(cls, workers: int, threads: int | None) -> Place:
-        """Return the place of each of `workers` workers that this process starts."""
+    def of_children(cls, workers: int, threads: int | None) -> WorkerEnvironment:
+        """Return the environment of each of `workers` workers that this process starts."""
         sharers = cpus.sharers * workers
         if threads is None:
             # A single worker may use as many threads as this process.
@@ -178,12 +198,12 @@ class Place(NamedTuple):
         outlives_sigterm = signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL
         return cls(cpus.depth + 1, sharers, threads, limits.loaded() if threads else (), outlives_sigterm)
 
-    def afar(self) -> Place:
-        """Return the same place for a worker in a new interpreter: its loaded libraries are unknown."""
+    def without_libraries(self) -> WorkerEnvironment:
+        """Return the same environment for a worker in a new interpreter: its loaded libraries are unknown."""
         return self._replace(libraries=None)
 
-    def take(self) -> None:
-        """Apply the depth, the share of processors and the thread limit to this process."""
+    def apply(self) -> None:
+        """Apply the depth, the share of CPUs and the thread limit to this process."""
         cpus.descend(self.depth, self.sharers)
         limits.announce(self.threads)
 
@@ -194,7 +214,7 @@ def work(
     worker: int,
     sentinel: int,
     is_forked: bool,
-    place: Place,
+    environment: WorkerEnvironment,
     initializer: Callable[..., object] | None,
     initargs: tuple[Any, ...],
 ) -> None:
@@ -204,26 +224,26 @@ def work(
     pool's process ends. `is_forked` says whether a template has forked the worker.
     """
     if not is_forked:
-        place.take()  # a template has done this for its workers
-    desk = PoolDesk(list(files), workers, worker)
+        environment.apply()  # a template has done this for its workers
+    channel = PoolWorkerChannel(list(files), workers, worker)
     copies.memory_file = files[0]
-    if desk.is_superfluous() and getattr(initializer, "is_bare", False):
+    if channel.is_superfluous() and getattr(initializer, "is_bare", False):
         return  # the pool was closed before this worker started, and there is no user's initializer to run
-    limits.limit(place.threads, place.libraries)
+    limits.limit(environment.threads, environment.libraries)
     # A native thread ends this process when the pool's process dies, even while a task holds the GIL.
     pool_follow(sentinel, False)
 
     def interrupted(number: int, frame: FrameType | None) -> None:  # noqa: ARG001 - the shape of a handler
-        if desk.is_interrupted():
+        if channel.is_interrupted():
             raise KeyboardInterrupt
 
     def terminated(number: int, frame: FrameType | None) -> None:  # noqa: ARG001 - the same
-        if desk.is_superfluous():
+        if channel.is_superfluous():
             # Raised again with the default action, so that the exit status shows the signal.
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             signal.raise_signal(signal.SIGTERM)
 
-    if place.outlives_sigterm:
+    if environment.outlives_sigterm:
         signal.signal(signal.SIGTERM, terminated)
     # A terminal's Ctrl-C reaches workers, too; until now it was ignored or blocked.
     signal.signal(signal.SIGINT, interrupted)
@@ -234,13 +254,13 @@ def work(
     try:
         if initializer is not None:
             initializer(*initargs)
-    except BaseException as error:  # noqa: BLE001 - told to whoever waits for a result
-        told = codec.failure(error)
+    except BaseException as error:  # noqa: BLE001 - it is raised in the threads that wait for a result
+        failure = codec.failure(error)
         # Before the pool is told, because it may kill this worker as soon as it knows.
         _empty_queues()
-        desk.give_up(told)
+        channel.give_up(failure)
         raise SystemExit(1) from None
-    desk.run(codec)
+    channel.run(codec)
     _end_executors()
 
 

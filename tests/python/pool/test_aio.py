@@ -228,10 +228,10 @@ def test_one_pool_serves_many_loops() -> None:
     for thread in threads:
         thread.join(TIMEOUT)
     assert answers == {number: (number**2, [number] * 50, [1]) for number in range(6)}
-    told = len(pool._pool._listeners)
+    before = len(pool._pool._runtime.listeners)
     for number in range(10, 15):
         run(ask(number))
-    assert len(pool._pool._listeners) <= told + 2, "a loop that is gone leaves nothing behind"
+    assert len(pool._pool._runtime.listeners) <= before + 2, "a loop that is gone leaves nothing behind"
     run(pool.terminate())
 
 

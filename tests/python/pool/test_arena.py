@@ -97,9 +97,9 @@ def test_buffers_travel_inside_any_structure() -> None:
         "objects": np.array([{"a": 1}, None] * 20_000, dtype=object),
     }
     with Pool(2) as pool:
-        found = pool.apply(pickle.loads, (pickle.dumps(1),)), pool.map(_same, [thing, thing])
-    assert found[0] == 1
-    for copy in found[1]:
+        results = pool.apply(pickle.loads, (pickle.dumps(1),)), pool.map(_same, [thing, thing])
+    assert results[0] == 1
+    for copy in results[1]:
         for name in ("c", "fortran", "part", "dates", "objects"):
             assert copy[name].dtype == thing[name].dtype  # type: ignore[attr-defined]
             assert (copy[name] == thing[name]).all()  # type: ignore[union-attr]
@@ -116,10 +116,10 @@ def _same(thing: Any) -> Any:
 def test_large_bytes_and_texts_come_as_themselves(kind: Any, length: int) -> None:
     thing = "x" * length if kind is str else kind(os.urandom(length))
     with Pool(1) as pool:
-        found = pool.apply(_same, (thing,))
-        assert type(found) is kind
-        assert found == thing
-        del found
+        copy = pool.apply(_same, (thing,))
+        assert type(copy) is kind
+        assert copy == thing
+        del copy
         wait_until_used(pool, 0)
 
 
@@ -211,10 +211,10 @@ def test_a_child_of_a_fork_sees_results_as_they_were() -> None:
             try:
                 os.read(go_on, 1)
                 second[:] = 5
-                found = bool((first == 1).all()) and bool((second == 5).all())
+                is_intact = bool((first == 1).all()) and bool((second == 5).all())
                 del first
                 gc.collect()
-                os.write(writing, b"y" if found else b"n")
+                os.write(writing, b"y" if is_intact else b"n")
                 code = 0
             finally:
                 os._exit(code)
@@ -324,9 +324,9 @@ def grow(buffer):
 
 if __name__ == "__main__":
     with Pool(1) as pool:
-        found = pool.apply(grow, (Buffer(bytearray(1 << 20)),))
-        memoryview(found.data)[1] = 8
-        assert bytes(found.data[:3]) == b"\\x07\\x08\\x00", bytes(found.data[:3])
+        grown = pool.apply(grow, (Buffer(bytearray(1 << 20)),))
+        memoryview(grown.data)[1] = 8
+        assert bytes(grown.data[:3]) == b"\\x07\\x08\\x00", bytes(grown.data[:3])
         assert pool.stats().memory_used == 1 << 20
         print(pool.apply(bytes, (pool.share(b"abc"),)))
 """

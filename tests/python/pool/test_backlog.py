@@ -114,8 +114,8 @@ def test_calls_that_wait_can_be_cancelled(tmp_path: Path) -> None:
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
 def test_memory_of_results_that_were_dropped_goes_back_while_others_flow() -> None:
     def shared() -> int:
-        found = re.search(r"RssShmem:\s+(\d+)", Path("/proc/self/status").read_text())
-        return int(found[1]) >> 10 if found else 0
+        match = re.search(r"RssShmem:\s+(\d+)", Path("/proc/self/status").read_text())
+        return int(match[1]) >> 10 if match else 0
 
     with Pool(2) as pool:
         kept = [pool.apply_async(bytearray, (SIZE,)) for _ in range(20)]

@@ -78,7 +78,7 @@ def test_waiting_calls_hold_one_copy_together(kind: str) -> None:
         assert [result.get(60) for result in results] == [len(weights)] * 20
         del results
         assert pool.apply(abs, (-1,)) == 1
-        assert pool._copies._arrays == {}
+        assert pool._runtime.copies._arrays == {}
 
 
 def describe(thing: Any, number: int) -> tuple[str, int]:

@@ -68,7 +68,7 @@ def test_an_exception_is_its_futures_and_says_where_it_came_from(executor: Execu
     error = executor.submit(fails).exception(TIMEOUT)
     assert isinstance(error, KeyError)
     assert error.args == ("told",)
-    if not executor._works.pool._threads:
+    if not executor._works.pool._runtime.threads:
         assert "in fails" in str(error.__cause__)
     assert executor.submit(abs, -1).result(TIMEOUT) == 1
 

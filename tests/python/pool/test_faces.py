@@ -34,36 +34,36 @@ def pool(request: pytest.FixtureRequest) -> Iterator[Pool]:
 
 
 def test_each_item_has_an_outcome(pool: Pool) -> None:
-    found = list(pool.imap(lambda x: 6 // x, [3, 0, 1], outcomes=True))
-    assert [outcome.index for outcome in found] == [0, 1, 2]
-    assert [outcome.ok for outcome in found] == [True, False, True]
-    assert [outcome.value for outcome in found] == [2, None, 6]
-    assert isinstance(found[1].error, ZeroDivisionError)
-    assert found[2].get() == 6
+    outcomes = list(pool.imap(lambda x: 6 // x, [3, 0, 1], outcomes=True))
+    assert [outcome.index for outcome in outcomes] == [0, 1, 2]
+    assert [outcome.ok for outcome in outcomes] == [True, False, True]
+    assert [outcome.value for outcome in outcomes] == [2, None, 6]
+    assert isinstance(outcomes[1].error, ZeroDivisionError)
+    assert outcomes[2].get() == 6
     with pytest.raises(ZeroDivisionError):
-        found[1].get()
+        outcomes[1].get()
     with pytest.raises(AttributeError):
-        found[0].value = 3  # type: ignore[misc]
+        outcomes[0].value = 3  # type: ignore[misc]
 
 
 def test_outcomes_that_come_as_they_come_say_whose_they_are(pool: Pool) -> None:
-    found = list(pool.imap_unordered(lambda x: x * x, range(2000), outcomes=True))
-    assert sorted(outcome.index for outcome in found) == list(range(2000))
-    assert all(outcome.value == outcome.index**2 for outcome in found)
+    outcomes = list(pool.imap_unordered(lambda x: x * x, range(2000), outcomes=True))
+    assert sorted(outcome.index for outcome in outcomes) == list(range(2000))
+    assert all(outcome.value == outcome.index**2 for outcome in outcomes)
 
 
 def test_an_exception_as_a_value_is_no_error(pool: Pool) -> None:
-    (found,) = pool.imap(lambda _: ValueError("told"), [0], outcomes=True)
-    assert found.ok
-    assert isinstance(found.value, ValueError)
+    (outcome,) = pool.imap(lambda _: ValueError("told"), [0], outcomes=True)
+    assert outcome.ok
+    assert isinstance(outcome.value, ValueError)
 
 
 def test_a_dead_worker_is_the_outcome_of_its_item() -> None:
     with Pool(2) as pool:
-        found = list(pool.imap(lambda x: os._exit(1) if x == 5 else x, range(10), outcomes=True))
-    assert [outcome.index for outcome in found if not outcome.ok] == [5]
-    assert isinstance(found[5].error, WorkerDiedError)
-    assert found[9] == Outcome(9, 9)
+        outcomes = list(pool.imap(lambda x: os._exit(1) if x == 5 else x, range(10), outcomes=True))
+    assert [outcome.index for outcome in outcomes if not outcome.ok] == [5]
+    assert isinstance(outcomes[5].error, WorkerDiedError)
+    assert outcomes[9] == Outcome(9, 9)
 
 
 def test_an_input_that_fails_fails_the_iteration_and_no_item(pool: Pool) -> None:
@@ -88,7 +88,7 @@ def test_a_lazy_map_that_was_terminated_does_not_look_finished() -> None:
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_a_callable_hears_how_far_a_map_is(backend: Any) -> None:
     heard: list[tuple[int, int | None]] = []
-    with Pool(2, backend=backend, progress=lambda *told: heard.append(told)) as pool:
+    with Pool(2, backend=backend, progress=lambda *counts: heard.append(counts)) as pool:
         pool.map(time.sleep, [0.02] * 20)
         assert heard[-1] == (20, 20)
         assert heard == sorted(set(heard))
@@ -106,7 +106,7 @@ def test_a_callable_hears_how_far_a_map_is(backend: Any) -> None:
 
 def test_a_callable_hears_how_far_the_map_of_an_executor_is() -> None:
     heard: list[tuple[int, int | None]] = []
-    with Executor(2, backend="thread", progress=lambda *told: heard.append(told)) as executor:
+    with Executor(2, backend="thread", progress=lambda *counts: heard.append(counts)) as executor:
         assert list(executor.map(abs, range(100))) == list(range(100))
     assert heard[-1] == (100, 100)
 
@@ -149,18 +149,18 @@ def test_figures_are_what_was_done(backend: Any) -> None:
     with Pool(2, backend=backend, name="counted") as pool:
         pool.map(time.sleep, [0.05] * 10)
         pool.map(abs, range(990))
-        told = pool.stats()
-        assert (told.done, told.waiting, told.started, told.deaths) == (1000, 0, 2, 0)
-        assert len(told.workers) == 2
-        assert 0.3 < told.user_code < 2 * told.age, "ten sleeps of 50 ms, whatever else"
-        assert 0 < told.busy <= 1
-        assert all(0 <= worker.busy <= 1 for worker in told.workers)
-        assert told.bytes_to_workers >= 1000 * 16
-        assert told.bytes_from_workers >= 1000 * 8
-        assert told.pickling > 0
-        assert told.transport > 0
-        assert repr(told).startswith("<counted: 1,000 items done, 0 waiting\n")
-        assert "<caption>counted</caption>" in told._repr_html_()
+        report = pool.stats()
+        assert (report.done, report.waiting, report.started, report.deaths) == (1000, 0, 2, 0)
+        assert len(report.workers) == 2
+        assert 0.3 < report.user_code < 2 * report.age, "ten sleeps of 50 ms, whatever else"
+        assert 0 < report.busy <= 1
+        assert all(0 <= worker.busy <= 1 for worker in report.workers)
+        assert report.bytes_to_workers >= 1000 * 16
+        assert report.bytes_from_workers >= 1000 * 8
+        assert report.pickling > 0
+        assert report.transport > 0
+        assert repr(report).startswith("<counted: 1,000 items done, 0 waiting\n")
+        assert "<caption>counted</caption>" in report._repr_html_()
 
 
 def test_figures_count_what_runs_and_what_waits() -> None:
@@ -176,9 +176,9 @@ def test_figures_count_workers_that_died_and_what_they_had_done() -> None:
         with pytest.raises(WorkerDiedError):
             pool.apply(os._exit, (1,))
         pool.map(abs, range(10))
-        told = pool.stats()
-        assert (told.done, told.started, told.deaths) == (12, 2, 1)
-        assert told.user_code > 0.09
+        report = pool.stats()
+        assert (report.done, report.started, report.deaths) == (12, 2, 1)
+        assert report.user_code > 0.09
     assert "none" in repr(stats.read(_nothing(), "idle"))
 
 
@@ -356,8 +356,8 @@ class Unspeakable:
 
 
 def test_a_result_that_can_neither_be_pickled_nor_printed_says_so() -> None:
-    told = r"Unspeakable whose repr raises .* pickled"
-    with Pool(1) as pool, pytest.raises(MaybeEncodingError, match=told):
+    message = r"Unspeakable whose repr raises .* pickled"
+    with Pool(1) as pool, pytest.raises(MaybeEncodingError, match=message):
         pool.map(lambda _: Unspeakable(), [1])
 
 

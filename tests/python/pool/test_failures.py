@@ -166,8 +166,8 @@ def test_exceptions_arrive_as_themselves_with_the_workers_traceback(pool: Pool) 
         pool.map(fails, [7])
     assert caught.value.args == ("seven", 7)
     assert isinstance(caught.value.__cause__, RemoteTraceback)
-    told = "".join(traceback.format_exception(caught.value))
-    assert 'raise LookupError("seven", x)' in told
+    text = "".join(traceback.format_exception(caught.value))
+    assert 'raise LookupError("seven", x)' in text
 
 
 class NeedsTwoError(Exception):
@@ -200,13 +200,13 @@ def test_an_item_that_raises_stop_iteration_does_not_end_the_results(backend: An
     rows = [[1], [2], [], [4], [5]]
     with Pool(2, backend=backend) as pool:
         for results in pool.imap(first, rows), pool.imap_unordered(first, rows):
-            found: list[int | str] = []
+            values: list[int | str] = []
             for _ in rows:
                 try:
-                    found.append(next(results))
+                    values.append(next(results))
                 except RuntimeError as error:
-                    found.append(repr(error.__cause__))
-            assert sorted(found, key=str) == [1, 2, 4, 5, "StopIteration()"]
+                    values.append(repr(error.__cause__))
+            assert sorted(values, key=str) == [1, 2, 4, 5, "StopIteration()"]
         with pytest.raises(StopIteration):
             pool.map(first, rows)
     with coterie.Executor(2, backend=backend) as executor, pytest.raises(RuntimeError, match="StopIteration"):

@@ -75,7 +75,7 @@ with coterie.Pool(2) as busy:
     results = [busy.apply_async(abs, (-n,), callback=str) for n in range(3000)]
     for _ in range(10):
         with coterie.Pool(1) as other:
-            print(type(other._starter).__name__, other.apply(os.getppid) != os.getpid())
+            print(type(other._runtime.starter).__name__, other.apply(os.getppid) != os.getpid())
     for result in results:
         result.get(60)
 """
@@ -91,10 +91,10 @@ from coterie._pool import forks
 multiprocessing.Lock()
 print(multiprocessing.get_start_method(allow_none=True) is not None)
 with coterie.Pool(1) as pool:
-    print(type(pool._starter).__name__)
+    print(type(pool._runtime.starter).__name__)
 forks.obstacle = lambda: "native threads"
 with coterie.Pool(1) as pool:
-    print(type(pool._starter).__name__, pool.map(lambda x: x + 1, [1]))
+    print(type(pool._runtime.starter).__name__, pool.map(lambda x: x + 1, [1]))
 """
     assert run(program, "-").stdout.splitlines() == ["True", "ForkedTemplate", "FreshTemplate [2]"]
 
@@ -177,14 +177,14 @@ def test_a_missing_main_guard_is_one_error_and_no_fork_bomb(method: str, tmp_pat
 
 
 def test_workers_and_their_pool_outlive_the_process_that_forks_them(pool: Pool) -> None:
-    template = pool._starter._pid  # type: ignore[attr-defined]
+    template = pool._runtime.starter._pid  # type: ignore[attr-defined]
     assert len(pool._pool) == 2, "all workers are there"
     os.kill(template, signal.SIGKILL)
     eventually(lambda: not is_running(template))
     assert pool.map(abs, range(-50, 0)) == list(range(50, 0, -1)), "workers that live work on"
     with pytest.raises(WorkerDiedError):
         pool.apply(os._exit, (1,))
-    eventually(lambda: pool.stats().started == 3 and pool._starter._pid != template)  # type: ignore[union-attr]
+    eventually(lambda: pool.stats().started == 3 and pool._runtime.starter._pid != template)  # type: ignore[union-attr]
     assert pool.map(abs, range(-50, 0)) == list(range(50, 0, -1)), "another one has replaced the worker"
 
 
@@ -198,7 +198,7 @@ def test_no_worker_outlives_a_parent_that_is_killed(seconds: float, tmp_path: Pa
         "    time.sleep(seconds)\n"
         "if __name__ == '__main__':\n"
         "    pool = coterie.Pool(2)\n"
-        "    print(pool._starter._pid, *[worker.pid for worker in pool._pool], flush=True)\n"
+        "    print(pool._runtime.starter._pid, *[worker.pid for worker in pool._pool], flush=True)\n"
         f"    pool.map(work, [{seconds}] * 200_000)\n"
     )
     parent = subprocess.Popen([sys.executable, script], stdout=subprocess.PIPE, text=True)
@@ -387,7 +387,7 @@ def stubborn(x):
     time.sleep(120)
 if __name__ == "__main__":
     pool = coterie.Pool(2)
-    print(pool._starter._pid, *[worker.pid for worker in pool._pool], flush=True)
+    print(pool._runtime.starter._pid, *[worker.pid for worker in pool._pool], flush=True)
     pool.map(stubborn, range(4))
 """
 

@@ -88,9 +88,9 @@ for _ in range(2):
 """
     done = run(NATIVE.format(name=b"tokio-7") + program)
     assert done.stdout == "[None]\n[None]\n", done.stderr
-    [told] = done.stderr.splitlines()
-    assert "(tokio-7)" in told
-    assert "initializer=" in told
+    [warning] = done.stderr.splitlines()
+    assert "(tokio-7)" in warning
+    assert "initializer=" in warning
 
 
 def test_a_pool_waits_for_threads_that_import_modules() -> None:
@@ -232,7 +232,7 @@ if __name__ == "__main__":
 def test_the_process_that_forks_workers_is_replaced_when_it_dies() -> None:
     with Pool(2, maxtasksperchild=2) as pool:
         assert pool.map(abs, range(4), 1) == [0, 1, 2, 3]
-        os.kill(pool._starter._pid, signal.SIGKILL)  # type: ignore[union-attr]
+        os.kill(pool._runtime.starter._pid, signal.SIGKILL)  # type: ignore[union-attr]
         for _ in range(3):
             assert pool.map(lambda x: x + 1, range(8), 1) == list(range(1, 9))
 
@@ -260,8 +260,8 @@ if os.fork() == 0:
 os.wait()
 """
     done = run(program)
-    told = "this executor belongs to the parent process; make a new one here"
-    assert (done.stdout, done.stderr) == (f"1 True\n1 True\n{told}\n", "")
+    message = "this executor belongs to the parent process; make a new one here"
+    assert (done.stdout, done.stderr) == (f"1 True\n1 True\n{message}\n", "")
 
 
 def test_a_pool_that_a_thread_of_an_executor_has_opened_ends_in_silence() -> None:
@@ -390,7 +390,7 @@ def test_a_pool_ends_though_the_thread_that_reaps_its_workers_collects_it() -> N
     done = run("""
 import gc, multiprocessing, os, threading, time, warnings
 from coterie import Pool
-from coterie._pool.starters import _Template
+from coterie._pool.starters.templates import _Template
 
 warnings.simplefilter("ignore")
 gc.disable()

@@ -77,11 +77,11 @@ LAYOUTS = {
 
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_calls_that_use_the_same_array_share_one_copy(layout: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    copied, place = [], SharedCopies._place
+    copied, original = [], SharedCopies._place
 
     def count(copies: SharedCopies, view: memoryview) -> memoryview | None:
         copied.append(view.nbytes)
-        return place(copies, view)
+        return original(copies, view)
 
     def sum_and_spoil(array: Any) -> Any:
         total = array.sum(axis=1)[1]
@@ -118,11 +118,11 @@ def test_a_call_is_pickled_once(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_workers_write_into_a_mapped_file(tmp_path: Path) -> None:
     squares = np.memmap(tmp_path / "squares", dtype=np.int64, shape=10, mode="w+")
 
-    def write(place: int) -> None:
-        squares[place] = place**2
+    def write(index: int) -> None:
+        squares[index] = index**2
 
-    joblib.Parallel()(joblib.delayed(write)(place) for place in range(10))
-    assert squares.tolist() == [place**2 for place in range(10)]
+    joblib.Parallel()(joblib.delayed(write)(index) for index in range(10))
+    assert squares.tolist() == [index**2 for index in range(10)]
 
 
 @pytest.mark.parametrize("order", ["C", "F"])

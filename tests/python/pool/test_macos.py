@@ -39,7 +39,7 @@ if __name__ == "__main__":
     heard = []
     logging.getLogger().addHandler(Keep())
     with coterie.Pool(2) as pool:
-        print(type(pool._starter).__name__, pool._pool[0]._start_method, pool.map(square, range(4)))
+        print(type(pool._runtime.starter).__name__, pool._pool[0]._start_method, pool.map(square, range(4)))
         print(pool.map(len, [bytes(1 << 20)] * 3))
         with coterie.Executor(1) as executor:
             print(executor.submit(square, 5).result())
@@ -124,10 +124,10 @@ def test_a_handler_that_does_not_return_keeps_no_pool_from_its_end(
     ours.listen()
     ours.theirs.settimeout(0.05)
     said = next(_parts(pickle.dumps(record("never heard"))))
-    told = 0
+    sent = 0
     while _send(ours.theirs, said):
-        told += 1  # until there is no room
-    assert told > 1
+        sent += 1  # until there is no room
+    assert sent > 1
     began = time.monotonic()
     ours.stop()
     assert time.monotonic() - began < 30

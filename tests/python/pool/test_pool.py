@@ -167,7 +167,7 @@ def test_items_larger_than_a_ring_arrive_among_small_ones(processes: Pool) -> No
 
 def test_functions_larger_than_a_ring_arrive(processes: Pool) -> None:
     table = os.urandom(3_000_000)
-    assert processes.map(lambda place: table[place], range(100)) == list(table[:100])
+    assert processes.map(lambda index: table[index], range(100)) == list(table[:100])
 
 
 def test_a_function_that_may_change_is_sent_once_a_chunk(processes: Pool) -> None:
@@ -312,8 +312,8 @@ def test_several_threads_may_wait_for_one_result(pool: Pool) -> None:
     ]
     for result, value in zip(results, ([None] * 20, None), strict=True):
         with ThreadPoolExecutor(4) as threads:
-            found = [threads.submit(result.get, 30) for _ in range(4)]
-        assert [each.result() for each in found] == [value] * 4
+            futures = [threads.submit(result.get, 30) for _ in range(4)]
+        assert [each.result() for each in futures] == [value] * 4
 
 
 def test_a_terminated_pool_answers_with_an_error_and_never_hangs() -> None:
@@ -559,9 +559,9 @@ def test_the_pool_prints_itself(processes: Pool) -> None:
 )
 def test_maps_take_whatever_has_a_length(items: Any) -> None:
     with Pool(2) as pool:
-        found = pool.map(repr, items)
-        assert found == [repr(item) for item in items]
-        assert pool.map_async(repr, items).get() == found
+        texts = pool.map(repr, items)
+        assert texts == [repr(item) for item in items]
+        assert pool.map_async(repr, items).get() == texts
 
 
 class Liar:
@@ -615,9 +615,9 @@ def _one_over(x: Any) -> float:
 
 def test_many_threads_map_at_the_same_time() -> None:
     with Pool(2) as pool, ThreadPoolExecutor(4) as threads:
-        found = list(threads.map(lambda start: pool.map(abs, range(-start, 0)), range(0, 40_000, 2_500)))
-    assert [len(values) for values in found] == list(range(0, 40_000, 2_500))
-    assert all(values == list(range(len(values), 0, -1)) for values in found)
+        results = list(threads.map(lambda start: pool.map(abs, range(-start, 0)), range(0, 40_000, 2_500)))
+    assert [len(values) for values in results] == list(range(0, 40_000, 2_500))
+    assert all(values == list(range(len(values), 0, -1)) for values in results)
 
 
 def test_a_map_that_never_waits_lets_signals_and_threads_in() -> None:

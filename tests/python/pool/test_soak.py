@@ -143,12 +143,12 @@ LIVES: list[Callable[[random.Random], None]] = [
 
 def processes() -> set[int]:
     """Return the other processes of this session, which this process leads."""
-    found = set()
+    pids = set()
     for entry in Path("/proc").iterdir():
         with contextlib.suppress(ValueError, OSError):
             if os.getsid(int(entry.name)) == os.getsid(0):
-                found.add(int(entry.name))
-    return found - {os.getpid()}
+                pids.add(int(entry.name))
+    return pids - {os.getpid()}
 
 
 def belongings() -> Counter[str]:

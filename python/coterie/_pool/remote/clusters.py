@@ -15,11 +15,11 @@ from importlib import import_module
 from typing import Any, Protocol
 
 from coterie._base.address import Address, wrong_address
-from coterie._coterie import PoolDesk
-from coterie._pool.functions import CALL, Dumper, Main
-from coterie._pool.pool import rebuilt
-from coterie._pool.remote.tasks import Told, opened, packed, run
-from coterie._pool.starters import Threads
+from coterie._coterie import PoolWorkerChannel
+from coterie._pool.functions import CALL, CallStyle, Dumper, Main
+from coterie._pool.remote.tasks import EncodedOutcome, opened, packed, run
+from coterie._pool.starters.threads import Threads
+from coterie._pool.worker import rebuild_error
 from coterie.exceptions import ConfigError, CoterieError, TaskError, WorkerDiedError
 
 # The module, the class, and the usual port of each kind of cluster.
@@ -143,7 +143,7 @@ class _Attempt:
                 self._task.cancel()
 
 
-class Elsewhere(Threads):
+class RemoteWorkers(Threads):
     """Starts the threads of a pool that runs its tasks on a cluster."""
 
     def __init__(
@@ -167,13 +167,13 @@ class Elsewhere(Threads):
         self._here = threading.local()
         self._attempts: dict[int, _Attempt] = {}
 
-    def _work(self, worker: int, desk: PoolDesk) -> None:
+    def _work(self, worker: int, channel: PoolWorkerChannel) -> None:
         # `_run` is called with nothing but the items, and must know its thread for `cancel`.
         self._here.worker = worker
-        super()._work(worker, desk)
+        super()._work(worker, channel)
 
     def batches(
-        self, function: Callable[..., Any], style: int
+        self, function: Callable[..., Any], style: CallStyle
     ) -> Callable[[list[Any]], list[tuple[bool, Any]]]:
         """Return the function that the pool's threads call with a batch of items.
 
@@ -196,25 +196,27 @@ class Elsewhere(Threads):
             attempt.cancel()
         return len(attempts)
 
-    def _run(self, definition: _Argument, style: int, items: list[Any]) -> list[tuple[bool, Any]]:
+    def _run(self, definition: _Argument, style: CallStyle, items: list[Any]) -> list[tuple[bool, Any]]:
         attempt = self._attempts[self._here.worker] = _Attempt()
         try:
             parcel = packed(self._dump, items)
             argument = _Argument(self._cluster, parcel, len(parcel[0]) + sum(map(len, parcel[1])))
-            return [_read(*told) for told in self._told(attempt, definition, style, argument)]
+            return [_read(*outcome) for outcome in self._submit(attempt, definition, style, argument)]
         except (Exception, CancelledError) as error:  # noqa: BLE001 - it belongs to the items
             return [(True, error)] * len(items)
         finally:
             del self._attempts[self._here.worker]
 
-    def _told(self, attempt: _Attempt, definition: _Argument, style: int, parcel: _Argument) -> list[Told]:
+    def _submit(
+        self, attempt: _Attempt, definition: _Argument, style: CallStyle, parcel: _Argument
+    ) -> list[EncodedOutcome]:
         for left in reversed(range(self._retries + 1)):
             task = self._cluster.submit(
                 run, self._id, self._initializer_there, definition.there(), style, parcel.there()
             )
             attempt.submitted(task)
             try:
-                told: list[Told] = task.result()
+                outcomes: list[EncodedOutcome] = task.result()
             except WorkerDiedError:
                 # The worker may have had the large arguments.
                 definition.send_again()
@@ -222,7 +224,7 @@ class Elsewhere(Threads):
                 if not left:
                     raise
             else:
-                return told
+                return outcomes
         raise AssertionError("the last attempt returns or raises")
 
     def stop(self) -> None:
@@ -237,12 +239,12 @@ class Elsewhere(Threads):
         self._cluster.close()
 
 
-def _read(failed: bool, told: Any) -> tuple[bool, Any]:
+def _read(failed: bool, encoded: Any) -> tuple[bool, Any]:
     """Return whether an item failed, and its value or its exception."""
     if failed:
-        return True, rebuilt(told, "an item")
+        return True, rebuild_error(encoded, "an item")
     try:
-        return False, opened(told)
+        return False, opened(encoded)
     except Exception as why:  # noqa: BLE001 - whatever a user's class raises
         error = TaskError(f"a result cannot be unpickled: {why!r}")
         error.__cause__ = why

@@ -12,10 +12,9 @@ from typing import Any
 
 from coterie._pool import cpus
 from coterie._pool.remote.clusters import Cluster
+from coterie._pool.remote.tasks import PREFIX
 from coterie.exceptions import ConfigError, UnavailableError, WorkerDiedError
 
-# The beginning of the names of tasks, by which `dask_plugin` knows them.
-PREFIX = "coterie-call"
 # Seconds that a cluster may take to answer, and to have a worker.
 _TIMEOUT = 20.0
 # Seconds that the workers of a new cluster on this machine may take to start.

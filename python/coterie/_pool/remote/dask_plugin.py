@@ -6,7 +6,7 @@ from typing import Any
 
 from distributed import Scheduler, SchedulerPlugin
 
-from coterie._pool.remote.dask import PREFIX
+from coterie._pool.remote.tasks import PREFIX
 
 
 class RunsOnce(SchedulerPlugin):  # type: ignore[misc] # Dask has no types here

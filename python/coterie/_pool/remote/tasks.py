@@ -8,14 +8,17 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from coterie._pool.functions import ONE, STAR, Dumper
+from coterie._pool.functions import ONE, STAR, CallStyle, Dumper
 from coterie._pool.worker import Codec
 
 #: A pickled object, with its large buffers beside the pickle.
 Parcel = tuple[bytes, list[bytearray]]
 #: The result of an item: whether it failed, and its pickled value, or its exception as `Codec.failure`
 #: encodes it.
-Told = tuple[bool, Any]
+EncodedOutcome = tuple[bool, Any]
+
+# The beginning of the names of Dask's tasks, by which `dask_plugin` knows them.
+PREFIX = "coterie-call"
 
 _lock = threading.Lock()
 # The ids of the pools whose initializer was called in this process.
@@ -35,7 +38,9 @@ def opened(parcel: Parcel) -> Any:
     return pickle.loads(parcel[0], buffers=parcel[1])
 
 
-def run(pool: str, initializer: bytes | None, definition: bytes, style: int, items: Parcel) -> list[Told]:
+def run(
+    pool: str, initializer: bytes | None, definition: bytes, style: CallStyle, items: Parcel
+) -> list[EncodedOutcome]:
     """Call a function with each item, and return the results.
 
     Before the first call for a pool in this process, the pool's initializer is called.
@@ -49,10 +54,10 @@ def run(pool: str, initializer: bytes | None, definition: bytes, style: int, ite
             except BaseException as error:  # noqa: BLE001 - whatever a user's function raises
                 return [(True, codec.failure(error))] * len(opened(items))
             _set_up.add(pool)
-    return [_told(codec, definition, style, item) for item in opened(items)]
+    return [_outcome(codec, definition, style, item) for item in opened(items)]
 
 
-def _told(codec: Codec, definition: bytes, style: int, item: Any) -> Told:
+def _outcome(codec: Codec, definition: bytes, style: CallStyle, item: Any) -> EncodedOutcome:
     try:
         # Inside the `try`, so that a function that cannot be unpickled fails its items and not the task.
         function = _loaded(definition)

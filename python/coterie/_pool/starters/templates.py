@@ -1,18 +1,9 @@
-"""The ways to start workers.
-
-- `ForkedTemplate`: workers are forked from a template process, which was itself forked from this process when
-  the pool was made, so they see all objects as they were then. `forks` says when that is possible.
-- `FreshTemplate`: workers are forked from a template that is a new interpreter and has only what it is sent.
-- `ByContext`: multiprocessing starts the workers (spawn, forkserver).
-- `Threads`: workers are threads of this process.
-- `Late`: one of the others, chosen with the pool's first call.
-"""
+"""Starts workers by forking them from a template process; `coterie._pool.template` is the other side."""
 
 from __future__ import annotations
 
 import abc
 import contextlib
-import gc
 import os
 import pickle
 import select
@@ -20,51 +11,20 @@ import signal
 import socket
 import sys
 import threading
-import time
 import warnings
 from collections import deque
-from collections.abc import Callable, Iterator
-from multiprocessing import process as processes, reduction, util
-from multiprocessing.context import BaseContext, set_spawning_popen
-from typing import Any, Protocol
+from multiprocessing import process as processes, util
+from multiprocessing.context import set_spawning_popen
+from typing import Any
 
-from coterie._coterie import PoolDesk, pool_await_end, pool_hold, pool_pin, pool_resume
+from coterie._coterie import pool_await_end
 from coterie._pool import forks, template
-from coterie._pool.functions import ImportedMain, InheritedMain, Main, dump_by_value, loads
+from coterie._pool.functions import InheritedMain, Main, dump_by_value
 from coterie._pool.relay import READY
 from coterie._pool.template import LEAVE, REAP, REPLY, REQUEST, START, UNKNOWN, Plan, Settings
-from coterie._pool.worker import Place, work
-
-Initializer = Callable[..., object] | None
 
 
-class Starter(Protocol):
-    """The interface through which a pool starts and ends workers."""
-
-    main: Main
-    # Whether the starter begins to start the first workers by itself, before `start` is called.
-    starts_early: bool
-
-    def start(self, worker: int) -> int:
-        """Start a worker, and return its process id; 0 for a thread."""
-
-    def reap(self, worker: int) -> int | None:
-        """Collect a worker that has ended, and return its exit code; None if unknown."""
-
-    def dismiss(self) -> None:
-        """Prepare for the end: all workers were told to end, and no more will be started."""
-
-    def members(self) -> list[Any]:
-        """Return the workers, as objects like `multiprocessing.Process`."""
-
-    def stop(self) -> None:
-        """Release everything that belongs to the workers, once all of them have ended."""
-
-    def leave(self) -> None:
-        """Close the descriptors that a forked child has inherited from its parent."""
-
-
-class Member:
+class WorkerProcess:
     """A worker process that a template forked."""
 
     def __init__(self, pid: int, name: str) -> None:
@@ -124,24 +84,19 @@ class _FirstWorkers:
 
     def poll(self) -> int:
         """Replace this entry by the workers: a child that returns a number is removed."""
-        self._template.members()
+        self._template.workers()
         return 0
 
 
 def _children() -> set[Any]:
     """Return the processes that `multiprocessing.active_children` looks through."""
-    found: set[Any] = processes._children  # type: ignore[attr-defined]
-    return found
+    children: set[Any] = processes._children  # type: ignore[attr-defined]
+    return children
 
 
 def _next_number() -> int:
     """Return the number that multiprocessing would give to the next child of this process."""
     return int(next(processes._process_counter))  # type: ignore[attr-defined]
-
-
-# Seconds to wait for the threads of pools to stop running Python code. A callback or a task of the user may
-# keep them busy for longer.
-_TIMEOUT = 0.2
 
 
 class _Template(abc.ABC):
@@ -157,7 +112,7 @@ class _Template(abc.ABC):
         self._connect()
         # Requests and replies carry no identifier, so only one thread at a time may use the channel.
         self._lock = threading.RLock()
-        self._members: dict[int, Member] = {}
+        self._workers: dict[int, WorkerProcess] = {}
         self._pid = 0
         # The template starts the first workers without a request. Their process ids arrive on the channel in
         # this order; each entry is the worker's index and its process number.
@@ -184,7 +139,7 @@ class _Template(abc.ABC):
             with contextlib.suppress(OSError):
                 os.waitpid(self._pid, 0)
             self._numbers.clear()
-            # The workers that are still running keep their places, so the new template starts none by itself.
+            # The workers that are still running keep their numbers, so the new template starts none by itself.
             self.starts_early = False
             self._connect()
             self._launch()
@@ -206,7 +161,7 @@ class _Template(abc.ABC):
             pid = self._begun.pop(worker, None)
             if pid is None:
                 number = _next_number()
-                pid = self._register_member(worker, number, self._ask(START, worker, number))
+                pid = self._register_worker(worker, number, self._ask(START, worker, number))
         # The template answers a failed fork with the negated errno.
         if pid < 0:
             raise OSError(-pid, f"a worker could not be forked: {os.strerror(-pid)}")
@@ -215,13 +170,15 @@ class _Template(abc.ABC):
     def _read_first_pid(self) -> None:
         """Read the process id of the next of the first workers."""
         worker, number = self._numbers.popleft()
-        self._begun[worker] = self._register_member(worker, number, self._hear())
+        self._begun[worker] = self._register_worker(worker, number, self._read_reply())
 
-    def _register_member(self, worker: int, number: int, pid: int) -> int:
+    def _register_worker(self, worker: int, number: int, pid: int) -> int:
         if pid > 0:
             identity = (*processes.current_process()._identity, number)
-            self._members[worker] = Member(pid, self._settings.names.format(":".join(map(str, identity))))
-            self._list(self._members[worker])
+            self._workers[worker] = WorkerProcess(
+                pid, self._settings.names.format(":".join(map(str, identity)))
+            )
+            self._list(self._workers[worker])
         return pid
 
     def _list(self, child: Any) -> None:
@@ -230,16 +187,16 @@ class _Template(abc.ABC):
 
     def reap(self, worker: int) -> int | None:
         with self._lock:
-            member = self._members[worker]
+            process = self._workers[worker]
             try:
-                status = self._ask(REAP, 0, member.pid)
+                status = self._ask(REAP, 0, process.pid)
             except OSError:
                 status = UNKNOWN
             # The status is lost if the worker's template has died. multiprocessing's forkserver reports 255
             # then, too.
-            member.exitcode = 255 if status == UNKNOWN else status
-            self._listed.discard(member)
-            _children().discard(member)
+            process.exitcode = 255 if status == UNKNOWN else status
+            self._listed.discard(process)
+            _children().discard(process)
             return None if status == UNKNOWN else status
 
     def dismiss(self) -> None:
@@ -254,12 +211,12 @@ class _Template(abc.ABC):
         # The process ids of the first workers come before the reply to this request.
         while self._numbers:
             self._read_first_pid()
-        # If the template has died, `_hear` says so.
+        # If the template has died, `_read_reply` says so.
         with contextlib.suppress(OSError):
             self._channel.sendall(REQUEST.pack(verb, worker, number))
-        return self._hear()
+        return self._read_reply()
 
-    def _hear(self) -> int:
+    def _read_reply(self) -> int:
         try:
             answer = self._channel.recv(REPLY.size, socket.MSG_WAITALL)
         except OSError:
@@ -268,12 +225,12 @@ class _Template(abc.ABC):
             raise ChildProcessError("the process from which workers are forked has ended")
         return int(REPLY.unpack(answer)[0])
 
-    def members(self) -> list[Any]:
+    def workers(self) -> list[Any]:
         with self._lock:
             with contextlib.suppress(OSError):
                 while self._numbers:
                     self._read_first_pid()
-            return [self._members[worker] for worker in sorted(self._members)]
+            return [self._workers[worker] for worker in sorted(self._workers)]
 
     def stop(self) -> None:
         with self._lock:
@@ -347,9 +304,9 @@ class ForkedTemplate(_Template):
 
     def _check(self, reports: int) -> None:
         """Wait for the first worker's report. If it cannot come, end all workers and raise an error."""
-        heard = b""
+        report = b""
 
-        def is_heard(seconds: float) -> bool:
+        def has_report(seconds: float) -> bool:
             return bool(select.select([reports], [], [], seconds)[0])
 
         def tasks() -> list[str]:
@@ -361,15 +318,15 @@ class ForkedTemplate(_Template):
             return [f"/proc/{self._pid}"]
 
         try:
-            if forks.goes_on(is_heard, tasks):
-                heard = os.read(reports, 1)
+            if forks.goes_on(has_report, tasks):
+                report = os.read(reports, 1)
         finally:
             os.close(reports)
-            if heard != READY:
+            if report != READY:
                 self._abandon()
-        if heard == _IMPORT:
+        if report == _IMPORT:
             raise forks.ImportStartedError
-        if heard != READY:
+        if report != READY:
             raise forks.StuckError
 
     def _abandon(self) -> None:
@@ -390,13 +347,13 @@ class FreshTemplate(_Template):
     """Workers are forked from a new interpreter, which has only what this process sends to it."""
 
     def __init__(self, settings: Settings) -> None:
-        super().__init__(settings._replace(place=settings.place.afar()))
+        super().__init__(settings._replace(environment=settings.environment.without_libraries()))
         self.main = Main()
         self._lent: list[int] = []
         self._launch()
 
     def _launch(self) -> None:
-        from multiprocessing import spawn  # noqa: PLC0415 - who forks does without
+        from multiprocessing import spawn  # noqa: PLC0415 - a pool that forks does not need it
 
         data, pipe = os.pipe()
         plan = self._plan()
@@ -441,7 +398,7 @@ class FreshTemplate(_Template):
     @staticmethod
     def DupFd(descriptor: int) -> Any:  # noqa: N802 - multiprocessing's name
         """Return the pickled form of a descriptor; multiprocessing's reducers call this."""
-        from multiprocessing import popen_spawn_posix  # noqa: PLC0415 - who forks does without
+        from multiprocessing import popen_spawn_posix  # noqa: PLC0415 - a pool that forks does not need it
 
         return popen_spawn_posix._DupFd(descriptor)
 
@@ -449,291 +406,3 @@ class FreshTemplate(_Template):
         """Have the child inherit a descriptor under the same number; multiprocessing's reducers call this."""
         self._lent.append(descriptor)
         return descriptor
-
-
-class _Inherited:
-    """A descriptor that multiprocessing passes to a child, where it is unpickled as its number."""
-
-    def __init__(self, descriptor: int) -> None:
-        self.descriptor = descriptor
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return _detached, (reduction.DupFd(self.descriptor),)
-
-
-def _detached(duplicate: Any) -> int:
-    return int(duplicate.detach())
-
-
-class _Begun:
-    """The initializer and its arguments, pickled by value where a new interpreter could not import them."""
-
-    def __init__(self, initializer: Initializer, initargs: tuple[Any, ...], main: Main) -> None:
-        self.initializer, self.initargs, self.main = initializer, initargs, main
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return loads, (dump_by_value((self.initializer, self.initargs), self.main),)
-
-
-def _work(
-    files: tuple[int, ...],
-    workers: int,
-    worker: int,
-    sentinel: int,
-    place: Place,
-    begun: tuple[Initializer, tuple[Any, ...]],
-) -> None:
-    work(files, workers, worker, sentinel, False, place, *begun)
-
-
-@contextlib.contextmanager
-def _importable_main() -> Iterator[None]:
-    """Hide a ``__main__.__file__`` that does not exist on disk, because a child would fail to import it.
-
-    A program that is read from the standard input has such a path.
-    """
-    main = sys.modules["__main__"]
-    file = getattr(main, "__file__", None)
-    if file is None or getattr(main, "__spec__", None) is not None or os.path.exists(file):  # noqa: PTH110 - a str
-        yield
-        return
-    del main.__file__
-    try:
-        yield
-    finally:
-        main.__file__ = file
-
-
-@contextlib.contextmanager
-def _allowed_children() -> Iterator[None]:
-    """Let a daemonic process have children.
-
-    multiprocessing forbids it, because they would outlive a process that is killed. Workers do not.
-    """
-    config: dict[str, Any] = processes.current_process()._config  # type: ignore[attr-defined]
-    daemon = config.get("daemon")
-    config["daemon"] = False
-    try:
-        yield
-    finally:
-        config["daemon"] = daemon
-
-
-class ByContext:
-    """Workers are processes that multiprocessing starts."""
-
-    starts_early = False
-
-    def __init__(
-        self,
-        context: BaseContext,
-        files: list[tuple[int, ...]],
-        place: Place,
-        initializer: Initializer,
-        initargs: tuple[Any, ...],
-    ) -> None:
-        self.main: Main = ImportedMain()
-        self._context: Any = context
-        self._files, self._place = files, place.afar()
-        # Blocking no signal only reads this thread's mask, which workers are to inherit.
-        self._mask = signal.pthread_sigmask(signal.SIG_BLOCK, [])
-        self._begun = _Begun(initializer, initargs, self.main)
-        self._sentinel, self._alive = os.pipe()
-        self._lock = threading.RLock()
-        self._members: dict[int, Any] = {}
-
-    def start(self, worker: int) -> int:
-        with self._lock:
-            arguments = (
-                tuple(map(_Inherited, self._files[worker])),
-                len(self._files),
-                worker,
-                _Inherited(self._sentinel),
-                self._place,
-                self._begun,
-            )
-            # A child inherits the signal mask of the thread that starts it. The pool's own thread, which may
-            # run this, blocks all signals.
-            # A Ctrl-C in the terminal must not end a worker that is about to begin.
-            mask = signal.pthread_sigmask(signal.SIG_SETMASK, {*self._mask, signal.SIGINT})
-            try:
-                with _importable_main(), _allowed_children():
-                    process = self._context.Process(target=_work, args=arguments)
-                    process.name = process.name.replace("Process", "PoolWorker")
-                    process.start()
-            except (ConnectionError, EOFError) as error:
-                # Recent Pythons import the script in the fork server already.
-                error.add_note(
-                    "a worker ended before it could work: is the pool opened under `if __name__ == '__main__':`?"
-                )
-                raise
-            finally:
-                signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-            self._members[worker] = process
-            return int(process.pid)
-
-    def reap(self, worker: int) -> int | None:
-        with self._lock:
-            process = self._members[worker]
-            process.join()
-            return None if process.exitcode is None else int(process.exitcode)
-
-    def dismiss(self) -> None:
-        pass
-
-    def members(self) -> list[Any]:
-        with self._lock:
-            return [self._members[worker] for worker in sorted(self._members)]
-
-    def stop(self) -> None:
-        for process in self.members():
-            process.join()
-        self.leave()
-
-    def leave(self) -> None:
-        if self._alive >= 0:
-            os.close(self._alive)
-            os.close(self._sentinel)
-            self._alive = -1
-
-
-class Late:
-    """Workers start with the pool's first call, so that they have the functions that were defined until then.
-
-    The `reserve` is a template that was forked when the pool was made, for the case that this process cannot be forked
-    any more when the first call comes.
-    """
-
-    def __init__(self, choose: Callable[[], Starter], reserve: Starter | None) -> None:
-        self._choose, self._reserve = choose, reserve
-        # The starter that is used since the first call.
-        self.chosen: Starter | None = None
-
-    @property
-    def has_begun(self) -> bool:
-        """Whether the first call has come."""
-        return self.chosen is not None
-
-    @property
-    def main(self) -> Main:
-        """Which functions and classes of this process's ``__main__`` workers can find by name."""
-        return Main() if self.chosen is None else self.chosen.main
-
-    def begin(self) -> Starter:
-        """Return the starter to use from now on."""
-        if self._reserve is not None and forks.obstacle() is None:
-            # First of all: the process that is forked next would keep the reserve from noticing its end.
-            self._reserve.stop()
-            self._reserve = None
-        self.chosen = self._reserve or self._choose()
-        return self.chosen
-
-    def members(self) -> list[Any]:
-        """Return the workers."""
-        return [] if self.chosen is None else self.chosen.members()
-
-    def stop(self) -> None:
-        """Release everything that belongs to the workers, once all of them have ended."""
-        starter = self.chosen or self._reserve
-        if starter is not None:
-            starter.stop()
-
-    def leave(self) -> None:
-        """Close the descriptors that a forked child has inherited from its parent."""
-        starter = self.chosen or self._reserve
-        if starter is not None:
-            starter.leave()
-
-
-class Threads:
-    """Workers are threads of this process."""
-
-    main = Main()
-    starts_early = False
-
-    def __init__(self, initializer: Initializer, initargs: tuple[Any, ...], name: str) -> None:
-        self._initializer, self._initargs, self._name = initializer, initargs, name
-        self._members: dict[int, threading.Thread] = {}
-        self._count = 0
-        self._lock = threading.RLock()
-        self.core: Any = None
-
-    def start(self, worker: int) -> int:
-        with self._lock:
-            self._count += 1
-            desk = self.core.desk(worker)
-            name = f"{self._name}-{self._count}"
-            # A daemon, so that a task that never ends cannot keep the interpreter from exiting.
-            thread = threading.Thread(target=self._work, args=(worker, desk), name=name, daemon=True)
-            self._members[worker] = thread
-            thread.start()
-            return 0
-
-    def _work(self, worker: int, desk: PoolDesk) -> None:
-        try:
-            if self._initializer is not None:
-                self._initializer(*self._initargs)
-        except BaseException as error:  # noqa: BLE001 - it is told to whoever waits for a result
-            self.core.fail(error)
-        else:
-            desk.run(_NoCodec)
-        finally:
-            self.core.left(worker)
-
-    def reap(self, worker: int) -> int | None:  # noqa: ARG002 - a thread ends in one way
-        return 0
-
-    def dismiss(self) -> None:
-        pass
-
-    def members(self) -> list[Any]:
-        with self._lock:
-            return [self._members[worker] for worker in sorted(self._members)]
-
-    def stop(self) -> None:
-        for thread in self.members():
-            thread.join()
-
-    def dismiss_idle(self) -> None:
-        """Wait for the idle threads to end. A thread that runs a task ends by itself after the task."""
-        end = time.monotonic() + _TIMEOUT
-        for thread in self.members():
-            if thread is not threading.current_thread():
-                thread.join(max(0.0, end - time.monotonic()))
-
-    def leave(self) -> None:
-        self._members.clear()
-
-
-class _NoCodec:
-    """The codec of worker threads, which share objects with the pool instead of pickling them."""
-
-    loads = dumps = None
-
-
-# Whether the garbage collector was on, for each fork that is under way.
-_collected: list[bool] = []
-
-
-def _before_fork() -> None:
-    # The garbage collector might find an old pool, whose end waits for the threads that are held here.
-    _collected.append(gc.isenabled())
-    gc.disable()
-    pool_hold(_TIMEOUT)
-    # After the hold, so that the pools' threads make no further views of shared memory before the fork.
-    pool_pin()
-
-
-def _after_fork(*, child: bool = False) -> None:
-    pool_resume(child)
-    if _collected.pop():
-        gc.enable()
-
-
-# At every fork, by this package or by the user's program: no thread of a pool may hold one of Python's locks
-# at that moment, because the lock would stay taken in the child.
-os.register_at_fork(
-    before=_before_fork,
-    after_in_parent=_after_fork,
-    after_in_child=lambda: _after_fork(child=True),
-)

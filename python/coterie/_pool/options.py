@@ -1,0 +1,67 @@
+"""Checks the options of a pool, before any worker is started."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Mapping
+from types import SimpleNamespace
+from typing import Any
+
+from coterie._pool import cpus
+from coterie.exceptions import ConfigError
+
+# Upper bound of settings in bytes or threads: more than any machine has.
+_SANE = 1 << 47
+_SIZES = ("retries", "memory_limit", "blas_threads")
+
+
+def _has(method: str) -> Callable[[object], bool]:
+    return lambda value: hasattr(value, method)
+
+
+def _is_positive_int(value: Any) -> bool:
+    return isinstance(value, int) and value > 0
+
+
+def _is_bool_or_callable(value: Any) -> bool:
+    return isinstance(value, bool) or callable(value)
+
+
+# What each setting must be, unless it is None, and the error otherwise. Those of multiprocessing keep its errors.
+_RULES: tuple[tuple[str, Callable[[Any], bool], type[Exception], str], ...] = (
+    *((name, _has("__index__"), ConfigError, "an int") for name in ("processes", "seed", *_SIZES)),
+    ("task_timeout", _has("__float__"), ConfigError, "a number of seconds"),
+    ("task_timeout", lambda value: value > 0, ConfigError, "positive"),
+    ("context", _has("get_start_method"), ConfigError, "one like multiprocessing.get_context('spawn')"),
+    ("progress", _is_bool_or_callable, ConfigError, "a bool or a function"),
+    ("backend", lambda value: value in ("process", "thread"), ConfigError, "'process' or 'thread'"),
+    *((name, lambda value: 0 <= value < _SANE, ConfigError, "0 or more") for name in _SIZES),
+    ("processes", lambda value: value >= 1, ValueError, "Number of processes must be at least 1"),
+    ("maxtasksperchild", _is_positive_int, ValueError, "maxtasksperchild must be a positive int or None"),
+    ("initializer", callable, TypeError, "initializer must be a callable"),
+)
+# Settings that threads, and workers on a cluster, do not have.
+_NOT_FOR_THREADS = {"task_timeout": "a thread cannot be ended", "seed": "threads share one random generator"}
+_NOT_FOR_CLUSTERS = ("backend", "context", "maxtasksperchild", "task_timeout", "memory_limit", "blas_threads")
+
+
+def checked(given: Mapping[str, Any]) -> SimpleNamespace:
+    """Return the arguments of `Pool` as attributes, or raise the error of the first one that is wrong."""
+    for name, is_right, error, what in _RULES:
+        if given[name] is not None and not is_right(given[name]):
+            raise error(f"{name} must be {what}, not {given[name]!r}" if error is ConfigError else what)
+    for name, why in _NOT_FOR_THREADS.items() if given["backend"] == "thread" else ():
+        if given[name] is not None:
+            raise ConfigError(f"{name} needs processes: {why}")
+    for name in _NOT_FOR_CLUSTERS if given["engine"] is not None else ():
+        if given[name] not in (None, "process"):
+            raise ConfigError(f"{name} is for workers on this machine; it cannot be combined with engine=")
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is not None and any(map(monkey.is_module_patched, ("threading", "socket"))):
+        raise ConfigError(
+            "pools do not work after gevent's monkey.patch_all(): use concurrent.futures.ProcessPoolExecutor there, or a "
+            "server with threads, like gunicorn -k gthread"
+        )
+    cpus.check_depth()
+    # Without the pool itself, which its options must not keep alive.
+    return SimpleNamespace(**{name: value for name, value in given.items() if name != "self"})

@@ -1,0 +1,355 @@
+"""A running pool: starts its workers, defines the functions that they call, and interrupts them."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+import weakref
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Mapping
+from multiprocessing import util
+from multiprocessing.reduction import ForkingPickler
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, Protocol, cast
+
+from coterie._coterie import PoolCore, PoolFunction, PoolJob
+from coterie._pool import cpus, forks, shutdown
+from coterie._pool.chunks import Chunks, is_constant
+from coterie._pool.functions import CALL, ONE, CallStyle, InContext, is_importable
+from coterie._pool.host import Host
+from coterie._pool.method import chosen_method
+from coterie._pool.relay import Begin, Relay
+from coterie._pool.results import Calls, IMapIterator, batches
+from coterie._pool.starters import Late, Starter
+from coterie._pool.starters.choice import choose_starter
+from coterie._pool.starters.threads import Threads
+from coterie._pool.worker import WorkerEnvironment, rebuild_error
+from coterie.exceptions import ConfigError, StoppedError, TaskError, WorkerDiedError
+
+if TYPE_CHECKING:
+    # Imported only where they are used: they take longer to load than a worker takes to start.
+    from coterie._pool.remote.clusters import RemoteWorkers
+    from coterie._pool.seeds import Seeds
+
+# How many recently used functions stay defined in the workers, so that repeated single calls need not resend
+# them.
+_FUNCTIONS_MAX = 256
+# Seconds that an interrupted task has to end before its worker is killed.
+_GRACE = 1.0
+
+
+class Listener(Protocol):
+    """An object that the pool's thread notifies when results of a job are available, or no more will come."""
+
+    def _notify(self, runtime: Runtime) -> None: ...
+
+
+class Runtime:
+    """The core and the workers of a pool. `Pool`, its results, `Executor` and `aio.Pool` work through it.
+
+    With `is_late` the workers start when `begin` is called.
+    """
+
+    def __init__(self, pool: object, options: SimpleNamespace, *, is_late: bool) -> None:
+        processes, name, engine = options.processes, options.name, options.engine
+        initializer, initargs = options.initializer, tuple(options.initargs)
+        # Weak, because the pool has the runtime. Unfinished results refer to both.
+        self.pool = weakref.ref(pool)
+        self.cluster: RemoteWorkers | None = None
+        if engine is not None:
+            from coterie._pool.remote.clusters import RemoteWorkers  # noqa: PLC0415 - few need one
+
+            self.cluster = RemoteWorkers(engine, processes, options.retries, initializer, initargs, name)
+            processes = self.cluster.size
+        processes = processes or cpus.available()
+        self._seeds: Seeds | None = None
+        if options.seed is not None:
+            from coterie._pool.seeds import Seeds  # noqa: PLC0415 - see TYPE_CHECKING
+
+            self._seeds = Seeds(options.seed)
+        self.owner = os.getpid()
+        self.processes: int = processes
+        self.progress, self.name = options.progress or False, name
+        self._functions: OrderedDict[tuple[Any, CallStyle], PoolFunction] = OrderedDict()
+        self._lock = threading.RLock()
+        # By the number of the job.
+        self.listeners: dict[int, Listener] = {}
+        self.lazy_maps: weakref.WeakSet[IMapIterator[Any]] = weakref.WeakSet()
+        # For a cluster, each thread of this process submits a task and waits for it.
+        threads = options.backend == "thread" or engine is not None
+        self.relay: Relay | None = None
+        # A weak reference: the core's threads keep the host alive, and a pool that is dropped must still be
+        # collected.
+        host = Host(weakref.ref(self))
+        self.core = PoolCore(
+            host,
+            processes,
+            retries=options.retries,
+            task_timeout=options.task_timeout,
+            tasks_max=options.maxtasksperchild,
+            threads=threads,
+            memory_limit=options.memory_limit,
+        )
+        # The single calls whose results are fetched one by one, and those with callbacks, from the first one on.
+        self.calls = self.core.open_calls(False)
+        self.observed_calls: Calls | None = None
+        if threads:
+            workers = self.cluster or Threads(initializer, initargs, name or "CoteriePoolThread")
+            workers.core = self.core
+            starter: Starter | Late = Late(lambda: workers, None) if is_late else workers
+        else:
+            relay = self.relay = Relay() if options.logs else None
+            files = [tuple(self.core.files(worker)) for worker in range(processes)]
+
+            def choose(*, is_reserve: bool = False) -> Starter:
+                environment = WorkerEnvironment.of_children(processes, options.blas_threads)
+                begin = Begin(relay, initializer)
+                return choose_starter(
+                    options.context, files, environment, begin, initargs, name, is_reserve=is_reserve
+                )
+
+            if is_late:
+                # Native threads may forbid a fork by the time of the first call, so a template is forked now.
+                needs_reserve = chosen_method(options.context) is None and forks.is_alone()
+                starter = Late(choose, choose(is_reserve=True) if needs_reserve else None)
+            else:
+                starter = choose()
+        self._host, self.starter, self.threads, self.copies = host, starter, threads, host.copies
+        # As in multiprocessing, with the same priority: it runs once, on `terminate`, when the pool is
+        # collected, or at exit. Its arguments must not refer to the pool or its runtime.
+        # Since Python 3.15, the garbage collector clears a reference before finalizers run only if it has a callback.
+        parts = (weakref.ref(self, id), self.core, starter, self.owner, self.relay)
+        self._is_terminated = False
+        self.finalizer = util.Finalize(self, shutdown.end, args=parts, exitpriority=15)
+        if not isinstance(starter, Late):
+            self._start_workers(starter)
+        # Only now, or the template that was just forked would have closed these descriptors.
+        shutdown.open_pools.add((starter, self.relay))
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether the workers were started."""
+        return not isinstance(self.starter, Late) or self.starter.has_begun
+
+    def begin(self) -> None:
+        """Start the workers, if they start with the first call and this is it."""
+        starter = self.starter
+        if not isinstance(starter, Late) or starter.has_begun:
+            return
+        with self._lock:
+            # Checked again, because another thread may have made the first call meanwhile.
+            if not starter.has_begun:
+                # The workers need what other children of this process close.
+                shutdown.open_pools.discard((starter, self.relay))
+                self._start_workers(starter.begin())
+                shutdown.open_pools.add((starter, self.relay))
+
+    def _start_workers(self, starter: Starter) -> None:
+        self._host.begin(starter)
+        self.dumps = self._host.dumps
+        try:
+            # Some starters have begun to start their first workers already: the pool only waits for those.
+            (self.core.expect if starter.starts_early else self.core.populate)()
+        except BaseException:
+            # Some workers may have started. Only the core's threads end them, so those must run too.
+            self.core.terminate()
+            self.core.watch()
+            self.finalizer()
+            raise
+        self.core.watch()
+        if self.relay is not None:
+            self.relay.listen()
+
+    def terminate(self) -> None:
+        """End all workers at once."""
+        self._is_terminated = True
+        self.finalizer()
+
+    def join(self) -> None:
+        """Wait until all workers have ended, and release what belongs to them."""
+        self.core.wait_stopped()
+        self.core.join_threads()
+        self.starter.stop()
+        if self.relay is not None:
+            self.relay.stop()
+        shutdown.open_pools.discard((self.starter, self.relay))
+        # Nothing is left for the finalizer to end.
+        self.finalizer.cancel()
+
+    def shared_copy(self, view: memoryview) -> memoryview:
+        """Return a read-only copy of bytes, which workers read in place."""
+        if self.cluster is not None:
+            raise ConfigError(
+                "workers on a cluster cannot share this machine's memory: pass the array to each call"
+            )
+        if self.threads:
+            return memoryview(bytes(view))
+        placed = self.core.place(view)
+        if placed is None:
+            raise MemoryError(
+                f"the pool's shared memory has no room for {view.nbytes} bytes: delete shared objects, or set a larger memory_limit"
+            )
+        return placed
+
+    def chunks(
+        self,
+        func: Callable[..., Any],
+        style: CallStyle,
+        items: Iterable[Any],
+        size: int,
+        *,
+        fails_once: bool = False,
+    ) -> Chunks | None:
+        """Return how the items of a map share objects; None if they do not."""
+        if self.threads or size <= 1:
+            return None
+        chunks = Chunks(self.dumps, self.core.define, func, style, size, fails_once=fails_once)
+        # The numbers of a range share nothing, so only the function could keep a chunk together.
+        return chunks if chunks.is_always or type(items) is not range else None
+
+    def function_of_map(
+        self, func: Callable[..., Any], style: CallStyle, size: int, *, fails_once: bool = False
+    ) -> PoolFunction:
+        """Do the same as `_function`. If each item is a chunk, none sees what others have changed in the function."""
+        is_fresh = size <= 1 and not self.threads and not is_constant(func, self.starter.main)
+        return self._function(func, style, is_fresh=is_fresh, fails_once=fails_once)
+
+    def _function(
+        self, func: Callable[..., Any], style: CallStyle, *, is_fresh: bool = False, fails_once: bool = False
+    ) -> PoolFunction:
+        """Define a function that tasks call.
+
+        With `is_fresh` the function is loaded for each call, unless it is found by name. With `fails_once` it belongs
+        to a map, which raises only one failure.
+        """
+        core = self.core
+        if self.cluster is not None:
+            return core.define(ONE, self.cluster.batches(func, style))
+        if self.threads:
+            return core.define(style, InContext(func), fails_once=fails_once)
+        if not is_importable(func, self.starter.main):
+            return core.define(style, *self.dumps.function(func), is_fresh=is_fresh, fails_once=fails_once)
+        if fails_once:
+            # Workers repeat the first failure of such a definition, so no other map may use it.
+            return core.define(style, _by_name(func), fails_once=True)
+        return self._cached_function(func, style, _by_name)
+
+    def _cached_function(
+        self, func: Callable[..., Any], style: CallStyle, definition: Callable[[Callable[..., Any]], Any]
+    ) -> PoolFunction:
+        """Do the same as `_function`, but keep the function defined: it is likely to be called again."""
+        with self._lock:
+            function = self._functions.get((func, style))
+            if function is None:
+                function = self._functions[func, style] = self.core.define(style, definition(func))
+                if len(self._functions) > _FUNCTIONS_MAX:
+                    # Unfinished calls keep their function defined, so this is safe at any time.
+                    self._functions.popitem(last=False)
+            return function
+
+    def spread(self, items: Iterable[Any], chunksize: int) -> tuple[Iterable[Any], int]:
+        """Return the tasks to hand out, and the number of items in each: for a cluster a task is a chunk."""
+        if self.cluster is None:
+            return items, 1
+        return batches(items, max(1, chunksize)), max(1, chunksize)
+
+    def with_seeds(
+        self, func: Callable[..., Any], style: CallStyle, items: Iterable[Any]
+    ) -> tuple[Callable[..., Any], CallStyle, Iterable[Any]]:
+        """With a seed, wrap `func` so that it seeds the random generators, and number the items."""
+        if self._seeds is None:
+            return func, style, items
+        return self._seeds.of(func, style), ONE, enumerate(items)
+
+    def prepare(
+        self, func: Callable[..., Any], args: Iterable[Any], kwds: Mapping[str, Any]
+    ) -> tuple[PoolFunction, Any]:
+        """Return a single call's function, and the call's item."""
+        args, kwds = tuple(args), dict(kwds)
+        if self.cluster is not None:
+            if self._seeds is not None:
+                func, args, kwds = self._seeds.of(func, CALL), ((0, (args, kwds)),), {}
+            remote: tuple[Any, ...] = (self.cluster.call, (func, args, kwds), {})
+            return self._cached_function(_call, ONE, lambda call: call), remote
+        if self.threads:
+            # The function is sent along with its arguments, so that nothing refers to it after the call.
+            return self._cached_function(_call, ONE, lambda call: call), (InContext(func), args, kwds)
+        # A single positional argument is sent as it is, which saves pickling a pair.
+        style, item = (ONE, args[0]) if len(args) == 1 and not kwds else (CALL, (args, kwds))
+        if self._seeds is not None:
+            func, style, item = self._seeds.of(func, style), ONE, (0, item)
+        return self._function(func, style, is_fresh=True), item
+
+    def observe_calls(self) -> Calls:
+        """Return the single calls with callbacks, whose job is opened with the first of them."""
+        with self._lock:
+            self.observed_calls = self.observed_calls or Calls(self)
+            return self.observed_calls
+
+    def interrupt(self, job: PoolJob, item: int | None) -> None:
+        """End a job, or one single call: stop its running tasks within a second, and never start the others.
+
+        Another Ctrl-C stops the running tasks at once.
+        """
+        # A call that has not begun needs no signal.
+        if item is not None and job.withdraw(item):
+            return
+        try:
+            # A task first gets KeyboardInterrupt, so that its `finally` blocks run. Only then is its worker
+            # killed.
+            if job.interrupt(item):
+                end = time.monotonic() + _GRACE
+                while job.runners(item) and time.monotonic() < end:
+                    time.sleep(0.005)
+        finally:
+            self.end_runners(job, item)
+
+    def end_runners(self, job: PoolJob, item: int | None) -> int:
+        """End the workers that run a job, or one single call, and return how many there were."""
+        if self.cluster is not None:
+            return self.cluster.cancel(job.runners(item))
+        return job.kill_runners(item)
+
+    def drop(self, job: PoolJob) -> None:
+        """Forget a job: its items that no worker has started, and its results."""
+        self.listeners.pop(job.id, None)
+        job.cancel()
+
+    def catch_up(self) -> None:
+        """Pass on the text that tasks have printed, before their results are used."""
+        if self.relay is not None:
+            self.relay.catch_up()
+
+    def is_alive(self) -> bool:
+        """Return whether results can still arrive."""
+        return not self.core.is_stopped() and not self._is_terminated and self.core.failure() is None
+
+    def termination_error(self) -> BaseException:
+        """Return the error that says why a result will never arrive."""
+        failure = self.core.failure()
+        if self._is_terminated or failure is None:
+            return StoppedError("the pool was terminated before this was done")
+        kind, value = failure
+        if kind == "initializer":
+            return rebuild_error(value, "the pool's initializer")
+        if kind == "object":
+            return cast("BaseException", value)
+        if kind == "hopeless":
+            pid, signal = value
+            return WorkerDiedError(
+                "more than ten workers died within ten seconds and nothing was finished: the pool has given up",
+                pid=pid,
+                signal=signal or None,
+            )
+        return TaskError(f"the pool does not work: {value}")
+
+
+def _call(call: tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]) -> Any:
+    """Run a single call. Worker threads, and those that wait for a cluster, call this for each."""
+    function, args, kwds = call
+    return function(*args, **kwds)
+
+
+def _by_name(function: Callable[..., Any]) -> bytes:
+    return bytes(ForkingPickler.dumps(function))

@@ -1,0 +1,80 @@
+"""Starts workers that are threads of this process."""
+
+from __future__ import annotations
+
+import threading
+import time
+from typing import Any
+
+from coterie._coterie import PoolWorkerChannel
+from coterie._pool.functions import Main
+from coterie._pool.starters import Initializer
+
+# Seconds to wait for idle threads to end.
+_TIMEOUT = 0.2
+
+
+class Threads:
+    """Workers are threads of this process."""
+
+    main = Main()
+    starts_early = False
+
+    def __init__(self, initializer: Initializer, initargs: tuple[Any, ...], name: str) -> None:
+        self._initializer, self._initargs, self._name = initializer, initargs, name
+        self._workers: dict[int, threading.Thread] = {}
+        self._count = 0
+        self._lock = threading.RLock()
+        self.core: Any = None
+
+    def start(self, worker: int) -> int:
+        with self._lock:
+            self._count += 1
+            channel = self.core.channel(worker)
+            name = f"{self._name}-{self._count}"
+            # A daemon, so that a task that never ends cannot keep the interpreter from exiting.
+            thread = threading.Thread(target=self._work, args=(worker, channel), name=name, daemon=True)
+            self._workers[worker] = thread
+            thread.start()
+            return 0
+
+    def _work(self, worker: int, channel: PoolWorkerChannel) -> None:
+        try:
+            if self._initializer is not None:
+                self._initializer(*self._initargs)
+        except BaseException as error:  # noqa: BLE001 - it is raised in the threads that wait for a result
+            self.core.fail(error)
+        else:
+            channel.run(_NoCodec)
+        finally:
+            self.core.left(worker)
+
+    def reap(self, worker: int) -> int | None:  # noqa: ARG002 - a thread ends in one way
+        return 0
+
+    def dismiss(self) -> None:
+        pass
+
+    def workers(self) -> list[Any]:
+        with self._lock:
+            return [self._workers[worker] for worker in sorted(self._workers)]
+
+    def stop(self) -> None:
+        for thread in self.workers():
+            thread.join()
+
+    def dismiss_idle(self) -> None:
+        """Wait for the idle threads to end. A thread that runs a task ends by itself after the task."""
+        end = time.monotonic() + _TIMEOUT
+        for thread in self.workers():
+            if thread is not threading.current_thread():
+                thread.join(max(0.0, end - time.monotonic()))
+
+    def leave(self) -> None:
+        self._workers.clear()
+
+
+class _NoCodec:
+    """The codec of worker threads, which share objects with the pool instead of pickling them."""
+
+    loads = dumps = None
