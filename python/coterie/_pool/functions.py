@@ -44,6 +44,14 @@ CALL: CallStyle = "call"
 _LOOK = 1 << 16
 
 
+def call_with(function: Callable[..., Any], style: CallStyle, item: Any) -> Any:
+    """Call a function with an item, as a worker does."""
+    if style == ONE:
+        return function(item)
+    args, kwds = (item, {}) if style == STAR else item
+    return function(*args, **kwds)
+
+
 class Main:
     """Which functions and classes of this process's ``__main__`` workers can find by name: here none."""
 

@@ -23,17 +23,13 @@ def _is_positive_int(value: Any) -> bool:
     return isinstance(value, int) and value > 0
 
 
-def _is_bool_or_callable(value: Any) -> bool:
-    return isinstance(value, bool) or callable(value)
-
-
 # What each setting must be, unless it is None, and the error otherwise. Those of multiprocessing keep its errors.
 _RULES: tuple[tuple[str, Callable[[Any], bool], type[Exception], str], ...] = (
     *((name, _has("__index__"), ConfigError, "an int") for name in ("processes", "seed", *_SIZES)),
     ("task_timeout", _has("__float__"), ConfigError, "a number of seconds"),
     ("task_timeout", lambda value: value > 0, ConfigError, "positive"),
     ("context", _has("get_start_method"), ConfigError, "one like multiprocessing.get_context('spawn')"),
-    ("progress", _is_bool_or_callable, ConfigError, "a bool or a function"),
+    ("progress", lambda value: type(value) is bool or callable(value), ConfigError, "a bool or a function"),
     ("backend", lambda value: value in ("process", "thread"), ConfigError, "'process' or 'thread'"),
     *((name, lambda value: 0 <= value < _SANE, ConfigError, "0 or more") for name in _SIZES),
     ("processes", lambda value: value >= 1, ValueError, "Number of processes must be at least 1"),

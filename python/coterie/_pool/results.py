@@ -13,13 +13,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from multiprocessing import TimeoutError as PoolTimeoutError
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, cast
 
-from coterie._coterie import PoolMap
-from coterie._pool import progress as bars
+from coterie._coterie import PoolFunction, PoolJob, PoolMap
 from coterie._pool.functions import ONE, CallStyle
-from coterie._pool.progress import INTERVAL, Bar
+from coterie._pool.progress import INTERVAL, Bar, bar as new_bar
 
 if TYPE_CHECKING:
-    from coterie._coterie import PoolFunction, PoolJob
     from coterie._pool.chunks import Chunks
     from coterie._pool.runtime import Runtime
 
@@ -134,8 +132,8 @@ class AsyncResult(abc.ABC, Generic[R]):
     def __init__(
         self,
         runtime: Runtime,
-        callback: Callable[[Any], object] | None,
-        error_callback: Callable[[BaseException], object] | None,
+        callback: Callable[[Any], object] | None = None,
+        error_callback: Callable[[BaseException], object] | None = None,
     ) -> None:
         self._runtime: Runtime | None = runtime
         self._pool = runtime.pool()  # as in multiprocessing, a result keeps its pool from being collected
@@ -283,15 +281,14 @@ class MapResult(AsyncResult[R]):
         if chunksize is None:
             # The default of multiprocessing: four chunks for each worker, rounded up.
             chunksize = -(-self._count // (4 * runtime.processes))
-        function = runtime.function_of_map(func, style, chunksize, fails_once=True)
+        function, chunks = runtime.define_map(func, style, items, chunksize, fails_once=True)
         is_observed = self._callback_done is not None
         # Results are taken as they arrive, because each has its slot in the list already.
         self._job = job = runtime.core.open_map(max(1, chunksize), False, is_observed)
-        chunks = runtime.chunks(func, style, items, chunksize, fails_once=True)
         items, self._of_each = runtime.spread(items, chunksize)
         items = items if isinstance(items, Sized) else list(items)
         self._is_list = isinstance(items, (list, tuple))
-        self._bar = bars.bar(runtime.progress, self._count, runtime.name)
+        self._bar = new_bar(runtime.progress, self._count, runtime.name)
         self._map = PoolMap(job, function, len(items), items if waits else None, chunks)
         if is_observed:
             # Before any item is handed out, so that no notice is missed.
@@ -376,13 +373,11 @@ def start_call(
     func: Callable[..., R],
     args: Iterable[Any],
     kwds: Mapping[str, Any],
-    callback: Any = None,
-    error_callback: Any = None,
-    *,
+    *callbacks: Any,
     waits: bool = False,
 ) -> CallResult[R]:
     """Hand out a single call. If the caller `waits` for the result, no other thread needs to watch for it."""
-    result: CallResult[R] = CallResult(runtime, callback, error_callback)
+    result: CallResult[R] = CallResult(runtime, *callbacks)
     try:
         # Without callbacks the caller fetches the result itself, and the pool's thread need not run Python.
         if result._callback_done is None:
@@ -401,14 +396,12 @@ def start_map(
     iterable: Iterable[Any],
     style: CallStyle,
     chunksize: int | None,
-    callback: Any = None,
-    error_callback: Any = None,
-    *,
+    *callbacks: Any,
     waits: bool = False,
 ) -> MapResult[list[Any]]:
     """Begin a map. If the caller `waits` for the result, the items are handed out during that wait."""
     items = iterable if isinstance(iterable, Sized) else list(iterable)
-    result: MapResult[list[Any]] = MapResult(runtime, callback, error_callback)
+    result: MapResult[list[Any]] = MapResult(runtime, *callbacks)
     try:
         opened = result._open(func, items, style, chunksize, waits=waits)
         if not waits:
@@ -503,14 +496,13 @@ class IMapIterator(Iterator[R]):
         if chunksize < 1:
             raise ValueError(f"Chunksize must be 1+, not {chunksize!r}")
         func, style, iterable = runtime.with_seeds(func, style, iterable)
-        self._function = runtime.function_of_map(func, style, chunksize)
+        self._function, self._chunks = runtime.define_map(func, style, iterable, chunksize, fails_once=False)
         self._job = runtime.core.open_map(chunksize, is_sorted, is_observed)
-        self._chunks = runtime.chunks(func, style, iterable, chunksize)
         total = len(iterable) if isinstance(iterable, Sized) else None
         # The number of items in each task of a cluster; 1 for workers on this machine.
         iterable, self._of_each = runtime.spread(iterable, chunksize)
         self._chunksize = chunksize if runtime.cluster is None else 1
-        self._bar = bars.bar(runtime.progress, total, runtime.name)
+        self._bar = new_bar(runtime.progress, total, runtime.name)
         self._runtime: Runtime | None = runtime
         self._pool = runtime.pool()  # as in `AsyncResult`
         # Whether items that were handed out are still run after this iterator is dropped.

@@ -168,12 +168,7 @@ class Runtime:
 
     def join(self) -> None:
         """Wait until all workers have ended, and release what belongs to them."""
-        self.core.wait_stopped()
-        self.core.join_threads()
-        self.starter.stop()
-        if self.relay is not None:
-            self.relay.stop()
-        shutdown.open_pools.discard((self.starter, self.relay))
+        shutdown.release(self.core, self.starter, self.relay, waits_for_tasks=True)
         # Nothing is left for the finalizer to end.
         self.finalizer.cancel()
 
@@ -192,28 +187,18 @@ class Runtime:
             )
         return placed
 
-    def chunks(
-        self,
-        func: Callable[..., Any],
-        style: CallStyle,
-        items: Iterable[Any],
-        size: int,
-        *,
-        fails_once: bool = False,
-    ) -> Chunks | None:
-        """Return how the items of a map share objects; None if they do not."""
+    def define_map(
+        self, func: Callable[..., Any], style: CallStyle, items: object, size: int, *, fails_once: bool
+    ) -> tuple[PoolFunction, Chunks | None]:
+        """Return the function of a map with chunks of `size`, and how its items share objects; None if they do not."""
+        # If each item is a chunk, none sees what others have changed in the function.
+        is_fresh = size <= 1 and not self.threads and not is_constant(func, self.starter.main)
+        function = self._function(func, style, is_fresh=is_fresh, fails_once=fails_once)
         if self.threads or size <= 1:
-            return None
+            return function, None
         chunks = Chunks(self.dumps, self.core.define, func, style, size, fails_once=fails_once)
         # The numbers of a range share nothing, so only the function could keep a chunk together.
-        return chunks if chunks.is_always or type(items) is not range else None
-
-    def function_of_map(
-        self, func: Callable[..., Any], style: CallStyle, size: int, *, fails_once: bool = False
-    ) -> PoolFunction:
-        """Do the same as `_function`. If each item is a chunk, none sees what others have changed in the function."""
-        is_fresh = size <= 1 and not self.threads and not is_constant(func, self.starter.main)
-        return self._function(func, style, is_fresh=is_fresh, fails_once=fails_once)
+        return function, chunks if chunks.is_always or type(items) is not range else None
 
     def _function(
         self, func: Callable[..., Any], style: CallStyle, *, is_fresh: bool = False, fails_once: bool = False

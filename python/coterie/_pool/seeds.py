@@ -9,7 +9,7 @@ import random
 from collections.abc import Callable
 from typing import Any
 
-from coterie._pool.functions import ONE, STAR, CallStyle
+from coterie._pool.functions import CallStyle, call_with
 
 
 class Seeds:
@@ -36,9 +36,4 @@ def _call_seeded(function: Callable[..., Any], style: CallStyle, call: str, numb
     else:
         words = [int.from_bytes(digest[offset : offset + 4], "little") for offset in range(0, 32, 4)]
         numpy.random.seed(words)  # noqa: NPY002 - the global one is what tasks draw from
-    if style == ONE:
-        return function(item)
-    if style == STAR:
-        return function(*item)
-    args, kwds = item
-    return function(*args, **kwds)
+    return call_with(function, style, item)

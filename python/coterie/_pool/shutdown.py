@@ -37,9 +37,9 @@ def end(
     ending.acquire()
     exit_wait = util.Finalize(None, ending.acquire, args=(True, _EXIT_TIMEOUT), exitpriority=-1)
 
-    def release() -> None:
+    def finish() -> None:
         try:
-            _release(core, starter, relay)
+            release(core, starter, relay, waits_for_tasks=False)
         finally:
             exit_wait.cancel()
             ending.release()
@@ -53,18 +53,18 @@ def end(
     while runtime() is None and not core.is_stopped():
         if time.monotonic() > deadline:
             # Not by `threading`, whose locks this thread may hold too.
-            _thread.start_new_thread(release, ())
+            _thread.start_new_thread(finish, ())
             return
         time.sleep(0.0005)
-    release()
+    finish()
 
 
-def _release(core: PoolCore, starter: Starter | Late, relay: Relay | None) -> None:
+def release(core: PoolCore, starter: Starter | Late, relay: Relay | None, *, waits_for_tasks: bool) -> None:
     """Wait until the workers have ended, then end the pool's threads and its template."""
     core.wait_stopped()
     core.join_threads()
     chosen = starter.chosen if isinstance(starter, Late) else starter
-    if isinstance(chosen, Threads):
+    if isinstance(chosen, Threads) and not waits_for_tasks:
         # A thread cannot be killed, and `stop` would wait for its task.
         chosen.dismiss_idle()
     else:

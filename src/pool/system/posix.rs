@@ -22,9 +22,10 @@ use rustix::shm;
 use super::darwin as own;
 #[cfg(target_os = "linux")]
 use super::linux as own;
-use super::{Mapping, Sleeper, WaitResult, duplicate, map_anywhere, now, physical_memory, poll, process_id};
+use super::{Mapping, Sleeper, WaitResult, duplicate, now, physical_memory, poll, process_id};
 use crate::base::time::Instant;
 
+pub(super) use super::map_anywhere as map;
 pub use own::{Process, ended, release};
 pub(super) use own::{keep_for_children, leave_out_of_children};
 
@@ -44,10 +45,6 @@ pub(super) fn memory_file() -> io::Result<OwnedFd> {
             Err(error) => return Err(error.into()),
         }
     }
-}
-
-pub(super) fn map(length: usize, file: Option<BorrowedFd<'_>>) -> io::Result<NonNull<u8>> {
-    map_anywhere(length, file)
 }
 
 pub(super) const fn expect_buffers(_memory: NonNull<u8>, _length: usize) {}

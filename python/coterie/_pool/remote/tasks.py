@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from coterie._pool.functions import ONE, STAR, CallStyle, Dumper
+from coterie._pool.functions import CallStyle, Dumper, call_with
 from coterie._pool.worker import Codec
 
 #: A pickled object, with its large buffers beside the pickle.
@@ -60,14 +60,7 @@ def run(
 def _outcome(codec: Codec, definition: bytes, style: CallStyle, item: Any) -> EncodedOutcome:
     try:
         # Inside the `try`, so that a function that cannot be unpickled fails its items and not the task.
-        function = _loaded(definition)
-        if style == ONE:
-            result = function(item)
-        elif style == STAR:
-            result = function(*item)
-        else:
-            args, kwds = item
-            result = function(*args, **kwds)
+        result = call_with(_loaded(definition), style, item)
     except BaseException as error:  # noqa: BLE001 - whatever a user's function raises
         return True, codec.failure(error)
     try:

@@ -37,7 +37,7 @@ def choose_starter(
     if method in ("spawn", "forkserver"):
         return ByContext(context, files, environment, initializer, initargs)
     process = context.Process
-    names = f"{name}-{{}}" if name else f"{process.__name__.reenvironment('Process', 'PoolWorker')}-{{}}"
+    names = f"{name}-{{}}" if name else f"{process.__name__.replace('Process', 'PoolWorker')}-{{}}"
     settings = Settings(files, environment, initializer, initargs, names, process)
     # A frozen program has no interpreter executable that could be started for a template.
     if method == "fork" or is_reserve or getattr(sys, "frozen", False):
