@@ -28,7 +28,6 @@ use std::any::Any;
 use std::io;
 use std::mem;
 use std::os::fd::{AsFd, RawFd};
-use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
@@ -195,7 +194,7 @@ impl PoolMemory {
     /// Returns the control words that all workers share.
     pub fn pool(&self) -> &PoolWords {
         // SAFETY: the first page holds the words, which are atomic, and zero is a value of each.
-        unsafe { self.mapping.at(0).cast().as_ref() }
+        unsafe { self.mapping.base().cast().as_ref() }
     }
 
     /// Returns whether a SIGINT that has arrived is meant for the item that the worker runs.
@@ -216,20 +215,21 @@ impl PoolMemory {
 
     #[inline]
     fn words(&self, worker: usize) -> &WorkerWords {
-        // SAFETY: as above, inside the mapping.
-        unsafe { self.address(worker, 0).cast().as_ref() }
+        // SAFETY: as above. `offset` checks that the worker's page is inside the mapping.
+        unsafe { self.mapping.base().add(self.offset(worker)).cast().as_ref() }
     }
 
     /// Returns the worker's ring of tasks and its ring of results.
     fn rings(&self, worker: usize) -> [ByteRing; 2] {
+        let starts = [PAGE, PAGE + RING].map(|start| self.mapping.at(self.offset(worker) + start));
         // SAFETY: inside the mapping, page-aligned; this worker's channel alone touches them.
-        [PAGE, PAGE + RING].map(|offset| unsafe { ByteRing::new(self.address(worker, offset), RING) })
+        starts.map(|start| unsafe { ByteRing::new(start, RING) })
     }
 
     #[inline]
-    fn address(&self, worker: usize, offset: usize) -> NonNull<u8> {
+    fn offset(&self, worker: usize) -> usize {
         assert!(worker < self.workers);
-        self.mapping.at(PAGE + worker * STRIDE + offset)
+        PAGE + worker * STRIDE
     }
 
     /// Returns the offset of the arena's granules, which begin at a huge-page boundary.

@@ -162,6 +162,12 @@ impl Mapping {
         }
     }
 
+    /// Returns the address of the first byte.
+    #[inline]
+    pub fn base(&self) -> NonNull<u8> {
+        self.base
+    }
+
     /// Returns the address of the byte at `offset`, which must be inside the mapping.
     #[inline]
     pub fn at(&self, offset: usize) -> NonNull<u8> {

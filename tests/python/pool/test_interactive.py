@@ -282,7 +282,7 @@ def test_in_a_notebook_tasks_use_locks_and_values_that_were_there_before_the_poo
     kernel.run(
         "import multiprocessing, threading\n"
         "lock, thread_lock, total = multiprocessing.Lock(), threading.Lock(), multiprocessing.Value('i', 0)\n"
-        "def begin(*shared):\n    global lock, total\n    lock, total = found"
+        "def begin(*shared):\n    global lock, total\n    lock, total = shared"
     )
     cell = """
 def work(x):

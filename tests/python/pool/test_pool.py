@@ -541,7 +541,7 @@ def test_results_are_dropped_with_their_last_reference(processes: Pool) -> None:
 
 
 def test_the_pool_prints_itself(processes: Pool) -> None:
-    assert repr(processes) == "<coterie._pool.pool.Pool state=RUN pool_size=2>"
+    assert repr(processes) == "<coterie.Pool state=RUN pool_size=2>"
     assert coterie.Pool is Pool
 
 
