@@ -16,8 +16,8 @@ from typing import Any
 
 import numpy as np
 
-from coterie.array._base import Array
-from coterie.array._blocks import call_blocks
+from coterie.array._core.base import Array
+from coterie.array._routines.blocks import call_blocks
 
 __all__ = ["imread"]
 
@@ -43,10 +43,10 @@ def imread(
     Examples
     --------
     >>> import numpy as np, tempfile
-    >>> with tempfile.TemporaryDirectory() as folder:
+    >>> with tempfile.TemporaryDirectory() as directory:
     ...     for number in range(3):
-    ...         np.save(f"{folder}/{number}.npy", np.full((2, 2), number))
-    ...     da.image.imread(f"{folder}/*.npy", imread=np.load).sum(axis=(1, 2)).compute()
+    ...         np.save(f"{directory}/{number}.npy", np.full((2, 2), number))
+    ...     da.image.imread(f"{directory}/*.npy", imread=np.load).sum(axis=(1, 2)).compute()
     array([0, 4, 8])
     """
     names = sorted(glob.glob(filename))  # noqa: PTH207 - patterns of dask's programs may be absolute
@@ -55,8 +55,8 @@ def imread(
     read = import_module("skimage.io").imread if imread is None else imread  # the default needs scikit-image
 
     def image(name: str) -> Any:
-        found = np.asarray(read(name))
-        return found if preprocess is None else np.asarray(preprocess(found))
+        pixels = np.asarray(read(name))
+        return pixels if preprocess is None else np.asarray(preprocess(pixels))
 
     def call(block: tuple[int, ...], _blocks: Any, /) -> Any:
         return image(names[block[0]])[None]

@@ -19,11 +19,13 @@ from typing import Any, NamedTuple
 import numpy as np
 from scipy import special  # type: ignore[import-untyped]
 
-from coterie.array import _elementwise as elementwise, _reductions as reductions, _running as running
-from coterie.array._base import Array
-from coterie.array._deferred import defer, is_deferred, is_masked, refuse_mask
-from coterie.array._elementwise import asarray, where
-from coterie.array._shapes import broadcast_arrays, stack
+from coterie.array._core import running
+from coterie.array._core.base import Array, is_unresolved
+from coterie.array._core.dispatch import dispatch
+from coterie.array._core.masks import unmasked
+from coterie.array._routines import elementwise, reductions
+from coterie.array._routines.elementwise import asarray, where
+from coterie.array._routines.shapes import broadcast_arrays, stack
 
 __all__ = [
     "TestResult", "chisquare", "f_oneway", "kurtosis", "kurtosistest", "moment", "normaltest",
@@ -52,14 +54,12 @@ class TestResult(NamedTuple):
 
 
 class _Sample:
-    """The observations along an axis. What is found of them keeps that axis, and has double precision."""
+    """The observations along an axis. Their statistics keep that axis, and have double precision."""
 
     def __init__(self, a: Any, axis: Any, nan_policy: str, keepdims: bool) -> None:
         if nan_policy not in ("propagate", "omit", "raise"):
             raise ValueError(f"nan_policy must be 'propagate', 'omit' or 'raise', not {nan_policy!r}")
-        a = asarray(a)
-        if is_masked(a):
-            raise refuse_mask()
+        a = unmasked(asarray(a))
         self.dtype: Any = a.dtype if a.dtype.kind == "f" else np.dtype(float)
         # Axes count from the end, so that they stay the same when a result is broadcast.
         self.axes = tuple(one - a.ndim for one in reductions.axes_of(axis, a.ndim))
@@ -84,17 +84,17 @@ class _Sample:
         is_constant = spread <= (np.finfo(self.dtype).eps * self.mean) ** 2
         return where(is_constant, np.nan, self.moment(order) / spread ** (order / 2))
 
-    def result(self, found: Any, *others: _Sample) -> Array:
-        """Give what was found the dtype and the axes that the caller expects."""
-        found = found.astype(np.result_type(self.dtype, *(one.dtype for one in others)))
-        return found if self._keepdims else found.squeeze(self.axes)
+    def result(self, statistic: Any, *others: _Sample) -> Array:
+        """Give a statistic the dtype and the axes that the caller expects."""
+        statistic = statistic.astype(np.result_type(self.dtype, *(one.dtype for one in others)))
+        return statistic if self._keepdims else statistic.squeeze(self.axes)
 
     def test(self, statistic: Any, pvalue: Any, *others: _Sample) -> TestResult:
         return TestResult(self.result(statistic, *others), self.result(pvalue, *others))
 
 
 def _checked(x: Array, good: Array, message: str) -> Array:
-    return defer(_checked, x, good, message) if is_deferred(x) else reductions._checked(x, good, message)
+    return dispatch(_checked, x, good, message) if is_unresolved(x) else reductions._checked(x, good, message)
 
 
 def _samples(arrays: Any, axis: Any, nan_policy: str, keepdims: bool) -> list[_Sample]:
@@ -140,11 +140,11 @@ def moment(
         raise ValueError(f"order must be an integer or a list of integers, not {orders}")
     sample = _Sample(a, axis, nan_policy, keepdims)
     # The first central moment is zero by definition, without rounding errors.
-    found = [
+    moments = [
         sample.result(sample.mean * 0 if one == 1 and center is None else sample.moment(int(one), center))
         for one in orders.flat
     ]
-    return stack(found) if orders.ndim else found[0]
+    return stack(moments) if orders.ndim else moments[0]
 
 
 def skew(
@@ -156,8 +156,8 @@ def skew(
     np.float64(0.0)
     """
     sample = _Sample(a, axis, nan_policy, keepdims)
-    found, n = sample.standardized(3), sample.count
-    return sample.result(found if bias else where(n > 2, found * (n * (n - 1)) ** 0.5 / (n - 2), found))
+    biased, n = sample.standardized(3), sample.count
+    return sample.result(biased if bias else where(n > 2, biased * (n * (n - 1)) ** 0.5 / (n - 2), biased))
 
 
 def kurtosis(

@@ -14,10 +14,13 @@ import numpy as np
 
 from coterie._base.sizes import parse_bytes
 from coterie._coterie import array_part, array_steps
-from coterie.array import Array, _calls, _chunks, compute, from_array
-from coterie.array._deferred import Filtered, is_deferred, node
-from coterie.array._elsewhere import _task, _work
-from coterie.array._products import one_thread
+from coterie.array import Array, compute, from_array
+from coterie.array._core import calls, chunking
+from coterie.array._core.base import is_unresolved
+from coterie.array._core.calls import node
+from coterie.array._core.remote import _task, _work
+from coterie.array._core.selection import selection_of
+from coterie.array._routines.products import one_thread
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
@@ -38,12 +41,12 @@ def known(array: Any) -> Any:
         return array
     if array.dtype.hasobject:
         return np.asarray(array)
-    later = array._deferred  # noqa: SLF001 - so that the rows that a mask selects need not be in memory
-    if isinstance(later, Filtered) and not is_deferred([later.values, later.mask]):
-        places = np.flatnonzero(later.mask.compute())
-        counts = np.diff(np.searchsorted(places, _chunks.cuts(later.mask.chunks[0])))
+    selection = selection_of(array)  # so that the rows that a mask selects need not be in memory
+    if selection is not None and not is_unresolved([selection.values, selection.mask]):
+        indices = np.flatnonzero(selection.mask.compute())
+        counts = np.diff(np.searchsorted(indices, chunking.cuts(selection.mask.chunks[0])))
         # The rows keep the chunks that they come from, without the empty ones.
-        return later.values[places].rechunk({0: tuple(counts[counts > 0].tolist()) or (0,)})
+        return selection.values[indices].rechunk({0: tuple(counts[counts > 0].tolist()) or (0,)})
     return array.copy().compute_chunk_sizes() if math.isnan(array.size) else array
 
 
@@ -101,7 +104,7 @@ class Rows:
 
             engine = self._engine
             self._pool = engine if isinstance(engine, Pool) else self._open.enter_context(Pool(engine=engine))
-        # Blocks run on all processors, so the products in them need one thread each.
+        # Blocks run on all CPUs, so the products in them need one thread each.
         self._open.enter_context(one_thread)
         return self
 
@@ -124,15 +127,15 @@ class Rows:
         """
         step = max(_IN_CACHE // self._bytes, least, 1)
         call = functools.partial(_in_steps, function, merge, state, self._is_given, step)
-        found = _Joined(merge)
+        joined = _Joined(merge)
         if self._pool is not None:
             for number, one in enumerate(self._pool.imap(functools.partial(_on_worker, call), self._tasks())):
-                found.add(number, one)
+                joined.add(number, one)
         elif self._held is not None:
-            found.add(0, call(self._held))
+            joined.add(0, call(self._held))
         else:
-            self._here(call, found)
-        return found.total()
+            self._here(call, joined)
+        return joined.total()
 
     def _tasks(self) -> Iterator[Any]:
         for part in self._ranges:
@@ -141,16 +144,16 @@ class Rows:
                 [array_part(node(array), box) for array, box in zip(self._arrays, boxes, strict=True)]
             )
 
-    def _here(self, call: Callable[[list[Any]], Any], found: _Joined) -> None:
-        def block(place: tuple[int, ...], _region: Any, blocks: list[np.ndarray[Any, Any]]) -> Any:
-            found.add(place[0], call(blocks))
+    def _here(self, call: Callable[[list[Any]], Any], joined: _Joined) -> None:
+        def block(index: tuple[int, ...], _region: Any, blocks: list[np.ndarray[Any, Any]]) -> Any:
+            joined.add(index[0], call(blocks))
             # The engine only reads the blocks and runs the calls on its threads. It gets a dummy element for
             # each.
             return np.zeros(1, bool)
 
         inputs = [(array, [(0, self._ranges), *[None] * (array.ndim - 1)]) for array in self._arrays]
         cuts = [list(range(len(self._ranges) + 1))]
-        _calls.on_blocks(block, "learning", inputs, cuts, bool).compute(memory_limit=self._limit)
+        calls.on_blocks(block, "learning", inputs, cuts, bool).compute(memory_limit=self._limit)
 
 
 def _chunked(array: Any) -> Array:
@@ -165,8 +168,8 @@ def _cuts(arrays: Sequence[Array], size: int) -> list[int]:
     for array in arrays:
         steps, _ = array_steps([node(array)])
         if any(name == "call" for name, _ in steps):
-            return sorted({*_chunks.cuts(_chunks.joined(array.chunks[:1], size)[0])})
-    return _chunks.cuts(_chunks.uniform(len(arrays[0]), size))
+            return sorted({*chunking.cuts(chunking.joined(array.chunks[:1], size)[0])})
+    return chunking.cuts(chunking.uniform(len(arrays[0]), size))
 
 
 def _in_steps(
@@ -201,7 +204,7 @@ class _Joined:
     def __init__(self, merge: _Merge) -> None:
         self._merge = merge
         self._lock = threading.Lock()
-        self._found: dict[tuple[int, int], Any] = {}  # by level in the tree and number in the level
+        self._partial: dict[tuple[int, int], Any] = {}  # by level in the tree and number in the level
 
     def add(self, number: int, value: Any) -> None:
         """Add the result of a block."""
@@ -209,10 +212,10 @@ class _Joined:
         while True:
             with self._lock:
                 # `number ^ 1` is the sibling. Whichever of the two finishes last merges them.
-                if (level, number ^ 1) not in self._found:
-                    self._found[level, number] = value
+                if (level, number ^ 1) not in self._partial:
+                    self._partial[level, number] = value
                     return
-                other = self._found.pop((level, number ^ 1))
+                other = self._partial.pop((level, number ^ 1))
             # This is outside of the lock, so that threads merge in parallel. The earlier rows always come
             # first.
             value = self._merge(other, value) if number & 1 else self._merge(value, other)
@@ -221,5 +224,5 @@ class _Joined:
     def total(self) -> Any:
         """Return the joined results of all blocks."""
         # What is left has no sibling, and is joined in the order of its first block.
-        order = sorted(self._found, key=lambda place: place[1] << place[0])
-        return functools.reduce(self._merge, (self._found[place] for place in order))
+        order = sorted(self._partial, key=lambda key: key[1] << key[0])
+        return functools.reduce(self._merge, (self._partial[key] for key in order))

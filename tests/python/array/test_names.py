@@ -12,7 +12,8 @@ import pytest
 from numpy.testing.overrides import get_overridable_numpy_array_functions
 
 import coterie.array as da
-from coterie.array import _calls, _signatures
+from coterie.array._core import calls
+from coterie.array._interop import signatures
 
 A = np.random.default_rng(1).normal(size=(23, 17)).round(2)
 B = np.random.default_rng(2).integers(-5, 6, size=(23, 17))
@@ -104,22 +105,22 @@ def test_it_is_what_numpy_gives(row: str) -> None:
     with warnings.catch_warnings(), np.errstate(all="ignore"):
         warnings.simplefilter("ignore")
         wanted = np.asarray(eval(row, arrays(np)))
-        found = eval(row, arrays(da))
-    if isinstance(found, da.Array):
-        assert found.ndim == wanted.ndim, found
+        actual = eval(row, arrays(da))
+    if isinstance(actual, da.Array):
+        assert actual.ndim == wanted.ndim, actual
         assert all(
-            np.isnan(here) or here == there for here, there in zip(found.shape, wanted.shape, strict=True)
+            np.isnan(here) or here == there for here, there in zip(actual.shape, wanted.shape, strict=True)
         )
-        assert found.dtype == wanted.dtype
-        found = found.compute()
-    assert np.shape(found) == wanted.shape
-    assert np.asarray(found).dtype == wanted.dtype
+        assert actual.dtype == wanted.dtype
+        actual = actual.compute()
+    assert np.shape(actual) == wanted.shape
+    assert np.asarray(actual).dtype == wanted.dtype
     if wanted.dtype.kind in "fc":
         close = {"f2": 1e-2, "f4": 1e-4}.get(wanted.dtype.str[1:], 1e-9)
         close = close if not re.search("f2|f4", row) else max(close, 1e-4)
-        np.testing.assert_allclose(found, wanted, rtol=close, atol=close)
+        np.testing.assert_allclose(actual, wanted, rtol=close, atol=close)
     else:
-        np.testing.assert_array_equal(found, wanted)
+        np.testing.assert_array_equal(actual, wanted)
 
 
 @pytest.mark.parametrize(
@@ -149,7 +150,7 @@ def test_a_parameter_that_is_passed_on_to_numpy_with_a_block_is_computed():
         assert type(joined) is np.ndarray
         return joined
 
-    assert _calls.whole(join, "join", [da.arange(1)], ((3,),), int).compute().tolist() == [0, 1, 2]
+    assert calls.whole(join, "join", [da.arange(1)], ((3,),), int).compute().tolist() == [0, 1, 2]
 
 
 def test_each_function_that_numpy_passes_on_has_a_signature() -> None:
@@ -157,4 +158,4 @@ def test_each_function_that_numpy_passes_on_has_a_signature() -> None:
         each for each in get_overridable_numpy_array_functions() if each.__module__.startswith("numpy")
     ]
     assert {np.where, np.concatenate, np.dot} <= {*functions}
-    assert all(isinstance(_signatures.signature(each), inspect.Signature) for each in functions)
+    assert all(isinstance(signatures.signature(each), inspect.Signature) for each in functions)

@@ -16,10 +16,12 @@ from typing import Any
 import numpy as np
 
 from coterie._coterie import ArrayNode
-from coterie.array import _chunks, _creation as creation, _reductions as reductions
-from coterie.array._base import Array, from_node
-from coterie.array._deferred import like, node
-from coterie.array._elementwise import asarray
+from coterie.array._core import chunking
+from coterie.array._core.base import Array, from_node
+from coterie.array._core.calls import node
+from coterie.array._core.dispatch import like
+from coterie.array._routines import creation, reductions
+from coterie.array._routines.elementwise import asarray
 
 __all__ = ["sliding_window_view"]
 
@@ -62,26 +64,26 @@ def sliding_window_view(
         shape[one] -= length - 1
         if shape[one] < 1:
             raise ValueError("window shape cannot be larger than input array shape")
-        cuts = np.unique(np.minimum(_chunks.cuts(chunks[one]), shape[one]))
+        cuts = np.unique(np.minimum(chunking.cuts(chunks[one]), shape[one]))
         chunks[one] = tuple(np.diff(cuts).tolist())
         windows.append((one, length))
     if 0 in lengths:
         return creation.zeros((*shape, *lengths), dtype=x.dtype)
-    # The windows are the array, shifted by each of their places. These come first, so that neighbours in memory are
+    # The windows are the array, shifted by each of their offsets. These come first, so that neighbours in memory are
     # neighbours in the array, and last in the result.
     parts = []
-    for place in np.ndindex(*lengths):
+    for offsets in np.ndindex(*lengths):
         starts = [0] * x.ndim
-        for (one, _), at in zip(windows, place, strict=True):
+        for (one, _), at in zip(windows, offsets, strict=True):
             starts[one] += at
         axes_of_view = [(len(lengths) + axis, start, 1) for axis, start in enumerate(starts)]
         view = node(x).view([*(1 for _ in lengths), *shape], axes_of_view)
-        parts.append(([*place, *(0 for _ in shape)], view))
+        parts.append(([*offsets, *(0 for _ in shape)], view))
     chunks += [(length,) for length in lengths]
-    found = ArrayNode.assemble(parts, [*lengths, *shape])
+    expression = ArrayNode.assemble(parts, [*lengths, *shape])
     order = [*range(x.ndim, x.ndim + len(lengths)), *range(x.ndim)]
-    found = found.view([*shape, *lengths], [(axis, 0, 1) for axis in order])
-    result = from_node(found, chunks, x.dtype)
+    expression = expression.view([*shape, *lengths], [(axis, 0, 1) for axis in order])
+    result = from_node(expression, chunks, x.dtype)
     # A reduction over the windows finds the array here, and need not build them.
     result._windows = x.copy(), windows
     return result

@@ -18,9 +18,15 @@ from typing import Any
 
 import numpy as np
 
-import coterie.array as _package
-from coterie.array import _standard
-from coterie.array._base import Array as _Array
+from coterie.array._core.base import Array as _Array
+from coterie.array._core.running import persist as _persist
+from coterie.array._routines import (
+    array_api as _array_api,
+    creation as _creation,
+    elementwise as _elementwise,
+    indexing as _indexing,
+    shapes as _shapes,
+)
 from coterie.array.standard import linalg as linalg
 
 __all__ = [
@@ -36,10 +42,13 @@ __all__ = [
     "unique_values",
 ]
 
+# The names of `coterie.array`, which passes them in: it imports this module, for `Array.__array_namespace__`.
+_inherited: dict[str, Any] = {}
+
 
 def __getattr__(name: str) -> Any:
-    if name in (*_package.__all__, "fft", "__array_api_version__", "__array_namespace_info__"):
-        return getattr(_package, name)
+    if name in _inherited:
+        return _inherited[name]
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
@@ -55,7 +64,7 @@ def eye(
     >>> da.standard.eye(2, 3).shape
     (2, 3)
     """
-    return _package.eye(n_rows, M=n_cols, k=k, dtype=float if dtype is None else dtype, device=device)
+    return _creation.eye(n_rows, M=n_cols, k=k, dtype=float if dtype is None else dtype, device=device)
 
 
 def clip(x: Any, /, min: Any = None, max: Any = None) -> _Array:  # noqa: A002 - the standard's names
@@ -64,8 +73,8 @@ def clip(x: Any, /, min: Any = None, max: Any = None) -> _Array:  # noqa: A002 -
     >>> da.standard.clip(da.arange(4, dtype="f4"), max=da.asarray(2.0)).compute()
     array([0., 1., 2., 2.], dtype=float32)
     """
-    x = _package.asarray(x)
-    return _package.clip(x, min, max).astype(x.dtype, casting="same_kind")
+    x = _creation.asarray(x)
+    return _elementwise.clip(x, min, max).astype(x.dtype, casting="same_kind")
 
 
 def meshgrid(*arrays: Any, indexing: str = "xy") -> list[_Array]:
@@ -73,7 +82,7 @@ def meshgrid(*arrays: Any, indexing: str = "xy") -> list[_Array]:
 
     >>> rows, columns = da.standard.meshgrid(da.arange(2), da.arange(3), indexing="ij")
     """
-    return list(_package.meshgrid(*arrays, indexing=indexing))
+    return list(_creation.meshgrid(*arrays, indexing=indexing))
 
 
 def broadcast_arrays(*arrays: Any) -> list[_Array]:
@@ -82,7 +91,7 @@ def broadcast_arrays(*arrays: Any) -> list[_Array]:
     >>> da.standard.broadcast_arrays(da.ones(1), da.ones(3))[0].shape
     (3,)
     """
-    return list(_package.broadcast_arrays(*arrays))
+    return list(_shapes.broadcast_arrays(*arrays))
 
 
 def finfo(type: Any, /) -> Any:  # noqa: A002 - the standard's name
@@ -91,9 +100,9 @@ def finfo(type: Any, /) -> Any:  # noqa: A002 - the standard's name
     >>> da.standard.finfo(da.float32).eps
     1.1920928955078125e-07
     """
-    found = np.finfo(type.dtype if isinstance(type, _Array) else type)
-    limits = {name: float(getattr(found, name)) for name in ("eps", "max", "min", "smallest_normal")}
-    return types.SimpleNamespace(bits=found.bits, dtype=found.dtype, **limits)
+    info = np.finfo(type.dtype if isinstance(type, _Array) else type)
+    limits = {name: float(getattr(info, name)) for name in ("eps", "max", "min", "smallest_normal")}
+    return types.SimpleNamespace(bits=info.bits, dtype=info.dtype, **limits)
 
 
 def nonzero(x: Any, /) -> tuple[_Array, ...]:
@@ -102,34 +111,34 @@ def nonzero(x: Any, /) -> tuple[_Array, ...]:
     >>> da.standard.nonzero(da.arange(3))[0].shape
     (2,)
     """
-    return _package.persist(*_package.nonzero(x))
+    return _persist(*_indexing.nonzero(x))
 
 
-def unique_all(x: Any, /) -> _standard.UniqueAll:
-    """Compute the distinct elements, with their first indices, their places in `x`, and their counts.
+def unique_all(x: Any, /) -> _array_api.UniqueAll:
+    """Compute the distinct elements, with their first indices, the inverse indices, and their counts.
 
     >>> da.standard.unique_all(da.ones(3)).counts.shape
     (1,)
     """
-    return _package.persist(_standard.unique_all(x))[0]
+    return _persist(_array_api.unique_all(x))[0]
 
 
-def unique_counts(x: Any, /) -> _standard.UniqueCounts:
+def unique_counts(x: Any, /) -> _array_api.UniqueCounts:
     """Compute the distinct elements and how often each occurs.
 
     >>> da.standard.unique_counts(da.ones(3)).counts.shape
     (1,)
     """
-    return _package.persist(_standard.unique_counts(x))[0]
+    return _persist(_array_api.unique_counts(x))[0]
 
 
-def unique_inverse(x: Any, /) -> _standard.UniqueInverse:
-    """Compute the distinct elements, and for each element of `x` its place among them.
+def unique_inverse(x: Any, /) -> _array_api.UniqueInverse:
+    """Compute the distinct elements, and for each element of `x` its index among them.
 
     >>> da.standard.unique_inverse(da.ones(3)).values.shape
     (1,)
     """
-    return _package.persist(_standard.unique_inverse(x))[0]
+    return _persist(_array_api.unique_inverse(x))[0]
 
 
 def unique_values(x: Any, /) -> _Array:
@@ -138,4 +147,4 @@ def unique_values(x: Any, /) -> _Array:
     >>> da.standard.unique_values(da.ones(3)).shape
     (1,)
     """
-    return _standard.unique_values(x).persist()
+    return _array_api.unique_values(x).persist()

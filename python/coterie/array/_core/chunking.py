@@ -1,0 +1,270 @@
+"""Chunks: how an array is divided for its users. The engine computes in tiles of its own."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import accumulate, pairwise
+from numbers import Integral, Number, Real
+from typing import Any, TypeAlias
+
+import numpy as np
+
+from coterie._base.sizes import parse_bytes
+
+# For each axis the lengths of its chunks; nan where a length is not known yet.
+Chunks: TypeAlias = tuple[tuple[Any, ...], ...]
+
+# The size of an "auto" chunk in bytes, which is dask's default.
+TARGET = 128 << 20
+# How much longer than the mean chunk of their source the chunks of selected elements may get, as in dask.
+TOLERANCE = 1.25
+
+
+def uniform(length: int, size: int) -> tuple[int, ...]:
+    """Divide a length into chunks of one size; the last chunk has the remainder."""
+    if not length:
+        return (0,)
+    if size < 1:
+        raise ValueError(f"a chunk must have at least one element, not {size}")
+    return (size,) * (length // size) + ((length % size,) if length % size else ())
+
+
+def cuts(chunks: Iterable[int]) -> list[int]:
+    """Return the start of each chunk, and the end of the last one."""
+    return [0, *accumulate(chunks)]
+
+
+def normalize(
+    chunks: Any,
+    shape: Sequence[int],
+    dtype: np.dtype[Any] | None = None,
+    previous: Chunks | None = None,
+) -> Chunks:
+    """Return the lengths of all chunks that `chunks` describes, in any notation of dask.array."""
+    if not shape:
+        return ()
+    if type(chunks) is int:
+        chunks = (chunks,) * len(shape)
+    if (
+        type(chunks) is tuple
+        and {*map(type, chunks)} == {int}
+        and len(chunks) == len(shape)
+        and min(chunks) > 0
+    ):
+        _check_known(shape)  # the usual case, without the checks of the others
+        return tuple(map(uniform, shape, chunks))
+    if isinstance(chunks, (tuple, list)) and not chunks and not any(shape):
+        chunks = 0  # as in dask: no chunks for no elements
+    wishes = _wish_for_each_axis(chunks, len(shape))
+    target = None
+    for wish in wishes:
+        if isinstance(wish, str) and wish != "auto":
+            amount = parse_bytes(wish)
+            if target not in (None, amount):
+                raise ValueError(f"chunks= can have only one amount of memory, not two: chunks={chunks!r}")
+            target = amount
+    wishes = ["auto" if isinstance(wish, str) else wish for wish in wishes]
+    wishes = [
+        length if wish is None or (isinstance(wish, Integral) and wish == -1) else wish
+        for wish, length in zip(wishes, shape, strict=True)
+    ]
+    if "auto" in [wish for wish in wishes if isinstance(wish, str)]:
+        if dtype is None or dtype.hasobject:
+            raise NotImplementedError(
+                f"chunk sizes cannot be chosen automatically for dtype {dtype}; give the number of elements"
+            )
+        _check_known(shape)
+        wishes = _fill(wishes, shape, dtype, TARGET if target is None else target, previous)
+    return tuple(_divided(wish, length) for wish, length in zip(wishes, shape, strict=True))
+
+
+def _check_known(shape: Sequence[Any]) -> None:
+    if any(map(math.isnan, shape)):
+        raise ValueError("the length of an axis is not known yet; call x.compute_chunk_sizes() first")
+
+
+def _divided(wish: Any, length: int) -> tuple[Any, ...]:
+    if not isinstance(wish, Iterable):
+        _check_known([length])
+        if not isinstance(wish, (Integral, float, np.floating)) or wish != wish // 1:
+            raise ValueError(f"chunks must be whole numbers, not {wish!r}")
+        return uniform(length, int(wish))
+    parts = tuple(part if isinstance(part, Real) and math.isnan(part) else int(part) for part in wish)
+    if not parts:
+        raise ValueError(
+            "an axis needs at least one chunk; an axis without elements has one chunk of length 0"
+        )
+    total = sum(parts)
+    if math.isnan(total) and not math.isnan(length):
+        raise ValueError(
+            f"these chunks are not known yet: {parts}; call compute_chunk_sizes() of their array first"
+        )
+    if total != length and not math.isnan(total) and not math.isnan(length):
+        raise ValueError(f"chunks do not add up to the shape: {parts} along an axis of {length}")
+    return parts
+
+
+def _wish_for_each_axis(chunks: Any, ndim: int) -> list[Any]:
+    if chunks is None:
+        raise ValueError("chunks must not be None; use -1 for one chunk, or 'auto'")
+    if isinstance(chunks, Mapping):
+        given = {axis % ndim if axis < 0 else axis: wish for axis, wish in chunks.items()}
+        return [given.get(axis) for axis in range(ndim)]
+    if isinstance(chunks, (Number, str)):
+        return [chunks] * ndim
+    wishes = list(chunks)
+    # As in dask, (2, 3) for a single axis stands for ((2, 3),).
+    if ndim == 1 and len(wishes) > 1 and all(isinstance(wish, Number) for wish in wishes):
+        return [tuple(wishes)]
+    if len(wishes) != ndim:
+        raise ValueError(
+            f"there are chunks for {len(wishes)} axes, but the array has {ndim}: chunks={chunks!r}"
+        )
+    return wishes
+
+
+def _fill(
+    wishes: list[Any], shape: Sequence[int], dtype: np.dtype[Any], target: int, previous: Chunks | None
+) -> list[Any]:
+    """Replace each "auto" by a length, so that a chunk has about `target` bytes.
+
+    The lengths are equal along all these axes, or equal multiples of the median chunk in `previous`.
+    """
+    wishes = list(wishes)
+    free = [axis for axis, wish in enumerate(wishes) if isinstance(wish, str)]
+    taken = math.prod(
+        max(wish) if isinstance(wish, Iterable) else wish for wish in wishes if not isinstance(wish, str)
+    )
+    steps = {axis: 1 if previous is None else max(int(np.median(previous[axis])), 1) for axis in free}
+    while free:
+        room = (
+            max(target, 1) / max(dtype.itemsize, 1) / max(taken, 1) / math.prod(steps[axis] for axis in free)
+        )
+        times = room ** (1 / len(free))
+        # An axis that is shorter than its share is taken whole. The next round divides the room that it
+        # leaves among the others.
+        short = [axis for axis in free if shape[axis] < times * steps[axis]]
+        for axis in short or free:
+            step = steps[axis]
+            wishes[axis] = (
+                shape[axis] if short else max(int(times) * step if times >= 1 else int(times * step), 1)
+            )
+            taken *= max(wishes[axis], 1)
+        free = [axis for axis in free if axis not in short] if short else []
+    return wishes
+
+
+def common(candidates: Iterable[tuple[Any, ...]]) -> tuple[Any, ...]:
+    """Return the coarsest chunks of which each candidate's chunks are unions."""
+    different = set(candidates)
+    divided = {chunks for chunks in different if len(chunks) > 1}
+    # Nothing has to be added up then, so this also works for unknown lengths.
+    if len(divided) == 1:
+        return divided.pop()
+    if not divided:
+        return max(different)
+    if any(math.isnan(part) for chunks in divided for part in chunks):
+        raise ValueError(
+            f"the sizes of chunks are not known yet: {sorted(map(str, divided))}; call compute_chunk_sizes() first"
+        )
+    every = sorted({cut for chunks in divided for cut in cuts(chunks)})
+    return tuple(end - start for start, end in pairwise(every))
+
+
+def balanced(chunks: tuple[int, ...]) -> tuple[int, ...]:
+    """Return chunks of about equal lengths. As in dask, there is one less if one was half as long as another."""
+    count = max(len(chunks) - (2 * min(chunks) <= max(chunks)), 1)
+    even = uniform(sum(chunks), -(-sum(chunks) // count))
+    return even if len(even) == count and even[0] <= 1.5 * np.median(chunks) else chunks
+
+
+def joined(chunks: Chunks, size: int) -> Chunks:
+    """Join neighbouring chunks until they have about `size` elements, along the last axis first."""
+    result = list(chunks)
+    room = size // max(math.prod(map(max, chunks)), 1)
+    for axis in reversed(range(len(result))):
+        parts = result[axis]
+        if room > 1:
+            result[axis] = tuple(sum(parts[start : start + room]) for start in range(0, len(parts), room))
+            # The axis ahead is joined only by the factor that remains when this one has become a single
+            # chunk.
+            room //= len(parts)
+    return tuple(result)
+
+
+def selected(chunks: tuple[Any, ...], chosen: range) -> tuple[int, ...]:
+    """Return how many elements of a slice come from each chunk, in the slice's order; zeros are left out."""
+    counts = []
+    for start, end in pairwise(cuts(chunks)):
+        # `first` and `past` count elements of the slice, not of the axis. -(a // b) is -a / b rounded up.
+        if chosen.step > 0:
+            first = -((chosen.start - start) // chosen.step) if start > chosen.start else 0
+            past = -((chosen.start - end) // chosen.step)
+        else:
+            first = (chosen.start - end) // -chosen.step + 1 if chosen.start >= end else 0
+            past = (chosen.start - start) // -chosen.step + 1 if chosen.start >= start else 0
+        count = min(past, len(chosen)) - max(first, 0)
+        if count > 0:
+            counts.append(count)
+    return tuple(counts if chosen.step > 0 else counts[::-1]) or (0,)
+
+
+def taken(chunks: tuple[Any, ...], count: int) -> tuple[int, ...]:
+    """Return chunks for `count` elements picked by index: about as long as the mean chunk of their source."""
+    if not count:
+        return (0,)
+    size = max(sum(chunks) // len(chunks), 1)
+    result = list(uniform(count, size))
+    # A short remainder joins the chunk before it.
+    if len(result) > 1 and result[-2] + result[-1] <= int(sum(chunks) / len(chunks) * TOLERANCE):
+        result[-2:] = [result[-2] + result[-1]]
+    return tuple(result)
+
+
+def reshaped(chunks: Chunks, shape: Sequence[int], merges: bool = True) -> Chunks:
+    """Return the chunks after a change of shape.
+
+    Leading and trailing axes that keep their length keep their chunks; the others are divided into about as
+    many as before. Without `merges`, each line of first axes that become one keeps its chunks.
+    """
+    old = [sum(parts) for parts in chunks]
+    new = list(shape)
+    lost = len(old) - len(new)
+    if not merges and all(old) and 0 < lost < len(old) and old[lost + 1 :] == new[1:]:
+        return (chunks[lost] * math.prod(old[:lost]), *chunks[lost + 1 :])
+    first = 0
+    while first < min(len(old), len(new)) and old[first] == new[first]:
+        first += 1
+    last = 0
+    while last < min(len(old), len(new)) - first and old[-1 - last] == new[-1 - last]:
+        last += 1
+    ahead, behind = chunks[:first], chunks[len(chunks) - last :]
+    middle = new[first : len(new) - last]
+    if not middle:
+        return (*ahead, *behind)
+    # In general the old chunks are not boxes in the new shape, so only their number is kept.
+    blocks = math.prod(len(parts) for parts in chunks[first : len(chunks) - last])
+    # The first axis that has more than one element is divided.
+    divided = next((axis for axis, length in enumerate(middle) if length > 1), 0)
+    parts: list[tuple[int, ...]] = [(length,) for length in middle]
+    parts[divided] = uniform(middle[divided], max(-(-middle[divided] // blocks), 1))
+    return (*ahead, *parts, *behind)
+
+
+def of_source(source: Any, chunks: Any, shape: tuple[int, ...], dtype: np.dtype[Any]) -> Chunks:
+    """Return the lengths of the chunks of an array that is read from memory or from a file."""
+    # Chunks that are "auto" become multiples of those in the file, so that no stored chunk is read twice.
+    previous = getattr(source, "shards", None) or getattr(source, "chunks", None)
+    previous = normalize(previous, shape) if isinstance(previous, tuple) and shape else None
+    # The size of objects is not known, so chunks cannot be chosen by bytes.
+    return normalize(-1 if dtype.hasobject and isinstance(chunks, str) else chunks, shape, dtype, previous)
+
+
+def limited(chunks: Any, size: int) -> Any:
+    """Replace "auto" by a number of bytes."""
+    if isinstance(chunks, dict):
+        return {axis: limited(wish, size) for axis, wish in chunks.items()}
+    if isinstance(chunks, (list, tuple)):
+        return tuple(limited(wish, size) for wish in chunks)
+    return f"{size} B" if isinstance(chunks, str) and chunks == "auto" else chunks

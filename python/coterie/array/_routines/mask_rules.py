@@ -1,0 +1,194 @@
+"""Masked arrays: what an operation does to the elements, and what to the mask.
+
+A masked array is two arrays of the engine, its elements and its mask, so operations are fused and computed piece by piece
+as those of other arrays. The operations that are not listed here refuse masked arrays instead of ignoring the mask.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+import operator
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+
+from coterie.array._core.base import Array, arrays_in, map_arrays
+from coterie.array._core.dispatch import MASK_RULES
+from coterie.array._core.masks import is_masked, refuse_mask
+from coterie.array._routines import creation, elementwise, indexing, reductions
+from coterie.array._routines.masking import data_of, fill_of, filled, make, mask_of
+
+# ── Elementwise functions ────────────────────────────────────────────────────────────────────────────────────────────
+
+# NumPy masks what these functions give beyond the numbers. For others, it has a table of the arguments that they accept.
+_FINITE = frozenset({np.power, np.float_power, np.reciprocal})
+
+
+def _elementwise(function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+    """Apply an elementwise function: a result is masked if an operand is, or if the function is undefined there."""
+    arrays = arrays_in([args, kwargs])
+    given, named = map_arrays(data_of, [list(args), kwargs])
+    # Masked elements are computed, too. That is harmless, as the engine neither warns nor raises for
+    # undefined results.
+    data = function(*given, **named)
+    mask = functools.reduce(operator.or_, map(mask_of, filter(is_masked, arrays)))
+    # elementwise.apply() passes itself here, with the ufunc as its first argument.
+    ufunc = function.args[0] if isinstance(function, functools.partial) else None
+    domain = np.ma.core.ufunc_domain.get(ufunc)  # type: ignore[attr-defined]
+    if ufunc in _FINITE:
+        mask = mask | ~elementwise.apply(np.isfinite, data)
+    elif domain is not None and len(given) == 2:
+        # The quotient would be greater than all numbers.
+        first, second = (elementwise.apply(np.absolute, one) for one in given)
+        mask = mask | (first * np.finfo(float).tiny >= second)
+    elif domain is not None:
+        mask = mask | domain(*given)
+    kept = next(filter(is_masked, arrays))
+    if isinstance(data, tuple):
+        return tuple(make(one, mask, fill_of(kept, one.dtype)) for one in data)
+    return make(data, mask, fill_of(kept, data.dtype))
+
+
+def where(condition: Any, x: Any, y: Any) -> Array:
+    """Take elements and their masks from `x` or `y`; where the condition is masked, so is the result."""
+    condition = elementwise.asarray(condition)
+    x, y = (
+        elementwise.asarray(one) if isinstance(one, np.ndarray) and one is not np.ma.masked else one
+        for one in (x, y)
+    )
+    # The constant `masked` takes the dtype of the other operand, as False does.
+    values = [False if one is np.ma.masked else one for one in map_arrays(data_of, [x, y])]
+    masks = [mask_of(one) if isinstance(one, Array) else one is np.ma.masked for one in (x, y)]
+    chosen = data_of(condition)
+    data = elementwise.where(chosen, *values)
+    return make(data, elementwise.where(chosen, *masks) | mask_of(condition))
+
+
+# ── Other functions ──────────────────────────────────────────────────────────────────────────────────────────────────
+
+
+def _moved(function: Any, own: Any, *args: Any, **kwargs: Any) -> Array:
+    """Move the elements, and those of the mask in the same way."""
+    data = own(*map_arrays(data_of, args), **kwargs)
+    kept = next(filter(is_masked, arrays_in(args)))
+    is_joint = function is np.concatenate  # other arrays without a mask say where elements go
+    masks = map_arrays(lambda one: mask_of(one) if is_joint or is_masked(one) else one, args)
+    return make(data, own(*masks, **kwargs), fill_of(kept, data.dtype))
+
+
+def _composed(_: Any, own: Any, *args: Any, **kwargs: Any) -> Any:
+    """Call a function that only combines operations with rules, and does not ask how many elements there are."""
+    # The wrapper of @like would see the mask, and come back here.
+    return own.__wrapped__(*args, **kwargs)
+
+
+def _like(_: Any, own: Any, x: Array, *args: Any, **kwargs: Any) -> Array:
+    data = own(data_of(x), *args, **kwargs)
+    is_alike = data.shape == x.shape or math.isnan(data.size)
+    return make(data, mask_of(x) if is_alike else creation.zeros_like(data, bool))
+
+
+def _padded(function: Any, own: Any, x: Array, width: Any, mode: Any = "constant", **kwargs: Any) -> Array:
+    # Other modes compute the border, and would use masked elements for that.
+    if mode not in ("constant", "edge", "reflect", "symmetric", "wrap"):
+        raise refuse_mask(function)
+    # A constant border is not masked, whatever its value is.
+    settings = {} if mode == "constant" else kwargs
+    return make(own(data_of(x), width, mode, **kwargs), own(mask_of(x), width, mode, **settings))
+
+
+def _multiplied(_: Any, own: Any, first: Any, second: Any, *args: Any, **kwargs: Any) -> Array:
+    """Multiply matrices without the masked elements; a result is masked if there are no others."""
+    pair = [elementwise.asarray(one) for one in (first, second)]
+    data = own(*(filled(one, 0) for one in pair), *args, **kwargs)
+    # The same product of ones and zeros counts the terms in which neither factor is masked.
+    terms = own(*(elementwise.astype(~mask_of(one), float) for one in pair), *args, **kwargs)
+    return make(data, terms == 0)
+
+
+def _scanned(function: Any, own: Any, x: Array, *args: Any, **kwargs: Any) -> Array:
+    data = own(filled(x, 0 if function is np.cumsum else 1), *args, **kwargs)
+    return make(data, mask_of(x).reshape(data.shape))
+
+
+def _reduced(
+    function: Any,
+    own: Any,
+    x: Array,
+    axis: Any = None,
+    keepdims: bool = False,
+    where: Any = None,
+    **settings: Any,
+) -> Array:
+    """Reduce the elements that are not masked. A result is masked if there are none, or too few for a variance."""
+    kept = ~mask_of(x) if where is None else ~mask_of(x) & where
+    if function in _EXTREMES:
+        if x.dtype.kind not in "biuf":
+            raise refuse_mask(function)
+        # argmin() and argmax() have no `where`, and min() would raise an error if it excluded all elements.
+        limit = np.asarray(reductions._limit(x.dtype, _EXTREMES[function]), x.dtype)
+        data = own(elementwise.where(kept, data_of(x), limit), axis=axis, keepdims=keepdims, **settings)
+        if function in (np.argmin, np.argmax):
+            return data
+    else:
+        data = own(data_of(x), axis=axis, keepdims=keepdims, where=kept, **settings)
+    return make(data, reductions.sum(kept, axis=axis, keepdims=keepdims) <= settings.get("ddof", 0))
+
+
+def _range(_: Any, __: Any, x: Array, **kwargs: Any) -> Any:
+    return reductions.max(x, **kwargs) - reductions.min(x, **kwargs)
+
+
+# For each extreme, the sign of the infinite value that takes the place of masked elements.
+_EXTREMES = {np.min: 1, np.max: -1, np.argmin: 1, np.argmax: -1}
+
+_FUNCTIONS: dict[Callable[..., Any], tuple[Any, ...]] = {
+    _moved: (
+        np.broadcast_to, np.concatenate, np.diagonal, np.repeat, np.reshape, np.roll, np.squeeze, np.transpose,
+    ),
+    _composed: (
+        np.append, np.broadcast_arrays, np.compress, np.delete, np.diff, np.expand_dims, np.extract, np.flip,
+        np.insert, np.meshgrid, np.moveaxis, np.outer, np.rollaxis, np.rot90, np.swapaxes, np.take, np.tile,
+        np.trace, np.tril, np.triu, np.vdot,
+    ),
+    _like: (np.empty_like, np.full_like, np.ones_like, np.zeros_like),
+    _padded: (np.pad,),
+    _multiplied: (np.dot, np.matmul, np.tensordot),
+    _scanned: (np.cumprod, np.cumsum),
+    _reduced: (
+        np.all, np.any, np.argmax, np.argmin, np.max, np.mean, np.min, np.nanmean, np.nanprod, np.nanstd,
+        np.nansum, np.nanvar, np.prod, np.std, np.sum, np.var,
+    ),
+    _range: (np.ptp,),
+    lambda _, __, *args: where(*args): (np.where,),
+    _elementwise: (np.ufunc,),
+}  # fmt: skip
+MASK_RULES.update({function: rule for rule, functions in _FUNCTIONS.items() for function in functions})
+
+
+# ── Indexing ─────────────────────────────────────────────────────────────────────────────────────────────────────────
+
+
+def plain(key: Any) -> Any:
+    """Return an index without the masks of its arrays, which NumPy does not look at."""
+    if type(key) is tuple:
+        return tuple(map(plain, key))
+    return data_of(key) if is_masked(key) else key
+
+
+def get(x: Array, key: Any) -> Array:
+    """Return the elements that an index selects, with their masks."""
+    data = indexing.get(data_of(x), key)
+    return make(data, indexing.get(mask_of(x), key), fill_of(x, data.dtype))
+
+
+def put(x: Array, key: Any, value: Any) -> Array:
+    """Return the array with the selected elements replaced: by masked ones if `value` is masked."""
+    data, mask = data_of(x), mask_of(x)
+    if value is np.ma.masked:
+        return make(data, indexing.put(mask, key, True), fill_of(x, x.dtype))
+    value = elementwise.asarray(value)
+    flags = mask_of(value) if is_masked(value) else False
+    return make(indexing.put(data, key, data_of(value)), indexing.put(mask, key, flags), fill_of(x, x.dtype))

@@ -1,0 +1,158 @@
+"""NumPy's ufuncs, for chunked arrays."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+__all__ = [
+    "Ufunc", "abs", "absolute", "add", "arccos", "arccosh", "arcsin", "arcsinh", "arctan", "arctan2",
+    "arctanh", "bitwise_and", "bitwise_not", "bitwise_or", "bitwise_xor", "cbrt", "ceil", "conjugate",
+    "copysign", "cos", "cosh", "deg2rad", "degrees", "divide", "divmod", "equal", "exp", "exp2", "expm1",
+    "fabs", "float_power", "floor", "floor_divide", "fmax", "fmin", "fmod", "frexp", "frompyfunc", "greater",
+    "greater_equal", "hypot", "invert", "isfinite", "isinf", "isnan", "ldexp", "left_shift", "less",
+    "less_equal", "log", "log1p", "log2", "log10", "logaddexp", "logaddexp2", "logical_and", "logical_not",
+    "logical_or", "logical_xor", "maximum", "minimum", "mod", "modf", "multiply", "negative", "nextafter",
+    "not_equal", "positive", "power", "rad2deg", "radians", "reciprocal", "remainder", "right_shift",
+    "rint", "sign", "signbit", "sin", "sinh", "spacing", "sqrt", "square", "subtract", "tan", "tanh",
+    "true_divide", "trunc",
+]  # fmt: skip
+
+
+class Ufunc:
+    """A NumPy ufunc. It returns a lazy array if one of its operands is one, and else what NumPy returns.
+
+    It also has the attributes and the other methods of NumPy's ufunc.
+
+    Examples
+    --------
+    >>> da.add(da.arange(3), 1).compute()
+    array([1, 2, 3])
+    >>> da.add.outer(da.arange(2), da.arange(2)).compute()
+    array([[0, 1],
+           [1, 2]])
+    """
+
+    def __init__(self, ufunc: np.ufunc) -> None:
+        self._ufunc = ufunc
+        self.__name__ = self.__qualname__ = ufunc.__name__
+        ones = ", ".join(["da.ones(3, dtype=int)"] * ufunc.nin)
+        self.__doc__ = (
+            f"Do what :data:`numpy.{ufunc.__name__}` does, later.\n\n>>> lazy = da.{ufunc.__name__}({ones})"
+        )
+
+    def __call__(self, *args: Any, **settings: Any) -> Any:
+        return self._ufunc(*args, **settings)  # which calls Array.__array_ufunc__
+
+    def outer(self, first: Any, second: Any, **settings: Any) -> Any:
+        """Apply the ufunc to each pair of an element of `first` and an element of `second`."""
+        return self._ufunc.outer(first, second, **settings)
+
+    def __getattr__(self, name: str) -> Any:
+        # copy and pickle look for attributes before `_ufunc` is set, which would recurse without end.
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self._ufunc, name)
+
+    def __repr__(self) -> str:
+        return f"<coterie.array.{self.__name__}>"
+
+
+def frompyfunc(func: Callable[..., Any], nin: int, nout: int) -> Ufunc:
+    """Return a ufunc that calls a Python function for each element, as :func:`numpy.frompyfunc` does.
+
+    Its results are Python objects, so they are computed in memory.
+
+    >>> da.frompyfunc(hex, 1, 1)(da.arange(2)).compute()
+    array(['0x0', '0x1'], dtype=object)
+    """
+    return Ufunc(np.frompyfunc(func, nin, nout))
+
+
+absolute = Ufunc(np.absolute)
+add = Ufunc(np.add)
+arccos = Ufunc(np.arccos)
+arccosh = Ufunc(np.arccosh)
+arcsin = Ufunc(np.arcsin)
+arcsinh = Ufunc(np.arcsinh)
+arctan = Ufunc(np.arctan)
+arctan2 = Ufunc(np.arctan2)
+arctanh = Ufunc(np.arctanh)
+bitwise_and = Ufunc(np.bitwise_and)
+bitwise_or = Ufunc(np.bitwise_or)
+bitwise_xor = Ufunc(np.bitwise_xor)
+cbrt = Ufunc(np.cbrt)
+ceil = Ufunc(np.ceil)
+conjugate = Ufunc(np.conjugate)
+copysign = Ufunc(np.copysign)
+cos = Ufunc(np.cos)
+cosh = Ufunc(np.cosh)
+deg2rad = Ufunc(np.deg2rad)
+degrees = Ufunc(np.degrees)
+divide = Ufunc(np.divide)
+divmod = Ufunc(np.divmod)
+equal = Ufunc(np.equal)
+exp = Ufunc(np.exp)
+exp2 = Ufunc(np.exp2)
+expm1 = Ufunc(np.expm1)
+fabs = Ufunc(np.fabs)
+float_power = Ufunc(np.float_power)
+floor = Ufunc(np.floor)
+floor_divide = Ufunc(np.floor_divide)
+fmax = Ufunc(np.fmax)
+fmin = Ufunc(np.fmin)
+fmod = Ufunc(np.fmod)
+frexp = Ufunc(np.frexp)
+greater = Ufunc(np.greater)
+greater_equal = Ufunc(np.greater_equal)
+hypot = Ufunc(np.hypot)
+invert = Ufunc(np.invert)
+isfinite = Ufunc(np.isfinite)
+isinf = Ufunc(np.isinf)
+isnan = Ufunc(np.isnan)
+ldexp = Ufunc(np.ldexp)
+left_shift = Ufunc(np.left_shift)
+less = Ufunc(np.less)
+less_equal = Ufunc(np.less_equal)
+log = Ufunc(np.log)
+log10 = Ufunc(np.log10)
+log1p = Ufunc(np.log1p)
+log2 = Ufunc(np.log2)
+logaddexp = Ufunc(np.logaddexp)
+logaddexp2 = Ufunc(np.logaddexp2)
+logical_and = Ufunc(np.logical_and)
+logical_not = Ufunc(np.logical_not)
+logical_or = Ufunc(np.logical_or)
+logical_xor = Ufunc(np.logical_xor)
+maximum = Ufunc(np.maximum)
+minimum = Ufunc(np.minimum)
+modf = Ufunc(np.modf)
+multiply = Ufunc(np.multiply)
+negative = Ufunc(np.negative)
+nextafter = Ufunc(np.nextafter)
+not_equal = Ufunc(np.not_equal)
+positive = Ufunc(np.positive)
+power = Ufunc(np.power)
+rad2deg = Ufunc(np.rad2deg)
+radians = Ufunc(np.radians)
+reciprocal = Ufunc(np.reciprocal)
+remainder = Ufunc(np.remainder)
+right_shift = Ufunc(np.right_shift)
+rint = Ufunc(np.rint)
+sign = Ufunc(np.sign)
+signbit = Ufunc(np.signbit)
+sin = Ufunc(np.sin)
+sinh = Ufunc(np.sinh)
+spacing = Ufunc(np.spacing)
+sqrt = Ufunc(np.sqrt)
+square = Ufunc(np.square)
+subtract = Ufunc(np.subtract)
+tan = Ufunc(np.tan)
+tanh = Ufunc(np.tanh)
+true_divide = Ufunc(np.true_divide)
+trunc = Ufunc(np.trunc)
+abs = absolute
+mod = remainder
+bitwise_not = invert
