@@ -1,7 +1,7 @@
 //! Encodes items and hands them to the pool.
+#![forbid(unsafe_code)]
 
 use pyo3::PyTraverseError;
-use pyo3::ffi;
 use pyo3::gc::PyVisit;
 use pyo3::prelude::*;
 use pyo3::types::{PyIterator, PyList, PyRange, PyRangeMethods, PyTuple};
@@ -90,7 +90,7 @@ impl ItemSource {
     }
 
     /// Returns whether the source can be read later as well, because reading it runs no user code.
-    pub(super) fn is_at_hand(&self) -> bool {
+    pub(super) fn can_be_read_later(&self) -> bool {
         !matches!(self.items, Items::Iterator(_))
     }
 
@@ -262,7 +262,7 @@ impl<'a, 'py> Offering<'a, 'py> {
             py,
             sender: core.sender(py)?,
             job,
-            function: function.get().place,
+            function: function.get().number,
             waits,
             batch: Encoded::default(),
             pauses: false,
@@ -312,9 +312,9 @@ impl<'a, 'py> Offering<'a, 'py> {
         self.pool.keep_together(self.job);
         let mut numbers = Encoded::default();
         for index in 0..count as u64 {
-            numbers.push_number(function.get().place, Number { kind: BodyKind::Int, bits: index });
+            numbers.push_number(function.get().number, Number { kind: BodyKind::Int, bits: index });
         }
-        self.offer(function.get().place, numbers.take(), false);
+        self.offer(function.get().number, numbers.take(), false);
         Ok(Some(count as u64))
     }
 
@@ -354,10 +354,8 @@ impl<'a, 'py> Offering<'a, 'py> {
     }
 
     fn push_other(&mut self, item: &Bound<'py, PyAny>) -> PyResult<bool> {
-        // SAFETY: the item is alive.
-        let references = unsafe { ffi::Py_REFCNT(item.as_ptr()) };
         // An item that its list and this function alone refer to is no other item as well.
-        if self.sender.refuses_pickle.get() && references > 2 && codec::plain(item).is_none() {
+        if self.sender.refuses_pickle.get() && codec::references(item) > 2 && codec::plain(item).is_none() {
             return Ok(false);
         }
         let encoded = if self.core.threads {
