@@ -103,7 +103,7 @@ impl Member {
             let effects: Vec<_> = self.out.drain().collect();
             for effect in effects {
                 match effect {
-                    Effect::Promise(to, message) if to == NodeId(1) => {
+                    Effect::SendAfterSync(to, message) if to == NodeId(1) => {
                         self.replica.receive(self.now, to, message, &mut self.out);
                     }
                     Effect::Set(timer, at) => drop(self.alarms.insert(timer, at)),

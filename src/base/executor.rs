@@ -217,7 +217,7 @@ impl<P: Protocol, J: Journal<P::Record>> Executor<P, J> {
             Effect::Send(to, message) => return Ok(Some(ExecutorTask::Send(to, message))),
             Effect::Persist(record) => self.journal.append(&record)?,
             Effect::Checkpoint(record) => self.journal.checkpoint(&record)?,
-            Effect::Promise(to, message) => {
+            Effect::SendAfterSync(to, message) => {
                 let after = self.journal.appended();
                 // A promise must not pass earlier ones, also if the write-ahead log has nothing left to sync.
                 if self.journal.durable() == after && self.promises.is_empty() {

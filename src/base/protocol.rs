@@ -1,7 +1,7 @@
 //! The interface that all protocols share.
 //!
 //! ```text
-//!   start receive expire request link flush ──►  a pure machine  ──► Send Persist Checkpoint Promise
+//!   start receive expire request link flush ──►  a pure machine  ──► Send Persist Checkpoint SendAfterSync
 //!              (with the time)                                       Set Cancel Answer Notify
 //! ```
 //!
@@ -10,7 +10,7 @@
 //! runs unchanged in a simulation, in a thread and over TCP.
 //!
 //! **The durability law.** An [`Effect::Send`] leaves at once, so it may promise nothing that a crash could
-//! undo. An [`Effect::Promise`] leaves only once every record that this machine has persisted before it, in
+//! undo. An [`Effect::SendAfterSync`] leaves only once every record that this machine has persisted before it, in
 //! this call or an earlier one, is durable. The driver never waits for its disk: one sync serves all records
 //! that were queued in the meantime.
 //!
@@ -68,7 +68,7 @@ pub trait Protocol: Sized {
     /// all other methods.
     fn start(&mut self, now: Instant, random: Random, records: Vec<Self::Record>, out: &mut Outbox<Self>);
 
-    /// Handles a message from `from`: a peer, or this machine itself, after an [`Effect::Promise`] to itself.
+    /// Handles a message from `from`: a peer, or this machine itself, after an [`Effect::SendAfterSync`] to itself.
     fn receive(&mut self, now: Instant, from: NodeId, message: Self::Message, out: &mut Outbox<Self>);
 
     /// Handles a timer that has expired.
@@ -124,7 +124,7 @@ pub enum Effect<P: Protocol> {
     /// Sends a message once every record persisted before it is durable. A message to the machine itself
     /// never touches the network: it comes back by [`Protocol::receive`], once and in order, unless the
     /// machine crashes.
-    Promise(NodeId, P::Message),
+    SendAfterSync(NodeId, P::Message),
     /// Sets a timer. Replaces an earlier setting of the same timer.
     Set(P::Timer, Instant),
     /// Cancels a timer.
@@ -187,10 +187,10 @@ impl<P: Protocol> Outbox<P> {
         self.push(Effect::Checkpoint(record));
     }
 
-    /// Appends an [`Effect::Promise`].
+    /// Appends an [`Effect::SendAfterSync`].
     #[inline]
-    pub fn promise(&mut self, to: NodeId, message: P::Message) {
-        self.push(Effect::Promise(to, message));
+    pub fn send_after_sync(&mut self, to: NodeId, message: P::Message) {
+        self.push(Effect::SendAfterSync(to, message));
     }
 
     /// Appends an [`Effect::Set`].
@@ -258,7 +258,7 @@ impl<P: Protocol> Debug for Effect<P> {
             Self::Send(to, message) => f.debug_tuple("Send").field(to).field(message).finish(),
             Self::Persist(record) => f.debug_tuple("Persist").field(record).finish(),
             Self::Checkpoint(record) => f.debug_tuple("Checkpoint").field(record).finish(),
-            Self::Promise(to, message) => f.debug_tuple("Promise").field(to).field(message).finish(),
+            Self::SendAfterSync(to, message) => f.debug_tuple("Promise").field(to).field(message).finish(),
             Self::Set(timer, at) => f.debug_tuple("Set").field(timer).field(at).finish(),
             Self::Cancel(timer) => f.debug_tuple("Cancel").field(timer).finish(),
             Self::Answer(id, answer) => f.debug_tuple("Answer").field(id).field(answer).finish(),
@@ -273,7 +273,7 @@ impl<P: Protocol> Clone for Effect<P> {
             Self::Send(to, message) => Self::Send(*to, message.clone()),
             Self::Persist(record) => Self::Persist(record.clone()),
             Self::Checkpoint(record) => Self::Checkpoint(record.clone()),
-            Self::Promise(to, message) => Self::Promise(*to, message.clone()),
+            Self::SendAfterSync(to, message) => Self::SendAfterSync(*to, message.clone()),
             Self::Set(timer, at) => Self::Set(*timer, *at),
             Self::Cancel(timer) => Self::Cancel(*timer),
             Self::Answer(id, answer) => Self::Answer(*id, answer.clone()),
@@ -286,7 +286,7 @@ impl<P: Protocol> PartialEq for Effect<P> {
     fn eq(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Send(to, one), Self::Send(also, two))
-            | (Self::Promise(to, one), Self::Promise(also, two)) => to == also && one == two,
+            | (Self::SendAfterSync(to, one), Self::SendAfterSync(also, two)) => to == also && one == two,
             (Self::Persist(one), Self::Persist(two)) | (Self::Checkpoint(one), Self::Checkpoint(two)) => {
                 one == two
             }

@@ -478,7 +478,7 @@ impl<P: Subject> World<P> {
                 }
                 Effect::Persist(record) => seat.journal.push((record, Kind::Appended)),
                 Effect::Checkpoint(record) => seat.journal.push((record, Kind::Checkpoint)),
-                Effect::Promise(to, message) => {
+                Effect::SendAfterSync(to, message) => {
                     // Law 3.
                     if let Err(complaint) = P::backs(&records_of(&seat.journal), to, &message) {
                         panic!("law 3: {message:?} to {to}: {complaint}");

@@ -69,8 +69,8 @@ impl Cluster {
         for effect in out.drain() {
             let member = &mut self.members[at];
             match effect {
-                Effect::Promise(to, message) if to == own => to_oneself.push(message),
-                Effect::Send(to, message) | Effect::Promise(to, message) => {
+                Effect::SendAfterSync(to, message) if to == own => to_oneself.push(message),
+                Effect::Send(to, message) | Effect::SendAfterSync(to, message) => {
                     self.messages.push_back((own, to, message));
                 }
                 Effect::Persist(record) => member.records.push(record),

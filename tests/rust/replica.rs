@@ -257,7 +257,7 @@ impl World {
             Effect::Send(to, message) => self.send(id, to, &message),
             Effect::Persist(record) => self.queue(id, Queued::Record(record)),
             Effect::Checkpoint(record) => self.queue(id, Queued::Checkpoint(record)),
-            Effect::Promise(to, message) => self.queue(id, Queued::Promise(to, message)),
+            Effect::SendAfterSync(to, message) => self.queue(id, Queued::Promise(to, message)),
             Effect::Set(timer, at) => {
                 member.timers.insert(timer, at);
                 self.plan(at.max(self.now), id, Step::Alarm(timer));

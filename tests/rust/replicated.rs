@@ -214,7 +214,7 @@ impl Disguise {
                 Effect::Send(to, message) => out.send(to, message),
                 Effect::Persist(record) => out.persist(record),
                 Effect::Checkpoint(record) => out.checkpoint(record),
-                Effect::Promise(to, message) => out.promise(to, message),
+                Effect::SendAfterSync(to, message) => out.send_after_sync(to, message),
                 Effect::Set(timer, at) => out.set(timer, at),
                 Effect::Cancel(timer) => out.cancel(timer),
                 Effect::Notify(event) => out.notify(event),

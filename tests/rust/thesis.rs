@@ -112,7 +112,7 @@ impl Member {
     fn note(&mut self, effect: Effect<Raft>) -> Option<String> {
         Some(match effect {
             Effect::Send(to, message) => format!("→{to} {message}"),
-            Effect::Promise(to, message) => format!("⇒{to} {message}"),
+            Effect::SendAfterSync(to, message) => format!("⇒{to} {message}"),
             Effect::Persist(record) => format!("Persist {record}"),
             Effect::Checkpoint(record) => record.to_string(),
             Effect::Answer(id, Ok(answer)) => format!("Answer r{id} {answer}"),
@@ -509,7 +509,7 @@ mod safety {
         }));
         again.start(Instant::ZERO, Random::new(9), vec![membership, RaftRecord::HardState(hard)], &mut out);
         again.receive(Instant::ZERO, NodeId(3), request_vote(2, at(1, 1)), &mut out);
-        let granted = |effect: &Effect<Raft>| matches!(effect, Effect::Promise(..));
+        let granted = |effect: &Effect<Raft>| matches!(effect, Effect::SendAfterSync(..));
         assert!(!out.as_slice().iter().any(granted), "{out:?}");
     }
 

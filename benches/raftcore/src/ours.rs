@@ -47,8 +47,8 @@ impl Ours {
         let own = self.raft.id();
         for effect in self.outbox.drain() {
             match effect {
-                Effect::Promise(to, message) if to == own => self.to_oneself.push(message),
-                Effect::Send(to, message) | Effect::Promise(to, message) => send.push((to.0, message)),
+                Effect::SendAfterSync(to, message) if to == own => self.to_oneself.push(message),
+                Effect::Send(to, message) | Effect::SendAfterSync(to, message) => send.push((to.0, message)),
                 Effect::Persist(record) => self.journal.push(record),
                 Effect::Checkpoint(record) => {
                     self.journal.clear();

@@ -21,7 +21,7 @@ pub(super) fn show_effect<'py>(
         Effect::Checkpoint(record) => {
             class!(py, PROTOCOL, "Checkpoint")?.call1((show(py, classes, record)?,))
         }
-        Effect::Promise(to, message) => {
+        Effect::SendAfterSync(to, message) => {
             class!(py, PROTOCOL, "Promise")?.call1((to.0, show(py, classes, message)?))
         }
         Effect::Set(timer, at) => class!(py, PROTOCOL, "Set")?.call1((format!("{timer:?}"), seconds_of(*at))),

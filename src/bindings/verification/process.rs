@@ -315,7 +315,7 @@ pub(super) fn native(out: &mut Outbox<WorldMember>, input: impl FnOnce(&mut Outb
             Effect::Send(to, message) => Effect::Send(to, WorldMessage::Native(message)),
             Effect::Persist(record) => Effect::Persist(WorldMessage::Native(record)),
             Effect::Checkpoint(record) => Effect::Checkpoint(WorldMessage::Native(record)),
-            Effect::Promise(to, message) => Effect::Promise(to, WorldMessage::Native(message)),
+            Effect::SendAfterSync(to, message) => Effect::SendAfterSync(to, WorldMessage::Native(message)),
             Effect::Set(timer, at) => Effect::Set(AlarmName::Native(timer), at),
             Effect::Cancel(timer) => Effect::Cancel(AlarmName::Native(timer)),
             Effect::Answer(id, answer) => {
@@ -486,7 +486,7 @@ impl SimulatedHost<WorldMember> for NativeKeys {
 /// >>> from coterie import sim
 /// >>> out = sim.Outbox()
 /// >>> out.persist({"vote": 2})
-/// >>> out.promise(2, "you have my vote")
+/// >>> out.send_after_sync(2, "you have my vote")
 /// >>> out.effects
 /// [Persist(record={'vote': 2}), Promise(to=2, message='you have my vote')]
 #[pyclass(frozen, name = "SimOutbox", module = "coterie._coterie")]
@@ -566,7 +566,7 @@ impl SimOutbox {
     /// message : object
     ///     The message.
     fn promise(&self, py: Python<'_>, to: i64, message: &Bound<'_, PyAny>) -> PyResult<()> {
-        self.push(py, Effect::Promise(self.receiver(to)?, self.message(message)?))
+        self.push(py, Effect::SendAfterSync(self.receiver(to)?, self.message(message)?))
     }
 
     /// Append a record to the write-ahead log, without waiting until the record is durable.

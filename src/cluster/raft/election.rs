@@ -203,10 +203,10 @@ impl Raft {
         let message = RaftMessage::RequestVote { term, last: self.log.last(), transfer };
         let early = mutant!(self, VoteRequestBeforeItsRecord);
         for voter in self.other_voters() {
-            if early { out.send(voter, message.clone()) } else { out.promise(voter, message.clone()) }
+            if early { out.send(voter, message.clone()) } else { out.send_after_sync(voter, message.clone()) }
         }
         // The own vote also counts only once it is durable. In a cluster of one member, this vote alone wins.
-        out.promise(self.id, RaftMessage::Vote { term, granted: true });
+        out.send_after_sync(self.id, RaftMessage::Vote { term, granted: true });
         if early {
             self.note_vote(self.id, true);
         }
@@ -397,7 +397,7 @@ impl Raft {
         if mutant!(self, VoteBeforeItsRecord) {
             out.send(from, RaftMessage::Vote { term, granted });
         } else {
-            out.promise(from, RaftMessage::Vote { term, granted });
+            out.send_after_sync(from, RaftMessage::Vote { term, granted });
         }
         // Twice as long as usual: the candidate has yet to hear of the vote, which this member's disk may store slowly.
         let wait = self.election_wait() * 2;

@@ -160,7 +160,7 @@ impl Raft {
         if let Some((matched, joined)) = self.acknowledge.take() {
             // A promise even if the appends brought nothing new: their entries may be in memory from an
             // earlier append, and not yet on the disk.
-            out.promise(leader, RaftMessage::Appended { term: self.hard.term, matched, joined });
+            out.send_after_sync(leader, RaftMessage::Appended { term: self.hard.term, matched, joined });
         }
         self.forward_reads(leader, out);
     }

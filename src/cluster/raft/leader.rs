@@ -243,7 +243,7 @@ impl Raft {
             self.storing_since.get_or_insert((self.now, last));
             // The leader replicates before its own disk has stored the entries, and counts itself once the
             // disk has (§10.2.1).
-            out.promise(self.id, RaftMessage::Stored { term: self.hard.term, last });
+            out.send_after_sync(self.id, RaftMessage::Stored { term: self.hard.term, last });
         }
         // Reads do not wait for the next heartbeat: one extra round serves all reads of this batch (§6.4).
         if self.begin_read_round() {

@@ -135,7 +135,7 @@ impl Raft {
                 |peer| matches!(peer.stage, ProgressState::Snapshot { snapshot, .. } if snapshot == older.id),
             );
             if !travels {
-                out.promise(own, RaftMessage::Superseded { term, snapshot: older.id });
+                out.send_after_sync(own, RaftMessage::Superseded { term, snapshot: older.id });
             }
             travels
         });

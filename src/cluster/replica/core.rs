@@ -875,7 +875,7 @@ impl Replica {
                 Effect::Send(to, message) => out.send(to, ReplicaMessage::Raft(message)),
                 Effect::Persist(record) => out.persist(record),
                 Effect::Checkpoint(record) => out.checkpoint(record),
-                Effect::Promise(to, message) => out.promise(to, ReplicaMessage::Raft(message)),
+                Effect::SendAfterSync(to, message) => out.send_after_sync(to, ReplicaMessage::Raft(message)),
                 Effect::Set(timer, at) => out.set(ReplicaTimer::Raft(timer), at),
                 Effect::Cancel(timer) => out.cancel(ReplicaTimer::Raft(timer)),
                 Effect::Answer(id, answer) => self.raft_answered(id, answer, out),

@@ -109,7 +109,7 @@ impl Commit {
             if planted!(self.settings, CommitMutant::DecidesBeforeItsRecord) {
                 out.send(other, CommitMessage::Decided(commits));
             } else {
-                out.promise(other, CommitMessage::Decided(commits));
+                out.send_after_sync(other, CommitMessage::Decided(commits));
             }
         }
     }
@@ -128,7 +128,7 @@ impl Commit {
         out.cancel(CommitTimer::Silence);
         // The application hears of the outcome only when this message comes back, after the record is
         // durable.
-        out.promise(self.id, CommitMessage::Decided(commits));
+        out.send_after_sync(self.id, CommitMessage::Decided(commits));
     }
 
     /// Continues after all participants have answered: with the next phase, or with the commit.
@@ -139,7 +139,7 @@ impl Commit {
             // A promise is sent after the record is on the disk. A member that forgot what it sent could
             // decide otherwise.
             for participant in self.settings.participants.clone() {
-                out.promise(participant, CommitMessage::Ready);
+                out.send_after_sync(participant, CommitMessage::Ready);
             }
             self.wait(now, ANSWERS, out);
         } else {
@@ -196,7 +196,7 @@ impl Commit {
         {
             self.reach(CommitState::Ready, out);
             for other in others {
-                out.promise(other, CommitMessage::Ready);
+                out.send_after_sync(other, CommitMessage::Ready);
             }
             // The others become ready before the commit. If this member crashes after it, the next one
             // commits, too.
@@ -218,7 +218,7 @@ impl Commit {
             return;
         }
         // A promise, because the asker decides by this state, so a crash must not take it back.
-        out.promise(from, CommitMessage::Stand { state: self.state, was_down: self.was_down });
+        out.send_after_sync(from, CommitMessage::Stand { state: self.state, was_down: self.was_down });
         // A participant with a smaller id is ending the transaction, so this one starts its wait anew.
         let others_end_it = !asker_was_down && from < self.id && from != self.settings.coordinator;
         if others_end_it && self.state.outcome().is_none() && self.participates() && !self.was_down {
@@ -264,7 +264,7 @@ impl Protocol for Commit {
                         out.notify(CommitEvent::Prepare);
                     }
                     // The coordinator asks again, because the vote has not arrived.
-                    CommitState::Prepared => out.promise(from, CommitMessage::Vote(true)),
+                    CommitState::Prepared => out.send_after_sync(from, CommitMessage::Vote(true)),
                     _ => {}
                 }
             }
@@ -278,7 +278,7 @@ impl Protocol for Commit {
             CommitMessage::Ready if self.participates() && !self.was_down => {
                 if matches!(self.state, CommitState::Prepared | CommitState::Ready) {
                     self.reach(CommitState::Ready, out);
-                    out.promise(from, CommitMessage::Acknowledged);
+                    out.send_after_sync(from, CommitMessage::Acknowledged);
                     self.wait_for_others(now, out);
                 }
             }
@@ -338,7 +338,7 @@ impl Protocol for Commit {
                 self.waiting = Some(id);
                 self.reach(CommitState::Asked, out);
                 for participant in self.settings.participants.clone() {
-                    out.promise(participant, CommitMessage::Prepare);
+                    out.send_after_sync(participant, CommitMessage::Prepare);
                 }
                 self.wait(now, ANSWERS, out);
             }
@@ -356,12 +356,12 @@ impl Protocol for Commit {
                     if planted!(self.settings, CommitMutant::VotesBeforeItsRecord) {
                         out.send(self.settings.coordinator, CommitMessage::Vote(true));
                     } else {
-                        out.promise(self.settings.coordinator, CommitMessage::Vote(true));
+                        out.send_after_sync(self.settings.coordinator, CommitMessage::Vote(true));
                     }
                     self.wait_for_others(now, out);
                 } else {
                     self.end(false, out);
-                    out.promise(self.settings.coordinator, CommitMessage::Vote(false));
+                    out.send_after_sync(self.settings.coordinator, CommitMessage::Vote(false));
                 }
                 out.answer(id, Ok(yes));
             }

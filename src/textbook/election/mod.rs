@@ -209,7 +209,7 @@ impl Election {
         // First the candidate's own vote: the promises below leave only once its record is durable.
         self.give_vote(self.id, out);
         for peer in self.peers() {
-            out.promise(peer, ElectionMessage::Campaign { term, weight: self.weight });
+            out.send_after_sync(peer, ElectionMessage::Campaign { term, weight: self.weight });
         }
         self.wait(now, ELECTION_TIMEOUT, out);
     }
@@ -225,7 +225,7 @@ impl Election {
             out.send(candidate, message);
         } else {
             // A vote that a crash could erase could be given again, to a second candidate of the same term.
-            out.promise(candidate, message);
+            out.send_after_sync(candidate, message);
         }
     }
 

@@ -171,7 +171,7 @@ impl Gossip {
         if planted!(self, GossipMutant::SpreadsBeforeItsRecord) {
             out.send(to, message);
         } else {
-            out.promise(to, message);
+            out.send_after_sync(to, message);
         }
     }
 }
@@ -260,7 +260,7 @@ impl Protocol for Gossip {
         out.persist(written.clone());
         self.waiting.push((version, id));
         // This message comes back once the record is durable, and then the request is answered.
-        out.promise(self.id, GossipMessage::Value(written));
+        out.send_after_sync(self.id, GossipMessage::Value(written));
     }
 }
 

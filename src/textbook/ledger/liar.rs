@@ -105,7 +105,7 @@ fn translated(effect: Effect<Ledger>, face: u8) -> Effect<LedgerMember> {
         Effect::Send(to, message) => Effect::Send(to, message),
         Effect::Persist(record) => Effect::Persist(record),
         Effect::Checkpoint(record) => Effect::Checkpoint(record),
-        Effect::Promise(to, message) => Effect::Promise(to, message),
+        Effect::SendAfterSync(to, message) => Effect::SendAfterSync(to, message),
         Effect::Set(timer, at) => Effect::Set((face, timer), at),
         Effect::Cancel(timer) => Effect::Cancel((face, timer)),
         Effect::Answer(id, answer) => Effect::Answer(id, answer),
@@ -135,10 +135,10 @@ impl LedgerLiar {
             for effect in effects.drain().collect::<Vec<_>>() {
                 match effect {
                     // A liar does not wait for its disk.
-                    Effect::Promise(to, message) if to == self.faces[face].id => {
+                    Effect::SendAfterSync(to, message) if to == self.faces[face].id => {
                         self.faces[face].receive(Instant::ZERO, to, message, &mut effects);
                     }
-                    Effect::Send(to, message) | Effect::Promise(to, message) => {
+                    Effect::Send(to, message) | Effect::SendAfterSync(to, message) => {
                         self.say(face, to, message, out);
                     }
                     // Only the first face remembers anything after a crash, and only it answers.

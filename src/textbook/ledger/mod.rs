@@ -284,7 +284,7 @@ impl Ledger {
     fn vote(&mut self, ballot: &LedgerBallot, out: &mut Outbox<Self>) {
         let signature = self.give(ballot, out);
         for member in self.keys.members.keys() {
-            out.promise(*member, LedgerMessage::Vote(ballot.clone(), signature.clone()));
+            out.send_after_sync(*member, LedgerMessage::Vote(ballot.clone(), signature.clone()));
         }
     }
 
@@ -439,7 +439,7 @@ impl Ledger {
         let signature = self.give(&self.notarizes(&block), out);
         let proposal = self.proposal(&block, signature);
         for member in self.keys.members.keys() {
-            out.promise(*member, proposal.clone());
+            out.send_after_sync(*member, proposal.clone());
         }
     }
 
@@ -508,7 +508,7 @@ impl Ledger {
                 Some(block) => self.proposal(block, signature),
                 None => LedgerMessage::Vote(ballot.clone(), signature),
             };
-            out.promise(peer, message);
+            out.send_after_sync(peer, message);
         }
     }
 }

@@ -227,10 +227,10 @@ impl Paxos {
         // The own promise is durable before the requests leave, so no ballot is used again after a crash.
         self.promise(ballot, out);
         for peer in self.peers() {
-            out.promise(peer, PaxosMessage::Prepare(ballot));
+            out.send_after_sync(peer, PaxosMessage::Prepare(ballot));
         }
         // The member's own promise counts like the others: only once its record is durable.
-        out.promise(self.id, PaxosMessage::Prepared { ballot, accepted: self.accepted.clone() });
+        out.send_after_sync(self.id, PaxosMessage::Prepared { ballot, accepted: self.accepted.clone() });
         self.attempt = Some(PaxosAttempt { ballot, ..PaxosAttempt::default() });
         self.alarm(now, out);
     }
@@ -251,7 +251,7 @@ impl Paxos {
             out.persist(PaxosRecord::Accepted(ballot, value));
         }
         // The proposer counts this towards a majority, so it must survive a crash here.
-        out.promise(ballot.node, PaxosMessage::Accepted(ballot));
+        out.send_after_sync(ballot.node, PaxosMessage::Accepted(ballot));
     }
 
     /// Proposes a value once a majority has promised: the value accepted under the highest ballot, or else the wanted
@@ -358,7 +358,7 @@ impl Protocol for Paxos {
             // An equal ballot is a repeated message, and gets the same answer again.
             PaxosMessage::Prepare(ballot) if ballot >= self.promised => {
                 self.promise(ballot, out);
-                out.promise(from, PaxosMessage::Prepared { ballot, accepted: self.accepted.clone() });
+                out.send_after_sync(from, PaxosMessage::Prepared { ballot, accepted: self.accepted.clone() });
             }
             PaxosMessage::Accept(ballot, value)
                 if ballot >= self.promised || planted!(self, PaxosMutant::AcceptsBelowItsPromise) =>
@@ -396,7 +396,7 @@ impl Protocol for Paxos {
             PaxosMessage::Chosen(value) => {
                 self.learn(now, &value, out);
                 if from != self.id {
-                    out.promise(from, PaxosMessage::Learned);
+                    out.send_after_sync(from, PaxosMessage::Learned);
                 }
             }
             // Only `Learned` shows that a member has the value on its disk. A sender of `Chosen` may still

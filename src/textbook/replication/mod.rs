@@ -230,7 +230,7 @@ impl Replication {
     fn tell(&mut self, now: Instant, members: Vec<NodeId>, out: &mut Outbox<Self>) {
         for member in members {
             let (view, version, value) = (self.view.clone(), self.version, self.value.clone());
-            out.promise(member, ReplicationMessage::Update { view, version, value });
+            out.send_after_sync(member, ReplicationMessage::Update { view, version, value });
         }
         self.is_set = true;
         out.set(ReplicationTimer::Retry, now + RETRY_AFTER);
@@ -298,7 +298,7 @@ impl Replication {
         if planted!(self, ReplicationMutant::HeldBeforeItsRecord) {
             out.send(from, ReplicationMessage::Held(version));
         } else {
-            out.promise(from, ReplicationMessage::Held(version));
+            out.send_after_sync(from, ReplicationMessage::Held(version));
         }
     }
 }

@@ -168,7 +168,7 @@ impl Cluster {
                     self.say(Detail::All, || format!("{id} {record}"));
                     self.member(id).disk.queued.push(record);
                 }
-                Effect::Promise(to, message) => {
+                Effect::SendAfterSync(to, message) => {
                     let waits = if self.member(id).disk.held { " waits" } else { "" };
                     self.say(Detail::All, || format!("{id}⇒{to} {message}{waits}"));
                     self.member(id).disk.promise(to, message);

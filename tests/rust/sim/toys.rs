@@ -189,7 +189,7 @@ impl Protocol for Replicator {
                     out.persist(value);
                 }
                 let kept = Keep::Kept(self.kept.len() as u64);
-                if self.hasty { out.send(from, kept) } else { out.promise(from, kept) }
+                if self.hasty { out.send(from, kept) } else { out.send_after_sync(from, kept) }
             }
             Keep::Kept(count) => {
                 if from == self.id {
@@ -218,7 +218,7 @@ impl Protocol for Replicator {
         self.kept.push(value);
         self.waiting.push((id, Vec::new()));
         out.persist(value);
-        out.promise(self.id, Keep::Kept(self.kept.len() as u64));
+        out.send_after_sync(self.id, Keep::Kept(self.kept.len() as u64));
         self.tell(out);
     }
 

@@ -141,7 +141,7 @@ impl RaftJudge {
             }
             // A lease forbids a vote from the moment at which it is decided. The promise itself is judged in
             // `promised`, because a crash may still drop it, and then it binds nobody.
-            Effect::Promise(_, message) => self.gives(at, node, P::inner_message(message)),
+            Effect::SendAfterSync(_, message) => self.gives(at, node, P::inner_message(message)),
             Effect::Notify(event) => {
                 let event = P::log_event(event);
                 if let LogEvent::Changes(index, _) = event {

@@ -73,7 +73,7 @@ where
                 process.journal.checkpoint(record);
                 process.disk.appended += 1;
             }
-            Effect::Promise(to, message) => {
+            Effect::SendAfterSync(to, message) => {
                 self.record_effect(TraceVerb::Promise, node, Some(to), 0, &message);
                 let process = &mut self.processes[node];
                 // The promise is sent once every record that was appended before it is durable.
