@@ -1,7 +1,7 @@
 //! Coterie: the building blocks of distributed systems.
 //!
 //! ```text
-//!  python/coterie/   types, docs, defaults: no algorithms
+//!  python/coterie/   the interface, and what is composed from the cores: `python/coterie/__init__.py` draws it
 //!  ─────────────────────────────────────────────────────────────────────────────────────────
 //!  bindings/         the one place that names PyO3 (feature `python`)
 //!  ─────────────────────────────────────────────────────────────────────────────────────────
@@ -17,7 +17,7 @@
 //! ```
 //!
 //! Protocols are pure: they read no clock, open no file, start no thread or process, and draw random numbers only
-//! from a seed. Only `array`, `bindings`, `pool` without its scheduler, `proxy` in `routing`, and `client`, `net` and
+//! from a seed. Only `array`, `bindings`, `system` in `base`, `pool` without its scheduler, `proxy` in `routing`, and `client`, `net` and
 //! `node` in `cluster` may do that. `tests/rust/architecture.rs` checks the paths `crate::…` against this picture.
 
 #[cfg(feature = "array")]
