@@ -1,5 +1,7 @@
 //! Histograms with bins of equal width.
 
+#![forbid(unsafe_code)]
+
 /// Counts the elements in each bin between two edges. The last bin includes its upper edge.
 ///
 /// The number of a bin is estimated by arithmetic and then corrected by a comparison with the edges. These

@@ -1,7 +1,9 @@
 //! Element types.
 
+#![forbid(unsafe_code)]
+
 /// An element type. The engine computes with the named types; elements of all others it can only copy.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[expect(missing_docs, reason = "they are called what they are")]
 pub enum DType {
     Bool,

@@ -86,7 +86,7 @@ pub enum Op {
 }
 
 /// Where a view reads its input along one axis of the input.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Axis {
     /// At the same index for all elements.
     Fixed(usize),
@@ -177,9 +177,8 @@ pub trait BlockFunction: Any + Send + Sync {
     /// Returns the function's name for messages.
     fn name(&self) -> &str;
 
-    /// Whether a block may be computed several times. That would surprise users, whose functions may take long
-    /// or count their calls.
-    fn may_repeat(&self) -> bool {
+    /// Whether a call mostly waits for another machine, as a read from an object store does.
+    fn is_remote(&self) -> bool {
         false
     }
 
@@ -287,6 +286,11 @@ impl Call {
         self.is_elastic && self.inputs.is_empty()
     }
 
+    /// Whether the result comes in chunks: the function reads a source, or computes several blocks.
+    pub(super) fn has_chunks(&self) -> bool {
+        !self.is_elementwise() && !self.is_whole()
+    }
+
     /// Whether each call gets this input as a whole.
     pub(super) fn reads_whole(&self, input: usize) -> bool {
         let is_all = |span: &AxisSpan| matches!(span, AxisSpan::All);
@@ -351,8 +355,8 @@ impl ExpressionNode {
     /// Returns an elementwise operation, by its name in NumPy, on inputs of one type. Returns `None` if the
     /// engine has no loop for it.
     pub fn map(name: &str, inputs: Vec<Expression>, shape: &[usize]) -> Option<Expression> {
-        let found = kernel::find(name, inputs.first()?.dtype)?;
-        Some(Self::apply(name, found.kernel, found.dtype, inputs, shape))
+        let chosen = kernel::find(name, inputs.first()?.dtype)?;
+        Some(Self::apply(name, chosen.kernel, chosen.dtype, inputs, shape))
     }
 
     /// Converts elements to another type. Returns `None` if the engine does not support one of the types.
@@ -453,13 +457,13 @@ impl ExpressionNode {
 
     /// Reduces the marked axes. Returns `None` if the engine has no such reduction for this type.
     pub fn fold(fold: Fold, input: &Expression, reduced: Vec<bool>) -> Option<Expression> {
-        fold.folder(input.dtype)?;
+        fold.loops(input.dtype)?;
         let kept =
             input.shape.iter().zip(&reduced).filter(|(_, reduced)| !**reduced).map(|(length, _)| *length);
         let shape = kept.collect();
         let op = match &input.op {
-            // The shape does not matter if everything becomes one number, unless that is a place.
-            Op::Reshape(below) if !fold.is_place() && !reduced.contains(&false) => {
+            // The shape does not matter if everything becomes one number, unless that is an index.
+            Op::Reshape(below) if !fold.is_index() && !reduced.contains(&false) => {
                 Op::Fold { fold, input: Arc::clone(below), reduced: vec![true; below.shape.len()] }
             }
             _ => Op::Fold { fold, input: Arc::clone(input), reduced },
@@ -479,6 +483,14 @@ impl ExpressionNode {
     /// Returns the result of a function on blocks.
     pub fn call(call: Call, shape: Vec<usize>, dtype: DType) -> Expression {
         Self::make(shape, dtype, Op::Call(call))
+    }
+
+    /// Returns the bytes of the one element that the expression repeats, if it is a constant.
+    pub(super) fn constant(&self) -> Option<&[u8]> {
+        let Op::Memory(memory) = &self.op else { return None };
+        let is_constant = self.size() > 0 && memory.strides.iter().all(|stride| *stride == 0);
+        // SAFETY: the memory has that element.
+        is_constant.then(|| unsafe { slice::from_raw_parts(memory.start, self.dtype.size()) })
     }
 
     /// Whether two expressions are the same node, or were built in the same way from the same inputs. This
@@ -501,14 +513,10 @@ impl ExpressionNode {
             return false;
         }
         match (&self.op, &other.op) {
+            // Constants are compared by value, because each use of a number has memory of its own.
             (Op::Memory(a), Op::Memory(b)) => {
-                let size = self.dtype.size();
-                // Constants are compared by value, because each use of a number has memory of its own.
-                a.place() == b.place()
-                    || a.strides.iter().chain(&b.strides).all(|stride| *stride == 0)
-                        && size <= 8
-                        // SAFETY: each has one element.
-                        && unsafe { slice::from_raw_parts(a.start, size) == slice::from_raw_parts(b.start, size) }
+                a.layout() == b.layout()
+                    || self.constant().is_some_and(|bytes| Some(bytes) == other.constant())
             }
             (Op::Map { name, inputs, .. }, Op::Map { name: other_name, inputs: others, .. }) => {
                 name == other_name && inputs.iter().zip(others).all(|(a, b)| a.is_same_as(b, known))
@@ -563,10 +571,10 @@ fn reshaped(
     if input.shape == shape {
         return Some(Arc::clone(input));
     }
-    if let Some((_, found)) = known.iter().find(|(node, _)| *node == Arc::as_ptr(input)) {
-        return found.clone();
+    if let Some((_, result)) = known.iter().find(|(node, _)| *node == Arc::as_ptr(input)) {
+        return result.clone();
     }
-    let found = without_ones(input, shape).or_else(|| match &input.op {
+    let result = without_ones(input, shape).or_else(|| match &input.op {
         Op::Memory(memory) => {
             let strides = merged_strides(&input.shape, &memory.strides, shape)?;
             Some(ExpressionNode::memory(memory.with(memory.start, strides), shape.to_vec(), input.dtype))
@@ -581,8 +589,8 @@ fn reshaped(
         }
         _ => None,
     });
-    known.push((Arc::as_ptr(input), found.clone()));
-    found
+    known.push((Arc::as_ptr(input), result.clone()));
+    result
 }
 
 /// Returns the input in another shape as a view, if the shapes differ only in axes of length one.
@@ -610,7 +618,7 @@ fn merged_strides(old: &[usize], old_strides: &[isize], new: &[usize]) -> Option
     // An axis of length one may have any stride, which would look like a gap.
     let (old, old_strides): (Vec<usize>, Vec<isize>) =
         old.iter().zip(old_strides).filter(|(length, _)| **length != 1).unzip();
-    let mut found = vec![0; new.len()];
+    let mut merged = vec![0; new.len()];
     let (mut from, mut to) = (0, 0);
     while from < old.len() {
         let (mut from_end, mut to_end) = (from + 1, to + 1);
@@ -632,10 +640,10 @@ fn merged_strides(old: &[usize], old_strides: &[isize], new: &[usize]) -> Option
         }
         let mut stride = old_strides[from_end - 1];
         for dim in (to..to_end).rev() {
-            found[dim] = stride;
+            merged[dim] = stride;
             stride *= new[dim] as isize;
         }
         (from, to) = (from_end, to_end);
     }
-    Some(found)
+    Some(merged)
 }

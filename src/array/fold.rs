@@ -29,6 +29,8 @@ pub enum Fold {
     SkipMaximum,
     /// The sum of squared deviations from the mean.
     Deviations,
+    /// The same for the elements that are not nan.
+    SkipDeviations,
     /// The index of the first minimum.
     WhereMinimum,
     /// The index of the first maximum.
@@ -53,7 +55,7 @@ pub(super) struct ReductionLoops {
 
 impl Fold {
     /// The names of the reductions in Python.
-    const NAMES: [(&'static str, Self); 9] = [
+    const NAMES: [(&'static str, Self); 10] = [
         ("sum", Self::Sum),
         ("product", Self::Product),
         ("minimum", Self::Minimum),
@@ -61,6 +63,7 @@ impl Fold {
         ("skip_minimum", Self::SkipMinimum),
         ("skip_maximum", Self::SkipMaximum),
         ("deviations", Self::Deviations),
+        ("skip_deviations", Self::SkipDeviations),
         ("where_minimum", Self::WhereMinimum),
         ("where_maximum", Self::WhereMaximum),
     ];
@@ -76,14 +79,14 @@ impl Fold {
     }
 
     /// Whether the result is an index, so that cells have to store one.
-    pub(super) const fn is_place(self) -> bool {
+    pub(super) const fn is_index(self) -> bool {
         matches!(self, Self::WhereMinimum | Self::WhereMaximum)
     }
 
     /// Returns the type of the results.
     pub fn dtype(self, input: DType) -> DType {
         match input {
-            _ if self.is_place() => I64,
+            _ if self.is_index() => I64,
             DType::F32 | F64 => F64,
             DType::U8 | DType::U16 | DType::U32 | U64 => U64,
             _ => I64,
@@ -91,16 +94,18 @@ impl Fold {
     }
 
     /// Returns the loops for elements of this type, if the engine has them.
-    pub(super) fn folder(self, input: DType) -> Option<ReductionLoops> {
+    pub(super) fn loops(self, input: DType) -> Option<ReductionLoops> {
         const SIGNED: [u64; 2] = [i64::MIN as u64, i64::MAX as u64];
         const UNSIGNED: [u64; 2] = [0, u64::MAX];
         match (self, input) {
             // Sums of floats need more than one word in a cell, so they do not come from `of_floats`.
             (Self::Deviations, DType::F32) => Some(deviations(|x: f32| f64::from(x))),
             (Self::Deviations, F64) => Some(deviations(|x: f64| x)),
+            (Self::SkipDeviations, DType::F32) => Some(skip_deviations(|x: f32| f64::from(x))),
+            (Self::SkipDeviations, F64) => Some(skip_deviations(|x: f64| x)),
             (Self::Sum, DType::F32) => Some(sum(|x: f32| f64::from(x))),
             (Self::Sum, F64) => Some(sum(|x: f64| x)),
-            (Self::Deviations, _) | (_, DType::Opaque(_)) => None,
+            (Self::Deviations | Self::SkipDeviations, _) | (_, DType::Opaque(_)) => None,
             (_, DType::F32) => self.of_floats(|x: f32| f64::from(x)),
             (_, F64) => self.of_floats(|x: f64| x),
             (_, DType::Bool) => self.of_integers(SIGNED, |x: u8| i64::from(x != 0)),
@@ -132,9 +137,9 @@ impl Fold {
             Self::SkipMaximum => {
                 plain(f64::NAN.to_bits(), widen, |a: f64, b: f64| if a >= b || b.is_nan() { a } else { b })
             }
-            Self::WhereMinimum => place(HIGH, widen, less),
-            Self::WhereMaximum => place(LOW, widen, greater),
-            Self::Sum | Self::Deviations => return None,
+            Self::WhereMinimum => extreme_index(HIGH, widen, less),
+            Self::WhereMaximum => extreme_index(LOW, widen, greater),
+            Self::Sum | Self::Deviations | Self::SkipDeviations => return None,
         })
     }
 
@@ -154,9 +159,9 @@ impl Fold {
             Self::Product => plain(1, widen, |a: W, b: W| (Wrapping(a) * Wrapping(b)).0),
             Self::Minimum | Self::SkipMinimum => plain(high, widen, W::min),
             Self::Maximum | Self::SkipMaximum => plain(low, widen, W::max),
-            Self::WhereMinimum => place(high, widen, W::min),
-            Self::WhereMaximum => place(low, widen, W::max),
-            Self::Deviations => return None,
+            Self::WhereMinimum => extreme_index(high, widen, W::min),
+            Self::WhereMaximum => extreme_index(low, widen, W::max),
+            Self::Deviations | Self::SkipDeviations => return None,
         })
     }
 }
@@ -178,7 +183,7 @@ fn plain<T: Copy, W: Copy>(
 }
 
 /// Returns the loops of a reduction whose cells have an extreme value and its index.
-fn place<T: Copy, W: Copy + PartialEq>(
+fn extreme_index<T: Copy, W: Copy + PartialEq>(
     initial: u64,
     widen: impl Fn(T) -> W + Copy,
     join: impl Fn(W, W) -> W + Copy,
@@ -190,9 +195,9 @@ fn place<T: Copy, W: Copy + PartialEq>(
         // Any index is below the initial one, so an element that equals the initial value still takes the
         // cell.
         initial: [initial, i64::MAX as u64, 0],
-        run: run_place(widen, join, same),
-        rows: rows_place(widen, join, same),
-        merge: merge_place(join, same),
+        run: run_index(widen, join, same),
+        rows: rows_index(widen, join, same),
+        merge: merge_index(join, same),
         result: |cell| cell[1],
     }
 }
@@ -225,18 +230,24 @@ fn deviations<T: Copy>(widen: impl Fn(T) -> f64 + Copy) -> ReductionLoops {
     }
 }
 
+fn skip_deviations<T: Copy>(widen: impl Fn(T) -> f64 + Copy) -> ReductionLoops {
+    ReductionLoops { run: run_skip_deviations(widen), rows: rows_skip_deviations(widen), ..deviations(widen) }
+}
+
 compiled_twice!(run, run_loop, <T, W>, (Widen: Fn(T) -> W, Join: Fn(W, W) -> W));
 compiled_twice!(rows, rows_loop, <T, W>, (Widen: Fn(T) -> W, Join: Fn(W, W) -> W));
-compiled_twice!(run_place, run_place_loop, <T, W>, (Widen: Fn(T) -> W, Join: Fn(W, W) -> W, Same: Fn(W, W) -> bool));
-compiled_twice!(rows_place, rows_place_loop, <T, W>, (Widen: Fn(T) -> W, Join: Fn(W, W) -> W, Same: Fn(W, W) -> bool));
-compiled_twice!(merge_place, merge_place_loop, <W>, (Join: Fn(W, W) -> W, Same: Fn(W, W) -> bool));
+compiled_twice!(run_index, run_index_loop, <T, W>, (Widen: Fn(T) -> W, Join: Fn(W, W) -> W, Same: Fn(W, W) -> bool));
+compiled_twice!(rows_index, rows_index_loop, <T, W>, (Widen: Fn(T) -> W, Join: Fn(W, W) -> W, Same: Fn(W, W) -> bool));
+compiled_twice!(merge_index, merge_index_loop, <W>, (Join: Fn(W, W) -> W, Same: Fn(W, W) -> bool));
 compiled_twice!(run_sum, run_sum_loop, <T>, (Widen: Fn(T) -> f64));
 compiled_twice!(merge_sum, merge_sum_loop, <>, ());
 compiled_twice!(run_deviations, run_deviations_loop, <T>, (Widen: Fn(T) -> f64));
 compiled_twice!(rows_deviations, rows_deviations_loop, <T>, (Widen: Fn(T) -> f64));
+compiled_twice!(run_skip_deviations, run_skip_deviations_loop, <T>, (Widen: Fn(T) -> f64));
+compiled_twice!(rows_skip_deviations, rows_skip_deviations_loop, <T>, (Widen: Fn(T) -> f64));
 compiled_twice!(merge_deviations, merge_deviations_loop, <>, ());
 
-/// The number of partial sums that are computed side by side: a processor starts several additions before the
+/// The number of partial sums that are computed side by side: a CPU starts several additions before the
 /// first one is finished.
 const LANES: usize = 32;
 /// The number of elements after which the partial sums are added to the compensated total, so that rounding
@@ -292,61 +303,61 @@ unsafe fn rows_loop<T: Copy, W: Copy>(call: LoopCall<'_>, widen: impl Fn(T) -> W
 
 /// The second operand has the index of the first element, and the distance to the index of the next one.
 #[inline(always)]
-unsafe fn run_place_loop<T: Copy, W: Copy>(
+unsafe fn run_index_loop<T: Copy, W: Copy>(
     call: LoopCall<'_>,
     widen: impl Fn(T) -> W + Copy,
     join: impl Fn(W, W) -> W + Copy,
     same: impl Fn(W, W) -> bool,
 ) {
     // SAFETY: as the caller promises.
-    let (elements, at, best, place) =
+    let (elements, at, best, index) =
         unsafe { (call.elements::<T>(0), call.first::<[i64; 2]>(1), call.cell::<W>(0), call.cell::<i64>(1)) };
     // The extreme is found without its index first, which is vectorized. Only if it can win is its place
     // searched.
-    let Some(found) = joined(elements, widen, join) else { return };
+    let Some(extreme) = joined(elements, widen, join) else { return };
     // The present extreme stays if it is better, and below also if it is equal and has the smaller index.
-    if !same(join(*best, found), found) {
+    if !same(join(*best, extreme), extreme) {
         return;
     }
-    let Some(first) = elements.iter().position(|element| same(widen(*element), found)) else { return };
-    let found_at = at[0] + first as i64 * at[1];
-    if !same(*best, found) || found_at < *place {
-        (*best, *place) = (found, found_at);
+    let Some(first) = elements.iter().position(|element| same(widen(*element), extreme)) else { return };
+    let extreme_at = at[0] + first as i64 * at[1];
+    if !same(*best, extreme) || extreme_at < *index {
+        (*best, *index) = (extreme, extreme_at);
     }
 }
 
 #[inline(always)]
-unsafe fn rows_place_loop<T: Copy, W: Copy>(
+unsafe fn rows_index_loop<T: Copy, W: Copy>(
     call: LoopCall<'_>,
     widen: impl Fn(T) -> W,
     join: impl Fn(W, W) -> W,
     same: impl Fn(W, W) -> bool,
 ) {
     // SAFETY: as the caller promises.
-    let (elements, at, bests, places) =
+    let (elements, at, bests, indices) =
         unsafe { (call.elements::<T>(0), call.first::<i64>(1), call.output::<W>(0), call.output::<i64>(1)) };
-    for ((best, place), element) in bests.iter_mut().zip(places).zip(elements) {
-        let found = widen(*element);
+    for ((best, index), element) in bests.iter_mut().zip(indices).zip(elements) {
+        let value = widen(*element);
         // `&` and `|` evaluate both sides, so the loop has no branch and is vectorized.
-        let wins = same(join(*best, found), found) & (!same(*best, found) | (at < *place));
-        *best = if wins { found } else { *best };
-        *place = if wins { at } else { *place };
+        let wins = same(join(*best, value), value) & (!same(*best, value) | (at < *index));
+        *best = if wins { value } else { *best };
+        *index = if wins { at } else { *index };
     }
 }
 
 #[inline(always)]
-unsafe fn merge_place_loop<W: Copy>(
+unsafe fn merge_index_loop<W: Copy>(
     call: LoopCall<'_>,
     join: impl Fn(W, W) -> W,
     same: impl Fn(W, W) -> bool,
 ) {
     // SAFETY: as the caller promises.
-    let (found, at, bests, places) = unsafe {
+    let (value, at, bests, indices) = unsafe {
         (call.elements::<W>(0), call.elements::<i64>(1), call.output::<W>(0), call.output::<i64>(1))
     };
-    for (((best, place), &found), at) in bests.iter_mut().zip(places).zip(found).zip(at) {
-        if same(join(*best, found), found) && (!same(*best, found) || at < place) {
-            (*best, *place) = (found, *at);
+    for (((best, index), &value), at) in bests.iter_mut().zip(indices).zip(value).zip(at) {
+        if same(join(*best, value), value) && (!same(*best, value) || at < index) {
+            (*best, *index) = (value, *at);
         }
     }
 }
@@ -376,9 +387,9 @@ unsafe fn merge_sum_loop(call: LoopCall<'_>) {
     let (from, [highs, lows]) = unsafe {
         ([0, 1].map(|plane| call.elements::<f64>(plane)), [0, 1].map(|plane| call.output::<f64>(plane)))
     };
-    for place in 0..call.count {
-        let (high, error) = two_sum(highs[place], from[0][place]);
-        (highs[place], lows[place]) = (high, lows[place] + from[1][place] + error);
+    for cell_number in 0..call.count {
+        let (high, error) = two_sum(highs[cell_number], from[0][cell_number]);
+        (highs[cell_number], lows[cell_number]) = (high, lows[cell_number] + from[1][cell_number] + error);
     }
 }
 
@@ -432,18 +443,52 @@ unsafe fn rows_deviations_loop<T: Copy>(call: LoopCall<'_>, widen: impl Fn(T) ->
 }
 
 #[inline(always)]
+unsafe fn run_skip_deviations_loop<T: Copy>(call: LoopCall<'_>, widen: impl Fn(T) -> f64 + Copy) {
+    // SAFETY: as the caller promises.
+    let (elements, planes) =
+        unsafe { (call.elements::<T>(0), [0, 1, 2].map(|plane| call.cell::<f64>(plane))) };
+    let known = |x: T, value: f64| if widen(x).is_nan() { 0.0 } else { value };
+    let count = joined(elements, |x| known(x, 1.0), |a, b| a + b).unwrap_or(0.0);
+    if count == 0.0 {
+        return;
+    }
+    let mean = joined(elements, |x| known(x, widen(x)), |a, b| a + b).unwrap_or(0.0) / count;
+    let squares = joined(elements, |x| known(x, (widen(x) - mean).powi(2)), |a, b| a + b).unwrap_or(0.0);
+    let cell = combine_moments([*planes[0], *planes[1], *planes[2]], [count, mean, squares]);
+    for (plane, word) in planes.into_iter().zip(cell) {
+        *plane = word;
+    }
+}
+
+#[inline(always)]
+unsafe fn rows_skip_deviations_loop<T: Copy>(call: LoopCall<'_>, widen: impl Fn(T) -> f64) {
+    // SAFETY: as the caller promises.
+    let (elements, [counts, means, squares]) =
+        unsafe { (call.elements::<T>(0), [0, 1, 2].map(|plane| call.output::<f64>(plane))) };
+    for (((count, mean), squares), element) in counts.iter_mut().zip(means).zip(squares).zip(elements) {
+        // A nan counts as the mean with the weight 0, so the loop has no branch.
+        let is_nan = widen(*element).is_nan();
+        let x = if is_nan { *mean } else { widen(*element) };
+        *count += if is_nan { 0.0 } else { 1.0 };
+        let difference = x - *mean;
+        *mean += difference / count.max(1.0);
+        *squares += difference * (x - *mean);
+    }
+}
+
+#[inline(always)]
 unsafe fn merge_deviations_loop(call: LoopCall<'_>) {
     // SAFETY: as the caller promises.
     let from = [0, 1, 2].map(|plane| unsafe { call.elements::<f64>(plane) });
     // SAFETY: as the caller promises.
     let into = [0, 1, 2].map(|plane| unsafe { call.output::<f64>(plane) });
-    for place in 0..call.count {
+    for cell_number in 0..call.count {
         let cell = combine_moments(
-            [into[0][place], into[1][place], into[2][place]],
-            [from[0][place], from[1][place], from[2][place]],
+            [into[0][cell_number], into[1][cell_number], into[2][cell_number]],
+            [from[0][cell_number], from[1][cell_number], from[2][cell_number]],
         );
         for plane in 0..3 {
-            into[plane][place] = cell[plane];
+            into[plane][cell_number] = cell[plane];
         }
     }
 }

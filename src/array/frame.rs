@@ -1,4 +1,4 @@
-//! Running a program tile by tile, in buffers that stay in the processor's cache.
+//! Running a program tile by tile, in buffers that stay in the CPU's cache.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -35,8 +35,8 @@ impl Tile {
         steps: &[isize],
         size: usize,
     ) {
-        let places = self.start.iter().zip(origin).zip(steps);
-        let offset = places.map(|((at, origin), step)| (at - origin) as isize * step).sum();
+        let axes = self.start.iter().zip(origin).zip(steps);
+        let offset = axes.map(|((at, origin), step)| (at - origin) as isize * step).sum();
         // SAFETY: as the caller promises.
         unsafe { copy(from, &strides(&self.lengths, size), to.offset(offset), steps, &self.lengths, size) }
     }
@@ -149,8 +149,8 @@ impl<'a> TileProgram<'a> {
     }
 
     /// Returns the elements of a result; a scalar is repeated.
-    pub(super) fn result(&mut self, place: usize, count: usize) -> *const u8 {
-        let value = self.program.results[place];
+    pub(super) fn result(&mut self, result: usize, count: usize) -> *const u8 {
+        let value = self.program.results[result];
         let operand = self.values[value];
         if !operand.is_scalar {
             return operand.start;
@@ -164,21 +164,21 @@ impl<'a> TileProgram<'a> {
         if is_small {
             element[..size].copy_from_slice(bytes);
         }
-        if let Some((buffer, known)) = &self.spread[place]
+        if let Some((buffer, known)) = &self.spread[result]
             && is_small
             && *known == element
         {
             return buffer.start();
         }
         let Some(buffer) =
-            self.spread[place].take().map(|(buffer, _)| buffer).or_else(|| Buffer::new(size * TILE))
+            self.spread[result].take().map(|(buffer, _)| buffer).or_else(|| Buffer::new(size * TILE))
         else {
             // There is no memory for another buffer: use the value's own, which no step needs any more.
             return spread(operand.start, self.own(value), size, count);
         };
         // The whole buffer is filled, because a later tile may be longer than this one.
         let start = spread(operand.start, buffer.start(), size, TILE);
-        self.spread[place] = Some((buffer, element));
+        self.spread[result] = Some((buffer, element));
         start
     }
 
@@ -194,7 +194,7 @@ impl<'a> TileProgram<'a> {
         let Leaf { source, address } = &self.program.leaves[leaf];
         match source {
             LeafSource::Memory(memory) => read(memory.start, address, size, tile, target),
-            LeafSource::Site(site) => match &functions[*site] {
+            LeafSource::Site(site) => match functions.get(site) {
                 Some(result) => read(result.memory.start, &result.address, size, tile, target),
                 None => own, // this tile reads nothing from the function
             },
@@ -226,23 +226,25 @@ impl<'a> TileProgram<'a> {
                 });
                 own
             }
-            LeafSource::Parts(parts) => {
+            LeafSource::Parts(parts, index) => {
                 // The parts are copied in their order, so that the last one counts where they overlap.
-                for (place, (within, program)) in parts.iter().enumerate() {
+                for number in index.candidates(|axis| tile.start[axis]..tile.start[axis] + tile.lengths[axis])
+                {
+                    let (within, program) = &parts[number];
                     let Some(inner) = met(within, tile) else { continue };
                     let frames = &mut self.parts[leaf];
-                    if !frames.contains_key(&place) && frames.len() >= PARTS_KEPT {
+                    if !frames.contains_key(&number) && frames.len() >= PARTS_KEPT {
                         frames.clear();
                     }
-                    let frame = frames.entry(place).or_insert_with(|| {
+                    let frame = frames.entry(number).or_insert_with(|| {
                         TileProgram::new(program)
                             .unwrap_or_else(|| panic!("no memory for the buffers of a tile"))
                     });
                     frame.run(&inner, None, functions);
-                    let found = frame.result(0, inner.count());
+                    let elements = frame.result(0, inner.count());
                     let outer = strides(&tile.lengths, size);
                     // SAFETY: the box lies in the tile, whose buffer has room for it.
-                    unsafe { inner.copy(found, target, tile.start.iter().copied(), &outer, size) }
+                    unsafe { inner.copy(elements, target, tile.start.iter().copied(), &outer, size) }
                 }
                 own
             }
@@ -251,9 +253,9 @@ impl<'a> TileProgram<'a> {
 }
 
 fn spread(element: *const u8, target: *mut u8, size: usize, count: usize) -> *const u8 {
-    for place in 0..count {
+    for k in 0..count {
         // SAFETY: the target has room for `count` elements; `element` may be the first of them.
-        unsafe { std::ptr::copy(element, target.add(place * size), size) };
+        unsafe { std::ptr::copy(element, target.add(k * size), size) };
     }
     target
 }

@@ -1,5 +1,5 @@
 //! Inner loops: each applies one operation to the elements of a tile. On x86-64 each loop is compiled twice,
-//! for all processors and for those with AVX2 and FMA; the version is chosen at run time.
+//! for all CPUs and for those with AVX2 and FMA; the version is chosen at run time.
 
 #![expect(
     clippy::cast_lossless,
@@ -74,14 +74,14 @@ impl<'a> LoopCall<'a> {
 
 /// A loop and the type of its results.
 #[derive(Clone, Copy, Debug)]
-pub struct FoundKernel {
+pub struct TypedKernel {
     /// The loop.
     pub kernel: Kernel,
     /// The type of its results.
     pub dtype: DType,
 }
 
-/// Whether the processor has 256-bit vectors (AVX2), fused multiply-add (FMA) and BMI2.
+/// Whether the CPU has 256-bit vectors (AVX2), fused multiply-add (FMA) and BMI2.
 #[cfg(target_arch = "x86_64")]
 pub(super) fn is_modern() -> bool {
     is_x86_feature_detected!("avx2") && is_x86_feature_detected!("fma") && is_x86_feature_detected!("bmi2")
@@ -103,7 +103,7 @@ compiled_twice!(unary, unary_loop, <A, B>, (F: Fn(A) -> B));
 compiled_twice!(binary, binary_loop, <A, B, C>, (F: Fn(A, B) -> C));
 compiled_twice!(ternary, ternary_loop, <T>, (F: Fn(T, T, T) -> T));
 compiled_twice!(
-    /// Returns a loop for a function that has a version without branches. This is used on modern processors
+    /// Returns a loop for a function that has a version without branches. This is used on modern CPUs
     /// for the arguments that it supports; all others need the system's function.
     fitting, fitting_loop, <A>, (Fast: Fn(A) -> A, Slow: Fn(A) -> A, Fits: Fn(A) -> bool)
 );
@@ -159,8 +159,8 @@ unsafe fn binary_loop<A: Copy, B: Copy, C: Copy>(call: LoopCall<'_>, f: impl Fn(
 
 #[inline(always)]
 unsafe fn ternary_loop<T: Copy>(call: LoopCall<'_>, f: impl Fn(T, T, T) -> T) {
-    let steps = [0, 1, 2].map(|place: usize| usize::from(!call.inputs[place].is_scalar));
-    let [a, b, c] = [0, 1, 2].map(|place: usize| call.inputs[place].start.cast::<T>());
+    let steps = [0, 1, 2].map(|operand: usize| usize::from(!call.inputs[operand].is_scalar));
+    let [a, b, c] = [0, 1, 2].map(|operand: usize| call.inputs[operand].start.cast::<T>());
     // SAFETY: as the caller promises; each operand has as many elements as are taken here.
     unsafe {
         let output = call.output::<T>(0);
@@ -192,8 +192,8 @@ unsafe fn ternary_loop<T: Copy>(call: LoopCall<'_>, f: impl Fn(T, T, T) -> T) {
                 }
             }
             _ => {
-                for (place, output) in output.iter_mut().enumerate() {
-                    *output = f(*a.add(place * steps[0]), *b.add(place * steps[1]), *c.add(place * steps[2]));
+                for (k, output) in output.iter_mut().enumerate() {
+                    *output = f(*a.add(k * steps[0]), *b.add(k * steps[1]), *c.add(k * steps[2]));
                 }
             }
         }
@@ -268,9 +268,9 @@ pub(super) fn with_sum(first: Fusible, is_sum: bool) -> Option<Kernel> {
 
 /// Returns the loop for the operation that NumPy calls `name`, on operands of this type. Returns `None` if
 /// the engine has none, and NumPy has to do the work.
-pub fn find(name: &str, operand: DType) -> Option<FoundKernel> {
-    let found = |kernel: Option<Kernel>| Some(FoundKernel { kernel: kernel?, dtype: operand });
-    let truth = |kernel: Option<Kernel>| Some(FoundKernel { kernel: kernel?, dtype: Bool });
+pub fn find(name: &str, operand: DType) -> Option<TypedKernel> {
+    let typed = |kernel: Option<Kernel>| Some(TypedKernel { kernel: kernel?, dtype: operand });
+    let truth = |kernel: Option<Kernel>| Some(TypedKernel { kernel: kernel?, dtype: Bool });
     match name {
         "equal" | "not_equal" | "less" | "less_equal" | "greater" | "greater_equal" => {
             truth(compare(name, operand))
@@ -279,7 +279,7 @@ pub fn find(name: &str, operand: DType) -> Option<FoundKernel> {
         "isfinite" => truth(floats!(operand, T, unary(|x: T| x.is_finite()))),
         "isinf" => truth(floats!(operand, T, unary(|x: T| x.is_infinite()))),
         "signbit" => truth(floats!(operand, T, unary(|x: T| x.is_sign_negative()))),
-        _ => found(
+        _ => typed(
             arithmetic(name, operand)
                 .or_else(|| rounding(name, operand))
                 .or_else(|| bits(name, operand))
@@ -559,25 +559,56 @@ fn to_u64(x: f64) -> u64 {
 pub fn select(dtype: DType) -> Option<Kernel> {
     // Elements are only copied, so their size is all that matters.
     match dtype.size() {
-        1 => Some(select_loop::<u8>),
-        2 => Some(select_loop::<u16>),
-        4 => Some(select_loop::<u32>),
-        8 => Some(select_loop::<u64>),
+        1 => Some(choose(|element: u8| element)),
+        2 => Some(choose(|element: u16| element)),
+        4 => Some(choose(|element: u32| element)),
+        8 => Some(choose(|element: u64| element)),
         _ => None,
     }
 }
 
-unsafe fn select_loop<T: Copy>(inputs: &[Operand], outputs: &[*mut u8], count: usize) {
-    let step = |operand: Operand| usize::from(!operand.is_scalar);
-    let [mask, yes, no] = *inputs else { return };
-    let steps = [step(mask), step(yes), step(no)];
-    // SAFETY: as the caller promises; a scalar's only element is read each time.
+compiled_twice!(choose, choose_loop, <T>, (Typed: Fn(T) -> T));
+
+#[inline(always)]
+unsafe fn choose_loop<T: Copy>(call: LoopCall<'_>, _typed: impl Fn(T) -> T) {
+    /// Both elements are loaded before the choice, so the loop has no branch and is vectorized.
+    #[inline(always)]
+    fn fill<T: Copy>(
+        output: &mut [T],
+        mask: &[u8],
+        yes: impl Iterator<Item = T>,
+        no: impl Iterator<Item = T>,
+    ) {
+        for (((output, mask), yes), no) in output.iter_mut().zip(mask).zip(yes).zip(no) {
+            *output = std::hint::select_unpredictable(*mask != 0, yes, no);
+        }
+    }
+    let [is_mask_scalar, is_yes_scalar, is_no_scalar] =
+        [0, 1, 2].map(|operand| call.inputs[operand].is_scalar);
+    // SAFETY: as the caller promises; of a scalar, only the first element is read.
     unsafe {
-        let output = slice::from_raw_parts_mut(outputs[0].cast::<T>(), count);
-        for (place, output) in output.iter_mut().enumerate() {
-            let yes = *yes.start.cast::<T>().add(place * steps[1]);
-            let no = *no.start.cast::<T>().add(place * steps[2]);
-            *output = if *mask.start.add(place * steps[0]) == 0 { no } else { yes };
+        let output = call.output::<T>(0);
+        let each = |operand: usize| call.elements::<T>(operand).iter().copied();
+        let same = |operand: usize| {
+            (0..call.count).map({
+                let element = call.first::<T>(operand);
+                move |_| element
+            })
+        };
+        if is_mask_scalar {
+            let chosen = if call.first::<u8>(0) == 0 { 2 } else { 1 };
+            return if call.inputs[chosen].is_scalar {
+                output.fill(call.first(chosen));
+            } else {
+                output.copy_from_slice(call.elements(chosen));
+            };
+        }
+        let mask = call.elements::<u8>(0);
+        match (is_yes_scalar, is_no_scalar) {
+            (false, false) => fill(output, mask, each(1), each(2)),
+            (false, true) => fill(output, mask, each(1), same(2)),
+            (true, false) => fill(output, mask, same(1), each(2)),
+            (true, true) => fill(output, mask, same(1), same(2)),
         }
     }
 }

@@ -3,16 +3,18 @@
 //! The engine asks for the expression of one block of each kind. Where an element of the result depends on elements at fixed
 //! distances alone, as in a stencil, one expression serves all blocks of a kind, or even the whole array.
 
+#![forbid(unsafe_code)]
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
+use super::boxes::{box_count, region};
+use super::chunks::{area, input_region};
 use super::expression::{ArrayPart, Axis, AxisSpan, Call, Expression, ExpressionNode, Op, compose};
 use super::part;
 use super::plan::{REPEATED, weight};
-use super::program::{GraphPlace, PARTS, graph_place, read_part};
-use super::run::{region, tasks};
-use super::site::{area, input_region};
+use super::program::{PARTS, ValueKey, read_part, value_key};
 
 /// The greatest depth of an expression that is looked through: that is recursive, and takes stack.
 const DEPTH: usize = 200;
@@ -37,7 +39,7 @@ pub(super) fn with_loops(roots: &[Expression]) -> Option<Vec<Expression>> {
 /// Returns the result of a function as an expression of its inputs.
 fn looped(node: &Expression, call: &Call, costs: &[usize]) -> Option<Expression> {
     let kinds: Vec<Vec<usize>> = (0..node.shape.len()).map(|dim| kinds(call, dim)).collect();
-    let count = tasks(&kinds);
+    let count = box_count(&kinds);
     if count > PARTS {
         return None;
     }
@@ -46,8 +48,8 @@ fn looped(node: &Expression, call: &Call, costs: &[usize]) -> Option<Expression>
     let mut whole: Option<Expression> = None;
     let is_uniform = groups.iter().all(|blocks| {
         let repeats = call.cuts.iter().map(|cuts| cuts.len() > 2).collect();
-        let found = Blocks::new(call, blocks, repeats).and_then(|mut kind| kind.result(&node.shape, costs));
-        found.is_some_and(|found| whole.get_or_insert_with(|| Arc::clone(&found)).is_same(&found))
+        let result = Blocks::new(call, blocks, repeats).and_then(|mut kind| kind.result(&node.shape, costs));
+        result.is_some_and(|result| whole.get_or_insert_with(|| Arc::clone(&result)).is_same(&result))
     });
     if is_uniform {
         return whole;
@@ -70,7 +72,7 @@ fn looped(node: &Expression, call: &Call, costs: &[usize]) -> Option<Expression>
         if add(&blocks).is_none() {
             let single: Vec<Vec<usize>> =
                 blocks.into_iter().map(|range| (range.start..=range.end).collect()).collect();
-            (0..tasks(&single)).try_for_each(|block| add(&region(&single, block)))?;
+            (0..box_count(&single)).try_for_each(|block| add(&region(&single, block)))?;
         }
     }
     Some(ExpressionNode::assemble(parts, node.shape.clone(), node.dtype))
@@ -93,10 +95,10 @@ fn kinds(call: &Call, dim: usize) -> Vec<usize> {
         // for them.
         (block == 0, block == last, cuts[block + 1] - cuts[block], inputs.collect::<Vec<_>>())
     };
-    let mut found = vec![0];
-    found.extend((1..=last).filter(|block| kind(*block) != kind(block - 1)));
-    found.push(last + 1);
-    found
+    let mut starts = vec![0];
+    starts.extend((1..=last).filter(|block| kind(*block) != kind(block - 1)));
+    starts.push(last + 1);
+    starts
 }
 
 /// For expressions the number of operations for an element; the greatest number stands for functions, which may not be
@@ -144,20 +146,20 @@ struct Blocks<'a> {
     reads: Vec<usize>,
     operations: usize,
     /// The joined expressions, by their place in that of one block and by their shape, with the axes, which keep their tables.
-    known: BTreeMap<(GraphPlace, Vec<usize>), (Expression, Vec<Axis>)>,
+    known: BTreeMap<(ValueKey, Vec<usize>), (Expression, Vec<Axis>)>,
 }
 
 impl<'a> Blocks<'a> {
     /// Asks for the expression of the first of some blocks, whose numbers are given.
     fn new(call: &'a Call, blocks: &[Range<usize>], repeats: Vec<bool>) -> Option<Self> {
-        let place: Vec<usize> = blocks.iter().map(|range| range.start).collect();
-        let first = area(&call.cuts, &place.iter().map(|at| *at..at + 1).collect::<Vec<_>>());
+        let coordinates: Vec<usize> = blocks.iter().map(|range| range.start).collect();
+        let first = area(&call.cuts, &coordinates.iter().map(|at| *at..at + 1).collect::<Vec<_>>());
         let needed = call
             .inputs
             .iter()
-            .map(|input| input_region(&input.spans, &input.expression.shape, &place, &first));
+            .map(|input| input_region(&input.spans, &input.expression.shape, &coordinates, &first));
         let needed: Vec<_> = needed.collect();
-        let (result, inputs) = call.function.traced(&place, &first, &needed)?;
+        let (result, inputs) = call.function.traced(&coordinates, &first, &needed)?;
         let (inputs, reads) = (inputs.into_iter().zip(needed).collect(), vec![0; call.inputs.len()]);
         let kind =
             Self { call, first, repeats, result, inputs, reads, operations: 0, known: BTreeMap::new() };
@@ -169,24 +171,24 @@ impl<'a> Blocks<'a> {
         let result = Arc::clone(&self.result);
         let origin = self.first.iter().map(|range| -(range.start as isize)).enumerate();
         let axes = origin.map(|(dim, start)| Axis::Along { dim, start, step: 1 }).collect();
-        let found = self.joined(&result, axes, shape)?;
+        let joined = self.joined(&result, axes, shape)?;
         // What takes many operations at several places is better computed once for each block.
         let is_dear = |(cost, reads): (&usize, &usize)| *reads > 1 && cost.saturating_mul(*reads) > REPEATED;
         let steps = part::order(&[result]).len();
         let is_better =
             self.operations > steps.max(2 * REPEATED) || costs.iter().zip(&self.reads).any(is_dear);
-        (!is_better).then_some(found)
+        (!is_better).then_some(joined)
     }
 
     /// Returns what stands at `axes` of `node` in the expression of each block. Returns `None` if it depends on the block's
     /// place.
     fn joined(&mut self, node: &Expression, axes: Vec<Axis>, shape: &[usize]) -> Option<Expression> {
-        let key = (graph_place(node, &axes), shape.to_vec());
-        if let Some((found, _)) = self.known.get(&key) {
-            return Some(Arc::clone(found));
+        let key = (value_key(node, &axes), shape.to_vec());
+        if let Some((joined, _)) = self.known.get(&key) {
+            return Some(Arc::clone(joined));
         }
         let input = self.inputs.iter().position(|(block, _)| Arc::ptr_eq(block, node));
-        let found = match &node.op {
+        let joined = match &node.op {
             _ if input.is_some() => self.input(input?, &axes, shape)?,
             Op::Map { inputs, .. } => {
                 self.operations += 1;
@@ -201,8 +203,8 @@ impl<'a> Blocks<'a> {
             // An array that the function makes itself begins anew in each block. One view serves all blocks
             // only if it does not change along the axes on which they repeat.
             Op::Memory(memory) => {
-                let mut places = axes.iter().zip(&memory.strides);
-                let is_same = places.all(|(axis, stride)| *stride == 0 || self.repeated(axis).is_none());
+                let mut strides = axes.iter().zip(&memory.strides);
+                let is_same = strides.all(|(axis, stride)| *stride == 0 || self.repeated(axis).is_none());
                 is_same.then(|| ExpressionNode::view(node, shape.to_vec(), axes.clone()))?
             }
             Op::Count if axes.iter().all(|axis| self.repeated(axis).is_none()) => {
@@ -210,8 +212,8 @@ impl<'a> Blocks<'a> {
             }
             _ => return None,
         };
-        self.known.insert(key, (Arc::clone(&found), axes));
-        Some(found)
+        self.known.insert(key, (Arc::clone(&joined), axes));
+        Some(joined)
     }
 
     /// Returns the axis of the result along which an index changes, if there are several blocks along it.
@@ -253,7 +255,7 @@ impl<'a> Blocks<'a> {
         let block = self.first.iter().zip(&self.repeats).zip(shape);
         let block = block.map(|((range, repeats), length)| if *repeats { range.clone() } else { 0..*length });
         let block: Vec<_> = block.collect();
-        let mut found = Vec::new();
+        let mut met = Vec::new();
         for part in parts {
             let Some((within, inner)) = read_part(part, axes, &block) else { continue };
             let (mut origin, mut lengths) = (vec![0; shape.len()], shape.to_vec());
@@ -269,13 +271,13 @@ impl<'a> Blocks<'a> {
             let moved: Vec<Axis> = moved.map(|(dim, start)| Axis::Along { dim, start, step: 1 }).collect();
             let inner = inner.iter().map(|axis| compose(axis, &moved, &lengths)).collect();
             if lengths == shape {
-                found.clear(); // it covers all parts before it
+                met.clear(); // it covers all parts before it
             }
-            found.push(ArrayPart { origin, expression: self.joined(&part.expression, inner, &lengths)? });
+            met.push(ArrayPart { origin, expression: self.joined(&part.expression, inner, &lengths)? });
         }
-        match &found[..] {
+        match &met[..] {
             [part] if part.expression.shape == shape => Some(Arc::clone(&part.expression)),
-            _ => Some(ExpressionNode::assemble(found, shape.to_vec(), node.dtype)),
+            _ => Some(ExpressionNode::assemble(met, shape.to_vec(), node.dtype)),
         }
     }
 }

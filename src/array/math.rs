@@ -1,8 +1,10 @@
 //! Sine, cosine, exponential and logarithm without branches, so that compilers turn loops over them into vector instructions.
 //!
 //! Each function is within 2 units in the last place for the arguments that its `fits` function accepts; for
-//! all others the caller uses the system's function. They need a processor with fused multiply-add. The
+//! all others the caller uses the system's function. They need a CPU with fused multiply-add. The
 //! polynomials are those of Sun's fdlibm.
+
+#![forbid(unsafe_code)]
 
 use std::f64::consts::{FRAC_2_PI, FRAC_PI_2, LOG2_E};
 
@@ -31,7 +33,7 @@ pub(super) fn sin_cos(x: f64) -> (f64, f64) {
     // sine. They are negated, and subtracted below: -0 - 0 keeps the sign of sin(-0), which -0 + 0 would lose.
     let excess = q.mul_add(LOW, q.mul_add(MIDDLE, -p) - ((a - r) - p));
 
-    // The polynomials are evaluated by Estrin's scheme (1960): a processor computes pairs of terms in
+    // The polynomials are evaluated by Estrin's scheme (1960): a CPU computes pairs of terms in
     // parallel.
     let z = r * r;
     let w = z * z;

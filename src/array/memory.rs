@@ -2,17 +2,20 @@
 
 use std::alloc::{self, Layout};
 use std::any::Any;
-use std::fs::{self, File, OpenOptions};
+use std::fs::File;
 use std::ops::{Range, RangeInclusive};
-use std::os::fd::AsRawFd;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::PathBuf;
 use std::ptr::NonNull;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::{env, fmt, io, process, ptr};
+use std::{fmt, io, ptr};
 
+use rustix::mm::{self, MapFlags, ProtFlags};
+
+use super::boxes::{common, count};
 use super::dtype::DType;
+use super::expression::Block;
+use super::frame::copy;
+use super::run::{ByteCount, ComputeError};
+use super::spill::SpilledBlock;
 
 /// The elements of an array in memory.
 #[derive(Clone)]
@@ -56,6 +59,13 @@ impl ElementMemory {
         Self { start, strides, reach, owner: buffer }
     }
 
+    /// Returns words as elements of this shape, in C order.
+    pub(super) fn of_words(words: Vec<u64>, shape: &[usize]) -> Self {
+        assert_eq!(words.len(), shape.iter().product::<usize>());
+        let (start, strides) = (words.as_ptr().cast(), strides(shape, 8));
+        Self { start, reach: reach(start, &strides, shape, 8), strides, owner: Arc::new(words) }
+    }
+
     /// Returns other elements of the same owner.
     pub(super) fn with(&self, start: *const u8, strides: Vec<isize>) -> Self {
         Self { start, strides, reach: self.reach.clone(), owner: Arc::clone(&self.owner) }
@@ -73,7 +83,7 @@ impl ElementMemory {
     }
 
     /// Returns the address of the first element, and the strides in bytes.
-    pub fn place(&self) -> (*const u8, &[isize]) {
+    pub fn layout(&self) -> (*const u8, &[isize]) {
         (self.start, &self.strides)
     }
 }
@@ -114,6 +124,8 @@ pub(super) struct Buffer {
     start: NonNull<u8>,
     layout: Layout,
     is_file: bool,
+    /// Keeps a mapped part of the spill file from being freed.
+    _spilled: Option<Arc<SpilledBlock>>,
 }
 
 // SAFETY: a buffer is plain memory; code that writes to it explains why no other thread does so.
@@ -137,31 +149,25 @@ impl Buffer {
         #[cfg(target_os = "linux")]
         if align == HUGE {
             // SAFETY: the range was just allocated. It is advice: an error changes nothing.
-            unsafe { libc::madvise(start.as_ptr().cast(), bytes / HUGE * HUGE, libc::MADV_HUGEPAGE) };
+            let _ =
+                unsafe { mm::madvise(start.as_ptr().cast(), bytes / HUGE * HUGE, mm::Advice::LinuxHugepage) };
         }
-        Some(Self { start, layout, is_file: false })
+        Some(Self { start, layout, is_file: false, _spilled: None })
     }
 
-    /// Allocates memory whose elements lie in a file. The system takes its pages whenever it needs them for
-    /// something else, so this is not memory that the process holds.
-    pub(super) fn in_file(bytes: usize) -> io::Result<Self> {
-        // `mmap` refuses a length of zero.
-        let layout = Layout::from_size_align(bytes.max(64), 64).map_err(io::Error::other)?;
-        let file = nameless_file()?;
-        reserve(&file, layout.size())?;
-        let access = libc::PROT_READ | libc::PROT_WRITE;
-        // SAFETY: a new mapping, at an address that the system chooses. Nobody else can open the file, and all of its
-        // space is reserved, so that no access fails.
-        let start = unsafe {
-            libc::mmap(ptr::null_mut(), layout.size(), access, libc::MAP_SHARED, file.as_raw_fd(), 0)
-        };
-        match NonNull::new(start.cast::<u8>()) {
-            // The mapping keeps the file alive after its descriptor is closed.
-            Some(start) if start.as_ptr().cast::<libc::c_void>() != libc::MAP_FAILED => {
-                Ok(Self { start, layout, is_file: true })
-            }
-            _ => Err(io::Error::last_os_error()),
-        }
+    /// Maps a part of a temporary file, whose space is reserved or written. `spilled` is the block there, if the file has several.
+    pub(super) fn map(
+        file: &File,
+        offset: u64,
+        bytes: usize,
+        spilled: Option<Arc<SpilledBlock>>,
+    ) -> io::Result<Self> {
+        let layout = Layout::from_size_align(bytes, 64).map_err(io::Error::other)?;
+        let access = ProtFlags::READ | ProtFlags::WRITE;
+        // SAFETY: a new mapping, at an address that the system chooses. Nobody else can open the file.
+        let start = unsafe { mm::mmap(ptr::null_mut(), bytes, access, MapFlags::SHARED, file, offset) }?;
+        let start = NonNull::new(start.cast()).ok_or(io::ErrorKind::OutOfMemory)?;
+        Ok(Self { start, layout, is_file: true, _spilled: spilled })
     }
 
     /// Returns the address of the first byte.
@@ -172,10 +178,10 @@ impl Buffer {
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        // SAFETY: allocated in `new` or mapped in `in_file`, with this layout.
+        // SAFETY: allocated in `new` or mapped in `map`, with this layout.
         unsafe {
             if self.is_file {
-                libc::munmap(self.start.as_ptr().cast(), self.layout.size());
+                let _ = mm::munmap(self.start.as_ptr().cast(), self.layout.size());
             } else {
                 alloc::dealloc(self.start.as_ptr(), self.layout);
             }
@@ -183,41 +189,49 @@ impl Drop for Buffer {
     }
 }
 
-/// Returns the folder for large temporary files. In many systems `/tmp` is memory, and `/var/tmp` is not.
-pub(super) fn spill_folder() -> PathBuf {
-    env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from)
+/// Returns a new block for a box, and the buffer in which its elements have to be written.
+pub(super) fn new_block(region: &[Range<usize>], dtype: DType) -> Result<(Block, Arc<Buffer>), ComputeError> {
+    let shape: Vec<usize> = region.iter().map(Range::len).collect();
+    let bytes = count(region) * dtype.size();
+    let buffer =
+        Buffer::new(bytes).ok_or_else(|| ComputeError::NoMemory(ByteCount(bytes), "a block".into()))?;
+    let buffer = Arc::new(buffer);
+    Ok((Block { memory: ElementMemory::dense(Arc::clone(&buffer), &shape, dtype), shape, dtype }, buffer))
 }
 
-/// Creates a file that has no name any more, and so disappears with the process.
-fn nameless_file() -> io::Result<File> {
-    static COUNT: AtomicUsize = AtomicUsize::new(0);
-    loop {
-        let count = COUNT.fetch_add(1, Ordering::Relaxed);
-        let path = spill_folder().join(format!("coterie-array-{}-{count}", process::id()));
-        // The folder may be shared with other users: `create_new` follows no link that somebody has put
-        // there, and only the owner may open the file.
-        match OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path) {
-            Ok(file) => return fs::remove_file(&path).map(|()| file),
-            // A process with the same number was killed between these two steps.
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            Err(error) => return Err(error),
-        }
-    }
+/// Copies a box from a block that covers the box `from` into a buffer that covers the box `to`, in C order. No other thread
+/// may use that part of the buffer.
+pub(super) fn copy_box(
+    part: &[Range<usize>],
+    block: &Block,
+    from: &[Range<usize>],
+    buffer: &Buffer,
+    to: &[Range<usize>],
+) {
+    let lengths = |region: &[Range<usize>]| region.iter().map(Range::len).collect::<Vec<_>>();
+    let size = block.dtype.size();
+    let is_inside = common(part, from) == part && common(part, to) == part;
+    assert!(is_inside && lengths(from) == block.shape && count(to) * size <= buffer.layout.size());
+    let offset = |origin: &[Range<usize>], strides: &[isize]| -> isize {
+        let axes = part.iter().zip(origin).zip(strides);
+        axes.map(|((part, origin), stride)| (part.start - origin.start) as isize * stride).sum()
+    };
+    let (inner, outer) = (&block.memory.strides, strides(&lengths(to), size));
+    let source = block.memory.start.wrapping_offset(offset(from, inner));
+    let target = buffer.start().wrapping_offset(offset(to, &outer));
+    // SAFETY: the box lies in both, as asserted above.
+    unsafe { copy(source, inner, target, &outer, &lengths(part), size) }
 }
 
-/// Reserves space for a file. Without that, a full disk would end the process when it writes to the mapping.
-fn reserve(file: &File, bytes: usize) -> io::Result<()> {
-    #[cfg(target_os = "linux")]
-    // SAFETY: the file is open, and the call accesses no memory of this process.
-    match unsafe { libc::posix_fallocate(file.as_raw_fd(), 0, bytes as libc::off_t) } {
-        0 => return Ok(()),
-        libc::EOPNOTSUPP | libc::EINVAL => {}
-        error => return Err(io::Error::from_raw_os_error(error)),
+/// Calls `body` with the bytes of a block's elements, in C order.
+pub(super) fn with_bytes<T>(block: &Block, body: impl FnOnce(&[u8]) -> T) -> io::Result<T> {
+    let region: Vec<_> = block.shape.iter().map(|length| 0..*length).collect();
+    let mut dense = block.clone();
+    if block.memory.strides != strides(&block.shape, block.dtype.size()) {
+        let buffer;
+        (dense, buffer) = new_block(&region, block.dtype).map_err(|_| io::ErrorKind::OutOfMemory)?;
+        copy_box(&region, block, &region, &buffer, &region);
     }
-    // Where space cannot be reserved by a call, writing zeros reserves it.
-    let zeros = vec![0; 1 << 20];
-    for offset in (0..bytes).step_by(zeros.len()) {
-        file.write_all_at(&zeros[..zeros.len().min(bytes - offset)], offset as u64)?;
-    }
-    Ok(())
+    // SAFETY: the elements follow each other without a gap, and `dense` keeps them.
+    Ok(body(unsafe { std::slice::from_raw_parts(dense.memory.start, count(&region) * block.dtype.size()) }))
 }

@@ -1,4 +1,4 @@
-//! Chunked arrays: expressions over whole arrays, computed tile by tile on all processors.
+//! Chunked arrays: expressions over whole arrays, computed tile by tile on all CPUs.
 //!
 //! ```text
 //!   expression   what is to be computed; nothing happens when it is built
@@ -9,19 +9,24 @@
 //!   solve        the passes over memory that this takes
 //!   program      one pass as a list of loops; views become the places at which memory is read
 //!   rows         what several values of a program have in common
-//!   site         functions in a pass: which blocks each of them gets
-//!   run  frame   threads take boxes, go through them in tiles that fit the cache, and keep what comes of them
-//!   kernel fold  the loops: one operation over a tile, compiled for old and for modern processors
+//!   site         the functions that a pass calls
+//!   grid  boxes  where the chunks of an expression begin, which tasks follow
+//!   chunks       which chunks of a source, or blocks of a function, a box needs
+//!   schedule     a rehearsal that orders the tasks and counts the reads of each chunk
+//!   cache  spill each chunk is made once, and waits in memory or in a file for its last reader
+//!   run  frame   threads take boxes, and go through them in tiles that fit the CPU's cache
+//!   sink  budget where the results of tiles go, and how much memory they may take
+//!   kernel fold  the loops: one operation over a tile, compiled for old and for modern CPUs
 //!   workers      the threads for functions, which nobody can stop
 //!   bins         what functions on blocks leave to the engine
 //! ```
 //!
-//! Tiles are not chunks. Chunks are what users see, and matter only to functions that work on blocks.
+//! Tiles are not chunks. A chunk is what a source reads, or a function on blocks computes, at a time.
 
 #![expect(
     clippy::inline_always,
     clippy::items_after_statements,
-    reason = "inner loops are compiled for several processors, each with all that it calls"
+    reason = "inner loops are compiled for several CPUs, each with all that it calls"
 )]
 #![expect(
     clippy::cast_ptr_alignment,
@@ -37,10 +42,15 @@
 mod typed;
 
 mod bins;
+mod boxes;
+mod budget;
+mod cache;
+mod chunks;
 mod dtype;
 mod expression;
 mod fold;
 mod frame;
+mod grid;
 pub mod kernel;
 mod loops;
 mod math;
@@ -51,8 +61,11 @@ mod program;
 mod random;
 mod rows;
 mod run;
+mod schedule;
+mod sink;
 mod site;
 mod solve;
+mod spill;
 mod split;
 mod workers;
 
@@ -63,6 +76,7 @@ pub use expression::{
     FunctionInput, Op,
 };
 pub use fold::Fold;
+pub use grid::grid;
 pub use memory::{ElementMemory, strides};
 pub use random::Distribution;
 pub use run::{ByteCount, ComputeError, ComputeObserver};

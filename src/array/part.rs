@@ -1,5 +1,7 @@
 //! Parts of expressions that read only the inputs they need, so that little has to be sent to other machines.
 
+#![forbid(unsafe_code)]
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
@@ -34,9 +36,9 @@ impl Cutter {
         let is_empty = region.iter().any(Range::is_empty);
         let deeper = if is_empty || node.depth > DEPTH_MAX { None } else { self.push(node, region) };
         // A view of the whole is always right; it only keeps more inputs than the box needs.
-        let found = deeper.unwrap_or_else(|| view_of_box(node, region));
-        self.known.insert(key, Arc::clone(&found));
-        found
+        let part = deeper.unwrap_or_else(|| view_of_box(node, region));
+        self.known.insert(key, Arc::clone(&part));
+        part
     }
 
     /// Returns a box of an operation's result as the same operation on boxes of its inputs, or `None` if that
@@ -112,18 +114,18 @@ fn narrowed(axis: &Axis, region: &[Range<usize>]) -> Option<(Range<usize>, Axis)
     match axis {
         Axis::Fixed(at) => Some((*at..at + 1, Axis::Fixed(0))),
         Axis::Along { dim, start, step } => {
-            let place = |k: usize| usize::try_from(start + step * k as isize).ok();
+            let index = |k: usize| usize::try_from(start + step * k as isize).ok();
             let range = &region[*dim];
-            let (first, last) = (place(range.start)?, place(range.end - 1)?);
+            let (first, last) = (index(range.start)?, index(range.end - 1)?);
             // With a negative step, the last element has the lowest index.
             let low = first.min(last);
             let along = Axis::Along { dim: *dim, start: (first - low) as isize, step: *step };
             Some((low..first.max(last) + 1, along))
         }
         Axis::Table { dim, at } => {
-            let places = at.get(region[*dim].clone())?;
-            let (low, high) = (*places.iter().min()?, *places.iter().max()?);
-            let at = places.iter().map(|place| place - low).collect();
+            let indices = at.get(region[*dim].clone())?;
+            let (low, high) = (*indices.iter().min()?, *indices.iter().max()?);
+            let at = indices.iter().map(|index| index - low).collect();
             Some((low..high + 1, Axis::Table { dim: *dim, at }))
         }
     }
@@ -142,24 +144,24 @@ fn view_of_box(node: &Expression, region: &[Range<usize>]) -> Expression {
 
 /// Returns all nodes of expressions in topological order: each once, after its inputs.
 pub fn order(roots: &[Expression]) -> Vec<Expression> {
-    let mut found = Vec::new();
+    let mut sorted = Vec::new();
     let mut known = BTreeSet::new();
     let mut stack: Vec<(Expression, bool)> = roots.iter().map(|root| (Arc::clone(root), false)).collect();
     while let Some((node, is_ready)) = stack.pop() {
         if is_ready {
-            found.push(node);
+            sorted.push(node);
         } else if known.insert(Arc::as_ptr(&node)) {
             // The node lies below its inputs on the stack, so it comes up again after all of them.
             stack.push((Arc::clone(&node), true));
             stack.extend(node.op.inputs().map(|input| (Arc::clone(input), false)));
         }
     }
-    found
+    sorted
 }
 
 /// Returns the reductions of at least `least` elements that depend on no other such reduction.
 pub fn folds(roots: &[Expression], least: usize) -> Vec<Expression> {
-    let mut found = Vec::new();
+    let mut folds = Vec::new();
     // The nodes that are such a reduction, or depend on one.
     let mut above = BTreeSet::new();
     for node in order(roots) {
@@ -167,10 +169,10 @@ pub fn folds(roots: &[Expression], least: usize) -> Vec<Expression> {
             above.insert(Arc::as_ptr(&node));
         } else if matches!(&node.op, Op::Fold { input, .. } if input.size() >= least) {
             above.insert(Arc::as_ptr(&node));
-            found.push(node);
+            folds.push(node);
         }
     }
-    found
+    folds
 }
 
 /// Returns an expression in which nodes are replaced. `others` has pairs of an old and a new node.
@@ -196,4 +198,33 @@ pub(super) fn rewritten(
         known.insert(Arc::as_ptr(node), change(node, &new).unwrap_or(new));
     }
     roots.iter().map(|root| Arc::clone(&known[&Arc::as_ptr(root)])).collect()
+}
+
+/// Returns expressions in which equal operations on the same inputs are one node, so that they are computed once.
+pub(super) fn deduplicated(roots: &[Expression]) -> Vec<Expression> {
+    #[derive(PartialEq, Eq, PartialOrd, Ord)]
+    enum Operation {
+        Constant(Vec<u8>),
+        Map(Box<str>),
+        View(Vec<Axis>),
+        Reshape,
+        Fold(&'static str, Vec<bool>),
+    }
+    let mut known = BTreeMap::new();
+    let results: BTreeSet<_> = roots.iter().map(Arc::as_ptr).collect();
+    rewritten(roots, &order(roots), |old, node| {
+        let operation = match &node.op {
+            // Each result has memory of its own.
+            _ if results.contains(&Arc::as_ptr(old)) => return None,
+            Op::Memory(_) => Operation::Constant(node.constant()?.to_vec()),
+            Op::Map { name, .. } => Operation::Map(name.clone()),
+            Op::View { axes, .. } => Operation::View(axes.clone()),
+            Op::Reshape(_) => Operation::Reshape,
+            Op::Fold { fold, reduced, .. } => Operation::Fold(fold.name(), reduced.clone()),
+            _ => return None,
+        };
+        let inputs: Vec<_> = node.op.inputs().map(Arc::as_ptr).collect();
+        let key = (inputs, operation, node.shape.clone(), node.dtype);
+        Some(Arc::clone(known.entry(key).or_insert_with(|| Arc::clone(node))))
+    })
 }

@@ -5,11 +5,14 @@
 //! expression that is needed in several and takes many operations is kept, too: time then grows with the
 //! number of operations, and does not double with each step of a loop.
 
+#![forbid(unsafe_code)]
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::expression::{Axis, Expression, ExpressionNode, Op};
 use super::part;
+use super::split::in_blocks;
 
 /// The most operations for an element that are repeated rather than kept in memory.
 pub(super) const REPEATED: usize = 32;
@@ -19,6 +22,7 @@ const ENDLESS: usize = 100_000;
 const NESTED: usize = 32;
 
 /// What is known of one expression.
+#[expect(clippy::struct_excessive_bools, reason = "they are independent facts")]
 struct Node {
     expression: Expression,
     inputs: Vec<usize>,
@@ -30,8 +34,12 @@ struct Node {
     is_shared: bool,
     /// The number of operations for an element, of those that are not kept; an upper bound.
     cost: usize,
-    /// Whether the elements come from several boxes, at least some of them.
-    has_parts: bool,
+    /// The axes along which the elements come from several boxes, as bits.
+    joined_axes: u64,
+    /// Whether the elements come from chunks of a source or blocks of a function, at least some of them.
+    reads_chunks: bool,
+    /// Whether the expression is to be computed in blocks, which wait for their readers, instead of being kept whole.
+    wants_blocks: bool,
     /// How many boxes and functions on blocks lie inside of each other.
     nesting: usize,
 }
@@ -39,6 +47,11 @@ struct Node {
 impl Node {
     fn is_memory(&self) -> bool {
         matches!(self.expression.op, Op::Memory(_))
+    }
+
+    /// Whether each chunk is made once, however often it is read.
+    fn has_chunks(&self) -> bool {
+        self.wants_blocks || matches!(&self.expression.op, Op::Call(call) if call.has_chunks())
     }
 
     /// Returns the number of the pass that computes the expression, if it gets memory.
@@ -51,6 +64,10 @@ impl Node {
 type Reader = (usize, usize);
 
 pub(super) struct Plan {
+    /// The expressions that stand for those which were asked for.
+    pub(super) roots: Vec<Expression>,
+    /// Whether any expression calls a function on parts of an array.
+    pub(super) has_calls: bool,
     /// The expressions that are kept, by the order in which they can be computed.
     pub(super) levels: Vec<Vec<Expression>>,
     /// For each expression the last level that reads it.
@@ -60,12 +77,16 @@ pub(super) struct Plan {
 impl Plan {
     /// Plans the computation of expressions. A result is kept without need only if it has at most `room` bytes.
     pub(super) fn new(roots: &[Expression], room: usize) -> Self {
+        Self::planned(roots, room, true)
+    }
+
+    fn planned(roots: &[Expression], room: usize, may_add_blocks: bool) -> Self {
         let order = part::order(roots);
-        let places: BTreeMap<_, _> =
+        let numbers: BTreeMap<_, _> =
             order.iter().enumerate().map(|(at, node)| (Arc::as_ptr(node), at)).collect();
-        let root_places: BTreeSet<usize> = roots.iter().map(|root| places[&Arc::as_ptr(root)]).collect();
+        let root_numbers: BTreeSet<usize> = roots.iter().map(|root| numbers[&Arc::as_ptr(root)]).collect();
         let node = |expression: Expression| {
-            let inputs = expression.op.inputs().map(|input| places[&Arc::as_ptr(input)]).collect();
+            let inputs = expression.op.inputs().map(|input| numbers[&Arc::as_ptr(input)]).collect();
             let is_kept = ends_a_pass(&expression.op);
             Node {
                 expression,
@@ -74,7 +95,9 @@ impl Plan {
                 level: 0,
                 is_shared: false,
                 cost: 0,
-                has_parts: false,
+                joined_axes: 0,
+                reads_chunks: false,
+                wants_blocks: false,
                 nesting: 0,
             }
         };
@@ -83,21 +106,30 @@ impl Plan {
             let expression = Arc::clone(&nodes[at].expression);
             let is_reshape = matches!(expression.op, Op::Reshape(_));
             // A change of shape needs its input in memory in C order, and a function what each of its calls reads whole.
-            for (place, input) in nodes[at].inputs.clone().into_iter().enumerate() {
-                let is_read_whole = matches!(&expression.op, Op::Call(call) if call.reads_whole(place));
+            for (operand, input) in nodes[at].inputs.clone().into_iter().enumerate() {
+                let is_read_whole = matches!(&expression.op, Op::Call(call) if call.reads_whole(operand));
                 nodes[input].is_kept |= is_reshape || is_read_whole && !nodes[input].is_memory();
             }
         }
         // Whether a node is shared depends on the passes that read it, and keeping it adds a pass. So the
         // levels are set before, and again after.
         set_levels(&mut nodes);
-        find_shared(&mut nodes, &root_places);
-        keep_what_is_repeated(&mut nodes, room);
+        find_shared(&mut nodes, &root_numbers);
+        keep_what_is_repeated(&mut nodes, room, may_add_blocks);
+        if nodes.iter().any(|node| node.wants_blocks) {
+            let order: Vec<_> = nodes.iter().map(|node| Arc::clone(&node.expression)).collect();
+            let wants_blocks = |node: &Expression| nodes[numbers[&Arc::as_ptr(node)]].wants_blocks;
+            let roots =
+                part::rewritten(roots, &order, |old, new| wants_blocks(old).then(|| in_blocks(new))?);
+            return Self::planned(&roots, room, false);
+        }
+        let has_calls =
+            nodes.iter().any(|node| matches!(&node.expression.op, Op::Call(call) if !call.is_whole()));
         set_levels(&mut nodes);
-        let last_read = last_reads(&nodes, &root_places);
+        let last_read = last_reads(&nodes, &root_numbers);
         let mut levels: Vec<Vec<Expression>> = Vec::new();
         for (at, node) in nodes.into_iter().enumerate() {
-            if node.is_kept || root_places.contains(&at) {
+            if node.is_kept || root_numbers.contains(&at) {
                 let level = node.pass();
                 if levels.len() < level {
                     levels.resize_with(level, Vec::new);
@@ -105,7 +137,7 @@ impl Plan {
                 levels[level - 1].push(node.expression);
             }
         }
-        Self { levels, last_read }
+        Self { roots: roots.to_vec(), has_calls, levels, last_read }
     }
 }
 
@@ -146,8 +178,8 @@ fn find_shared(nodes: &mut [Node], roots: &BTreeSet<usize>) {
         // A reduction reads all of its input in its own pass.
         let is_together = is_elementwise(&node.expression.op)
             || matches!(node.expression.op, Op::Fold { .. } | Op::Scan { .. });
-        for (place, input) in node.inputs.clone().into_iter().enumerate() {
-            let reader = if is_together { own } else { (at, place) };
+        for (operand, input) in node.inputs.clone().into_iter().enumerate() {
+            let reader = if is_together { own } else { (at, operand) };
             match readers[input] {
                 None => readers[input] = Some(reader),
                 Some(known) => nodes[input].is_shared |= known != reader,
@@ -156,42 +188,63 @@ fn find_shared(nodes: &mut [Node], roots: &BTreeSet<usize>) {
     }
 }
 
-fn keep_what_is_repeated(nodes: &mut [Node], room: usize) {
+fn keep_what_is_repeated(nodes: &mut [Node], room: usize, may_add_blocks: bool) {
     for at in 0..nodes.len() {
-        let node = &nodes[at];
-        if node.is_kept || node.is_memory() {
+        if nodes[at].is_kept || nodes[at].is_memory() {
             continue;
         }
-        let below = |input: &usize| !nodes[*input].is_kept;
-        let has_parts = matches!(node.expression.op, Op::Assemble(_))
-            || node.inputs.iter().filter(|input| below(input)).any(|input| nodes[*input].has_parts);
+        let expression = Arc::clone(&nodes[at].expression);
         // Lists of indices cannot be divided among boxes.
-        if let Op::View { axes, .. } = &node.expression.op
-            && has_parts
-            && axes.iter().any(|axis| matches!(axis, Axis::Table { .. }))
-        {
-            for input in node.inputs.clone() {
-                nodes[input].is_kept = true;
+        if let Op::View { axes, .. } = &expression.op {
+            let input = nodes[at].inputs[0];
+            let input = &mut nodes[input];
+            let crosses = |(axis, at): (&Axis, u32)| {
+                matches!(axis, Axis::Table { .. }) && input.joined_axes >> at & 1 == 1
+            };
+            if !input.is_kept && axes.iter().zip(0..).any(crosses) {
+                input.wants_blocks = input.reads_chunks && may_add_blocks;
+                (input.is_kept, input.joined_axes) = (!input.wants_blocks, 0);
             }
-            nodes[at].cost = 1;
-            continue;
         }
-        let costs = node.inputs.iter().filter(|input| below(input)).map(|input| nodes[*input].cost);
-        let cost = costs.fold(weight(&node.expression.op), usize::saturating_add);
-        let is_users_function =
-            matches!(&node.expression.op, Op::Call(call) if !call.is_elastic && !call.is_whole());
-        let inner = node.inputs.iter().filter(|input| below(input)).map(|input| nodes[*input].nesting);
-        let nesting = inner.max().unwrap_or(0)
-            + usize::from(is_users_function || matches!(node.expression.op, Op::Assemble(_)));
-        // A user's function counts as expensive whatever it does. `cost` counts a shared input once for each
-        // use, so the slower `is_dearer` confirms it.
-        let bytes = node.expression.size() * node.expression.dtype.size();
-        let is_repeated = node.is_shared
-            && (is_users_function || cost > REPEATED && is_dearer(nodes, at, REPEATED))
-            && (bytes <= room || cost > ENDLESS && is_dearer(nodes, at, ENDLESS));
+        let node = &nodes[at];
+        let below = || node.inputs.iter().map(|input| &nodes[*input]).filter(|input| !input.is_kept);
+        let reads_chunks = node.has_chunks() || below().any(|input| input.reads_chunks);
+        let inner_axes = below().fold(0, |axes, input| axes | input.joined_axes);
+        let joined_axes = if node.has_chunks() { 0 } else { joined_axes(&expression, inner_axes) };
+        let costs = below().map(|input| if input.has_chunks() { 1 } else { input.cost });
+        let cost = costs.fold(weight(&expression.op), usize::saturating_add);
+        let is_nested =
+            matches!(expression.op, Op::Assemble(_)) || node.has_chunks() && !node.inputs.is_empty();
+        let nesting = below().map(|input| input.nesting).max().unwrap_or(0) + usize::from(is_nested);
+        // `cost` counts a shared input once for each use, so the slower `is_dearer` confirms it.
+        let is_repeated =
+            node.is_shared && !node.has_chunks() && cost > REPEATED && is_dearer(nodes, at, REPEATED);
+        let wants_blocks = is_repeated && reads_chunks && may_add_blocks && nesting < NESTED;
+        let has_room = || {
+            expression.size() * expression.dtype.size() <= room
+                || cost > ENDLESS && is_dearer(nodes, at, ENDLESS)
+        };
+        let is_kept = nesting > NESTED || is_repeated && !wants_blocks && has_room();
         let node = &mut nodes[at];
-        (node.is_kept, node.has_parts) = (is_repeated || nesting > NESTED, has_parts);
-        (node.cost, node.nesting) = (cost, nesting);
+        (node.is_kept, node.wants_blocks, node.reads_chunks) = (is_kept, wants_blocks, reads_chunks);
+        node.joined_axes = if wants_blocks { 0 } else { joined_axes };
+        (node.cost, node.nesting) = (cost, nesting + usize::from(wants_blocks));
+    }
+}
+
+/// Returns the axes along which an expression consists of several boxes. `inner` has those of its inputs.
+fn joined_axes(node: &Expression, inner: u64) -> u64 {
+    match &node.op {
+        Op::View { axes, .. } => {
+            let joined = axes.iter().zip(0..).filter(|(_, at)| inner >> at & 1 == 1);
+            joined.filter_map(|(axis, _)| axis.dim()).fold(0, |axes, dim| axes | 1 << dim)
+        }
+        Op::Assemble(parts) => {
+            let is_joined =
+                |dim: &usize| parts.iter().any(|part| part.expression.shape[*dim] != node.shape[*dim]);
+            (0..node.shape.len()).filter(is_joined).fold(inner, |axes, dim| axes | 1 << dim)
+        }
+        _ => inner,
     }
 }
 
@@ -216,7 +269,7 @@ fn is_dearer(nodes: &[Node], root: usize, limit: usize) -> bool {
     let mut left = vec![(root, (root, 0))];
     while let Some((at, reader)) = left.pop() {
         let node = &nodes[at];
-        if at != root && node.is_kept || !seen.insert((at, reader)) {
+        if at != root && (node.is_kept || node.has_chunks()) || !seen.insert((at, reader)) {
             continue;
         }
         cost += weight(&node.expression.op);
@@ -224,8 +277,8 @@ fn is_dearer(nodes: &[Node], root: usize, limit: usize) -> bool {
             return true;
         }
         let is_elementwise = is_elementwise(&node.expression.op);
-        for (place, input) in node.inputs.iter().enumerate() {
-            left.push((*input, if is_elementwise { reader } else { (at, seen.len() + place) }));
+        for (operand, input) in node.inputs.iter().enumerate() {
+            left.push((*input, if is_elementwise { reader } else { (at, seen.len() + operand) }));
         }
     }
     false

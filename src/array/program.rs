@@ -1,19 +1,22 @@
 //! The compiler: it turns expressions over a box into a list of loops over tiles. Views become no loops, but
 //! part of the addresses at which memory is read.
 
+#![forbid(unsafe_code)]
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::slice;
 use std::sync::Arc;
 
+use super::boxes::{BoxIndex, region};
+use super::chunks::{ChunkedArray, read_region};
 use super::dtype::DType;
 use super::expression::{ArrayPart, Axis, Call, Expression, ExpressionNode, Op, compose};
 use super::kernel::{self, Kernel};
 use super::memory::{ElementMemory, strides};
 use super::random::Distribution;
 use super::rows;
-use super::run::region;
-use super::site::{Site, SiteInputs, Sites};
+use super::site::{SiteInputs, Sites};
 use crate::base::random::Random;
 
 /// Where an element is read, as a function of its index in the box: at `base`, plus an offset for each axis,
@@ -59,8 +62,8 @@ impl Address {
         let (mut low, mut high) = (self.base, self.base);
         for ((range, step), table) in region.iter().zip(&self.steps).zip(&self.tables) {
             let (least, most) = if let Some(table) = table {
-                let places = range.clone().map(|k| table[k] + step * k as isize);
-                places.fold((isize::MAX, isize::MIN), |(low, high), at| (low.min(at), high.max(at)))
+                let offsets = range.clone().map(|k| table[k] + step * k as isize);
+                offsets.fold((isize::MAX, isize::MIN), |(low, high), at| (low.min(at), high.max(at)))
             } else {
                 let (first, last) = (step * range.start as isize, step * (range.end - 1) as isize);
                 (first.min(last), first.max(last))
@@ -80,7 +83,7 @@ pub(super) enum LeafSource {
     /// The result of a function, by the number of its site.
     Site(usize),
     /// Parts of the box, of which the last one counts where several overlap.
-    Parts(Vec<ProgramPart>),
+    Parts(Vec<ProgramPart>, BoxIndex),
 }
 
 /// A part of a box, and the program that computes it.
@@ -181,7 +184,7 @@ impl Program {
         for leaf in &self.leaves {
             match &leaf.source {
                 LeafSource::Site(number) => body(*number),
-                LeafSource::Parts(parts) => parts.iter().for_each(|(_, program)| program.each_site(body)),
+                LeafSource::Parts(parts, _) => parts.iter().for_each(|(_, program)| program.each_site(body)),
                 _ => {}
             }
         }
@@ -195,8 +198,11 @@ pub(super) struct ProgramPiece {
     /// Parts that make up the box without an overlap, in C order; mostly there is a single one.
     pub(super) programs: Vec<ProgramPart>,
     /// The functions whose results the program reads, in the order in which they are called.
-    pub(super) sites: Vec<Site>,
+    pub(super) sites: Sites,
 }
+
+/// The compiled sources and functions on blocks, by the address of their expression.
+pub(super) type ChunkedArrays = BTreeMap<usize, Arc<ChunkedArray>>;
 
 /// The elements of the expressions that are computed already.
 pub(super) type FinishedResults = BTreeMap<*const ExpressionNode, ElementMemory>;
@@ -222,9 +228,10 @@ impl ProgramPiece {
         shape: &[usize],
         expressions: &[&Expression],
         done: &FinishedResults,
+        arrays: &mut ChunkedArrays,
     ) -> Result<Self, PinnedExpression> {
-        let compiled = |within: Vec<Range<usize>>, sites: &mut Sites| {
-            let mut compiler = Compiler::new(shape, within.clone(), done, sites);
+        let mut compiled = |within: Vec<Range<usize>>, sites: &mut Sites| {
+            let mut compiler = Compiler::new(shape, within.clone(), done, sites, arrays);
             let axes = identity(shape.len());
             for expression in expressions {
                 let value = compiler.value(expression, &axes)?;
@@ -237,7 +244,7 @@ impl ProgramPiece {
         };
         let mut sites = Sites::default();
         let whole = compiled(shape.iter().map(|length| 0..*length).collect(), &mut sites)?;
-        let sites = sites.finish(&whole.1);
+        sites.finish(&whole.1);
         // The blocks of functions divide the box already.
         let programs = if sites.is_empty() {
             let parts = parts_of(shape, &whole.1).into_iter();
@@ -257,7 +264,7 @@ fn parts_of(shape: &[usize], program: &Program) -> Vec<Vec<Range<usize>>> {
     let mut left = vec![program];
     while let Some(program) = left.pop() {
         for leaf in &program.leaves {
-            let LeafSource::Parts(parts) = &leaf.source else { continue };
+            let LeafSource::Parts(parts, _) = &leaf.source else { continue };
             for (within, program) in parts {
                 for (cuts, range) in cuts.iter_mut().zip(within) {
                     cuts.extend([range.start, range.end]);
@@ -316,15 +323,15 @@ fn tile(within: &[Range<usize>], program: &Program) -> Vec<usize> {
 
 /// An expression and where it is read, which together identify a value. A table is identified by its address,
 /// so whoever keeps a place must keep the table, too, or its address could be used again.
-pub(super) type GraphPlace = (*const ExpressionNode, Vec<[isize; 4]>);
+pub(super) type ValueKey = (usize, Vec<[isize; 4]>);
 
-pub(super) fn graph_place(node: &Expression, axes: &[Axis]) -> GraphPlace {
+pub(super) fn value_key(node: &Expression, axes: &[Axis]) -> ValueKey {
     let axis = |axis: &Axis| match axis {
         Axis::Fixed(at) => [0, *at as isize, 0, 0],
         Axis::Along { dim, start, step } => [1, *dim as isize, *start, *step],
         Axis::Table { dim, at } => [2, *dim as isize, at.as_ptr().addr() as isize, at.len() as isize],
     };
-    (Arc::as_ptr(node), axes.iter().map(axis).collect())
+    (Arc::as_ptr(node).addr(), axes.iter().map(axis).collect())
 }
 
 struct Compiler<'a> {
@@ -332,9 +339,10 @@ struct Compiler<'a> {
     within: Vec<Range<usize>>,
     done: &'a FinishedResults,
     sites: &'a mut Sites,
+    arrays: &'a mut ChunkedArrays,
     program: Program,
     /// The values by their place, with the axes, which keep their tables.
-    known: BTreeMap<GraphPlace, (usize, Vec<Axis>)>,
+    known: BTreeMap<ValueKey, (usize, Vec<Axis>)>,
 }
 
 impl<'a> Compiler<'a> {
@@ -343,14 +351,15 @@ impl<'a> Compiler<'a> {
         within: Vec<Range<usize>>,
         done: &'a FinishedResults,
         sites: &'a mut Sites,
+        arrays: &'a mut ChunkedArrays,
     ) -> Self {
-        Self { shape, within, done, sites, program: Program::default(), known: BTreeMap::new() }
+        Self { shape, within, done, sites, arrays, program: Program::default(), known: BTreeMap::new() }
     }
 
     /// Compiles an expression that the box reads at `axes`, and returns the number of its value.
     fn value(&mut self, node: &Expression, axes: &[Axis]) -> Result<usize, PinnedExpression> {
-        let place = graph_place(node, axes);
-        if let Some((value, _)) = self.known.get(&place) {
+        let key = value_key(node, axes);
+        if let Some((value, _)) = self.known.get(&key) {
             return Ok(*value);
         }
         let size = node.dtype.size();
@@ -399,7 +408,7 @@ impl<'a> Compiler<'a> {
                 _ => return Err(PinnedExpression(Arc::clone(node))),
             }
         };
-        self.known.insert(place, (value, axes.to_vec()));
+        self.known.insert(key, (value, axes.to_vec()));
         Ok(value)
     }
 
@@ -422,7 +431,7 @@ impl<'a> Compiler<'a> {
         node: &Expression,
         axes: &[Axis],
     ) -> Result<ProgramPart, PinnedExpression> {
-        let mut compiler = Compiler::new(self.shape, within.clone(), self.done, self.sites);
+        let mut compiler = Compiler::new(self.shape, within.clone(), self.done, self.sites, self.arrays);
         let value = compiler.value(node, axes)?;
         compiler.program.results.push(value);
         Ok((within, compiler.finish()))
@@ -435,7 +444,14 @@ impl<'a> Compiler<'a> {
         axes: &[Axis],
     ) -> Result<usize, PinnedExpression> {
         let mut met = Vec::new();
+        let is_empty = self.within.iter().any(Range::is_empty);
+        let around = if is_empty { Vec::new() } else { read_region(axes, &self.within) };
         for part in parts {
+            // Most of a thousand joined files are far away.
+            let mut extents = around.iter().zip(part.origin.iter().zip(&part.expression.shape));
+            if extents.any(|(read, (origin, length))| read.end <= *origin || origin + length <= read.start) {
+                continue;
+            }
             // A list of indices may jump between parts, so the elements that one part serves would form no
             // box.
             let mut lengths = axes.iter().zip(part.expression.shape.iter().zip(&node.shape));
@@ -456,8 +472,9 @@ impl<'a> Compiler<'a> {
         }
         let programs =
             met.into_iter().map(|(within, inner, expression)| self.part(within, expression, &inner));
-        let programs = programs.collect::<Result<_, _>>()?;
-        Ok(self.leaf(LeafSource::Parts(programs), Address::default(), node.dtype.size()))
+        let programs: Vec<ProgramPart> = programs.collect::<Result<_, _>>()?;
+        let index = BoxIndex::new(&programs.iter().map(|(within, _)| &within[..]).collect::<Vec<_>>());
+        Ok(self.leaf(LeafSource::Parts(programs, index), Address::default(), node.dtype.size()))
     }
 
     fn site(&mut self, node: &Expression, call: &Call, axes: &[Axis]) -> Result<usize, PinnedExpression> {
@@ -470,13 +487,25 @@ impl<'a> Compiler<'a> {
                 let programs = node.op.inputs().map(|input| self.part(self.within.clone(), input, axes));
                 SiteInputs::Elementwise(programs.collect::<Result<_, _>>()?)
             } else {
-                let pieces =
-                    node.op.inputs().map(|input| ProgramPiece::new(&input.shape, &[input], self.done));
-                SiteInputs::Blocks(pieces.collect::<Result<_, _>>()?)
+                SiteInputs::Chunks(self.chunked(node)?)
             };
-            self.sites.add(Site::new(node, axes, &self.within, inputs), self.shape)?
+            self.sites.add(node, axes, self.within.clone(), inputs)
         };
         Ok(self.leaf(LeafSource::Site(number), Address::default(), node.dtype.size()))
+    }
+
+    /// Compiles the inputs of a source or a function on blocks, once for all who read it.
+    fn chunked(&mut self, node: &Expression) -> Result<Arc<ChunkedArray>, PinnedExpression> {
+        let address = Arc::as_ptr(node).addr();
+        if !self.arrays.contains_key(&address) {
+            let inputs = node
+                .op
+                .inputs()
+                .map(|input| ProgramPiece::new(&input.shape, &[input], self.done, self.arrays));
+            let array = ChunkedArray { node: Arc::clone(node), inputs: inputs.collect::<Result<_, _>>()? };
+            self.arrays.insert(address, Arc::new(array));
+        }
+        Ok(Arc::clone(&self.arrays[&address]))
     }
 
     /// Fuses steps that can be computed together, and assigns a buffer to each value.
@@ -512,9 +541,9 @@ impl<'a> Compiler<'a> {
             }
             for value in step.outputs() {
                 let size = program.sizes[*value];
-                let found = free.iter().position(|buffer| program.widths[*buffer] == size);
-                program.buffers[*value] = if let Some(found) = found {
-                    free.swap_remove(found)
+                let slot = free.iter().position(|buffer| program.widths[*buffer] == size);
+                program.buffers[*value] = if let Some(slot) = slot {
+                    free.swap_remove(slot)
                 } else {
                     program.widths.push(size);
                     program.widths.len() - 1
@@ -582,10 +611,10 @@ impl<'a> Compiler<'a> {
                     |at| matches!(steps[at], Step::Load { leaf, .. } if leaves[leaf].is_constant()),
                 )
             };
-            let found = sides.iter().find_map(|(first, other)| {
+            let fusion = sides.iter().find_map(|(first, other)| {
                 let (first, other) = (inputs[*first], inputs[*other]);
-                let place = writer(first).filter(|_| uses[first] == 1)?;
-                let (known, inputs) = steps[place].fusible()?;
+                let earlier = writer(first).filter(|_| uses[first] == 1)?;
+                let (known, inputs) = steps[earlier].fusible()?;
                 let (joined, mut inputs) = (kernel::with_sum(known, is_sum)?, inputs.to_vec());
                 // Put an array before a constant: the other order has no vectorized loop.
                 if is_number(inputs[0]) {
@@ -595,11 +624,11 @@ impl<'a> Compiler<'a> {
                     inputs.reverse();
                 }
                 inputs.push(other);
-                Some((place, joined, inputs))
+                Some((earlier, joined, inputs))
             });
-            if let Some((place, joined, operands)) = found {
+            if let Some((earlier, joined, operands)) = fusion {
                 // The fused step takes the place of the later one, where all three operands are computed.
-                steps.remove(place);
+                steps.remove(earlier);
                 at -= 1;
                 if let Step::Apply { kernel, known, inputs, .. } = &mut steps[at] {
                     (*kernel, *known, *inputs) = (joined, None, operands);

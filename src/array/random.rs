@@ -37,7 +37,7 @@ impl Distribution {
                 law.fill_loop(seed, first, output, true);
             }
             if super::kernel::is_modern() {
-                // SAFETY: the processor has what the function was compiled for.
+                // SAFETY: the CPU has what the function was compiled for.
                 unsafe { modern(self, seed, first, output) }
                 return;
             }
@@ -47,31 +47,31 @@ impl Distribution {
 
     #[inline(always)]
     fn fill_loop(self, seed: &Random, first: u64, output: &mut [u64], is_modern: bool) {
-        let places = || first..;
+        let indices = || first..;
         match self {
             Self::Uniform => {
-                for (word, place) in output.iter_mut().zip(places()) {
-                    *word = uniform(seed.nth(place)).to_bits();
+                for (word, index) in output.iter_mut().zip(indices()) {
+                    *word = uniform(seed.nth(index)).to_bits();
                 }
             }
             Self::Below(0) => {
-                for (word, place) in output.iter_mut().zip(places()) {
-                    *word = seed.nth(place);
+                for (word, index) in output.iter_mut().zip(indices()) {
+                    *word = seed.nth(index);
                 }
             }
             Self::Below(bound) => {
-                for (word, place) in output.iter_mut().zip(places()) {
-                    *word = scale(seed.nth(place), bound);
+                for (word, index) in output.iter_mut().zip(indices()) {
+                    *word = scale(seed.nth(index), bound);
                 }
             }
             Self::Normal => {
                 let mut done = 0;
                 while done < output.len() {
-                    let place = first + done as u64;
+                    let index = first + done as u64;
                     // Blocks begin at multiples of `BLOCK`, so an element does not depend on where a tile
                     // begins.
-                    let skipped = place as usize % BLOCK;
-                    let block = normal_block(seed, place - skipped as u64, is_modern);
+                    let skipped = index as usize % BLOCK;
+                    let block = normal_block(seed, index - skipped as u64, is_modern);
                     let rest = &mut output[done..];
                     let taken = rest.len().min(BLOCK - skipped);
                     for (word, number) in rest[..taken].iter_mut().zip(&block[skipped..]) {
@@ -95,10 +95,10 @@ fn uniform(word: u64) -> f64 {
 fn normal_block(seed: &Random, first: u64, is_modern: bool) -> [f64; BLOCK] {
     let mut block = [0.0; BLOCK];
     for pair in 0..PAIRS {
-        let place = first + pair as u64;
+        let index = first + pair as u64;
         // In (0, 1]: its logarithm is finite.
-        let u = 1.0 - uniform(seed.nth(place));
-        let angle = std::f64::consts::TAU * uniform(seed.nth(place + PAIRS as u64));
+        let u = 1.0 - uniform(seed.nth(index));
+        let angle = std::f64::consts::TAU * uniform(seed.nth(index + PAIRS as u64));
         let (ln, (sine, cosine)) =
             if is_modern { (math::ln(u), math::sin_cos(angle)) } else { (u.ln(), angle.sin_cos()) };
         let radius = (-2.0 * ln).sqrt();

@@ -1,6 +1,8 @@
 //! Values that differ only in their place in a row are computed together, such as the sums of columns in a filter of 3 × 3
 //! elements: the first one gets some more elements, and the others begin within it.
 
+#![forbid(unsafe_code)]
+
 use std::collections::BTreeMap;
 
 use super::memory::ElementMemory;
@@ -18,7 +20,7 @@ struct Shared {
     /// The step that computes the first of them.
     step: usize,
     /// For an operation, what its operands share, and where they begin.
-    inputs: Vec<Place>,
+    inputs: Vec<Position>,
     /// Whether all elements of a row are equal.
     is_constant: bool,
     /// Where the first value begins, and the last one, if there are any.
@@ -26,7 +28,7 @@ struct Shared {
 }
 
 /// The number of a [`Shared`], and how far from its own start a value begins.
-type Place = (usize, isize);
+type Position = (usize, isize);
 
 impl Shared {
     fn extend(&mut self, start: isize, end: isize) {
@@ -43,31 +45,31 @@ pub(super) fn join(program: &mut Program, tile: &[usize]) {
     if !has_rows || count > OPERATIONS {
         return;
     }
-    let (mut shared, places) = found(program, tile.len() - 1);
+    let (mut shared, positions) = find_shared(program, tile.len() - 1);
     // If no two operations have anything in common, nothing would be saved.
     if shared.iter().filter(|known| !known.inputs.is_empty()).count() == count {
         return;
     }
     for value in &program.results {
-        let (place, start) = places[*value];
-        shared[place].extend(start, start);
+        let (number, start) = positions[*value];
+        shared[number].extend(start, start);
     }
     // In reverse, because a value's reach is complete only when all of its readers have extended it.
-    for place in (0..shared.len()).rev() {
-        let Some((start, end)) = shared[place].reach else { continue };
-        for (input, at) in shared[place].inputs.clone() {
+    for number in (0..shared.len()).rev() {
+        let Some((start, end)) = shared[number].reach else { continue };
+        for (input, at) in shared[number].inputs.clone() {
             let is_constant = shared[input].is_constant;
             shared[input]
                 .extend(if is_constant { 0 } else { start + at }, if is_constant { 0 } else { end + at });
         }
     }
-    rebuild(program, &shared, &places);
+    rebuild(program, &shared, &positions);
 }
 
 /// Returns what the values of a program share, and for each value its place there.
-fn found(program: &Program, row: usize) -> (Vec<Shared>, Vec<Place>) {
+fn find_shared(program: &Program, row: usize) -> (Vec<Shared>, Vec<Position>) {
     let mut shared: Vec<Shared> = Vec::new();
-    let mut places = vec![(0, 0); program.sizes.len()];
+    let mut positions = vec![(0, 0); program.sizes.len()];
     for (step, one) in program.steps.iter().enumerate() {
         let new = |inputs, is_constant| Shared { step, inputs, is_constant, reach: None };
         let (value, start, known, new) = match one {
@@ -83,18 +85,18 @@ fn found(program: &Program, row: usize) -> (Vec<Shared>, Vec<Place>) {
                     _ => None,
                 };
                 let known =
-                    shared.iter().enumerate().find_map(|(place, known)| Some((place, distance(known)?)));
+                    shared.iter().enumerate().find_map(|(number, known)| Some((number, distance(known)?)));
                 (*value, 0, known, new(Vec::new(), is_constant))
             }
             Step::Apply { kernel, inputs, outputs, .. } => {
-                let inputs = || inputs.iter().map(|input| places[*input]);
+                let inputs = || inputs.iter().map(|input| positions[*input]);
                 let first = inputs().filter(|(input, _)| !shared[*input].is_constant).map(|(_, at)| at).min();
                 // Operands are placed relative to the leftmost one, so that the same operation further on in
                 // the row has equal inputs.
                 let start = first.unwrap_or(0);
                 let inputs = inputs()
                     .map(|(input, at)| (input, if shared[input].is_constant { 0 } else { at - start }));
-                let inputs: Vec<Place> = inputs.collect();
+                let inputs: Vec<Position> = inputs.collect();
                 let is_same = |known: &Shared| match &program.steps[known.step] {
                     Step::Apply { kernel: other, .. } => {
                         std::ptr::fn_addr_eq(*kernel, *other) && known.inputs == inputs
@@ -106,12 +108,12 @@ fn found(program: &Program, row: usize) -> (Vec<Shared>, Vec<Place>) {
             }
             Step::Shift { .. } => continue,
         };
-        places[value] = known.unwrap_or((shared.len(), start));
+        positions[value] = known.unwrap_or((shared.len(), start));
         if known.is_none() {
             shared.push(new);
         }
     }
-    (shared, places)
+    (shared, positions)
 }
 
 /// Returns how many elements further on in the same row another leaf begins, if both read rows of the same memory in the same way.
@@ -133,17 +135,17 @@ fn distance(one: &Leaf, other: &Leaf, size: usize) -> Option<isize> {
 }
 
 /// Replaces the steps of a program by those that compute what its values share.
-fn rebuild(program: &mut Program, shared: &[Shared], places: &[Place]) {
+fn rebuild(program: &mut Program, shared: &[Shared], positions: &[Position]) {
     let old = std::mem::take(&mut program.steps);
     let value = |known: &Shared| old[known.step].outputs()[0];
     let mut shifted = BTreeMap::new();
-    let mut value_at = |program: &mut Program, (place, start): Place| {
-        let known = &shared[place];
+    let mut value_at = |program: &mut Program, (number, start): Position| {
+        let known = &shared[number];
         let by = start - known.reach.map_or(0, |(first, _)| first);
         if by == 0 || known.is_constant {
             return value(known);
         }
-        *shifted.entry((place, by)).or_insert_with(|| {
+        *shifted.entry((number, by)).or_insert_with(|| {
             let (of, value) = (value(known), program.sizes.len());
             program.sizes.push(program.sizes[of]);
             program.steps.push(Step::Shift { of, by: by as usize, value });
@@ -170,5 +172,5 @@ fn rebuild(program: &mut Program, shared: &[Shared], places: &[Place]) {
         }
     }
     let results = std::mem::take(&mut program.results);
-    program.results = results.into_iter().map(|value| value_at(program, places[value])).collect();
+    program.results = results.into_iter().map(|value| value_at(program, positions[value])).collect();
 }

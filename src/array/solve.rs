@@ -1,26 +1,38 @@
 //! The scheduler: it divides expressions into passes over memory, and runs the passes in order.
 //!
 //! Elementwise operations share one pass, however many there are. A reduction ends a pass, and all
-//! expressions that need its result are computed in later ones. Reductions of boxes of the same shape share a
-//! pass.
+//! expressions that need its result are computed in later ones. Reductions of the same boxes share a
+//! pass. If functions are called, the whole computation is rehearsed first: see [`super::schedule`].
+
+#![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, PoisonError};
 
+use super::boxes::box_count;
+use super::budget::{ComputeBudget, Reserved, machine_memory};
+use super::cache::ChunkCache;
 use super::dtype::DType;
-use super::expression::{Block, Call, Expression, ExpressionNode, Op};
+use super::expression::{Axis, Block, Call, Expression, ExpressionNode, Op};
 use super::fold::Fold;
+use super::grid::Grids;
 use super::loops::with_loops;
-use super::memory::{Buffer, ElementMemory, spill_folder, strides};
+use super::memory::{Buffer, ElementMemory, strides};
+use super::part::deduplicated;
 use super::plan::Plan;
-use super::program::{FinishedResults, LeafSource, PinnedExpression, ProgramPiece, Step, memory_of};
-use super::run::{
-    ByteCount, ComputeBudget, ComputeError, ComputeObserver, ComputeSettings, Folding, NoObserver, Pass,
-    Reserved, Sink, cuts, joined, lanes, machine_memory, tasks,
+use super::program::{
+    ChunkedArrays, FinishedResults, LeafSource, PinnedExpression, ProgramPiece, Step, memory_of,
 };
+use super::run::{
+    Batch, ByteCount, ComputeError, ComputeObserver, ComputeSettings, NoObserver, Pass, cuts, cuts_on_grid,
+    lanes,
+};
+use super::schedule::Schedule;
+use super::sink::{Folding, Sink, joined};
+use super::spill::buffer_in_file;
 use super::split::split;
 use super::workers::{watched, with_deep_stack};
 
@@ -29,60 +41,83 @@ use super::workers::{watched, with_deep_stack};
 pub struct SolveSettings<'a> {
     /// The number of threads; 0 stands for the caller alone, also while functions run.
     pub threads: usize,
+    /// The number of threads for passes that read remote sources, if that is more.
+    pub remote_threads: usize,
     /// The number of bytes that the computation may add to the memory of the process; `None` means no limit.
     pub limit: Option<usize>,
     /// Whether results that do not fit may lie in files, as intermediate ones do.
     pub spills_results: bool,
-    /// Is told the progress, and may cancel the computation.
+    /// Receives the progress, and may cancel the computation.
     pub watch: &'a dyn ComputeObserver,
 }
 
 /// Computes expressions together, so that inputs which they share are read only once.
 pub fn compute(roots: &[Expression], settings: SolveSettings<'_>) -> Result<Vec<Block>, ComputeError> {
-    solved(roots, settings, None, |solver, roots| {
-        roots.iter().map(|root| root.block(solver.done[&Arc::as_ptr(root)].clone())).collect()
+    with_plan(roots, settings, |plan, settings| {
+        let mut schedule = Schedule::default();
+        if plan.has_calls {
+            let unlimited = ComputeBudget::new(None);
+            let mut rehearsal = Solver::new(settings, &unlimited, schedule, true);
+            rehearsal.solve(plan, true)?;
+            schedule = rehearsal.schedule;
+        }
+        let budget = ComputeBudget::new(settings.limit);
+        let mut solver = Solver::new(settings, &budget, schedule, false);
+        solver.solve(plan, settings.spills_results)?;
+        Ok(plan.roots.iter().map(|root| root.block(solver.done[&Arc::as_ptr(root)].clone())).collect())
     })
 }
 
-/// Describes the passes of [`compute`] and its greatest use of memory, without computing anything.
+/// Describes the passes of [`compute`], the chunks that it fetches and its greatest use of memory, without computing anything.
 pub fn explain(roots: &[Expression], limit: Option<usize>) -> Result<String, ComputeError> {
-    let settings = SolveSettings { threads: 1, limit, spills_results: false, watch: &NoObserver };
-    solved(roots, settings, Some(String::new()), |solver, _| {
-        let peak = ByteCount(solver.crew.budget.peak.load(Ordering::Relaxed));
-        format!("{}memory: at most {peak}, with the results", solver.notes.unwrap_or_default())
+    let settings =
+        SolveSettings { threads: 1, remote_threads: 0, limit, spills_results: false, watch: &NoObserver };
+    with_plan(roots, settings, |plan, settings| {
+        let budget = ComputeBudget::new(limit);
+        let mut solver = Solver::new(settings, &budget, Schedule::for_explaining(), true);
+        solver.notes = Some(String::new());
+        solver.solve(plan, false)?;
+        let mut text = solver.notes.take().unwrap_or_default();
+        solver.schedule.describe(&mut text);
+        Ok(format!(
+            "{text}memory: at most {}, with the results",
+            ByteCount(budget.peak.load(Ordering::Relaxed))
+        ))
     })
 }
 
-/// Runs a solver, and calls `finish` with it and with the expressions that stand for `roots` in its results.
-fn solved<T: Send>(
+/// Plans a computation, and calls `body` with the plan, on a stack that is deep enough for it.
+fn with_plan<T: Send>(
     roots: &[Expression],
     settings: SolveSettings<'_>,
-    notes: Option<String>,
-    finish: impl FnOnce(Solver<'_>, &[Expression]) -> T + Send,
+    body: impl FnOnce(&Plan, SolveSettings<'_>) -> Result<T, ComputeError> + Send,
 ) -> Result<T, ComputeError> {
     let roots = with_loops(roots).unwrap_or_else(|| roots.to_vec());
     let depth = roots.iter().map(|root| root.depth).max().unwrap_or(0);
     with_deep_stack(depth, settings.watch, |watch| {
-        let budget = ComputeBudget::new(settings.limit);
-        let mut solver = Solver {
-            crew: ComputeSettings { threads: settings.threads, budget: &budget, watch },
-            done: FinishedResults::new(),
-            reserved: BTreeMap::new(),
-            notes,
-            passes: 0,
-            results: BTreeMap::new(),
-            in_files: BTreeSet::new(),
-        };
-        let roots = solver.solve(&roots, settings.spills_results)?;
-        Ok(finish(solver, &roots))
+        // `room` bounds what is kept in memory only to save time, so that most memory stays free for what has
+        // to be there.
+        let room = (settings.limit.unwrap_or(usize::MAX) / 2).min(machine_memory() / 8);
+        let roots = deduplicated(&roots);
+        let roots = split(&roots, room).unwrap_or(roots);
+        body(&Plan::new(&roots, room), SolveSettings { watch, ..settings })
     })
 }
 
 struct Solver<'a> {
-    crew: ComputeSettings<'a>,
+    settings: ComputeSettings<'a>,
     done: FinishedResults,
     reserved: BTreeMap<*const ExpressionNode, Reserved>,
-    /// The text of [`explain`]. If there is one, nothing is computed.
+    /// Whether nothing is computed: the solver only writes the schedule, which a second one follows.
+    is_rehearsal: bool,
+    schedule: Schedule,
+    cache: Arc<ChunkCache>,
+    grids: Grids,
+    /// The passes that call functions and will run as one batch, their results, and the functions.
+    batch: Vec<Pass>,
+    batch_results: Vec<(*const ExpressionNode, ElementMemory)>,
+    arrays: ChunkedArrays,
+    /// The text of [`explain`].
     notes: Option<String>,
     passes: usize,
     /// The results that are still to be computed, with their sizes in bytes. They need memory.
@@ -91,186 +126,203 @@ struct Solver<'a> {
     in_files: BTreeSet<*const ExpressionNode>,
 }
 
-impl Solver<'_> {
-    /// Computes expressions. Returns those that have their results in `done`.
-    fn solve(&mut self, roots: &[Expression], spills_results: bool) -> Result<Vec<Expression>, ComputeError> {
-        // `room` bounds what is kept in memory only to save time, so that most memory stays free for what has
-        // to be there.
-        let room = (self.crew.budget.left() / 2).min(machine_memory() / 8);
-        let roots = split(roots, room).unwrap_or_else(|| roots.to_vec());
-        let plan = Plan::new(&roots, room);
+impl<'a> Solver<'a> {
+    fn new(
+        settings: SolveSettings<'a>,
+        budget: &'a Arc<ComputeBudget>,
+        mut schedule: Schedule,
+        is_rehearsal: bool,
+    ) -> Self {
+        let SolveSettings { threads, remote_threads, watch, .. } = settings;
+        Self {
+            settings: ComputeSettings { threads, remote_threads, budget, watch },
+            done: FinishedResults::new(),
+            reserved: BTreeMap::new(),
+            is_rehearsal,
+            cache: Arc::new(ChunkCache::new(std::mem::take(&mut schedule.demands))),
+            schedule,
+            grids: Grids::default(),
+            batch: Vec::new(),
+            batch_results: Vec::new(),
+            arrays: ChunkedArrays::new(),
+            notes: None,
+            passes: 0,
+            results: BTreeMap::new(),
+            in_files: BTreeSet::new(),
+        }
+    }
+
+    /// Computes the roots of a plan, whose results are then in `done`.
+    fn solve(&mut self, plan: &Plan, spills_results: bool) -> Result<(), ComputeError> {
         if !spills_results {
             let result = |root: &Expression| {
                 // A change of shape takes over the memory of its input.
                 let node = if let Op::Reshape(input) = &root.op { input } else { root };
                 (Arc::as_ptr(node), root.size() * root.dtype.size())
             };
-            self.results = roots.iter().map(result).collect();
+            self.results = plan.roots.iter().map(result).collect();
         }
-        let levels = plan.levels.len();
-        for (level, results) in plan.levels.into_iter().enumerate() {
+        for (level, results) in plan.levels.iter().enumerate() {
             // Passes look themselves only if they take long.
-            self.crew.watch.on_progress(level as f64 / levels as f64).map_err(ComputeError::Failed)?;
-            self.level(results)?;
+            let share = if self.is_rehearsal { 0.0 } else { level as f64 / plan.levels.len() as f64 };
+            self.settings.watch.on_progress(share).map_err(ComputeError::Failed)?;
+            self.level(results, plan.has_calls)?;
             // Free the results that no later level reads.
             let is_read = |node: &*const ExpressionNode| plan.last_read.get(node) > Some(&(level + 1));
             self.done.retain(|node, _| is_read(node));
             self.reserved.retain(|node, _| is_read(node));
         }
-        Ok(roots)
+        Ok(())
     }
 
     /// Computes expressions whose inputs are all ready.
-    fn level(&mut self, results: Vec<Expression>) -> Result<(), ComputeError> {
-        // Passes over boxes of one shape are joined, so that sources which they share are read only once.
+    fn level(&mut self, results: &[Expression], has_calls: bool) -> Result<(), ComputeError> {
+        // Expressions share a pass if they have one shape and read the same chunks in the same way.
         let mut passes: Vec<Vec<Expression>> = Vec::new();
+        let mut numbers = BTreeMap::new();
         for node in results {
             if !is_pass(&node.op) {
-                self.one(&node)?;
+                self.one(node)?;
                 continue;
             }
-            let shape = &input_of_pass(&node).shape;
-            match passes.iter_mut().find(|jobs| input_of_pass(&jobs[0]).shape == *shape) {
-                Some(jobs) => jobs.push(node),
-                None => passes.push(vec![node]),
+            let input = input_of_pass(node);
+            let mut reads: BTreeSet<(*const ExpressionNode, Vec<Axis>)> = BTreeSet::new();
+            if has_calls {
+                let sites =
+                    self.piece(&[input])?.sites.list.into_iter().filter(|site| site.call().has_chunks());
+                reads.extend(sites.map(|site| (Arc::as_ptr(&site.node), site.axes)));
+            }
+            let number = *numbers.entry((&input.shape, reads)).or_insert(passes.len());
+            passes.resize_with(passes.len().max(number + 1), Vec::new);
+            passes[number].push(Arc::clone(node));
+        }
+        for mut jobs in passes {
+            jobs.retain(|job| !self.done.contains_key(&Arc::as_ptr(job)));
+            if !jobs.is_empty() {
+                self.pass(&jobs)?;
             }
         }
-        for jobs in passes {
-            if jobs.len() == 1 || !self.pass(&jobs)? {
-                self.groups(jobs)?;
-            }
-        }
-        Ok(())
+        self.run_batch()
     }
 
-    /// Computes expressions that do not fit one pass, for example because their functions need different
-    /// blocks, in as few passes as possible.
-    fn groups(&mut self, jobs: Vec<Expression>) -> Result<(), ComputeError> {
-        let mut groups: Vec<Vec<Expression>> = Vec::new();
-        for job in jobs {
-            let fits = |group: &&mut Vec<Expression>| {
-                let inputs: Vec<_> = group.iter().chain([&job]).map(input_of_pass).collect();
-                ProgramPiece::new(&inputs[0].shape, &inputs, &self.done).is_ok()
-            };
-            match groups.iter_mut().find(fits) {
-                Some(group) => group.push(job),
-                None => groups.push(vec![job]),
-            }
-        }
-        // A group compiled when it was formed. If its pass is refused all the same, each job is computed
-        // alone.
-        for group in groups {
-            if group.len() == 1 || !self.pass(&group)? {
-                for job in &group {
-                    self.one(job)?;
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Computes an expression, and before it those that cannot be part of its pass.
+    /// Computes an expression now.
     fn one(&mut self, node: &Expression) -> Result<(), ComputeError> {
-        if self.done.contains_key(&Arc::as_ptr(node)) {
-            return Ok(());
-        }
+        // The batch may have it.
+        self.run_batch()?;
         match &node.op {
+            _ if self.done.contains_key(&Arc::as_ptr(node)) => Ok(()),
             Op::Scan { fold, input, axis } => self.scan(node, *fold, input, *axis),
             Op::Call(call) if call.is_whole() => self.whole(node, call),
             Op::Reshape(input) => self.rename(node, input),
-            _ => {
-                // Each refusal has computed one more input, so the loop ends.
-                while !self.pass(std::slice::from_ref(node))? {}
-                Ok(())
-            }
+            _ => self.pass(std::slice::from_ref(node)).and_then(|()| self.run_batch()),
         }
     }
 
-    /// Compiles an expression, after computing those that have to be computed first.
-    fn piece(&mut self, node: &Expression) -> Result<ProgramPiece, ComputeError> {
+    /// Compiles expressions of one shape, after computing those that they need in memory.
+    fn piece(&mut self, nodes: &[&Expression]) -> Result<ProgramPiece, ComputeError> {
+        // Each refusal computes one more input, so the loop ends.
         loop {
-            match ProgramPiece::new(&node.shape, &[node], &self.done) {
+            match ProgramPiece::new(&nodes[0].shape, nodes, &self.done, &mut self.arrays) {
                 Ok(piece) => return Ok(piece),
-                Err(PinnedExpression(first)) => self.first(node, &first)?,
+                Err(PinnedExpression(first)) => self.one(&first)?,
             }
         }
     }
 
-    /// Computes an expression that `node` needs in memory.
-    fn first(&mut self, node: &Expression, first: &Expression) -> Result<(), ComputeError> {
-        // Without this check the solver would recurse without end.
-        if Arc::ptr_eq(node, first) {
-            return Err(ComputeError::Internal("an expression needs itself"));
-        }
-        self.one(first)
-    }
-
-    /// Runs a pass. Returns `false` if the expressions do not fit one.
-    fn pass(&mut self, jobs: &[Expression]) -> Result<bool, ComputeError> {
+    /// Runs a pass, or adds it to the batch if it calls functions.
+    fn pass(&mut self, jobs: &[Expression]) -> Result<(), ComputeError> {
         let inputs: Vec<&Expression> = jobs.iter().map(input_of_pass).collect();
-        let shape = &inputs[0].shape;
-        let piece = match ProgramPiece::new(shape, &inputs, &self.done) {
-            Ok(piece) => Arc::new(piece),
-            Err(PinnedExpression(first)) => {
-                // Several jobs may be refused only because they do not fit together, so nothing is computed
-                // for them here: the caller divides them first.
-                if let [job] = inputs[..] {
-                    self.first(job, &first)?;
-                }
-                return Ok(false);
-            }
-        };
+        let piece = Arc::new(self.piece(&inputs)?);
         let is_reduced =
             |dim: usize| jobs.iter().any(|job| matches!(&job.op, Op::Fold { reduced, .. } if reduced[dim]));
-        let cuts = cuts(&piece, &is_reduced, None);
-
+        let cuts = self.cuts(&piece, &inputs, &is_reduced);
         let mut sinks = Vec::new();
-        let mut outputs = Vec::new();
+        let mut results = Vec::new();
         for job in jobs {
             let output = self.output(job)?;
+            results
+                .push((Arc::as_ptr(job), ElementMemory::dense(Arc::clone(&output), &job.shape, job.dtype)));
             sinks.push(match &job.op {
-                Op::Fold { fold, input, reduced } => {
-                    Sink::Fold(Folding::new(*fold, input.dtype, reduced.clone(), tasks(&cuts))?)
-                }
-                _ => Sink::Write(Arc::clone(&output)),
+                Op::Fold { fold, input, reduced } => Sink::Fold(Folding::new(
+                    *fold,
+                    input.dtype,
+                    reduced.clone(),
+                    box_count(&cuts),
+                    Some(output),
+                )?),
+                _ => Sink::Write(output),
             });
-            outputs.push(output);
         }
-        let pass = Arc::new(Pass { piece, cuts, sinks });
+        let pass = Pass { piece, cuts, sinks };
         self.note(&pass, jobs);
-        if self.notes.is_none() {
-            pass.run(self.crew)?;
-            for (sink, output) in pass.sinks.iter().zip(&outputs) {
-                if let Sink::Fold(folding) = sink {
-                    folding.finish(shape, &pass.cuts, output);
-                }
-            }
+        if pass.piece.sites.is_empty() {
+            self.run_loops(pass)?;
+            self.done.extend(results);
+        } else {
+            self.batch.push(pass);
+            self.batch_results.extend(results);
         }
-        for (job, output) in jobs.iter().zip(outputs) {
-            self.done.insert(Arc::as_ptr(job), ElementMemory::dense(output, &job.shape, job.dtype));
+        Ok(())
+    }
+
+    /// Returns the tasks of a pass: they follow the chunks that it reads, if there are any.
+    fn cuts(
+        &mut self,
+        piece: &ProgramPiece,
+        inputs: &[&Expression],
+        is_reduced: &dyn Fn(usize) -> bool,
+    ) -> Vec<Vec<usize>> {
+        let grid =
+            (!piece.sites.is_empty()).then(|| self.grids.of(inputs.iter().copied(), &self.done)).flatten();
+        grid.map_or_else(|| cuts(piece, is_reduced, None), |grid| cuts_on_grid(piece, &grid))
+    }
+
+    fn run_loops(&self, pass: Pass) -> Result<Pass, ComputeError> {
+        if self.is_rehearsal {
+            return Ok(pass);
         }
-        Ok(true)
+        self.cache.limit(self.settings.budget.room_for_chunks())?;
+        Batch::run_loops(pass, &self.cache, self.settings)
+    }
+
+    /// Runs the passes that call functions.
+    fn run_batch(&mut self) -> Result<(), ComputeError> {
+        let (passes, arrays) = (std::mem::take(&mut self.batch), std::mem::take(&mut self.arrays));
+        if passes.is_empty() {
+            return Ok(());
+        }
+        if self.is_rehearsal {
+            self.settings.reserve_threads(self.schedule.rehearse(&passes))?;
+        } else {
+            let tasks: usize = passes.iter().map(|pass| box_count(&pass.cuts)).sum();
+            let order = self.schedule.batches.pop_front().filter(|order| order.tasks.len() == tasks);
+            let order = order.ok_or(ComputeError::Internal("the passes differ from their rehearsal"))?;
+            Batch::run_calls(passes, order, arrays, &self.cache, self.settings)?;
+        }
+        self.done.extend(self.batch_results.drain(..));
+        Ok(())
     }
 
     /// Allocates the memory of a result, and counts it against the budget. What only later passes need lies in a
     /// file if it would take most of the memory.
     fn output(&mut self, node: &Expression) -> Result<Arc<Buffer>, ComputeError> {
         let bytes = node.size() * node.dtype.size();
-        // `explain` counts the memory against the budget, but does not take it.
-        let taken = if self.notes.is_some() { 0 } else { bytes };
         let what = format!("an array of shape {:?}", node.shape);
         let is_result = self.results.remove(&Arc::as_ptr(node)).is_some();
         // The results that are still to come may not lie in files, so their memory is not available.
         let wanted: usize = self.results.values().sum();
-        if !is_result && bytes > self.crew.budget.left_in_machine().saturating_sub(wanted) / 2 {
+        if !is_result && bytes > self.settings.budget.left_in_machine().saturating_sub(wanted) / 2 {
             self.in_files.insert(Arc::as_ptr(node));
-            return Buffer::in_file(taken).map(Arc::new).map_err(|error| {
-                let folder = spill_folder().display().to_string();
-                ComputeError::NoFile { what, needed: ByteCount(bytes), folder, error }
-            });
+            if !self.is_rehearsal {
+                let failed = |error| ComputeError::no_file(&what, ByteCount(bytes), error);
+                return buffer_in_file(bytes).map(Arc::new).map_err(failed);
+            }
+        } else {
+            self.reserved.insert(Arc::as_ptr(node), self.settings.budget.reserve(bytes, &what)?);
         }
-        self.reserved.insert(Arc::as_ptr(node), self.crew.budget.reserve(bytes, &what)?);
-        Buffer::new(taken).map(Arc::new).ok_or(ComputeError::NoMemory(ByteCount(bytes), what))
+        // A rehearsal counts the memory against its budget, but does not take it.
+        let buffer = Buffer::new(if self.is_rehearsal { 0 } else { bytes });
+        buffer.map(Arc::new).ok_or(ComputeError::NoMemory(ByteCount(bytes), what))
     }
 
     /// Gives a result another shape. That takes no copy, as results are in C order; only functions may return
@@ -283,7 +335,7 @@ impl Solver<'_> {
         if axes.any(|(length, (stride, dense))| *length > 1 && stride != dense) {
             (memory, reserved) = self.copied(memory, input)?;
         }
-        let renamed = memory.with(memory.place().0, strides(&node.shape, node.dtype.size()));
+        let renamed = memory.with(memory.layout().0, strides(&node.shape, node.dtype.size()));
         self.done.insert(Arc::as_ptr(node), renamed);
         // The memory outlives the input under its new shape, so the reservation moves with it.
         if let Some(reserved) = reserved.or_else(|| self.reserved.remove(&Arc::as_ptr(input))) {
@@ -301,9 +353,9 @@ impl Solver<'_> {
         let copied = ExpressionNode::memory(memory, node.shape.clone(), node.dtype);
         self.one(&copied)?;
         // The expression ends here, and its address may be used again.
-        let place = Arc::as_ptr(&copied);
-        let memory = self.done.remove(&place).ok_or(ComputeError::Internal("a copy was not made"))?;
-        Ok((memory, self.reserved.remove(&place)))
+        let address = Arc::as_ptr(&copied);
+        let memory = self.done.remove(&address).ok_or(ComputeError::Internal("a copy was not made"))?;
+        Ok((memory, self.reserved.remove(&address)))
     }
 
     fn whole(&mut self, node: &Expression, call: &Call) -> Result<(), ComputeError> {
@@ -314,17 +366,21 @@ impl Solver<'_> {
             && !call.borrows
             && call.inputs.last().is_some_and(|input| input.expression.shape == node.shape);
         if !may_overwrite {
-            self.reserved.insert(Arc::as_ptr(node), self.crew.budget.reserve(bytes, call.function.name())?);
+            self.reserved
+                .insert(Arc::as_ptr(node), self.settings.budget.reserve(bytes, call.function.name())?);
         }
-        if let Some(notes) = &mut self.notes {
-            self.passes += 1;
+        if self.is_rehearsal {
             let name = call.function.name();
-            let _ = writeln!(notes, "{}. calls {name} with whole arrays", self.passes);
+            if let Some(notes) = &mut self.notes {
+                self.passes += 1;
+                let _ = writeln!(notes, "{}. calls {name} with whole arrays", self.passes);
+            }
             let nothing = Buffer::new(0).ok_or(ComputeError::NoMemory(ByteCount(0), name.into()))?;
             let memory = ElementMemory::dense(Arc::new(nothing), &node.shape, node.dtype);
             self.done.insert(Arc::as_ptr(node), memory);
             return Ok(());
         }
+        self.cache.limit(self.settings.budget.room_for_chunks())?;
         let mut inputs = Vec::new();
         let mut copies = Vec::new();
         for input in node.op.inputs() {
@@ -343,23 +399,23 @@ impl Solver<'_> {
         }
         // A copy without a reservation lies in a file.
         let in_file = copies.last().is_some_and(Option::is_none);
-        let copy = inputs.last().filter(|_| in_file).map(|input| input.memory.place().0);
+        let copy = inputs.last().filter(|_| in_file).map(|input| input.memory.layout().0);
         let region: Vec<Range<usize>> = node.shape.iter().map(|length| 0..*length).collect();
-        let place = vec![0; region.len()];
-        let block = if self.crew.threads == 0 {
-            self.crew.watch.on_progress(0.0).map_err(ComputeError::Failed)?;
-            call.function.call(&place, &region, inputs)
+        let coordinates = vec![0; region.len()];
+        let block = if self.settings.threads == 0 {
+            self.settings.watch.on_progress(0.0).map_err(ComputeError::Failed)?;
+            call.function.call(&coordinates, &region, inputs)
         } else {
             // `watched` takes a closure that may be called many times, so the inputs can leave it only
             // through a mutex. A clone would keep them alive during the call.
             let (function, inputs) = (Arc::clone(&call.function), Mutex::new(Some(inputs)));
-            let (sender, found) = mpsc::channel();
+            let (sender, receiver) = crossbeam_channel::bounded(1);
             let work = move || {
                 let inputs = inputs.lock().unwrap_or_else(PoisonError::into_inner).take().unwrap_or_default();
-                let _ = sender.send(function.call(&place, &region, inputs));
+                let _ = sender.send(function.call(&coordinates, &region, inputs));
             };
-            watched(1, self.crew.watch, || 0.0, work)?;
-            found.try_recv().map_err(|_| ComputeError::Internal("a function ended without a result"))?
+            watched(1, self.settings.watch, || 0.0, work)?;
+            receiver.try_recv().map_err(|_| ComputeError::Internal("a function ended without a result"))?
         };
         let block = block.map_err(ComputeError::Failed)?;
         // Later passes read the block through raw pointers, by the shape of the node.
@@ -368,8 +424,9 @@ impl Solver<'_> {
         }
         // The copies are given back to the budget first, so that the result can take their place.
         drop(copies);
-        if may_overwrite && copy != Some(block.memory.place().0) {
-            self.reserved.insert(Arc::as_ptr(node), self.crew.budget.reserve(bytes, call.function.name())?);
+        if may_overwrite && copy != Some(block.memory.layout().0) {
+            self.reserved
+                .insert(Arc::as_ptr(node), self.settings.budget.reserve(bytes, call.function.name())?);
         }
         self.done.insert(Arc::as_ptr(node), block.memory);
         Ok(())
@@ -383,43 +440,41 @@ impl Solver<'_> {
         axis: usize,
     ) -> Result<(), ComputeError> {
         let output = self.output(node)?;
-        let mut piece = self.piece(input)?;
+        let mut piece = Arc::new(self.piece(&[input])?);
         if !piece.sites.is_empty() {
             // Functions return their results block by block, but the sums run through all blocks. So the
             // elements are written first, and then replaced by their sums.
-            let sinks = vec![Sink::Write(Arc::clone(&output))];
-            let cuts = cuts(&piece, &|_| false, None);
-            let pass = Arc::new(Pass { piece: Arc::new(piece), cuts, sinks });
+            let cuts = self.cuts(&piece, &[input], &|_| false);
+            let pass = Pass { piece, cuts, sinks: vec![Sink::Write(Arc::clone(&output))] };
             self.note(&pass, std::slice::from_ref(input));
-            if self.notes.is_none() {
-                pass.run(self.crew)?;
-            }
+            self.batch.push(pass);
+            self.run_batch()?;
             let memory = ElementMemory::dense(Arc::clone(&output), &node.shape, node.dtype);
-            let written = ExpressionNode::memory(memory, node.shape.clone(), node.dtype);
-            piece = self.piece(&written)?;
+            piece =
+                Arc::new(self.piece(&[&ExpressionNode::memory(memory, node.shape.clone(), node.dtype)])?);
         }
 
         // Many separate sums along the axis keep all threads busy. If there are few, the axis itself is
         // divided: a first pass sums each piece, so that the second knows where each piece has to begin.
         let is_cut = node.size() / node.shape[axis].max(1) < 64;
         let cuts = cuts(&piece, &|dim| is_cut && dim != axis, (!is_cut).then_some(axis));
-        let tasks = tasks(&cuts);
+        let tasks = box_count(&cuts);
         let reduced = (0..node.shape.len()).map(|dim| dim == axis).collect();
-        let folding = Folding { keeps_cells: true, ..Folding::new(fold, input.dtype, reduced, tasks)? };
-        let start = folding.folder.initial[0];
-        let pass = Arc::new(Pass { piece: Arc::new(piece), cuts, sinks: vec![Sink::Fold(folding)] });
+        let folding = Folding::new(fold, input.dtype, reduced, tasks, None)?;
+        let start = folding.loops.initial[0];
+        let mut pass = Pass { piece, cuts, sinks: vec![Sink::Fold(folding)] };
         self.note(&pass, std::slice::from_ref(node));
-        if self.notes.is_none() {
+        if !self.is_rehearsal {
             // Otherwise each task has whole lines, and the first pass is not needed.
             let carries = if is_cut && tasks > 1 {
-                pass.run(self.crew)?;
+                pass = self.run_loops(pass)?;
                 carries(&pass, axis, fold, node.dtype, start)
             } else {
                 (0..tasks).map(|task| vec![start; lanes(&pass.cuts, task, axis)]).collect()
             };
-            let sink = Sink::Scan { fold, dtype: node.dtype, axis, output: Arc::clone(&output), carries };
-            let (piece, cuts) = (Arc::clone(&pass.piece), pass.cuts.clone());
-            Arc::new(Pass { piece, cuts, sinks: vec![sink] }).run(self.crew)?;
+            pass.sinks =
+                vec![Sink::Scan { fold, dtype: node.dtype, axis, output: Arc::clone(&output), carries }];
+            self.run_loops(pass)?;
         }
         self.done.insert(Arc::as_ptr(node), ElementMemory::dense(output, &node.shape, node.dtype));
         Ok(())
@@ -436,9 +491,9 @@ impl Solver<'_> {
                 LeafSource::Memory(_) => "memory".to_owned(),
                 LeafSource::Count => "a range".to_owned(),
                 LeafSource::Random(..) => "random numbers".to_owned(),
-                LeafSource::Parts(parts) => format!("{} joined parts", parts.len()),
+                LeafSource::Parts(parts, _) => format!("{} joined parts", parts.len()),
                 LeafSource::Site(site) => {
-                    let call = pass.piece.sites[*site].call();
+                    let call = pass.piece.sites.list[*site].call();
                     let how = match call {
                         _ if call.is_elementwise() => " (by NumPy)",
                         _ if call.is_source() => "",
@@ -455,7 +510,7 @@ impl Solver<'_> {
         let loops = programs().map(|program| program.steps.iter().filter(is_loop).count()).max().unwrap_or(0);
         let ends = jobs.iter().map(|job| match &job.op {
             Op::Fold { fold, .. } => match fold.name().split_once('_') {
-                Some(("where", extreme)) => format!("the place of the {extreme}"),
+                Some(("where", extreme)) => format!("the index of the {extreme}"),
                 Some((_, extreme)) => format!("the {extreme} without nan"),
                 None => format!("the {}", fold.name()),
             },
@@ -473,7 +528,7 @@ impl Solver<'_> {
             self.passes,
             if sources.is_empty() { "constants".to_owned() } else { sources.join(", ") },
             pass.piece.shape,
-            count(tasks(&pass.cuts), "task"),
+            count(box_count(&pass.cuts), "task"),
             count(loops, "operation"),
             ends.join(", "),
         );

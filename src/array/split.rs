@@ -1,41 +1,65 @@
-//! Large changes of shape and running sums as functions on blocks, so that their results need no memory.
+//! Large changes of shape, running sums and reductions as functions on blocks, so that their results need no memory.
 //!
-//! Otherwise both are written to memory as a whole, which is faster. Here the input of a running sum is read
+//! Otherwise they are written to memory as a whole, which is faster. Here the input of a running sum is used
 //! twice: the first time for the sum of each block, where the next one begins.
+
+#![forbid(unsafe_code)]
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
 use super::expression::{
-    Axis, AxisSpan, Block, BlockFunction, Call, Expression, ExpressionNode, FunctionFailure, FunctionInput,
-    Op,
+    AxisSpan, Block, BlockFunction, Call, Expression, ExpressionNode, FunctionFailure, FunctionInput, Op,
 };
 use super::fold::Fold;
+use super::grid::{Grids, grid, refined};
 use super::part;
+use super::program::FinishedResults;
 use super::run::{ComputeError, NoObserver};
 use super::solve::{SolveSettings, compute};
 
 /// The number of elements in a block, if the shape allows it.
 const BLOCK: usize = 1 << 19;
 
-/// Replaces the changes of shape and the running sums that have more than `room` bytes. The roots themselves
-/// stay, as their results are wanted in memory.
+/// Replaces the changes of shape and the running sums that have more than `room` bytes, and the large changes of shape and
+/// reductions of arrays that come in chunks. The roots themselves stay, as their results are wanted in memory.
 pub(super) fn split(roots: &[Expression], room: usize) -> Option<Vec<Expression>> {
-    let is_large = |node: &Expression| {
-        matches!(node.op, Op::Reshape(_) | Op::Scan { .. }) && node.size() * node.dtype.size() > room
+    let mut grids = Grids::default();
+    let mut is_large = |node: &Expression| match &node.op {
+        Op::Reshape(input)
+            if node.size() > 2 * BLOCK && grids.of([input], &FinishedResults::new()).is_some() =>
+        {
+            true
+        }
+        Op::Fold { .. } => node.size() > 2 * BLOCK,
+        op => matches!(op, Op::Reshape(_) | Op::Scan { .. }) && node.size() * node.dtype.size() > room,
     };
     let order = part::order(roots);
-    if !order.iter().any(is_large) {
+    if !order.iter().any(&mut is_large) {
         return None;
     }
     let results: BTreeSet<_> = roots.iter().map(Arc::as_ptr).collect();
-    let is_split = |node: &Expression| is_large(node) && !results.contains(&Arc::as_ptr(node));
+    let mut is_split = |node: &Expression| is_large(node) && !results.contains(&Arc::as_ptr(node));
     Some(part::rewritten(roots, &order, |node, new| match &new.op {
-        Op::Reshape(input) if is_split(node) => reshape(new, input),
-        Op::Scan { fold, input, axis } if is_split(node) => scan(new, *fold, input, *axis),
+        _ if !is_split(node) => None,
+        Op::Reshape(input) => reshape(new, input),
+        Op::Fold { fold, input, reduced } => reduction(new, *fold, input, reduced),
+        Op::Scan { fold, input, axis } => scan(new, *fold, input, *axis),
         _ => None,
     }))
+}
+
+/// Returns an expression as a function on the blocks of its own grid. Each block is then computed once, when it is needed,
+/// and can be read in any order.
+pub(super) fn in_blocks(node: &Expression) -> Option<Expression> {
+    let cuts = refined(grid(node)?, 16 * BLOCK);
+    let function =
+        EngineFunction(|_: Vec<usize>, inputs: &[Expression]| Some(Arc::clone(&inputs[0])), "shared steps");
+    let spans = (0..node.shape.len()).map(AxisSpan::Same).collect();
+    let inputs = vec![FunctionInput { expression: Arc::clone(node), spans }];
+    let call = Call { function: Arc::new(function), inputs, cuts, is_elastic: false, borrows: true };
+    Some(ExpressionNode::call(call, node.shape.clone(), node.dtype))
 }
 
 /// Computes an expression on the calling thread alone, as a function on blocks has to.
@@ -44,7 +68,13 @@ pub fn compute_block(expression: Expression) -> Result<Block, ComputeError> {
         return Ok(expression.block(memory.clone()));
     }
     // The other threads are busy with other blocks of the caller's pass, which also watches for signals.
-    let settings = SolveSettings { threads: 0, limit: None, spills_results: false, watch: &NoObserver };
+    let settings = SolveSettings {
+        threads: 0,
+        remote_threads: 0,
+        limit: None,
+        spills_results: false,
+        watch: &NoObserver,
+    };
     Ok(compute(&[expression], settings)?.remove(0))
 }
 
@@ -70,10 +100,6 @@ impl<F: Fn(Vec<usize>, &[Expression]) -> Option<Expression> + Send + Sync + 'sta
 
     fn name(&self) -> &str {
         self.1
-    }
-
-    fn may_repeat(&self) -> bool {
-        true
     }
 }
 
@@ -102,10 +128,15 @@ fn input(expression: &Expression, at: usize, axis: usize, ranges: Vec<Range<usiz
 }
 
 /// Returns the starts of blocks of at least `length`, and the end of the last one: multiples of `unit` that lie
-/// between two blocks of the input.
+/// between two chunks of the input if possible.
 pub fn cuts(input: &Expression, axis: usize, length: usize, unit: usize) -> Vec<usize> {
     let (end, length) = (input.shape[axis], length.next_multiple_of(unit));
-    let mut cuts: Vec<usize> = match grid(input, axis, length) {
+    // Much longer chunks, or ones that never end at a multiple, would make blocks of any size.
+    let is_fine = |grid: &Vec<usize>| {
+        let usable: Vec<_> = grid.iter().filter(|cut| cut.is_multiple_of(unit) || **cut == end).collect();
+        usable.windows(2).all(|pair| pair[1] - pair[0] <= 4 * length)
+    };
+    let mut cuts: Vec<usize> = match grid(input).map(|mut grid| grid.swap_remove(axis)).filter(is_fine) {
         None => (0..end).step_by(length).collect(),
         Some(grid) => {
             let mut cuts = vec![0];
@@ -119,39 +150,6 @@ pub fn cuts(input: &Expression, axis: usize, length: usize, unit: usize) -> Vec<
     };
     cuts.push(end);
     cuts
-}
-
-/// Returns the blocks of the function that computes the elements, if one does: each can be computed only as a
-/// whole. Of a source, these are its chunks if none is longer than `length`: each is then read only once.
-fn grid(root: &Expression, axis: usize, length: usize) -> Option<&[usize]> {
-    // Each node is searched once, and without recursion: a loop in a user's program may have built a very deep
-    // expression, in which each step reads the last one twice.
-    let (mut left, mut seen) = (vec![(root, axis)], BTreeSet::new());
-    while let Some((node, axis)) = left.pop() {
-        if !seen.insert((Arc::as_ptr(node), axis)) {
-            continue;
-        }
-        match &node.op {
-            Op::Call(call) if call.is_elementwise() => {
-                left.extend(call.inputs.iter().rev().map(|input| (&input.expression, axis)));
-            }
-            Op::Call(call) => {
-                let is_short = || call.cuts[axis].windows(2).all(|pair| pair[1] - pair[0] <= length);
-                if !call.is_source() || is_short() {
-                    return Some(&call.cuts[axis]);
-                }
-            }
-            Op::Map { inputs, .. } => left.extend(inputs.iter().rev().map(|input| (input, axis))),
-            Op::View { input, axes } => {
-                let is_it = |at: &Axis| matches!(at, Axis::Along { dim, start: 0, step: 1 } if *dim == axis);
-                let below =
-                    axes.iter().position(is_it).filter(|below| input.shape[*below] == node.shape[axis]);
-                left.extend(below.map(|below| (input, below)));
-            }
-            _ => {}
-        }
-    }
-    None
 }
 
 fn ranges(cuts: &[usize]) -> Vec<Range<usize>> {
@@ -172,6 +170,26 @@ fn reshape(node: &Expression, below: &Expression) -> Option<Expression> {
     );
     let is_divided = old.len() > 2;
     is_divided.then(|| call(function, vec![input(below, from, to, ranges(&old))], node, to, new))
+}
+
+/// Reduces each chunk by itself, if the chunks have the reduced axes in full.
+fn reduction(node: &Expression, fold: Fold, below: &Expression, reduced: &[bool]) -> Option<Expression> {
+    let (mut cuts, mut spans) = (Vec::new(), Vec::new());
+    for (along, is_reduced) in refined(grid(below)?, 16 * BLOCK).into_iter().zip(reduced) {
+        if *is_reduced {
+            spans.push((along.len() == 2).then_some(AxisSpan::All)?);
+        } else {
+            spans.push(AxisSpan::Same(cuts.len()));
+            cuts.push(along);
+        }
+    }
+    let reduced = reduced.to_vec();
+    let reduce =
+        move |_: Vec<usize>, inputs: &[Expression]| ExpressionNode::fold(fold, &inputs[0], reduced.clone());
+    let inputs = vec![FunctionInput { expression: Arc::clone(below), spans }];
+    let function = Arc::new(EngineFunction(reduce, fold.name()));
+    let call = Call { function, inputs, cuts, is_elastic: false, borrows: true };
+    (!call.is_whole()).then(|| ExpressionNode::call(call, node.shape.clone(), node.dtype))
 }
 
 fn common_divisor(a: usize, b: usize) -> usize {

@@ -1,7 +1,7 @@
-//! Macros that compile loops for several processors and element types, and choose among them.
+//! Macros that compile loops for several CPUs and element types, and choose among them.
 
 /// Defines a function that returns a loop. On x86-64 the loop is compiled with and without AVX2, FMA and
-/// BMI2, and the function returns the version that fits the processor.
+/// BMI2, and the function returns the version that fits the CPU.
 ///
 /// The function takes closures without captures. `$loop` gets a [`LoopCall`](super::kernel::LoopCall) and
 /// these closures.
@@ -26,7 +26,7 @@ macro_rules! compiled_twice {
             unsafe fn plain<$($type: Copy,)* $($closure: $bound + Copy),*>(
                 inputs: &[Operand], outputs: &[*mut u8], count: usize,
             ) {
-                // Every 64-bit ARM processor has vector instructions and FMA.
+                // Every 64-bit ARM CPU has vector instructions and FMA.
                 let call = LoopCall { inputs, outputs, count, is_modern: cfg!(target_arch = "aarch64") };
                 // SAFETY: as the caller promises; closures without captures have no size.
                 unsafe { $loop(call, $(zero_sized::<$closure>()),*) }

@@ -3,13 +3,16 @@
 //! Nobody can stop a function, a file read or a matrix product. So the caller only waits, and gives up at
 //! once when the observer says so: after Ctrl-C, for example. The threads then end by themselves.
 
+#![forbid(unsafe_code)]
+
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
+
+use crossbeam_channel::RecvTimeoutError;
 
 use super::expression::FunctionFailure;
 use super::run::{ByteCount, ComputeError, ComputeObserver};
@@ -59,7 +62,7 @@ pub(super) fn watched(
     work: impl Fn() + Send + Sync + 'static,
 ) -> Result<(), ComputeError> {
     let work = Arc::new(work);
-    let (ended, all_ended) = mpsc::channel::<FunctionFailure>();
+    let (ended, all_ended) = crossbeam_channel::unbounded::<FunctionFailure>();
     for number in 0..threads {
         // A thread counts from before it starts, so that `functions_run` cannot miss it.
         let (work, ended, running) = (Arc::clone(&work), ended.clone(), Running::new());

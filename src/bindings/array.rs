@@ -88,18 +88,18 @@ enum PyAxis<'py> {
 fn axis(axis: PyAxis<'_>) -> PyResult<Axis> {
     Ok(match axis {
         PyAxis::Along(dim, start, step) => Axis::Along { dim, start, step },
-        PyAxis::Table(dim, places) => {
-            let Block { memory, shape, dtype } = borrowed(&places)?;
+        PyAxis::Table(dim, indices) => {
+            let Block { memory, shape, dtype } = borrowed(&indices)?;
             if dtype != DType::I64 || shape.len() != 1 {
                 return Err(errors::internal("indices are not a one-dimensional array of 64-bit integers"));
             }
-            let (start, strides) = memory.place();
-            let place = |k: usize| {
+            let (start, strides) = memory.layout();
+            let index = |k: usize| {
                 // SAFETY: the array has `shape[0]` elements, which its strides locate.
-                let place = unsafe { start.offset(k as isize * strides[0]).cast::<i64>().read_unaligned() };
-                place as usize
+                let index = unsafe { start.offset(k as isize * strides[0]).cast::<i64>().read_unaligned() };
+                index as usize
             };
-            Axis::at(dim, (0..shape[0]).map(place).collect())
+            Axis::at(dim, (0..shape[0]).map(index).collect())
         }
         PyAxis::Fixed(at) => Axis::Fixed(at),
     })
@@ -213,8 +213,10 @@ impl ArrayNode {
             spans: spans.into_iter().map(AxisSpan::from).collect(),
         };
         let inputs = inputs.into_iter().map(input).collect();
-        let is_traceable = Python::attach(|py| function.bind(py).hasattr("trace").unwrap_or(false));
-        let function = Arc::new(PyFunction { function: Owner(Some(function)), name, is_traceable });
+        let has = |name: &str| Python::attach(|py| function.bind(py).hasattr(name).unwrap_or(false));
+        let (is_traceable, is_remote) = (has("trace"), has("is_remote"));
+        let function =
+            Arc::new(PyFunction { function: Owner(Some(function)), name, is_traceable, is_remote });
         let call = Call { function, inputs, cuts, is_elastic: elastic, borrows };
         Self(ExpressionNode::call(call, shape, parsed(kind)))
     }
@@ -262,6 +264,11 @@ impl ArrayNode {
         array::cuts(&self.0, axis, length, 1)
     }
 
+    /// Returns where the chunks that the expression reads begin and end along each axis, or None if it reads none.
+    fn grid(&self) -> Option<Vec<Vec<usize>>> {
+        array::grid(&self.0)
+    }
+
     /// Whether the elements are in memory, so that nothing has to be computed.
     #[getter]
     fn is_memory(&self) -> bool {
@@ -301,7 +308,7 @@ impl ArrayBlock {
     /// NumPy's array interface.
     #[getter]
     fn __array_interface__<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
-        let (start, strides) = self.0.memory.place();
+        let (start, strides) = self.0.memory.layout();
         let interface = PyDict::new(py);
         interface.set_item("version", 3)?;
         interface.set_item("typestr", typestr(self.0.dtype))?;
@@ -318,6 +325,8 @@ struct PyFunction {
     name: String,
     /// Whether the function has a method `trace`, which may return an expression for a block.
     is_traceable: bool,
+    /// Whether the function has an attribute `is_remote`.
+    is_remote: bool,
 }
 
 impl PyFunction {
@@ -356,6 +365,10 @@ impl BlockFunction for PyFunction {
         &self.name
     }
 
+    fn is_remote(&self) -> bool {
+        self.is_remote
+    }
+
     fn is_traceable(&self) -> bool {
         self.is_traceable
     }
@@ -370,11 +383,11 @@ impl BlockFunction for PyFunction {
             let Some(function) = self.object() else { return Ok(None) };
             let shape = |region: &[Range<usize>]| PyTuple::new(py, region.iter().map(Range::len));
             let shapes: Vec<_> = inputs.iter().map(|region| shape(region)).collect::<PyResult<_>>()?;
-            let found = function
+            let traced = function
                 .bind(py)
                 .call_method1("trace", (PyTuple::new(py, block)?, shape(region)?, shapes))?;
-            let found: Option<(PyRef<'_, ArrayNode>, Vec<PyRef<'_, ArrayNode>>)> = found.extract()?;
-            Ok(found.map(|(node, inputs)| (Arc::clone(&node.0), expressions(&inputs))))
+            let traced: Option<(PyRef<'_, ArrayNode>, Vec<PyRef<'_, ArrayNode>>)> = traced.extract()?;
+            Ok(traced.map(|(node, inputs)| (Arc::clone(&node.0), expressions(&inputs))))
         });
         // Where that fails, the function is called, and its error is the user's.
         traced.unwrap_or_default()
@@ -384,7 +397,7 @@ impl BlockFunction for PyFunction {
 /// Observes a computation on the thread that waits for it: handles signals and reports the progress.
 struct PyWatch {
     progress: Option<Py<PyAny>>,
-    told: Mutex<Instant>,
+    reported: Mutex<Instant>,
 }
 
 impl ComputeObserver for PyWatch {
@@ -393,13 +406,13 @@ impl ComputeObserver for PyWatch {
             // The thread is detached while it computes, so Python handles Ctrl-C only here.
             py.check_signals()?;
             let Some(progress) = &self.progress else { return Ok(()) };
-            let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-            if told.elapsed() < Duration::from_millis(100) {
+            let mut reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
+            if reported.elapsed() < Duration::from_millis(100) {
                 return Ok(());
             }
-            *told = Instant::now();
+            *reported = Instant::now();
             // No lock may be held while Python code runs.
-            drop(told);
+            drop(reported);
             progress.call1(py, (share,)).map(drop)
         });
         looked.map_err(FunctionFailure::from)
@@ -413,7 +426,7 @@ fn raised(error: ComputeError) -> PyErr {
             Ok(error) => *error,
             Err(other) => errors::internal(&other.to_string()),
         },
-        ComputeError::Internal(what) => errors::internal(what),
+        ComputeError::Internal(_) | ComputeError::Stopped => errors::internal(&error.to_string()),
         ComputeError::TooLarge { .. } | ComputeError::NoMemory(..) | ComputeError::NoFile { .. } => {
             PyMemoryError::new_err(error.to_string())
         }
@@ -423,7 +436,7 @@ fn raised(error: ComputeError) -> PyErr {
 /// Computes expressions together.
 #[shielded]
 #[pyfunction]
-#[pyo3(signature = (nodes, threads, limit = None, progress = None, spills_results = false))]
+#[pyo3(signature = (nodes, threads, limit = None, progress = None, spills_results = false, remote_threads = 0))]
 pub(super) fn array_compute(
     py: Python<'_>,
     nodes: Vec<PyRef<'_, ArrayNode>>,
@@ -431,12 +444,13 @@ pub(super) fn array_compute(
     limit: Option<usize>,
     progress: Option<Py<PyAny>>,
     spills_results: bool,
+    remote_threads: usize,
 ) -> PyResult<Vec<ArrayBlock>> {
     let roots = expressions(&nodes);
-    let watch = PyWatch { progress, told: Mutex::new(Instant::now()) };
-    let settings = SolveSettings { threads, limit, spills_results, watch: &watch };
-    let found = py.detach(|| array::compute(&roots, settings));
-    if found.is_err() {
+    let watch = PyWatch { progress, reported: Mutex::new(Instant::now()) };
+    let settings = SolveSettings { threads, remote_threads, limit, spills_results, watch: &watch };
+    let blocks = py.detach(|| array::compute(&roots, settings));
+    if blocks.is_err() {
         // Functions may still run on other threads. The interpreter must not end before they do.
         static REGISTERED: AtomicBool = AtomicBool::new(false);
         if !REGISTERED.swap(true, Ordering::Relaxed) {
@@ -444,7 +458,7 @@ pub(super) fn array_compute(
             py.import("atexit")?.call_method1("register", (wait,))?;
         }
     }
-    Ok(found.map_err(raised)?.into_iter().map(ArrayBlock).collect())
+    Ok(blocks.map_err(raised)?.into_iter().map(ArrayBlock).collect())
 }
 
 /// Waits until the functions of computations that failed or were interrupted have ended.
@@ -484,7 +498,7 @@ pub(super) fn array_bins<'py>(
 ) -> PyResult<Bound<'py, PyBytes>> {
     let (numbers, edges) = (borrowed(numbers)?, borrowed(edges)?);
     let floats = |block: &Block| {
-        let (start, strides) = block.memory.place();
+        let (start, strides) = block.memory.layout();
         if block.dtype != DType::F64 || strides != [8] || !start.addr().is_multiple_of(8) {
             return Err(errors::internal("numbers or edges are not a contiguous array of 64-bit floats"));
         }
@@ -514,7 +528,7 @@ pub(super) fn array_folds(
     nodes: Vec<PyRef<'_, ArrayNode>>,
     least: usize,
 ) -> Vec<(ArrayNode, &'static str, ArrayNode, Vec<usize>, Vec<bool>)> {
-    let found = part::folds(&expressions(&nodes), least);
+    let folds = part::folds(&expressions(&nodes), least);
     let fold = |node: Expression| match &node.op {
         Op::Fold { fold, input, reduced } => Some((
             ArrayNode(Arc::clone(&node)),
@@ -525,7 +539,7 @@ pub(super) fn array_folds(
         )),
         _ => None,
     };
-    found.into_iter().filter_map(fold).collect()
+    folds.into_iter().filter_map(fold).collect()
 }
 
 /// Returns an expression in which nodes are replaced. `others` has pairs of an old and a new node.
@@ -551,17 +565,17 @@ pub(super) fn array_steps<'py>(
 ) -> PyResult<(Vec<(&'static str, Bound<'py, PyTuple>)>, Vec<usize>)> {
     let roots = expressions(&nodes);
     let order = part::order(&roots);
-    let places: BTreeMap<*const ExpressionNode, usize> =
-        order.iter().enumerate().map(|(place, node)| (Arc::as_ptr(node), place)).collect();
-    let place = |node: &Expression| places[&Arc::as_ptr(node)];
-    let steps = order.iter().map(|node| step(py, node, &place)).collect::<PyResult<_>>()?;
-    Ok((steps, roots.iter().map(place).collect()))
+    let numbers: BTreeMap<*const ExpressionNode, usize> =
+        order.iter().enumerate().map(|(number, node)| (Arc::as_ptr(node), number)).collect();
+    let number = |node: &Expression| numbers[&Arc::as_ptr(node)];
+    let steps = order.iter().map(|node| step(py, node, &number)).collect::<PyResult<_>>()?;
+    Ok((steps, roots.iter().map(number).collect()))
 }
 
 fn step<'py>(
     py: Python<'py>,
     node: &Expression,
-    place: &dyn Fn(&Expression) -> usize,
+    number: &dyn Fn(&Expression) -> usize,
 ) -> PyResult<(&'static str, Bound<'py, PyTuple>)> {
     let shape = node.shape.clone();
     Ok(match &node.op {
@@ -577,7 +591,7 @@ fn step<'py>(
             ("drawn", (shape, name, bound, seed.state()).into_pyobject(py)?)
         }
         Op::Map { name, inputs, .. } => {
-            let inputs: Vec<usize> = inputs.iter().map(place).collect();
+            let inputs: Vec<usize> = inputs.iter().map(number).collect();
             ("map", (&**name, inputs, shape, typestr(node.dtype)).into_pyobject(py)?)
         }
         Op::View { input, axes } => {
@@ -586,18 +600,18 @@ fn step<'py>(
                 Axis::Along { dim, start, step } => (dim, start, step).into_bound_py_any(py),
                 Axis::Table { dim, at } => (dim, at.to_vec()).into_bound_py_any(py),
             });
-            ("view", (place(input), shape, axes.collect::<PyResult<Vec<_>>>()?).into_pyobject(py)?)
+            ("view", (number(input), shape, axes.collect::<PyResult<Vec<_>>>()?).into_pyobject(py)?)
         }
-        Op::Reshape(input) => ("reshape", (place(input), shape).into_pyobject(py)?),
+        Op::Reshape(input) => ("reshape", (number(input), shape).into_pyobject(py)?),
         Op::Assemble(parts) => {
             let parts: Vec<(Vec<usize>, usize)> =
-                parts.iter().map(|part| (part.origin.clone(), place(&part.expression))).collect();
+                parts.iter().map(|part| (part.origin.clone(), number(&part.expression))).collect();
             ("assemble", (parts, shape).into_pyobject(py)?)
         }
         Op::Fold { fold, input, reduced } => {
-            ("fold", (place(input), fold.name(), reduced.clone()).into_pyobject(py)?)
+            ("fold", (number(input), fold.name(), reduced.clone()).into_pyobject(py)?)
         }
-        Op::Scan { fold, input, axis } => ("scan", (place(input), fold.name(), *axis).into_pyobject(py)?),
+        Op::Scan { fold, input, axis } => ("scan", (number(input), fold.name(), *axis).into_pyobject(py)?),
         Op::Call(call) => {
             let function = (&*call.function as &dyn Any).downcast_ref().and_then(PyFunction::object);
             let spans = |input: &FunctionInput| -> PyResult<Vec<Bound<'py, PyAny>>> {
@@ -614,7 +628,7 @@ fn step<'py>(
             let inputs: Vec<_> = call
                 .inputs
                 .iter()
-                .map(|input| Ok((place(&input.expression), spans(input)?)))
+                .map(|input| Ok((number(&input.expression), spans(input)?)))
                 .collect::<PyResult<_>>()?;
             let (name, kind) = (call.function.name(), typestr(node.dtype));
             let parts = (function, name, inputs, shape, kind, &call.cuts, call.is_elastic, call.borrows);

@@ -29,7 +29,7 @@ impl ComputeObserver for Nobody {
 }
 
 fn settings(threads: usize, limit: Option<usize>) -> SolveSettings<'static> {
-    SolveSettings { threads, limit, spills_results: false, watch: &Nobody }
+    SolveSettings { threads, limit, remote_threads: 0, spills_results: false, watch: &Nobody }
 }
 
 fn array(values: Vec<f64>, shape: &[usize]) -> Expression {
@@ -52,7 +52,7 @@ fn numbers(count: usize) -> Vec<f64> {
 fn computed(root: &Expression, threads: usize) -> Vec<f64> {
     let blocks = array::compute(slice::from_ref(root), settings(threads, None)).expect("nothing fails");
     let block = &blocks[0];
-    let (start, _) = block.memory.place();
+    let (start, _) = block.memory.layout();
     // SAFETY: a result lies without gaps, and has as many elements as its shape.
     unsafe { slice::from_raw_parts(start.cast::<f64>(), block.shape.iter().product()) }.to_vec()
 }
@@ -64,7 +64,7 @@ fn scalar(value: f64) -> Expression {
 /// Runs a loop over doubles. An input that is shorter than the longest one must have a single element, which
 /// is used for all elements of the other input.
 fn run(name: &str, inputs: &[&[f64]]) -> Vec<f64> {
-    let found = kernel::find(name, DType::F64).expect("a loop of that name");
+    let chosen = kernel::find(name, DType::F64).expect("a loop of that name");
     let count = inputs.iter().map(|input| input.len()).max().unwrap_or(0);
     let mut output = vec![0.0_f64; count];
     let operands: Vec<Operand> = inputs
@@ -72,7 +72,7 @@ fn run(name: &str, inputs: &[&[f64]]) -> Vec<f64> {
         .map(|input| Operand { start: input.as_ptr().cast(), is_scalar: input.len() < count })
         .collect();
     // SAFETY: each operand has `count` elements or one, and so has the output.
-    unsafe { (found.kernel)(&operands, &[output.as_mut_ptr().cast()], count) }
+    unsafe { (chosen.kernel)(&operands, &[output.as_mut_ptr().cast()], count) }
     output
 }
 
@@ -142,10 +142,10 @@ fn functions_are_within_two_units_in_the_last_place() {
     let functions: [(&str, OfOne); 4] =
         [("sin", f64::sin), ("cos", f64::cos), ("exp", f64::exp), ("log", f64::ln)];
     for (name, plain) in functions {
-        let found = run(name, &[&arguments]);
-        for (x, found) in arguments.iter().zip(found) {
-            let off = distance(found, plain(*x));
-            assert!(off <= 2, "{name}({x:e}) is {found:e}, {off} away from {:e}", plain(*x));
+        let actual = run(name, &[&arguments]);
+        for (x, actual) in arguments.iter().zip(actual) {
+            let off = distance(actual, plain(*x));
+            assert!(off <= 2, "{name}({x:e}) is {actual:e}, {off} away from {:e}", plain(*x));
         }
     }
 }
@@ -162,8 +162,8 @@ fn sums_are_as_good_as_those_with_twice_the_digits() {
     }
     let total =
         ExpressionNode::fold(Fold::Sum, &array(values, &[1_000_000]), vec![true]).expect("a sum of doubles");
-    let found = computed(&total, 2)[0];
-    assert!(((found - (sum + rest)) / sum).abs() < 1e-13, "{found} and {}", sum + rest);
+    let actual = computed(&total, 2)[0];
+    assert!(((actual - (sum + rest)) / sum).abs() < 1e-13, "{actual} and {}", sum + rest);
 }
 
 #[test]

@@ -14,7 +14,6 @@ True
 
 from __future__ import annotations
 
-import itertools
 import math
 from collections.abc import Callable
 from inspect import Parameter, Signature
@@ -132,7 +131,7 @@ class Generator:
 
     def __init__(self, seed: Any = None) -> None:
         self._seed = _seed(seed)
-        self._draws = itertools.count()
+        self._draws = iter(range(1 << 62))  # `itertools.count` cannot be pickled from Python 3.14 on
 
     def _draw(self, law: str, size: Any, chunks: Any, bound: int = 0) -> Array:
         shape = _shape(size)

@@ -12,6 +12,7 @@ import inspect
 import re
 import tempfile
 import warnings
+from typing import ClassVar
 
 import numpy as np
 
@@ -29,7 +30,9 @@ da.from_array({a}, chunks={chunks})  # {array}
 da.from_array({a}, chunks={chunks})  # {array}
 da.from_array({a}, chunks={chunks})  # {array}
 da.from_array(File({a}), chunks={chunks})  # {array}
+joined_files({a}, {chunks})  # {array}
 da.from_array({a}, chunks={chunks}).map_blocks(np.copy)  # {array}
+made_by_blocks({a}, {chunks})  # {array}
 da.asarray({a})  # {array}
 da.asanyarray({a}, chunks={chunks})  # {array}
 da.array({a})  # {array}
@@ -326,13 +329,40 @@ WORDS = {
 
 
 class File:
-    """Anything that is read part by part, as variables of HDF5, Zarr and netCDF files are."""
+    """Anything that is read part by part, as variables of HDF5, Zarr and netCDF files are. It notes what is read."""
+
+    reads: ClassVar[list] = []
 
     def __init__(self, values):
         self.values, self.shape, self.dtype, self.ndim = values, values.shape, values.dtype, values.ndim
 
     def __getitem__(self, part):
+        self.reads.append((self, part))
         return self.values[part]
+
+
+def joined_files(values, chunks):
+    """Concatenate three files of different lengths, each with chunks of its own."""
+    if not values.ndim or len(values) < 3:
+        return da.from_array(File(values), chunks)
+    first, second, third = np.split(values, [len(values) // 3, len(values) - 1])
+    size = max(max(values.shape) // 3, 1)
+    files = [
+        da.from_array(File(first), size),
+        da.from_array(File(second), size + 1),
+        da.from_array(File(third)),
+    ]
+    return da.concatenate(files).rechunk(chunks)
+
+
+def made_by_blocks(values, chunks):
+    """Return an array whose blocks a user's function loads."""
+    file, x = File(values), da.from_array(values, chunks)
+
+    def load(_, block_info):
+        return file[tuple(slice(*span) for span in block_info[None]["array-location"])]
+
+    return x.map_blocks(load, dtype=values.dtype, meta=np.empty(0, values.dtype))
 
 
 @functools.cache
@@ -373,7 +403,7 @@ def stacked(x):
         return da.from_npy_stack(folder).persist()
 
 
-HELPERS = [File, pool, by_blocks, greatest, stored, stacked]
+HELPERS = [File, joined_files, made_by_blocks, pool, by_blocks, greatest, stored, stacked]
 # All words that the programs use.
 VOCABULARY = set(
     re.findall(

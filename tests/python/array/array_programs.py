@@ -15,6 +15,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 import warnings
 from collections import Counter
@@ -22,12 +23,15 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest import mock
 
 import array_operations
 import numpy as np
-from array_operations import HELPERS, OPERATIONS, SOURCES, WORDS
+from array_operations import HELPERS, OPERATIONS, SOURCES, WORDS, File
 
 import coterie.array as da
+from coterie._coterie import array_compute
+from coterie.array._core import running, stored
 
 _Array = np.ndarray[Any, Any]
 
@@ -304,6 +308,19 @@ def _may_be(actual: tuple[float, ...], wanted: tuple[int, ...]) -> bool:
     )
 
 
+def _reading_once(nodes: Any, threads: int, limit: int | None, *settings: Any) -> Any:
+    """Compute, and raise an error if an element of a file was read twice. Under a limit, a fast source may be."""
+    if threading.current_thread() is not threading.main_thread() or not threads or limit:
+        return array_compute(nodes, threads, limit, *settings)
+    File.reads.clear()
+    blocks = array_compute(nodes, threads, limit, *settings)
+    counts = {file: np.zeros(file.shape, int) for file, _ in File.reads}
+    for file, part in File.reads:
+        counts[file][part] += 1
+    assert all(count.max(initial=0) <= 1 for count in counts.values()), "a chunk was fetched twice"
+    return blocks
+
+
 class Program:
     """Steps that have run, with NumPy's results."""
 
@@ -318,7 +335,8 @@ class Program:
         steps = [*self.steps, step]
         x = step.target.replace("v", "x")
         try:
-            self._run(step.line("x"))
+            with mock.patch.object(stored, "_SHORT_READ", 1):  # or the chunks of a small file are read as one
+                self._run(step.line("x"))
             if refused:  # some errors depend on values, and come when these are computed
                 np.asarray(self._names[x])
         except NotImplementedError as error:
@@ -396,7 +414,8 @@ class Program:
 
     def _computed(self, text: str, shown: str = "") -> Any:
         try:
-            self._run(f"computed = {text}")
+            with mock.patch.object(running, "array_compute", _reading_once):
+                self._run(f"computed = {text}")
         except Exception as error:
             raise MismatchError(f"{type(error).__name__}: {error}", self.steps, shown or text) from error
         return self._names["computed"]

@@ -99,7 +99,7 @@ def test_a_result_that_does_not_fit_is_refused_and_an_intermediate_one_lies_in_a
         x.compute(memory_limit="1 MiB")
     assert da.median(x).compute(memory_limit="1 MiB") == np.median(x.compute())
     monkeypatch.setenv("TMPDIR", str(tmp_path / "missing"))
-    with pytest.raises(MemoryError, match="TMPDIR names another folder"):
+    with pytest.raises(MemoryError, match="TMPDIR names another directory"):
         da.median(x).compute(memory_limit="1 MiB")
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Callable, Sequence
-from itertools import pairwise
+from itertools import chain, pairwise
 from typing import Any
 
 import numpy as np
@@ -268,6 +268,20 @@ def _is_transposed(array: Array) -> bool:
     return name == "view" and list(arguments[2]) == [(1, 0, 1), (0, 0, 1)]
 
 
+def block_cuts(array: Array, whole_axes: Sequence[int] = ()) -> list[list[int]]:
+    """Return the bounds of blocks of about `PIECE` elements, along each axis. They follow the chunks that the array reads."""
+    grid = node(array).grid() or [[0, length] for length in array.shape]
+    chunks = [tuple(np.diff(cuts).tolist()) for cuts in grid]
+    for axis in whole_axes:
+        chunks[axis] = (array.shape[axis],)
+    for axis in sorted(set(range(array.ndim)) - set(whole_axes)):
+        row = math.prod(max(parts) for other, parts in enumerate(chunks) if other != axis)
+        length = max(PIECE // max(row, 1), 1)
+        pieces = (chunking.uniform(part, length) if part > 2 * length else (part,) for part in chunks[axis])
+        chunks[axis] = tuple(chain.from_iterable(pieces))
+    return [chunking.cuts(parts) for parts in chunking.joined(tuple(chunks), PIECE // 4)]
+
+
 def along(
     function: Callable[..., Any],
     name: str,
@@ -282,14 +296,9 @@ def along(
     """
     shape = array._known()
     new = [lengths[list(axes).index(axis)] if axis in axes else length for axis, length in enumerate(shape)]
-    # Blocks of about 2¹⁹ elements: a few megabytes, so that there is work for all CPUs.
-    across = [axis for axis in range(array.ndim) if axis not in axes]
-    size = max((1 << 19) // max(math.prod(shape[axis] for axis in axes), 1), 1)
-    cuts = [[0, length] for length in new]
-    for axis in across:
-        cuts[axis] = chunking.cuts(chunking.uniform(shape[axis], size))
-        # What this axis has not used of the block's size is left for the next ones.
-        size = max(size // max(shape[axis], 1), 1)
+    cuts = block_cuts(array, axes)
+    for axis in axes:
+        cuts[axis] = [0, new[axis]]
     spans = [None if axis in axes else axis for axis in range(array.ndim)]
 
     def apply(_block: Block, _region: Region, blocks: list[np.ndarray[Any, Any]]) -> Any:

@@ -85,8 +85,11 @@ class _Fold(NamedTuple):
         """Yield a task for each piece: its reduction, and the other reductions that merging needs."""
         more = {"deviations": ["sum"], "where_minimum": ["minimum"], "where_maximum": ["maximum"]}
         for part in self.ranges(count):
-            piece = array_part(self.input, _box(self.shape, self.axis, part))
+            box = _box(self.shape, self.axis, part)
+            piece = array_part(self.input, box)
             folds = [piece.fold(name, self.reduced) for name in (self.name, *more.get(self.name, []))]
+            if self.name == "skip_deviations":
+                folds += _sum_and_count(piece, [end - start for start, end in box], self.reduced)
             yield _task([fold for fold in folds if fold is not None])
 
     def merged(self, results: Iterator[list[_Array]], count: int) -> _Array:
@@ -105,12 +108,13 @@ class _Fold(NamedTuple):
         )
         along = (-1, *(1,) * (first.ndim - 1))
         with np.errstate(all="ignore"):  # the engine's own loops do not warn either
-            if self.name == "deviations":
+            if self.name.endswith("deviations"):
                 # Each piece has summed the squared deviations from its own mean. Those from the mean of all
                 # are greater by the piece's size times the squared difference of both means.
-                counts = np.reshape([(end - start) * others for start, end in ranges], along)
-                mean = more[0].sum(axis=0) / counts.sum()
-                apart = (more[0] / counts - mean) ** 2 * counts
+                sizes = np.reshape([(end - start) * others for start, end in ranges], along)
+                counts = more[1] if len(more) > 1 else sizes
+                mean = more[0].sum(axis=0) / counts.sum(axis=0)
+                apart = np.where(counts > 0, (more[0] / counts - mean) ** 2 * counts, 0)
                 return np.asarray((first + apart).sum(axis=0))
             if self.name.startswith("where"):
                 # Of equal extremes NumPy takes the first piece's, which has the least index.
@@ -118,6 +122,13 @@ class _Fold(NamedTuple):
                 indices = first + np.reshape([start * others for start, _ in ranges], along)
                 return np.asarray(np.take_along_axis(indices, np.asarray(best)[None], axis=0)[0])
             return np.asarray(_MERGE[self.name].reduce(first, axis=0))
+
+
+def _sum_and_count(piece: Any, shape: list[int], reduced: list[bool]) -> list[Any]:
+    """Return the sum and the number of the elements that are not nan."""
+    is_number: Any = ArrayNode.map("equal", [piece, piece], shape)
+    numbers: Any = ArrayNode.select(is_number, piece, ArrayNode.memory(np.zeros((), piece.kind)), shape)
+    return [numbers.fold("sum", reduced), is_number.fold("sum", reduced)]
 
 
 _MERGE = {

@@ -43,6 +43,8 @@ class _Thread(threading.local):
 
 
 _inside = _Thread()
+# The threads for reading from an object store, which mostly wait.
+_REMOTE_THREADS = 16
 # Dask's schedulers: those that use the calling thread alone, and the others.
 _ALONE = ("sync", "synchronous", "single-threaded")
 _OTHERS = ("threads", "threading", "processes", "multiprocessing", "distributed")
@@ -103,7 +105,8 @@ def compute(
         As in dask: ``"synchronous"``, ``"sync"`` and ``"single-threaded"`` compute on the calling thread
         alone. Dask's other schedulers have no effect.
     num_workers, threads : int, optional
-        The number of threads; by default one for each CPU that this process may use.
+        The number of threads; by default one for each CPU that this process may use, and 16 for reading from an
+        object store.
     memory_limit : int or str, optional
         How much memory the computation may add to that of the process, results included: ``"2 GiB"``. A result
         that does not fit is refused; what only later steps need is then stored in a temporary file.
@@ -160,6 +163,7 @@ def compute(
             raise ConfigError("memory_limit applies only to this machine; it cannot be combined with engine=")
         return _compute_remotely(args, engine, progress)
     workers = _threads(scheduler, threads, num_workers)
+    waiting = 0 if threads or num_workers else _REMOTE_THREADS
     limit = None if memory_limit is None else parse_bytes(memory_limit)
 
     def run(arrays: list[Array]) -> list[Any]:
@@ -167,7 +171,11 @@ def compute(
         report_progress = None if bar is None else lambda share: bar.to(int(share * 100))
         try:
             nodes = [node(array) for array in arrays]
-            blocks = array_compute(nodes, workers, limit, report_progress, _inside.spills) if nodes else []
+            blocks = (
+                array_compute(nodes, workers, limit, report_progress, _inside.spills, waiting)
+                if nodes
+                else []
+            )
             if bar is not None:
                 bar.to(100)
         finally:

@@ -7,32 +7,19 @@ dtype of the packed ones. Here reading gives NumPy arrays of one known dtype, or
 from __future__ import annotations
 
 import inspect
-import threading
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import numpy as np
 
 from coterie.array._core import calls
-
-# The libraries behind HDF5 and netCDF files are not thread-safe, not even for two files. h5py has a lock of its own,
-# netCDF4 and PyTables have none, and all may use the same copy of the HDF5 library: so they all share this lock.
-# The thread that holds it may take it again, because reading one source may read another.
-_LIBRARIES = frozenset({"h5netcdf", "h5py", "netCDF4", "tables", "xarray"})
-_library_lock = threading.RLock()
+from coterie.array._core.stored import library_lock, lock_of, with_lock
 
 # What stands for a missing element, for each kind of dtype that has something for it.
 _MISSING = {"f": np.nan, "c": np.nan, "M": "NaT", "m": "NaT", "S": b"", "U": ""}
 # The attributes by which a netCDF variable says that elements may be missing.
 _DECLARES_MISSING = ("_FillValue", "missing_value", "valid_min", "valid_max", "valid_range")
-
-
-def lock_of(thing: Any) -> AbstractContextManager[Any]:
-    """Return what a thread has to hold while it reads from an object, or writes to it."""
-    # Base classes count, so that a user's subclass of a library's variable is locked, too.
-    modules = {kind.__module__.partition(".")[0] for kind in type(thing).__mro__}
-    return nullcontext() if modules.isdisjoint(_LIBRARIES) else _library_lock
 
 
 @contextmanager
@@ -110,13 +97,16 @@ class Reader:
     def __call__(self, region: tuple[tuple[int, int], ...]) -> np.ndarray[Any, Any]:
         """Read the part between the two indices along each axis."""
         part = tuple(slice(start, end) for start, end in region)
-        lock = _library_lock if self.lock is True else self.lock
+        lock = library_lock if self.lock is True else self.lock
         more = {}
         if takes(self.getitem, "asarray") and takes(self.getitem, "lock"):
             # The function takes the lock itself, and could wait forever if this thread held it already.
             more, lock = {"asarray": self.asarray is not False, "lock": lock}, None
-        with holding(lock), lock_of(self.source):
-            block = self.source[part] if self.getitem is None else self.getitem(self.source, part, **more)
+        source, needed = (
+            with_lock(self.source) if self.getitem is None else (self.source, lock_of(self.source))
+        )
+        with holding(lock), needed:
+            block = source[part] if self.getitem is None else self.getitem(source, part, **more)
             if self.asarray is False and not isinstance(block, np.ndarray):
                 raise TypeError(
                     f"reading {self._name} gives {type(block).__name__}, and chunks can only be NumPy arrays; "

@@ -17,7 +17,8 @@ from coterie.array._core import chunking, running
 from coterie.array._core.base import Array
 from coterie.array._core.calls import node
 from coterie.array._core.masks import is_masked, refuse_mask
-from coterie.array._core.sources import holding, lock_of
+from coterie.array._core.sources import holding
+from coterie.array._core.stored import lock_of
 from coterie.array._core.unresolved import AwaitsElements, Part, promise, resolved_inputs
 from coterie.array._routines import creation, shapes
 from coterie.array._routines.blocks import call_blocks

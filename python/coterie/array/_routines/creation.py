@@ -11,7 +11,7 @@ from typing import Any, TypedDict, Unpack
 import numpy as np
 
 from coterie._coterie import ArrayNode
-from coterie.array._core import calls, chunking, earlier, running
+from coterie.array._core import calls, chunking, earlier, running, stored
 from coterie.array._core.base import Array, from_node
 from coterie.array._core.dispatch import like
 from coterie.array._core.memory import from_numpy
@@ -24,9 +24,6 @@ __all__ = [
     "full", "full_like", "indices", "linspace", "meshgrid", "ones", "ones_like", "tri", "zeros",
     "zeros_like",
 ]  # fmt: skip
-
-# How many bytes to read from a file at a time, if its chunks are shorter.
-_READ = 1 << 20
 
 
 class Layout(TypedDict, total=False):
@@ -446,10 +443,10 @@ def from_array(
         The source of the elements. Memory is borrowed, so later changes to it are seen. From any other
         source, only the parts that are needed are read.
     chunks : int, str, tuple or dict, default "auto"
-        How the array is divided. A source that is not in memory is read in whole chunks.
+        How the array is divided. Files are read in their own stored chunks, and other sources in these.
     lock : bool or lock, default False
         A lock that a thread has to hold while it reads `x`. True stands for one lock that all such sources share.
-        Files of h5py, netCDF4, PyTables and xarray are always read by one thread at a time, because the libraries
+        HDF5 and netCDF files are always read by one thread at a time, because the libraries
         behind them are not thread-safe.
     asarray : bool, optional
         Whether to convert what `x` gives to NumPy arrays. False refuses anything that is not one.
@@ -518,13 +515,11 @@ def _reading(read: Reader, shape: Sequence[int], chunks: chunking.Chunks) -> Arr
         with running.inside(deep=True):  # the source may itself compute chunked arrays
             return read(region)
 
-    source = type(read.source)
-    name = f"{source.__module__.split('.')[0]}.{source.__name__}"
-    call = calls.wrap(part, name, [], read.dtype)
+    call = calls.wrap(part, name := stored.name_of(read.source), [], read.dtype)
     vars(call)["source"] = read.source  # store() looks for its targets among these
-    # A read takes libraries a fraction of a millisecond, however short it is: so small chunks are read together.
-    joined = chunking.joined(chunks, _READ // max(read.dtype.itemsize, 1))
-    cuts = [chunking.cuts(parts) for parts in joined]
+    if stored.is_remote(read.source):
+        vars(call)["is_remote"] = True
+    cuts = stored.read_cuts(read.source, chunks, read.dtype.itemsize)
     return ArrayNode.call(call, name, [], list(shape), read.dtype.str, cuts, elastic=True, borrows=True)
 
 

@@ -53,7 +53,10 @@ def _ranked(
         (one,) = axes
 
         def along(block: Any) -> Any:
-            result = function(block, axis=one, keepdims=True)
+            if name.startswith("nan") and block.dtype.kind == "f":
+                result = _without_nan(getattr(np, name.removeprefix("nan")), block, one, dtype, q, method)
+            else:
+                result = function(block, axis=one, keepdims=True)
             # along() needs as many axes back as it gives, so the axis of `q` takes the place of the reduced
             # one.
             return np.moveaxis(result, 0, one).squeeze(one + 1) if ahead else result
@@ -76,6 +79,20 @@ def _ranked(
 
     arrays = [a] if weights is None else [a, _of_each(weights, a, axes[0])]
     return calls.whole(whole, name, arrays, chunks, dtype, overwrites=weights is None)
+
+
+def _without_nan(function: Callable[..., Any], block: Any, axis: int, dtype: Any, q: Any, method: str) -> Any:
+    """Apply a median or quantile to the numbers of each line, and keep the axis. NumPy's own functions loop over lines in Python."""
+    settings = {} if q is None else {"q": q, "method": method}
+    lines = np.moveaxis(block, axis, -1).copy().reshape(-1, block.shape[axis])
+    lines.sort()  # nan comes last
+    counts = lines.shape[1] - np.count_nonzero(np.isnan(lines), axis=1)
+    result = np.full((*np.shape(q), len(lines)), np.nan, dtype)
+    for count in np.unique(counts[counts > 0]):
+        chosen = counts == count
+        numbers = lines[:, :count] if chosen.all() else lines[chosen, :count]
+        result[..., chosen] = function(numbers, axis=1, overwrite_input=True, **settings)
+    return result.reshape(*np.shape(q), *block.shape[:axis], 1, *block.shape[axis + 1 :])
 
 
 def _of_each(weights: Any, a: Array, axis: int) -> Array:

@@ -12,9 +12,10 @@ from typing import Any
 
 import numpy as np
 
+from coterie._coterie import array_steps
 from coterie._pool import limits
 from coterie.array._core import calls
-from coterie.array._core.base import Array
+from coterie.array._core.base import Array, from_node
 from coterie.array._core.calls import node
 from coterie.array._core.dispatch import like
 from coterie.array._routines.arguments import check_split
@@ -90,12 +91,23 @@ def _alone(function: Callable[..., Any], *blocks: Any) -> Any:
         return function(*blocks)
 
 
+def _is_stored(array: Array) -> bool:
+    """Whether an array is in memory with all its elements. NumPy would copy one that is broadcast, such as `ones`."""
+    if not node(array).is_memory:
+        return False
+    _, (block,) = array_steps([node(array)])[0][0]
+    strides = np.asarray(block).strides
+    return array.size <= calls.PIECE or all(
+        stride or length == 1 for stride, length in zip(strides, array.shape, strict=True)
+    )
+
+
 def _product(
     function: Any, name: str, arrays: list[Array], letters: Any, output: Any, chunks: Any, dtype: Any = None
 ) -> Array:
     kind = np.dtype(dtype) if dtype is not None else np.result_type(*(array.dtype for array in arrays))
     # NumPy's products of whole arrays use all CPUs. What is not in memory need not come there as a whole.
-    if all(node(array).is_memory for array in arrays) or kind.kind == "b":
+    if all(map(_is_stored, arrays)) or kind.kind == "b":
         return calls.whole(function, name, arrays, tuple(chunks), kind)
     return calls.in_pieces(
         functools.partial(_alone, function), name, arrays, letters, output, tuple(chunks), kind
@@ -212,10 +224,35 @@ def einsum(
     arrays = [asarray(term) for term in terms]
     terms, output, chunks = _einsum_axes(subscripts.replace(" ", ""), arrays)
 
+    is_plain = (
+        dtype is None and len(arrays) == 2 and all(len(set(term)) == len(term) for term in (*terms, output))
+    )
+    letters = max(terms, key=len)
+    kind = np.result_type(*(array.dtype for array in arrays)) if is_plain else None
+    # Weighted sums of what is not in memory become part of the pass that reads it.
+    if (
+        kind is not None
+        and kind in ("f4", "f8")
+        and set("".join(terms)) == set(letters)
+        and not all(map(_is_stored, arrays))
+    ):
+        first, second = (_aligned(array, term, letters) for array, term in zip(arrays, terms, strict=True))
+        total = (first * second).sum(
+            tuple(axis for axis, letter in enumerate(letters) if letter not in output)
+        )
+        total = _aligned(total, "".join(letter for letter in letters if letter in output), output)
+        return from_node(node(total), chunks, total.dtype)
+
     def multiply(*blocks: Any) -> Any:
         return np.einsum(subscripts, *blocks, dtype=dtype, optimize=optimize, order=order, casting=casting)
 
     return _product(multiply, "einsum", arrays, terms, output, chunks, dtype)
+
+
+def _aligned(array: Array, term: str, letters: str) -> Array:
+    """Return an array whose axes have the letters `term` with the axes `letters`; new ones have length 1."""
+    turned = array.transpose([term.index(letter) for letter in letters if letter in term])
+    return turned[tuple(slice(None) if letter in term else None for letter in letters)]
 
 
 def _as_letters(operands: Sequence[Any]) -> list[Any]:

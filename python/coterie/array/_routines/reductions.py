@@ -139,33 +139,46 @@ def _over_windows(
     # The shortcut holds only if exactly the axes of the windows, the last ones, are reduced.
     if axes != tuple(range(reduced.ndim, x.ndim)):
         return None
-    if function in (np.sum, np.prod):
-        reduced = astype(reduced, _sum_type(x.dtype, dtype))
+    total = _sum_type(x.dtype, dtype)
+    if function is np.sum and x.dtype == bool and total.kind in "iuf":  # counts need few bytes
+        reduced = astype(reduced, np.min_scalar_type(_count(x, axes)))
+    elif function in (np.sum, np.prod):
+        reduced = astype(reduced, total)
     elif function in (np.any, np.all):
         reduced = astype(reduced, bool)
     for axis, length in windows:
-        if length == 1:
-            continue
-        # On whole lines, so that what is slow to read or to compute is needed once and not for each window.
-        reduced = calls.along(
-            functools.partial(_joined, _JOINING[function], axis, length),
-            f"{function.__name__} of windows",
-            reduced,
-            [axis],
-            [reduced.shape[axis] - length + 1],
-            reduced.dtype,
-        )
+        reduced = reduced if length == 1 else _windows_along(function, reduced, axis, length)
+    reduced = astype(reduced, total) if function is np.sum else reduced
     return from_node(node(reduced), x.chunks[: reduced.ndim], reduced.dtype)
 
 
-def _joined(ufunc: np.ufunc, axis: int, length: int, block: Any) -> Any:
+def _windows_along(function: Any, x: Array, axis: int, length: int) -> Array:
+    """Reduce the windows that slide along one axis."""
+    cuts = calls.block_cuts(x)
+    # Each block reads on into the next ones. In blocks of at least four windows, that adds little.
+    count, starts = x.shape[axis] - length + 1, [0]
+    for cut in cuts[axis]:
+        if cut - starts[-1] >= 4 * length and cut < count:
+            starts.append(cut)
+    if len(starts) < len(cuts[axis]) // 2:  # longer blocks are cut along the other axes
+        longest = int(np.diff([*starts, count]).max())
+        cuts = calls.block_cuts(x[(*(slice(None),) * axis, slice(longest))], [axis])
+    cuts[axis] = [*starts, count]
+    spans: list[Any] = list(range(x.ndim))
+    spans[axis] = (axis, [(start, end + length - 1) for start, end in pairwise(cuts[axis])])
+    join = functools.partial(_joined, _JOINING[function], axis, length)
+    return calls.on_blocks(join, f"{function.__name__} of windows", [(x, spans)], cuts, x.dtype)
+
+
+@np.errstate(all="ignore")
+def _joined(ufunc: np.ufunc, axis: int, length: int, _block: Any, _region: Any, blocks: list[Any]) -> Any:
     """Combine each element with those that follow it in a window; windows of 1, 2, 4, 8… elements build it."""
 
     def part(windows: Any, start: int, end: int) -> Any:
         return windows[(*(slice(None),) * axis, slice(start, end))]
 
-    count = block.shape[axis] - length + 1
-    windows, size = block, 1
+    count = blocks[0].shape[axis] - length + 1
+    windows, size = blocks[0], 1
     combined, done = None, 0
     while done < length:
         # `windows` has the results for `size` elements. The binary digits of `length` say which sizes make up
@@ -231,7 +244,12 @@ def _fold(
     chunks = _kept(x, axes, keepdims)
     dtype = np.dtype(dtype)
     is_native = x.dtype.isnative and x.dtype.kind in "biuf"
-    expression = node(x).fold(name, [one in axes for one in range(x.ndim)]) if is_native else None
+    order = list(range(x.ndim))
+    if x.ndim > 1 and {x.ndim - 1} == set(axes) & set(order[-2:]) and 1 < x.shape[-1] <= 8 < x.shape[-2] // 4:
+        # A loop over a few elements would mostly start and stop, so it runs along the axis before them.
+        order[-2:] = order[-1], order[-2]
+    turned = node(x).view([x.shape[one] for one in order], [(one, 0, 1) for one in order])
+    expression = turned.fold(name, [one in axes for one in order]) if is_native else None
     if expression is None:
         # Reducing twice is right for sums, products and extremes. The callers keep other reductions of such
         # types away from here.
@@ -315,6 +333,9 @@ def _mean(x: Array, axis: Any, keepdims: bool = False, dtype: Any = None, where:
     return astype(_sum(x, axis, keepdims, wide, where=where) / count, kind)
 
 
+_NATIVE_FLOATS = (np.dtype(np.float32), np.dtype(np.float64))
+
+
 def _squared(x: Array) -> Array:
     if x.dtype.kind == "c":
         # abs(x) ** 2 would take a root only to square it again.
@@ -335,7 +356,7 @@ def _var(
     x = astype(x, float) if x.dtype.kind in "biu" else x
     # The variance of complex numbers is real.
     kind = np.empty(0, x.dtype).real.dtype
-    if where is None and mean is None and x.dtype.isnative and x.dtype in (np.float32, np.float64):
+    if where is None and mean is None and x.dtype in _NATIVE_FLOATS:
         # The engine finds the mean and the squared deviations in one pass. The other branch needs two.
         squares = _fold(x, "deviations", axis, keepdims, float, np.sum)
     else:
@@ -711,6 +732,10 @@ def _without_nan(core: Callable[..., Array]) -> Callable[..., Array]:
 
 @functools.wraps(_var)
 def _nanvar(x: Array, axis: Any, keepdims: bool = False, *, ddof: float = 0, **settings: Any) -> Array:
+    if x.dtype in _NATIVE_FLOATS and builtins.all(value is None for value in settings.values()):
+        squares = _fold(x, "skip_deviations", axis, keepdims, float, np.sum)  # in one pass
+        degrees = _sum(~elementwise.apply(np.isnan, x), axis, keepdims) - ddof
+        return astype(elementwise.where(degrees > 0, squares / degrees, np.nan), x.dtype)
     variance = _without_nan(_var)(x, axis, keepdims, ddof=ddof, **settings)
     if x.dtype.kind not in "fc" or ddof < 2:
         return variance

@@ -1,0 +1,94 @@
+//! Boxes of indices, and an index that finds those which meet a region.
+
+#![forbid(unsafe_code)]
+
+use std::ops::Range;
+
+use smallvec::SmallVec;
+
+/// A box: a range of indices along each axis.
+pub(super) type Region = Vec<Range<usize>>;
+
+/// Returns the number of elements in a box.
+pub(super) fn count(region: &[Range<usize>]) -> usize {
+    region.iter().map(Range::len).product()
+}
+
+/// Returns the box that two boxes have in common.
+pub(super) fn common(one: &[Range<usize>], other: &[Range<usize>]) -> Region {
+    one.iter().zip(other).map(|(a, b)| a.start.max(b.start)..a.end.min(b.end)).collect()
+}
+
+/// Returns the number of boxes into which `cuts` divide an array. They have for each axis the start of each piece, and the
+/// end of the last one.
+pub(super) fn box_count(cuts: &[Vec<usize>]) -> usize {
+    cuts.iter().map(|cuts| cuts.len() - 1).fold(1, usize::saturating_mul)
+}
+
+/// Returns the coordinates of a box in its grid, from its number in C order.
+pub(super) fn coordinates(cuts: &[Vec<usize>], mut number: usize) -> Vec<usize> {
+    let mut coordinates = vec![0; cuts.len()];
+    for (coordinate, cuts) in coordinates.iter_mut().zip(cuts).rev() {
+        *coordinate = number % (cuts.len() - 1);
+        number /= cuts.len() - 1;
+    }
+    coordinates
+}
+
+/// Returns the box with this number in C order.
+pub(super) fn region(cuts: &[Vec<usize>], number: usize) -> Region {
+    cuts.iter().zip(coordinates(cuts, number)).map(|(cuts, at)| cuts[at]..cuts[at + 1]).collect()
+}
+
+/// Finds the boxes of a list that may meet a region, so that a task does not look at each of a thousand joined files.
+#[derive(Debug, Default)]
+pub(super) struct BoxIndex {
+    /// The axis along which the boxes differ most.
+    axis: usize,
+    /// The start along that axis and the number of each short box, in ascending order.
+    short: Vec<(usize, usize)>,
+    /// The greatest length of a short box.
+    length: usize,
+    /// The numbers of the other boxes, which are always candidates.
+    long: Vec<usize>,
+}
+
+impl BoxIndex {
+    pub(super) fn new(boxes: &[&[Range<usize>]]) -> Self {
+        let starts = |axis: usize| {
+            let mut starts: Vec<usize> = boxes.iter().map(|region| region[axis].start).collect();
+            starts.sort_unstable();
+            starts.dedup();
+            starts.len()
+        };
+        let axes = if boxes.len() > 8 { boxes[0].len() } else { 0 };
+        let Some(axis) = (0..axes).max_by_key(|axis| starts(*axis)) else {
+            return Self { long: (0..boxes.len()).collect(), ..Self::default() };
+        };
+        let extent = boxes.iter().map(|region| region[axis].end).max().unwrap_or(0);
+        let mut index = Self { axis, ..Self::default() };
+        for (number, region) in boxes.iter().enumerate() {
+            if region[axis].len() > extent.div_ceil(4) {
+                index.long.push(number);
+            } else {
+                index.short.push((region[axis].start, number));
+                index.length = index.length.max(region[axis].len());
+            }
+        }
+        index.short.sort_unstable();
+        index
+    }
+
+    /// Returns the numbers of the boxes that may meet a region, in ascending order. `range` gives the region along an axis.
+    pub(super) fn candidates(&self, range: impl Fn(usize) -> Range<usize>) -> SmallVec<[usize; 8]> {
+        let mut numbers = SmallVec::from_slice(&self.long);
+        if !self.short.is_empty() {
+            let range = range(self.axis);
+            let first = self.short.partition_point(|(start, _)| start + self.length <= range.start);
+            let near = self.short[first..].iter().take_while(|(start, _)| *start < range.end);
+            numbers.extend(near.map(|(_, number)| *number));
+            numbers.sort_unstable();
+        }
+        numbers
+    }
+}

@@ -1,0 +1,114 @@
+//! The memory that a computation may use.
+
+use std::fs;
+use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, LazyLock};
+
+use super::run::{ByteCount, ComputeError};
+
+/// The memory that a computation may use.
+#[derive(Debug)]
+pub(super) struct ComputeBudget {
+    limit: usize,
+    used: AtomicUsize,
+    pub(super) peak: AtomicUsize,
+}
+
+impl ComputeBudget {
+    pub(super) fn new(limit: Option<usize>) -> Arc<Self> {
+        Arc::new(Self {
+            limit: limit.unwrap_or(usize::MAX),
+            used: AtomicUsize::new(0),
+            peak: AtomicUsize::new(0),
+        })
+    }
+
+    pub(super) fn left(&self) -> usize {
+        self.limit.saturating_sub(self.used.load(Ordering::Relaxed))
+    }
+
+    /// Returns how much of the limit, or of the machine's memory, is left.
+    pub(super) fn left_in_machine(&self) -> usize {
+        self.limit.min(machine_memory()).saturating_sub(self.used.load(Ordering::Relaxed))
+    }
+
+    /// Returns the memory in which chunks may wait for later readers. Beyond 1 GiB, the spill file costs little more.
+    pub(super) fn room_for_chunks(&self) -> usize {
+        (self.left_in_machine() / 2).min(machine_memory() / 8).min(1 << 30)
+    }
+
+    /// Reserves memory until the returned value is dropped; fails if the limit does not allow it.
+    pub(super) fn reserve(self: &Arc<Self>, bytes: usize, what: &str) -> Result<Reserved, ComputeError> {
+        // The check and the addition need not be one atomic step: only the thread that runs the solver
+        // reserves memory.
+        if bytes > self.left() {
+            return Err(ComputeError::TooLarge {
+                what: what.to_owned(),
+                needed: ByteCount(bytes),
+                left: ByteCount(self.left()),
+                limit: ByteCount(self.limit),
+            });
+        }
+        let used = self.used.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        self.peak.fetch_max(used, Ordering::Relaxed);
+        Ok(Reserved(bytes, Arc::clone(self)))
+    }
+}
+
+/// Returns the size of the machine's memory, or the limit of this process's container.
+pub(super) fn machine_memory() -> usize {
+    static BYTES: LazyLock<usize> = LazyLock::new(|| {
+        // SAFETY: the call only returns a number.
+        let pages = usize::try_from(unsafe { libc::sysconf(libc::_SC_PHYS_PAGES) });
+        let physical = pages.map_or(usize::MAX, |pages| pages * rustix::param::page_size());
+        let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+        cgroup_limit(&groups, Path::new("/sys/fs/cgroup")).map_or(physical, |limit| limit.min(physical))
+    });
+    *BYTES
+}
+
+/// Returns the least memory limit of the control groups in `/proc/self/cgroup` and their ancestors, in version 1 or 2.
+fn cgroup_limit(groups: &str, root: &Path) -> Option<usize> {
+    let files = groups.lines().filter_map(|line| match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+        [_, "", group] => Some((root.to_owned(), group, "memory.max")),
+        [_, "memory", group] => Some((root.join("memory"), group, "memory.limit_in_bytes")),
+        _ => None,
+    });
+    let files = files.flat_map(|(root, group, name)| {
+        Path::new(group.trim_start_matches('/')).ancestors().map(move |group| root.join(group).join(name))
+    });
+    files.filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok()).min()
+}
+
+/// Memory that counts against a budget until this is dropped.
+#[derive(Debug)]
+pub(super) struct Reserved(usize, Arc<ComputeBudget>);
+
+impl Drop for Reserved {
+    fn drop(&mut self) {
+        self.1.used.fetch_sub(self.0, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_least_limit_of_a_control_group_and_its_ancestors_counts() {
+        let root = tempfile::tempdir().unwrap();
+        let files = [
+            ("pod/memory.max", "2000\n"),
+            ("pod/app/memory.max", "max\n"),
+            ("memory/memory.limit_in_bytes", "700\n"),
+        ];
+        for (file, limit) in files {
+            fs::create_dir_all(root.path().join(file).parent().unwrap()).unwrap();
+            fs::write(root.path().join(file), limit).unwrap();
+        }
+        assert_eq!(cgroup_limit("0::/pod/app\n", root.path()), Some(2000));
+        assert_eq!(cgroup_limit("5:cpu:/a\n4:memory:/docker/1\n", root.path()), Some(700));
+        assert_eq!(cgroup_limit("0::/other\n", root.path()), None);
+    }
+}

@@ -1,0 +1,297 @@
+//! The chunks of one computation: each is fetched or computed once, and kept until its last reader has it.
+//!
+//! [`super::schedule`] has counted the reads of each chunk before. A chunk that has to wait stays in memory while there is
+//! room, and otherwise in the spill file.
+//!
+//! A thread that needs a chunk which another one is making does not idle: it makes the next chunk of the schedule. That
+//! cannot deadlock. Chunks are ranked so that each comes after its inputs, and a thread only begins or waits for chunks that
+//! rank below all those that it is making; sources need no other chunk, and so are always allowed.
+
+#![forbid(unsafe_code)]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the clock tells whether a source is faster than the spill file"
+)]
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use super::boxes::Region;
+use super::chunks::{ChunkRead, ChunkedArray};
+use super::expression::Block;
+use super::run::{ByteCount, ComputeError};
+use super::spill::{SpillFile, SpilledBlock};
+
+/// The address of an array's expression, and the number of a chunk.
+pub(super) type ChunkId = (usize, usize);
+
+/// The elements of a chunk, or of the part that is needed.
+#[derive(Clone)]
+pub(super) struct Chunk {
+    pub(super) block: Block,
+    pub(super) region: Region,
+}
+
+impl Chunk {
+    fn bytes(&self) -> usize {
+        self.block.shape.iter().product::<usize>() * self.block.dtype.size()
+    }
+}
+
+/// What a computation needs of a chunk.
+pub(super) struct Demand {
+    /// The number of reads that are still to come.
+    pub(super) reads: usize,
+    /// The box around all that they need.
+    pub(super) region: Region,
+    /// The chunk's position in an order in which each comes after its inputs.
+    pub(super) rank: usize,
+}
+
+#[derive(Clone)]
+enum State {
+    Absent,
+    InProgress,
+    /// Made, and not yet read. `ahead`: by a thread that was waiting for another chunk.
+    Fresh {
+        chunk: Chunk,
+        took: Duration,
+        ahead: bool,
+    },
+    /// In memory; `counted` unless it is on its way to the spill file.
+    Held {
+        chunk: Chunk,
+        counted: bool,
+    },
+    Spilled(Arc<SpilledBlock>, Region),
+    /// Not kept, because the source is fast or the disk is short: each reader reads its own part.
+    Dropped,
+}
+
+/// About how many bytes a second go to the spill file and back.
+const SPILL_RATE: f64 = 1e9;
+
+struct Entries {
+    chunks: BTreeMap<ChunkId, (Demand, State)>,
+    /// The bytes of the chunks that wait in memory, and their limit.
+    held: usize,
+    room: usize,
+    /// The chunks that the running passes will make, by rank, and the arrays that they belong to.
+    upcoming: VecDeque<ChunkId>,
+    arrays: BTreeMap<usize, Arc<ChunkedArray>>,
+    /// How many more chunks may be made ahead of their first read.
+    ahead: usize,
+    is_stopped: bool,
+}
+
+pub(super) struct ChunkCache {
+    entries: Mutex<Entries>,
+    changed: Condvar,
+    spill: SpillFile,
+}
+
+impl ChunkCache {
+    pub(super) fn new(demands: BTreeMap<ChunkId, Demand>) -> Self {
+        let entries = Entries {
+            chunks: demands.into_iter().map(|(id, demand)| (id, (demand, State::Absent))).collect(),
+            held: 0,
+            room: 0,
+            upcoming: VecDeque::new(),
+            arrays: BTreeMap::new(),
+            ahead: 0,
+            is_stopped: false,
+        };
+        Self { entries: Mutex::new(entries), changed: Condvar::new(), spill: SpillFile::default() }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Entries> {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn reader(&self) -> ChunkReader<'_> {
+        ChunkReader { cache: self, below: usize::MAX }
+    }
+
+    /// Announces the chunks that the next passes will make, of which `ahead` may be made before they are read.
+    pub(super) fn expect(
+        &self,
+        upcoming: VecDeque<ChunkId>,
+        arrays: BTreeMap<usize, Arc<ChunkedArray>>,
+        ahead: usize,
+    ) {
+        let mut entries = self.lock();
+        (entries.upcoming, entries.arrays, entries.ahead) = (upcoming, arrays, ahead);
+    }
+
+    /// Sets the memory for waiting chunks, and spills those that no longer fit. No pass may run meanwhile.
+    pub(super) fn limit(&self, room: usize) -> Result<(), ComputeError> {
+        let entries = &mut *self.lock();
+        entries.room = room;
+        for (_, state) in entries.chunks.values_mut().rev() {
+            if entries.held <= room {
+                break;
+            }
+            if let State::Held { chunk, .. } = state {
+                entries.held -= chunk.bytes();
+                *state = self.spilled(chunk)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn spilled(&self, chunk: &Chunk) -> Result<State, ComputeError> {
+        let failed =
+            |error| ComputeError::no_file("a chunk for a later step", ByteCount(chunk.bytes()), error);
+        Ok(State::Spilled(Arc::new(self.spill.write(&chunk.block).map_err(failed)?), chunk.region.clone()))
+    }
+
+    /// Makes all reads fail with [`ComputeError::Stopped`].
+    pub(super) fn stop(&self) {
+        self.lock().is_stopped = true;
+        self.changed.notify_all();
+    }
+}
+
+impl Entries {
+    /// Begins the next chunk of the schedule, if a thread that may make chunks ranked `below` can.
+    fn begin_upcoming(&mut self, below: usize) -> Option<(Arc<ChunkedArray>, usize)> {
+        let is_absent = |id: &ChunkId| matches!(self.chunks.get(id), Some((_, State::Absent)));
+        while self.upcoming.front().is_some_and(|id| !is_absent(id)) {
+            self.upcoming.pop_front();
+        }
+        let is_allowed =
+            |id: &ChunkId| self.chunks[id].0.rank < below || self.arrays[&id.0].inputs.is_empty();
+        let id = *self.upcoming.iter().take(16).find(|id| is_absent(id) && is_allowed(id))?;
+        self.ahead = self.ahead.checked_sub(1)?;
+        Some((Arc::clone(&self.arrays[&id.0]), id.1))
+    }
+}
+
+/// One thread's access to the cache.
+#[derive(Clone, Copy)]
+pub(super) struct ChunkReader<'a> {
+    cache: &'a ChunkCache,
+    /// The least rank among the chunks that the thread is making.
+    below: usize,
+}
+
+const UNPLANNED: ComputeError = ComputeError::Internal("a chunk was read more often than planned");
+
+impl<'a> ChunkReader<'a> {
+    /// Returns a chunk with at least the elements of a read.
+    pub(super) fn read(self, array: &ChunkedArray, read: &ChunkRead) -> Result<Chunk, ComputeError> {
+        self.take(array, read, true)?.ok_or(UNPLANNED)
+    }
+
+    /// Calls `body` with the chunk of each read. Those that other threads are making come last.
+    pub(super) fn read_all(
+        self,
+        array: &ChunkedArray,
+        reads: &[ChunkRead],
+        mut body: impl FnMut(&ChunkRead, &Chunk),
+    ) -> Result<(), ComputeError> {
+        let mut later = Vec::new();
+        for read in reads {
+            match self.take(array, read, false)? {
+                Some(chunk) => body(read, &chunk),
+                None => later.push(read),
+            }
+        }
+        later.into_iter().try_for_each(|read| self.read(array, read).map(|chunk| body(read, &chunk)))
+    }
+
+    fn take(
+        self,
+        array: &ChunkedArray,
+        read: &ChunkRead,
+        waits: bool,
+    ) -> Result<Option<Chunk>, ComputeError> {
+        let id = array.id(read.chunk);
+        let mut entries = self.cache.lock();
+        loop {
+            if entries.is_stopped {
+                return Err(ComputeError::Stopped);
+            }
+            entries = match entries.chunks.get(&id).ok_or(UNPLANNED)?.1 {
+                State::Absent => self.make(entries, array, read.chunk, false)?,
+                State::InProgress if !waits => return Ok(None),
+                State::InProgress => match entries.begin_upcoming(self.below) {
+                    Some((other, chunk)) => self.make(entries, &other, chunk, true)?,
+                    None => self.cache.changed.wait(entries).unwrap_or_else(PoisonError::into_inner),
+                },
+                _ => return self.count_read(entries, array, read).map(Some),
+            };
+        }
+    }
+
+    /// Makes an absent chunk, without holding the lock meanwhile. If that fails, the pass stops the cache.
+    fn make(
+        self,
+        mut entries: MutexGuard<'a, Entries>,
+        array: &ChunkedArray,
+        chunk: usize,
+        ahead: bool,
+    ) -> Result<MutexGuard<'a, Entries>, ComputeError> {
+        let id = array.id(chunk);
+        let (demand, state) = entries.chunks.get_mut(&id).ok_or(UNPLANNED)?;
+        *state = State::InProgress;
+        let (region, below) = (demand.region.clone(), demand.rank);
+        drop(entries);
+        let started = Instant::now();
+        let chunk = array.make(chunk, region, Self { below, ..self })?;
+        let mut entries = self.cache.lock();
+        entries.chunks.get_mut(&id).ok_or(UNPLANNED)?.1 =
+            State::Fresh { chunk, took: started.elapsed(), ahead };
+        self.cache.changed.notify_all();
+        Ok(entries)
+    }
+
+    /// Hands out a chunk that has been made. After its first read, this decides where it waits for the others.
+    fn count_read(
+        self,
+        mut guard: MutexGuard<'a, Entries>,
+        array: &ChunkedArray,
+        read: &ChunkRead,
+    ) -> Result<Chunk, ComputeError> {
+        let (id, entries) = (array.id(read.chunk), &mut *guard);
+        let (demand, kept) = entries.chunks.get_mut(&id).ok_or(UNPLANNED)?;
+        demand.reads -= 1;
+        let (left, state) = (demand.reads, kept.clone());
+        let mut spills = false;
+        match &state {
+            State::Fresh { chunk, took, ahead } => {
+                entries.ahead += usize::from(*ahead);
+                let counted = left > 0 && entries.held + chunk.bytes() <= entries.room;
+                entries.held += if counted { chunk.bytes() } else { 0 };
+                let is_fast = took.as_secs_f64() * left as f64 * SPILL_RATE < chunk.bytes() as f64;
+                let drops = !counted && is_fast && array.call().is_source();
+                spills = left > 0 && !counted && !drops;
+                *kept = if drops { State::Dropped } else { State::Held { chunk: chunk.clone(), counted } };
+            }
+            State::Held { chunk, counted: true } if left == 0 => entries.held -= chunk.bytes(),
+            _ => {}
+        }
+        if left == 0 {
+            entries.chunks.remove(&id);
+        }
+        drop(guard);
+        match state {
+            State::Fresh { chunk, .. } if spills => {
+                // A source can be read again, so it leaves half of the disk to others, and survives a full one.
+                let state = match array.call().is_source() {
+                    true if !self.cache.spill.has_plenty() => State::Dropped,
+                    true => self.cache.spilled(&chunk).unwrap_or(State::Dropped),
+                    false => self.cache.spilled(&chunk)?,
+                };
+                if let Some((_, kept)) = self.cache.lock().chunks.get_mut(&id) {
+                    *kept = state;
+                }
+                Ok(chunk)
+            }
+            State::Fresh { chunk, .. } | State::Held { chunk, .. } => Ok(chunk),
+            State::Spilled(spilled, region) => Ok(Chunk { block: spilled.map()?, region }),
+            _ => array.make(read.chunk, read.region.clone(), self),
+        }
+    }
+}

@@ -1,0 +1,286 @@
+//! Arrays that come in chunks: sources, such as files, and the results of functions on blocks. This says which chunks a box
+//! needs, and joins them; [`super::cache`] sees to it that each is made once.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::boxes::{Region, common, coordinates, count, region};
+use super::cache::{Chunk, ChunkId, ChunkReader};
+use super::expression::{Axis, AxisSpan, Block, Call, Expression, Op};
+use super::frame::each_tile;
+use super::memory::{copy_box, new_block, strides};
+use super::program::ProgramPiece;
+use super::run::ComputeError;
+use super::site::{SiteResult, checked_call};
+
+/// The most elements of a source that are read in one piece though few of them are needed.
+const DENSE: usize = 1 << 14;
+
+/// A source or a function on blocks, with the compiled inputs of that function.
+#[derive(Debug)]
+pub(super) struct ChunkedArray {
+    pub(super) node: Expression,
+    pub(super) inputs: Vec<ProgramPiece>,
+}
+
+/// What a box needs of one chunk.
+pub(super) struct ChunkRead {
+    /// The chunk's number, in C order.
+    pub(super) chunk: usize,
+    /// The box of the array around the needed elements.
+    pub(super) region: Region,
+    /// If the elements are gathered: for each axis of the reading box, the indices that this chunk serves.
+    picks: Vec<Arc<[usize]>>,
+}
+
+/// What a box needs of an array.
+pub(super) struct Reading {
+    pub(super) reads: Vec<ChunkRead>,
+    /// The box of the array into which the chunks are joined; `None` if elements are gathered into the reading box.
+    joined: Option<Region>,
+    /// The number of elements in the result.
+    pub(super) size: usize,
+}
+
+impl ChunkedArray {
+    pub(super) fn call(&self) -> &Call {
+        match &self.node.op {
+            Op::Call(call) => call,
+            _ => unreachable!("only a call has chunks"),
+        }
+    }
+
+    pub(super) fn id(&self, chunk: usize) -> ChunkId {
+        (Arc::as_ptr(&self.node).addr(), chunk)
+    }
+
+    /// Returns the box of each input that a block needs.
+    pub(super) fn input_regions(&self, chunk: usize) -> Vec<Region> {
+        let call = self.call();
+        let (coordinates, block) = (coordinates(&call.cuts, chunk), region(&call.cuts, chunk));
+        let inputs = call.inputs.iter();
+        inputs
+            .map(|input| input_region(&input.spans, &input.expression.shape, &coordinates, &block))
+            .collect()
+    }
+
+    /// Reads `needed` from a source's chunk, or computes the whole block of a function.
+    pub(super) fn make(
+        &self,
+        chunk: usize,
+        needed: Region,
+        reader: ChunkReader<'_>,
+    ) -> Result<Chunk, ComputeError> {
+        let call = self.call();
+        let region = if call.is_source() { needed } else { region(&call.cuts, chunk) };
+        let inputs = call.inputs.iter().zip(&self.inputs).zip(self.input_regions(chunk));
+        let inputs = inputs.map(|((input, piece), region)| {
+            piece.filled(&region, input.expression.dtype, call.borrows, reader)
+        });
+        let inputs = inputs.collect::<Result<_, _>>()?;
+        let block = checked_call(&self.node, call, &coordinates(&call.cuts, chunk), &region, inputs)?;
+        Ok(Chunk { block, region })
+    }
+
+    /// Returns what a box needs if it reads the array at `axes`. It has length 1 along axes on which no index depends.
+    pub(super) fn reading(&self, axes: &[Axis], reader: &[Range<usize>]) -> Reading {
+        let cuts = &self.call().cuts;
+        let around = read_region(axes, reader);
+        let numbers = chunk_numbers(cuts, &around);
+        if count(&numbers) > 1 && !is_box(axes) {
+            let reads = self.scattered(axes, reader);
+            // Joining is faster than gathering, but must neither make further chunks nor copy much more.
+            if reads.len() < count(&numbers) || count(&around) > (4 * count(reader)).max(DENSE) {
+                return Reading { reads, joined: None, size: count(reader) };
+            }
+        }
+        let mut reads = Vec::new();
+        let _ = each_tile::<()>(&numbers, &vec![1; numbers.len()], |tile| {
+            let chunk = number_of(cuts, tile.start.iter().copied());
+            let region = common(&region(cuts, chunk), &around);
+            if count(&region) > 0 {
+                reads.push(ChunkRead { chunk, region, picks: Vec::new() });
+            }
+            Ok(())
+        });
+        Reading { reads, size: count(&around), joined: Some(around) }
+    }
+
+    /// Returns the reads of only those chunks that have an element of the reading box.
+    fn scattered(&self, axes: &[Axis], reader: &[Range<usize>]) -> Vec<ChunkRead> {
+        let cuts = &self.call().cuts;
+        let coordinate = |cuts: &[usize], index: usize| cuts.partition_point(|cut| *cut <= index) - 1;
+        // For each axis of the reading box, its indices in groups, each of which reads one chunk.
+        let grouped = |(dim, range): (usize, &Range<usize>)| {
+            let mut groups: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
+            for k in range.clone() {
+                let along = axes.iter().zip(cuts).map(|(axis, cuts)| {
+                    if axis.dim() == Some(dim) { coordinate(cuts, axis.index(k)) } else { 0 }
+                });
+                groups.entry(number_of(cuts, along)).or_default().push(k);
+            }
+            groups.into_values().map(Arc::from).collect()
+        };
+        let groups: Vec<Vec<Arc<[usize]>>> = reader.iter().enumerate().map(grouped).collect();
+        let numbers: Region = groups.iter().map(|groups| 0..groups.len()).collect();
+        let mut reads = Vec::new();
+        let _ = each_tile::<()>(&numbers, &vec![1; numbers.len()], |tile| {
+            let picks: Vec<_> =
+                groups.iter().zip(&tile.start).map(|(all, at)| Arc::clone(&all[*at])).collect();
+            // A fixed axis has the same index for any element, so one is enough.
+            let indices =
+                |axis: &Axis| span(axis.dim().map_or(&[0][..], |dim| &picks[dim]), |k| axis.index(k));
+            let region: Region = axes.iter().map(indices).collect();
+            let chunk =
+                number_of(cuts, cuts.iter().zip(&region).map(|(cuts, range)| coordinate(cuts, range.start)));
+            reads.push(ChunkRead { chunk, region, picks });
+            Ok(())
+        });
+        reads
+    }
+
+    /// Returns the elements that a box reads at `axes`. It lies in a pass of this shape.
+    pub(super) fn read(
+        self: &Arc<Self>,
+        axes: &[Axis],
+        region: &[Range<usize>],
+        shape: &[usize],
+        reader: ChunkReader<'_>,
+    ) -> Result<SiteResult, ComputeError> {
+        let Reading { reads, joined, .. } = self.reading(axes, region);
+        // A single chunk is used where it lies, without a copy.
+        if let [read] = &reads[..] {
+            let chunk = reader.read(self, read)?;
+            return Ok(SiteResult::new(chunk.block, axes, &chunk.region, shape));
+        }
+        let target = joined.as_deref().unwrap_or(region);
+        let (block, buffer) = new_block(target, self.node.dtype)?;
+        reader.read_all(self, &reads, |read, chunk| {
+            if joined.is_some() {
+                copy_box(&read.region, &chunk.block, &chunk.region, &buffer, target);
+            } else {
+                // SAFETY: the buffer was made for the reading box, and only this thread has it.
+                unsafe { gather(read, chunk, axes, region, buffer.start()) }
+            }
+        })?;
+        Ok(match joined {
+            Some(joined) => SiteResult::new(block, axes, &joined, shape),
+            None => SiteResult::of_box(block, axes, region, shape),
+        })
+    }
+}
+
+/// Copies the elements that a read picks from a chunk to their places in the reading box.
+///
+/// # Safety
+/// `target` has room for the reading box, in C order.
+unsafe fn gather(read: &ChunkRead, chunk: &Chunk, axes: &[Axis], reader: &[Range<usize>], target: *mut u8) {
+    let Block { memory, dtype, .. } = &chunk.block;
+    assert_eq!(common(&read.region, &chunk.region), read.region, "a chunk lacks elements that are read");
+    let mut base = 0;
+    let from = || axes.iter().zip(&chunk.region).zip(&memory.strides);
+    for ((axis, range), stride) in from().filter(|((axis, _), _)| axis.dim().is_none()) {
+        base += (axis.index(0) - range.start) as isize * stride;
+    }
+    let outer = strides(&reader.iter().map(Range::len).collect::<Vec<_>>(), dtype.size());
+    let offsets = read.picks.iter().enumerate().map(|(dim, picks)| {
+        let along = || from().filter(move |((axis, _), _)| axis.dim() == Some(dim));
+        let read =
+            |k| along().map(|((axis, range), stride)| (axis.index(k) - range.start) as isize * stride).sum();
+        picks.iter().map(|k| [read(*k), (k - reader[dim].start) as isize * outer[dim]]).collect()
+    });
+    let mut offsets: Vec<Vec<[isize; 2]>> = offsets.collect();
+    // Last axes that are contiguous on both sides are copied as one long element.
+    let mut size = dtype.size();
+    let is_contiguous = |offsets: &[[isize; 2]], size: isize| {
+        offsets.iter().zip(0..).all(|(offset, k)| *offset == offsets[0].map(|first| first + k * size))
+    };
+    let mut target = target;
+    while let Some(last) = offsets.pop_if(|last| is_contiguous(last, size as isize)) {
+        (base, target) = (base + last[0][0], target.wrapping_offset(last[0][1]));
+        size *= last.len();
+    }
+    // SAFETY: the chunk has all elements that are read, and the caller promises room for them.
+    unsafe { scatter(memory.start.wrapping_offset(base), target, &offsets, size) }
+}
+
+/// Copies elements one by one. `offsets` has for each axis of the target where its elements are read and written.
+///
+/// # Safety
+/// All elements can be read below `from`, and written below `to`.
+unsafe fn scatter(from: *const u8, to: *mut u8, offsets: &[Vec<[isize; 2]>], size: usize) {
+    // SAFETY: as the caller promises.
+    unsafe {
+        let Some((first, rest)) = offsets.split_first() else {
+            return std::ptr::copy_nonoverlapping(from, to, size);
+        };
+        for [read, written] in first {
+            scatter(from.wrapping_offset(*read), to.wrapping_offset(*written), rest, size);
+        }
+    }
+}
+
+/// Whether a box that reads an array at `axes` reads a whole box of it.
+fn is_box(axes: &[Axis]) -> bool {
+    axes.iter().enumerate().all(|(at, axis)| match axis {
+        Axis::Fixed(_) => true,
+        Axis::Along { step, .. } => {
+            step.abs() <= 1 && axes[..at].iter().all(|other| other.dim() != axis.dim())
+        }
+        Axis::Table { .. } => false,
+    })
+}
+
+/// Returns the number of a chunk in C order.
+fn number_of(cuts: &[Vec<usize>], coordinates: impl Iterator<Item = usize>) -> usize {
+    cuts.iter().zip(coordinates).fold(0, |number, (cuts, at)| number * (cuts.len() - 1) + at)
+}
+
+/// Returns for each axis the coordinates of the chunks that a box meets.
+fn chunk_numbers(cuts: &[Vec<usize>], region: &[Range<usize>]) -> Region {
+    let numbers = |(cuts, range): (&Vec<usize>, &Range<usize>)| {
+        let first = cuts.partition_point(|cut| *cut <= range.start).saturating_sub(1);
+        first..cuts.partition_point(|cut| *cut < range.end)
+    };
+    cuts.iter().zip(region).map(numbers).collect()
+}
+
+/// Returns the box that the blocks with these coordinates cover.
+pub(super) fn area(cuts: &[Vec<usize>], coordinates: &[Range<usize>]) -> Region {
+    cuts.iter().zip(coordinates).map(|(cuts, range)| cuts[range.start]..cuts[range.end]).collect()
+}
+
+/// Returns the box of an input that the block with these coordinates needs, which covers `part` of the result.
+pub(super) fn input_region(
+    spans: &[AxisSpan],
+    shape: &[usize],
+    coordinates: &[usize],
+    part: &[Range<usize>],
+) -> Region {
+    let one = |(span, length): (&AxisSpan, &usize)| match span {
+        AxisSpan::All => 0..*length,
+        AxisSpan::Same(dim) => part[*dim].clone(),
+        AxisSpan::Ranges(dim, ranges) => ranges[coordinates[*dim]].clone(),
+    };
+    spans.iter().zip(shape).map(one).collect()
+}
+
+/// Returns the range from the least to the greatest `index` of some values.
+fn span(values: &[usize], index: impl Fn(usize) -> usize) -> Range<usize> {
+    let indices = values.iter().map(|value| index(*value));
+    indices
+        .map(|index| index..index + 1)
+        .reduce(|a, b| a.start.min(b.start)..a.end.max(b.end))
+        .unwrap_or(0..0)
+}
+
+/// Returns the box of an array around the elements that `region`, which is not empty, reads at `axes`.
+pub(super) fn read_region(axes: &[Axis], region: &[Range<usize>]) -> Region {
+    let one = |axis: &Axis| match axis {
+        Axis::Fixed(at) => *at..*at + 1,
+        Axis::Along { dim, .. } => span(&[region[*dim].start, region[*dim].end - 1], |k| axis.index(k)),
+        Axis::Table { dim, at } => span(&at[region[*dim].clone()], |index| index),
+    };
+    axes.iter().map(one).collect()
+}

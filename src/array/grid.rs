@@ -1,0 +1,152 @@
+//! The grid of an expression: where the chunks that it reads begin and end. Tasks and the engine's own blocks follow it, so that
+//! most of them read one chunk of each source, where it lies.
+
+#![forbid(unsafe_code)]
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::boxes::box_count;
+use super::expression::{Axis, Expression, ExpressionNode, Op};
+use super::program::FinishedResults;
+use super::run::{ComputeObserver, NoObserver};
+use super::workers::with_deep_stack;
+
+/// For each axis the start of each piece, and the end of the last one.
+pub(super) type Cuts = Vec<Vec<usize>>;
+
+/// Pieces with fewer elements than this cost more than they save.
+const SMALL: usize = 1 << 14;
+
+/// The grids of expressions, as far as they are known.
+#[derive(Default)]
+pub(super) struct Grids(BTreeMap<*const ExpressionNode, Option<Arc<Cuts>>>);
+
+impl Grids {
+    /// Returns the grid of expressions of one shape, or `None` if they read no chunks.
+    pub(super) fn of<'a>(
+        &mut self,
+        nodes: impl IntoIterator<Item = &'a Expression>,
+        done: &FinishedResults,
+    ) -> Option<Arc<Cuts>> {
+        nodes.into_iter().filter_map(|node| self.one(node, done)).reduce(|first, other| merged(first, &other))
+    }
+
+    fn one(&mut self, node: &Expression, done: &FinishedResults) -> Option<Arc<Cuts>> {
+        if done.contains_key(&Arc::as_ptr(node)) || node.size() == 0 {
+            return None;
+        }
+        if let Some(known) = self.0.get(&Arc::as_ptr(node)) {
+            return known.clone();
+        }
+        let grid = match &node.op {
+            Op::Call(call) if call.has_chunks() => Some(sorted(call.cuts.clone())),
+            Op::Call(call) if call.is_whole() => None,
+            Op::Call(_) | Op::Map { .. } => self.of(node.op.inputs(), done),
+            Op::View { input, axes } => self.one(input, done).map(|cuts| viewed(&cuts, axes, &node.shape)),
+            Op::Assemble(parts) => {
+                let mut all = None;
+                for part in parts {
+                    let Some(inner) = self.one(&part.expression, done) else { continue };
+                    let all = all.get_or_insert_with(|| ends(&node.shape));
+                    for ((all, inner), origin) in all.iter_mut().zip(&*inner).zip(&part.origin) {
+                        all.extend(inner.iter().map(|cut| cut + origin));
+                    }
+                }
+                all.map(sorted)
+            }
+            _ => None,
+        };
+        self.0.insert(Arc::as_ptr(node), grid.clone());
+        grid
+    }
+}
+
+/// Returns the grid of an expression, or `None` if it reads no chunks.
+pub fn grid(node: &Expression) -> Option<Cuts> {
+    let find = |_: &dyn ComputeObserver| {
+        Ok(Grids::default().of([node], &FinishedResults::new()).map(Arc::unwrap_or_clone))
+    };
+    with_deep_stack(node.depth, &NoObserver, find).ok().flatten()
+}
+
+/// Returns the cuts of an array in one piece.
+pub(super) fn ends(shape: &[usize]) -> Cuts {
+    shape.iter().map(|length| vec![0, *length]).collect()
+}
+
+fn sorted(mut cuts: Cuts) -> Arc<Cuts> {
+    for cuts in &mut cuts {
+        cuts.sort_unstable();
+        cuts.dedup();
+    }
+    Arc::new(cuts)
+}
+
+/// Adds the cuts of another grid, except where that would leave slivers, as a view that is shifted by one element does.
+fn merged(first: Arc<Cuts>, other: &Arc<Cuts>) -> Arc<Cuts> {
+    if first == *other {
+        return first;
+    }
+    let mut all = Cuts::clone(&first);
+    for ((all, first), other) in all.iter_mut().zip(&*first).zip(&**other) {
+        for around in other.windows(3) {
+            let (cut, shorter) = (around[1], (around[1] - around[0]).min(around[2] - around[1]));
+            let next = first.partition_point(|known| *known < cut);
+            if (first[next] - cut).min(cut - first[next - 1]) >= shorter.div_ceil(4) {
+                all.push(cut);
+            }
+        }
+    }
+    let all = sorted(all);
+    // Rows and columns would cross in single elements.
+    let size: usize = first.iter().map(|cuts| cuts[cuts.len() - 1]).product();
+    let most = (size / SMALL).max(box_count(&first).saturating_add(box_count(other)));
+    if box_count(&all) > most { first } else { all }
+}
+
+/// Returns the grid of a view of this shape.
+fn viewed(cuts: &Cuts, axes: &[Axis], shape: &[usize]) -> Arc<Cuts> {
+    let mut all = ends(shape);
+    for (axis, cuts) in axes.iter().zip(cuts) {
+        match axis {
+            Axis::Fixed(_) | Axis::Along { step: 0, .. } => {}
+            Axis::Along { dim, start, step } => {
+                // The number of the view's elements that lie before a cut, or for a negative step behind it.
+                let before = |cut: &usize| {
+                    let far = if *step > 0 { *cut as isize - start } else { start - *cut as isize + 1 };
+                    usize::try_from(far).ok().map(|far| far.div_ceil(step.unsigned_abs()))
+                };
+                all[*dim].extend(cuts.iter().filter_map(before).filter(|cut| *cut < shape[*dim]));
+            }
+            Axis::Table { dim, at } => {
+                let chunk = |k: usize| cuts.partition_point(|cut| *cut <= at[k]);
+                let changes: Vec<usize> = (1..at.len()).filter(|k| chunk(*k) != chunk(k - 1)).collect();
+                // Shuffled indices change their chunk all the time, and are gathered instead.
+                if changes.len() <= (shape.iter().product::<usize>() / SMALL).max(2 * cuts.len()) {
+                    all[*dim].extend(changes);
+                }
+            }
+        }
+    }
+    sorted(all)
+}
+
+/// Divides pieces with more than about `most` elements, along their first axes.
+pub(super) fn refined(mut cuts: Cuts, most: usize) -> Cuts {
+    let longest = |cuts: &Vec<usize>| cuts.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(0);
+    for axis in 0..cuts.len() {
+        let row: usize = cuts[axis + 1..].iter().map(longest).product();
+        let length = (most / row.max(1)).max(1);
+        let pieces = cuts[axis].windows(2).flat_map(|pair| {
+            let (start, all) = (pair[0], pair[1] - pair[0]);
+            let count = all.div_ceil(length).max(1);
+            (1..=count).map(move |piece| start + piece * all / count)
+        });
+        cuts[axis] = std::iter::once(0).chain(pieces).collect();
+        if row <= most {
+            break;
+        }
+    }
+    cuts
+}

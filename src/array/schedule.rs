@@ -1,0 +1,232 @@
+//! The schedule of a computation that reads chunks: it is rehearsed without any data, which tells how often each chunk is read.
+//!
+//! Passes that do not depend on each other run as one batch, such as the mean of each month. Their tasks are interleaved so
+//! that the readers of a chunk follow each other, and it need not wait.
+
+#![forbid(unsafe_code)]
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt::Write as _;
+use std::ops::Range;
+
+use super::boxes::{box_count, count, region};
+use super::cache::{ChunkId, Demand};
+use super::chunks::{ChunkRead, ChunkedArray};
+use super::program::ProgramPiece;
+use super::run::{ByteCount, Pass};
+
+/// How a batch of passes runs.
+#[derive(Default)]
+pub(super) struct BatchOrder {
+    /// The number of a pass and of its task. The tasks of each pass keep their order.
+    pub(super) tasks: Vec<(usize, usize)>,
+    /// The chunks that the batch makes, by rank.
+    pub(super) chunks: VecDeque<ChunkId>,
+    /// The greatest memory that the functions of one task need.
+    pub(super) task_bytes: usize,
+    /// Whether a source is far away, so that more threads than CPUs are useful.
+    pub(super) is_remote: bool,
+}
+
+/// The figures of all arrays with one name, for `explain`.
+#[derive(Default)]
+struct Tally {
+    chunks: usize,
+    bytes: usize,
+    /// The chunks that a later batch reads again, and their bytes.
+    waiting: BTreeMap<ChunkId, usize>,
+}
+
+#[derive(Default)]
+pub(super) struct Schedule {
+    pub(super) demands: BTreeMap<ChunkId, Demand>,
+    pub(super) batches: VecDeque<BatchOrder>,
+    /// The rank of the present batch's first chunk.
+    first_rank: usize,
+    /// By whether the array is a source, and its name.
+    tallies: Option<BTreeMap<(bool, String), Tally>>,
+}
+
+impl Schedule {
+    /// Returns a schedule that can be described afterwards.
+    pub(super) fn for_explaining() -> Self {
+        Self { tallies: Some(BTreeMap::new()), ..Self::default() }
+    }
+
+    /// Orders the tasks of a batch, and counts their reads.
+    pub(super) fn rehearse(&mut self, passes: &[Pass]) -> &BatchOrder {
+        self.first_rank = self.demands.len();
+        let mut order = BatchOrder::default();
+        let mut heads = Heads::default();
+        let mut next = vec![0; passes.len()];
+        let offer = |schedule: &Self, heads: &mut Heads, number: usize, task: usize| {
+            let pass = &passes[number];
+            if task < box_count(&pass.cuts) {
+                let mut needed = BTreeSet::new();
+                if passes.len() > 1 {
+                    schedule.footprint(&pass.piece, &region(&pass.cuts, task), &mut needed);
+                }
+                heads.add(number, &needed, |id| schedule.demands.contains_key(id));
+            }
+        };
+        (0..passes.len()).for_each(|number| offer(self, &mut heads, number, 0));
+        while let Some(number) = heads.take_best() {
+            let (pass, task, made) = (&passes[number], next[number], order.chunks.len());
+            let bytes = self.visit(&pass.piece, &region(&pass.cuts, task), &mut order);
+            order.task_bytes = order.task_bytes.max(bytes);
+            order.tasks.push((number, task));
+            order.chunks.range(made..).for_each(|id| heads.made(id));
+            next[number] += 1;
+            offer(self, &mut heads, number, task + 1);
+        }
+        self.batches.push_back(order);
+        &self.batches[self.batches.len() - 1]
+    }
+
+    /// Collects the chunks that a box needs, and the inputs of those that have not been made.
+    fn footprint(&self, piece: &ProgramPiece, region: &[Range<usize>], needed: &mut BTreeSet<ChunkId>) {
+        for (_, site, region) in piece.sites.meeting(region) {
+            let Some((array, reading)) = site.reading(&region) else { continue };
+            for read in reading.reads {
+                let id = array.id(read.chunk);
+                if needed.insert(id) && !self.demands.contains_key(&id) {
+                    for (input, region) in array.inputs.iter().zip(array.input_regions(read.chunk)) {
+                        self.footprint(input, &region, needed);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Counts the reads of a box, as [`super::site::Sites::call`] will make them. Returns the greatest memory that it needs: a
+    /// result stays until its last reader has returned, and inputs only during their call.
+    fn visit(&mut self, piece: &ProgramPiece, region: &[Range<usize>], order: &mut BatchOrder) -> usize {
+        let mut results = BTreeMap::new();
+        let (mut held, mut most) = (0, 0);
+        for (number, site, region) in piece.sites.meeting(region) {
+            let [result, inputs] = match site.reading(&region) {
+                None => site.elementwise_bytes(&region),
+                Some((array, reading)) => {
+                    let needs = reading.reads.iter().map(|read| self.count_read(array, read, order));
+                    let [chunk, inputs] = needs.fold([0, 0], |a, b| [a[0].max(b[0]), a[1].max(b[1])]);
+                    let joined = reading.size * array.node.dtype.size();
+                    if reading.reads.len() == 1 { [chunk, inputs] } else { [joined, chunk + inputs] }
+                }
+            };
+            most = most.max(held + result + inputs);
+            held += result;
+            results.insert(number, result);
+            held -= site.finished.iter().filter_map(|finished| results.remove(finished)).sum::<usize>();
+        }
+        most
+    }
+
+    /// Counts a read. Returns the memory for the chunk, and for the inputs from which this read makes it.
+    fn count_read(&mut self, array: &ChunkedArray, read: &ChunkRead, order: &mut BatchOrder) -> [usize; 2] {
+        let (id, call) = (array.id(read.chunk), array.call());
+        let elements =
+            if call.is_source() { count(&read.region) } else { count(&region(&call.cuts, read.chunk)) };
+        let bytes = elements * array.node.dtype.size();
+        let tally =
+            self.tallies.as_mut().map(|all| all.entry((call.is_source(), call.function.name().into())));
+        let tally = tally.map(Entry::or_default);
+        if let Some(demand) = self.demands.get_mut(&id) {
+            demand.reads += 1;
+            let before = count(&demand.region);
+            for (all, range) in demand.region.iter_mut().zip(&read.region) {
+                *all = all.start.min(range.start)..all.end.max(range.end);
+            }
+            if let Some(tally) = tally {
+                let size = array.node.dtype.size();
+                tally.bytes += if call.is_source() { (count(&demand.region) - before) * size } else { 0 };
+                if demand.rank < self.first_rank {
+                    tally.waiting.insert(id, bytes.max(count(&demand.region) * size));
+                }
+            }
+            return [bytes, 0];
+        }
+        if let Some(tally) = tally {
+            (tally.chunks, tally.bytes) = (tally.chunks + 1, tally.bytes + bytes);
+        }
+        // The inputs are computed one after the other, and the block takes its memory after the last one.
+        let (mut inputs, mut most) = (0, 0);
+        for ((piece, input), region) in
+            array.inputs.iter().zip(&call.inputs).zip(array.input_regions(read.chunk))
+        {
+            inputs += count(&region) * input.expression.dtype.size();
+            most = most.max(inputs + self.visit(piece, &region, order));
+        }
+        let inputs = inputs.max(most.saturating_sub(bytes));
+        self.demands.insert(id, Demand { reads: 1, region: read.region.clone(), rank: self.demands.len() });
+        order.chunks.push_back(id);
+        order.is_remote |= call.function.is_remote();
+        [bytes, inputs]
+    }
+
+    /// Describes how many chunks of each source are fetched, and how many blocks of each function are computed.
+    pub(super) fn describe(&self, text: &mut String) {
+        for ((is_source, name), Tally { chunks, bytes, waiting }) in self.tallies.iter().flatten().rev() {
+            let (verb, noun) = if *is_source { ("fetches", "chunk") } else { ("computes", "block") };
+            let plural = if *chunks == 1 { "" } else { "s" };
+            let _ = write!(text, "{name}: {verb} {chunks} {noun}{plural} ({}), each once", ByteCount(*bytes));
+            if !waiting.is_empty() {
+                let bytes = ByteCount(waiting.values().sum());
+                let _ = write!(text, "; keeps {} for a later pass ({bytes})", waiting.len());
+            }
+            text.push('\n');
+        }
+    }
+}
+
+/// How well the next task of a pass fits; less is better.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Fit {
+    /// The number of chunks that it still has to make; the greatest number if it uses none that has been made.
+    missing: usize,
+    /// When it became the next one: equals take turns.
+    since: usize,
+    pass: usize,
+}
+
+/// The next task of each pass.
+#[derive(Default)]
+struct Heads {
+    queue: BTreeSet<Fit>,
+    /// For each pass in the queue its entry there, and the true number of missing chunks.
+    fits: BTreeMap<usize, (Fit, usize)>,
+    /// For each chunk that has not been made, the passes whose next task needs it.
+    waiting: BTreeMap<ChunkId, Vec<usize>>,
+    clock: usize,
+}
+
+impl Heads {
+    fn add(&mut self, pass: usize, needed: &BTreeSet<ChunkId>, is_made: impl Fn(&ChunkId) -> bool) {
+        let mut missing = 0;
+        for id in needed.iter().filter(|id| !is_made(id)) {
+            self.waiting.entry(*id).or_default().push(pass);
+            missing += 1;
+        }
+        self.clock += 1;
+        let is_apart = missing > 0 && missing == needed.len();
+        let fit = Fit { missing: if is_apart { usize::MAX } else { missing }, since: self.clock, pass };
+        self.queue.insert(fit);
+        self.fits.insert(pass, (fit, missing));
+    }
+
+    fn take_best(&mut self) -> Option<usize> {
+        let pass = self.queue.pop_first()?.pass;
+        self.fits.remove(&pass);
+        Some(pass)
+    }
+
+    fn made(&mut self, id: &ChunkId) {
+        for pass in self.waiting.remove(id).unwrap_or_default() {
+            let Some((fit, missing)) = self.fits.get_mut(&pass) else { continue };
+            self.queue.remove(fit);
+            *missing -= 1;
+            fit.missing = *missing;
+            self.queue.insert(*fit);
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! Temporary files for arrays and chunks that do not fit into memory. They have no name, and disappear with the process.
+
+#![forbid(unsafe_code)]
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::{env, io};
+
+use super::dtype::DType;
+use super::expression::Block;
+use super::memory::{Buffer, ElementMemory, with_bytes};
+use super::run::{ByteCount, ComputeError};
+
+/// Returns the directory for large temporary files. In many systems `/tmp` is memory, and `/var/tmp` is not.
+pub(super) fn spill_directory() -> PathBuf {
+    env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from)
+}
+
+/// Allocates a buffer in a file of its own. The system takes its pages whenever it needs them for something else.
+pub(super) fn buffer_in_file(bytes: usize) -> io::Result<Buffer> {
+    let file = tempfile::tempfile_in(spill_directory())?;
+    // `mmap` refuses a length of zero.
+    let bytes = bytes.max(64);
+    reserve(&file, bytes)?;
+    // The mapping keeps the file alive after its descriptor is closed.
+    Buffer::map(&file, 0, bytes, None)
+}
+
+/// Reserves space for a file. Without that, a full disk would end the process when it writes to the mapping.
+fn reserve(file: &File, bytes: usize) -> io::Result<()> {
+    match rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, bytes as u64) {
+        Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::INVAL) => {}
+        outcome => return Ok(outcome?),
+    }
+    // Where space cannot be reserved by a call, writing zeros reserves it.
+    let zeros = vec![0; 1 << 20];
+    for offset in (0..bytes).step_by(zeros.len()) {
+        file.write_all_at(&zeros[..zeros.len().min(bytes - offset)], offset as u64)?;
+    }
+    Ok(())
+}
+
+/// The file in which chunks wait. It is created with the first one.
+#[derive(Default)]
+pub(super) struct SpillFile {
+    file: Mutex<Option<Arc<File>>>,
+    end: AtomicU64,
+}
+
+impl SpillFile {
+    fn file(&self) -> io::Result<Arc<File>> {
+        match &mut *self.file.lock().unwrap_or_else(PoisonError::into_inner) {
+            Some(file) => Ok(Arc::clone(file)),
+            none => Ok(Arc::clone(none.insert(Arc::new(tempfile::tempfile_in(spill_directory())?)))),
+        }
+    }
+
+    /// Whether the disk has more space left than the file takes.
+    pub(super) fn has_plenty(&self) -> bool {
+        use std::os::unix::fs::MetadataExt;
+        let Ok(file) = self.file() else { return false };
+        let (Ok(disk), Ok(own)) = (rustix::fs::fstatvfs(&file), file.metadata()) else { return false };
+        disk.f_bavail.saturating_mul(disk.f_frsize) > own.blocks() * 512
+    }
+
+    pub(super) fn write(&self, block: &Block) -> io::Result<SpilledBlock> {
+        let file = self.file()?;
+        with_bytes(block, |bytes| {
+            // A mapping begins at a page.
+            let length = bytes.len().max(1).next_multiple_of(rustix::param::page_size());
+            let offset = self.end.fetch_add(length as u64, Ordering::Relaxed);
+            let spilled =
+                SpilledBlock { file, offset, length, shape: block.shape.clone(), dtype: block.dtype };
+            spilled.file.write_all_at(bytes, offset).map(|()| spilled)
+        })?
+    }
+}
+
+/// A block in the spill file.
+pub(super) struct SpilledBlock {
+    file: Arc<File>,
+    offset: u64,
+    length: usize,
+    shape: Vec<usize>,
+    dtype: DType,
+}
+
+impl SpilledBlock {
+    /// Maps the block into memory, so that a reader of a thin slice loads only its pages.
+    pub(super) fn map(self: Arc<Self>) -> Result<Block, ComputeError> {
+        let failed =
+            |error| ComputeError::no_file("a chunk of an earlier step", ByteCount(self.length), error);
+        let buffer =
+            Buffer::map(&self.file, self.offset, self.length, Some(Arc::clone(&self))).map_err(failed)?;
+        let memory = ElementMemory::dense(Arc::new(buffer), &self.shape, self.dtype);
+        Ok(Block { memory, shape: self.shape.clone(), dtype: self.dtype })
+    }
+}
+
+#[cfg(target_os = "linux")]
+impl Drop for SpilledBlock {
+    fn drop(&mut self) {
+        use rustix::fs::{FallocateFlags, fallocate};
+        // Where that fails, the space is freed with the file.
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        let _ = fallocate(&self.file, flags, self.offset, self.length as u64);
+    }
+}
