@@ -13,7 +13,7 @@ use coterie::cluster::replica::{
     self, LogCommand, Machine, ReplicaEvent, SessionStamp, SnapshotStore, StateMachine as _,
 };
 use coterie::cluster::store::{self, ComparedValue, KeyRange, Put, PutLease, Store, StoreOperation};
-use fuzz::{Edit, bounded, spoil};
+use fuzz::{Edit, bounded, corrupt};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -97,7 +97,7 @@ fn a_snapshot_of_a_store() {
         let mut store = Store::new(store::StoreLimits::default());
         let mut ticket = run(&mut store, 0, &input.before);
         let mut bytes = store.snapshot();
-        spoil(&mut bytes, &input.edits);
+        corrupt(&mut bytes, &input.edits);
         let bytes = Bytes::from(bytes);
         let before = store.snapshot();
         // The store keeps its old state until the new one has proved valid, so there must be room for both.
@@ -137,7 +137,7 @@ fn a_snapshot_of_a_member() {
         machine.hear(ReplicaEvent::Raft(raft::RaftEvent::MakeSnapshot));
         let id = SnapshotId { last: machine.applied(), by: NodeId(1) };
         let mut bytes = machine.snapshots().read(id, 0, u64::MAX).expect("it was made").to_vec();
-        spoil(&mut bytes, &input.edits);
+        corrupt(&mut bytes, &input.edits);
         if input.summed {
             sum(&mut bytes);
         }
@@ -164,10 +164,10 @@ fn open(snapshots: SnapshotStore) -> Machine<Store> {
 fn apply(machine: &mut Machine<Store>, deeds: &[Deed]) {
     let first = machine.applied().index + 1;
     let mut commands = vec![encoded(LogCommand::Open)];
-    for (place, deed) in deeds.iter().enumerate() {
+    for (position, deed) in deeds.iter().enumerate() {
         let command = deed.command().to_bytes();
-        let stamp = SessionStamp { session: first, sequence: place as u64 + 1, answered_below: 1 };
-        commands.push(encoded(if place % 3 == 0 {
+        let stamp = SessionStamp { session: first, sequence: position as u64 + 1, answered_below: 1 };
+        commands.push(encoded(if position % 3 == 0 {
             LogCommand::Plain(&command)
         } else {
             LogCommand::Stamped(stamp, &command)
@@ -201,7 +201,7 @@ fn a_store_that_is_asked_anything() {
             let mut ticket = run(&mut store, 0, deeds);
             for edits in [first, second] {
                 let mut bytes = fuzz::all()[usize::from(*which) % fuzz::all().len()].to_vec();
-                spoil(&mut bytes, edits);
+                corrupt(&mut bytes, edits);
                 let bytes = Bytes::from(bytes);
                 ticket += 1;
                 let _ = store.execute(ticket, &bytes);

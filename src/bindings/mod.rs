@@ -52,13 +52,13 @@ mod _coterie {
     #[pymodule_export]
     use super::cluster::member::{
         MemberCore, StoppedMember, accept_loss, compare_backups, make_authority, make_certificate,
-        named_secret, restore,
+        named_secret, read_certificates, restore,
     };
     #[cfg(any(target_os = "linux", target_os = "macos"))]
     #[pymodule_export]
     use super::pool::{
-        PoolCore, PoolDesk, PoolFunction, PoolJob, PoolListener, PoolMap, pool_await_end, pool_follow,
-        pool_hold, pool_pin, pool_resume,
+        PoolCore, PoolFunction, PoolJob, PoolListener, PoolMap, PoolWorkerChannel, pool_await_end,
+        pool_follow, pool_hold, pool_pin, pool_resume,
     };
     #[pymodule_export]
     use super::routing::balance::{PyBalancer, PyLease};

@@ -14,7 +14,7 @@ const LEVELS: &[&[&str]] = &[
 
 /// The modules that consist of rooms, with these.
 const GROUPS: &[(&str, &str)] = &[
-    ("base", "id time random quorum declaration descriptors line protocol wire wal executor"),
+    ("base", "id time random quorum declaration descriptors system line protocol wire wal executor"),
     ("cluster", "raft state lease replica store net node client"),
     ("textbook", "paxos commit gossip election replication ledger"),
     ("verification", "check sim"),
@@ -30,6 +30,7 @@ const MAY_IMPORT: &[(&str, &str)] = &[
     ("quorum", "id"),
     ("declaration", ""),
     ("descriptors", ""),
+    ("system", "time"),
     ("line", "id time"),
     ("protocol", "id time random"),
     ("wire", "id"),
@@ -51,12 +52,12 @@ const MAY_IMPORT: &[(&str, &str)] = &[
     // The standard worlds pass plain values to `check`, so only they need to know replicas.
     ("sim/standard", "protocol check wire wal id time random raft replica store"),
     ("sim/standard/fingerprint", "raft replica paxos commit election gossip replication ledger"),
-    ("net", "descriptors wire id time random"),
-    ("node", "executor protocol raft replica store wal net wire id time random"),
-    ("client", "net wire store replica id time random"),
-    ("client/local", "node net store replica id time"),
+    ("net", "system descriptors wire id time random"),
+    ("node", "system executor protocol raft replica store wal net wire id time random"),
+    ("client", "system net wire store replica id time random"),
+    ("client/local", "system node net store replica id time"),
     // The in-memory member (`memory:`) drives a replica of its own.
-    ("client/memory", "executor protocol raft store replica id time random"),
+    ("client/memory", "system executor protocol raft store replica id time random"),
     ("ring", "id time random"),
     ("balance", "ring id time random"),
     ("proxy", "balance descriptors"),
@@ -66,12 +67,12 @@ const MAY_IMPORT: &[(&str, &str)] = &[
     (
         "bindings",
         "id time random quorum protocol wire wal raft paxos commit gossip election replication ledger store replica \
-         check sim descriptors executor net node client ring balance proxy pool array bag",
+         check sim descriptors system executor net node client ring balance proxy pool array bag",
     ),
 ];
 
 /// The rooms that may read a clock, open files and sockets, and start threads.
-const IMPURE: &[&str] = &["net", "node", "client", "proxy", "pool", "array", "bindings"];
+const IMPURE: &[&str] = &["system", "net", "node", "client", "proxy", "pool", "array", "bindings"];
 
 /// The start of the names of files in these rooms that may not.
 const PURE_PART: &str = "pool/scheduler";
@@ -150,15 +151,15 @@ const BY_SYSTEM: &[&str] = &["pool/system/darwin.rs", "pool/system/linux.rs", "p
 #[test]
 fn types_that_other_modules_see_have_different_names() {
     let sources = sources();
-    let mut places = BTreeMap::<&str, Vec<&str>>::new();
+    let mut files = BTreeMap::<&str, Vec<&str>>::new();
     for source in sources.iter().filter(|source| !BY_SYSTEM.contains(&source.name.as_str())) {
         for name in source.text.lines().filter_map(declared_type) {
-            places.entry(name).or_default().push(&source.name);
+            files.entry(name).or_default().push(&source.name);
         }
     }
-    let several: Vec<_> = places.iter().filter(|(_, places)| places.len() > 1).collect();
-    println!("{} types", places.len());
-    assert!(places.len() > 400, "only {} types: the guard looks in the wrong place", places.len());
+    let several: Vec<_> = files.iter().filter(|(_, files)| files.len() > 1).collect();
+    println!("{} types", files.len());
+    assert!(files.len() > 400, "only {} types: the guard looks in the wrong place", files.len());
     assert!(several.is_empty(), "who looks for such a name finds several types: {several:#?}");
 }
 
@@ -238,9 +239,9 @@ fn allowed(file: &str) -> Option<&'static str> {
     let file = in_group(file, "/").trim_end_matches(".rs");
     let room = file.split('/').next()?;
     let row = |wanted: &str| MAY_IMPORT.iter().find(|(name, _)| *name == wanted).map(|(_, rooms)| *rooms);
-    // A row with a slash is for a file, and also for the folder of the same name.
-    let mut places = file.match_indices('/').map(|(at, _)| &file[..at]).chain([file]).rev();
-    places.find_map(row).or_else(|| row(room))
+    // A row with a slash is for a file, and also for the directory of the same name.
+    let mut prefixes = file.match_indices('/').map(|(at, _)| &file[..at]).chain([file]).rev();
+    prefixes.find_map(row).or_else(|| row(room))
 }
 
 fn is_allowed(path: &str, allowed: &str) -> bool {
@@ -290,27 +291,27 @@ impl Source {
     fn paths(&self, root: &str) -> Vec<String> {
         let code = without_comments_and_strings(&self.text);
         let start = format!("{root}::");
-        let mut found = Vec::new();
+        let mut paths = Vec::new();
         for (at, _) in code.match_indices(&start) {
             let glued = code[..at].chars().next_back().is_some_and(|c| c.is_alphanumeric() || c == '_');
             if !glued {
-                expand(&code[at + start.len()..], "", &mut found);
+                expand(&code[at + start.len()..], "", &mut paths);
             }
         }
-        found.sort();
-        found.dedup();
-        found
+        paths.sort();
+        paths.dedup();
+        paths
     }
 }
 
 /// Reads a path, or a tree of paths, from the start of `text`. Returns the number of bytes read.
-fn expand(text: &str, prefix: &str, found: &mut Vec<String>) -> usize {
+fn expand(text: &str, prefix: &str, paths: &mut Vec<String>) -> usize {
     let skipped = text.len() - text.trim_start().len();
     let rest = &text[skipped..];
     if rest.starts_with('{') {
         let mut at = 1;
         while at < rest.len() && !rest[at..].starts_with('}') {
-            at += expand(&rest[at..], prefix, found);
+            at += expand(&rest[at..], prefix, paths);
             // Skip an `as Name`, a comma and blanks, up to the next path or the end.
             at += rest[at..].find([',', '}']).unwrap_or(rest.len() - at);
             at += usize::from(rest[at..].starts_with(','));
@@ -326,10 +327,10 @@ fn expand(text: &str, prefix: &str, found: &mut Vec<String>) -> usize {
         _ => format!("{prefix}::{word}"),
     };
     if rest[length..].starts_with("::") {
-        return skipped + length + 2 + expand(&rest[length + 2..], &path, found);
+        return skipped + length + 2 + expand(&rest[length + 2..], &path, paths);
     }
     if !path.is_empty() {
-        found.push(path);
+        paths.push(path);
     }
     skipped + length
 }
@@ -377,12 +378,12 @@ fn root() -> PathBuf {
 
 fn sources() -> Vec<Source> {
     let mut files = Vec::new();
-    let mut folders = vec![root()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder).expect("a folder below src") {
+    let mut directories = vec![root()];
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(&directory).expect("a folder below src") {
             let path = entry.expect("an entry below src").path();
             if path.is_dir() {
-                folders.push(path);
+                directories.push(path);
             } else if path.extension().is_some_and(|extension| extension == "rs") {
                 let name = path.strip_prefix(root()).expect("below src").to_string_lossy().replace('\\', "/");
                 files.push(Source { name, text: fs::read_to_string(&path).expect("UTF-8") });

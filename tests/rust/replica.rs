@@ -1,5 +1,6 @@
 //! Replicas in a small simulated world, whose network and disks the tests control.
 
+use crate::helpers::ms;
 use bytes::Bytes;
 use coterie::base::id::{NodeId, RequestId};
 use coterie::base::protocol::{Application, Effect, Outbox, PeerLink, Protocol};
@@ -14,7 +15,7 @@ use coterie::cluster::replica::{
     ReplicaMessage, ReplicaRequest, ReplicaSettings, ReplicaTimer, RequestToken, SessionId, SessionLimits,
     SessionStamp, SnapshotStore, StateMachine,
 };
-use coterie::cluster::store::Response;
+use coterie::cluster::store::MaybeAnswer;
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
@@ -25,10 +26,6 @@ const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
 const C: NodeId = NodeId(3);
 
-const fn ms(milliseconds: u64) -> Duration {
-    Duration::from_millis(milliseconds)
-}
-
 // ── The world ──────────────────────────────────────────────────────────────────────────────────────────────
 
 /// A text to which each command appends. It shows which commands were applied, in which order, and how often.
@@ -36,13 +33,13 @@ const fn ms(milliseconds: u64) -> Duration {
 struct Text(String);
 
 impl StateMachine for Text {
-    fn apply(&mut self, _: Index, command: &Bytes) -> Response {
+    fn apply(&mut self, _: Index, command: &Bytes) -> MaybeAnswer {
         self.0.push_str(&String::from_utf8_lossy(command));
-        Response::Now(Bytes::new())
+        MaybeAnswer::Now(Bytes::new())
     }
 
-    fn query(&mut self, _: RequestToken, _: &Bytes) -> Response {
-        Response::Now(self.0.clone().into())
+    fn query(&mut self, _: RequestToken, _: &Bytes) -> MaybeAnswer {
+        MaybeAnswer::Now(self.0.clone().into())
     }
 
     fn snapshot(&self) -> Vec<u8> {
@@ -260,7 +257,7 @@ impl World {
             Effect::Send(to, message) => self.send(id, to, &message),
             Effect::Persist(record) => self.queue(id, Queued::Record(record)),
             Effect::Checkpoint(record) => self.queue(id, Queued::Checkpoint(record)),
-            Effect::Promise(to, message) => self.queue(id, Queued::Promise(to, message)),
+            Effect::SendAfterSync(to, message) => self.queue(id, Queued::Promise(to, message)),
             Effect::Set(timer, at) => {
                 member.timers.insert(timer, at);
                 self.plan(at.max(self.now), id, Step::Alarm(timer));
@@ -967,7 +964,7 @@ fn braft_461_a_snapshot_is_kept_until_the_journal_has_forgotten_it() {
     let mut names = 0;
     for n in 0..200 {
         world.append(A, &format!("{n},"), None, ms(1_000));
-        // Whenever the power fails, the snapshot that the journal names must exist.
+        // Whenever the power fails, the snapshot that the write-ahead log names must exist.
         for _ in 0..50 {
             world.run(Duration::from_micros(100));
             let member = &world.members[&A];

@@ -2,7 +2,7 @@
 //!
 //! Each test drives a single member and compares its effects as text, in the notation of
 //! `src/cluster/raft/display.rs`: `→2 …` is sent at once, and `⇒2 …` once the disk has what was persisted before.
-//! Tests that need several members are in `tests/scripts`.
+//! Tests that need several members are in `tests/raft-scenarios`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -112,7 +112,7 @@ impl Member {
     fn note(&mut self, effect: Effect<Raft>) -> Option<String> {
         Some(match effect {
             Effect::Send(to, message) => format!("→{to} {message}"),
-            Effect::Promise(to, message) => format!("⇒{to} {message}"),
+            Effect::SendAfterSync(to, message) => format!("⇒{to} {message}"),
             Effect::Persist(record) => format!("Persist {record}"),
             Effect::Checkpoint(record) => record.to_string(),
             Effect::Answer(id, Ok(answer)) => format!("Answer r{id} {answer}"),
@@ -140,8 +140,8 @@ const fn at(term: Term, index: u64) -> Position {
 }
 
 fn entries(first: u64, terms: &[Term]) -> Entries {
-    let run = |(place, term): (usize, &Term)| {
-        let first = first + place as u64;
+    let run = |(offset, term): (usize, &Term)| {
+        let first = first + offset as u64;
         Arc::new(Run {
             term: *term,
             first,
@@ -509,7 +509,7 @@ mod safety {
         }));
         again.start(Instant::ZERO, Random::new(9), vec![membership, RaftRecord::HardState(hard)], &mut out);
         again.receive(Instant::ZERO, NodeId(3), request_vote(2, at(1, 1)), &mut out);
-        let granted = |effect: &Effect<Raft>| matches!(effect, Effect::Promise(..));
+        let granted = |effect: &Effect<Raft>| matches!(effect, Effect::SendAfterSync(..));
         assert!(!out.as_slice().iter().any(granted), "{out:?}");
     }
 
@@ -885,7 +885,7 @@ mod clients {
         assert!(leader.now - begun <= ELECTION * 2);
     }
 
-    /// A large message can take longer than any time-out. Meanwhile the network reports signs of life.
+    /// A large message can take longer than any timeout. Meanwhile the network reports signs of life.
     #[test]
     fn outlive_a_message_that_takes_long() {
         let mut leader = Member::leading(3, 2, &[1]);
@@ -963,7 +963,7 @@ mod pre_vote {
         assert_eq!(member.hears(3, yes)[0], "Persist HardState term=2 vote=1");
     }
 
-    /// §9.6: the answer to a pre-vote binds the voter to nothing: its term, vote and journal stay as they
+    /// §9.6: the answer to a pre-vote binds the voter to nothing: its term, vote and write-ahead log stay as they
     /// are.
     #[test]
     fn changes_nothing_at_the_voter() {

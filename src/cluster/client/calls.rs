@@ -3,13 +3,14 @@
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Duration;
 
 use super::leases::LeaseRenewer;
 use super::stamps::Stamps;
 use super::transport::{ConnectionObserver, MemberConnection, Transport};
 use super::{ClientFailure, WaitingCall, now};
+use crate::base::system::locked;
 use crate::base::time::Instant;
 use crate::base::wire::{Decode, Encode};
 use crate::cluster::replica::asks::{self, MemberRequest, MemberResult, ReplicaError};
@@ -55,7 +56,7 @@ pub(super) struct ClientInner {
 }
 
 /// The callback that receives the result of a command or query.
-pub(super) type OnReply<T> = Box<dyn FnOnce(Result<T, ClientFailure>) + Send>;
+pub(super) type OnAnswer<T> = Box<dyn FnOnce(Result<T, ClientFailure>) + Send>;
 
 #[derive(Default)]
 struct ClientSessions {
@@ -99,7 +100,7 @@ struct PendingCommand {
     /// Whether the outcome of an earlier attempt is unknown. The command may have been applied then, so that
     /// an error of a later attempt does not mean that it was not.
     uncertain: bool,
-    done: OnReply<store::StoreAnswer>,
+    done: OnAnswer<store::StoreAnswer>,
 }
 
 /// The maximum distance between a session's latest command and its oldest unanswered one. Beyond it, the
@@ -227,12 +228,6 @@ impl Drop for CloseOnDrop {
     }
 }
 
-/// Locks a mutex, even if it is poisoned: the panic was reported already, and the guarded data are consistent
-/// after each step.
-pub(super) fn locked<T>(lock: &Mutex<T>) -> MutexGuard<'_, T> {
-    lock.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl ClientInner {
     pub(super) fn is_closed(&self) -> bool {
         self.closed.load(Ordering::Acquire)
@@ -275,7 +270,7 @@ impl ClientInner {
         self: &Arc<Self>,
         command: &StoreCommand,
         deadline: Instant,
-        done: OnReply<store::StoreAnswer>,
+        done: OnAnswer<store::StoreAnswer>,
     ) {
         if self.is_closed() {
             done(Err(self.stopped()));
@@ -290,7 +285,7 @@ impl ClientInner {
         query: &StoreQuery,
         consistency: Consistency,
         deadline: Instant,
-        done: OnReply<store::StoreAnswer>,
+        done: OnAnswer<store::StoreAnswer>,
     ) {
         if self.is_closed() {
             done(Err(self.stopped()));
@@ -314,7 +309,7 @@ impl ClientInner {
         consistency: Consistency,
         deadline: Instant,
         refusals: u32,
-        done: OnReply<store::StoreAnswer>,
+        done: OnAnswer<store::StoreAnswer>,
     ) {
         let ask = MemberRequest::Query { query: query.clone(), consistency };
         let inner = Arc::clone(self);
@@ -649,15 +644,14 @@ impl ConnectionObserver for ClientInner {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::client::{MemberConnection, ReplyHandler};
+    use crate::cluster::client::{AnswerHandler, MemberConnection};
     use crate::cluster::store::Put;
-    use std::sync::mpsc;
 
     /// A member that answers commands with the given errors, in their order.
     struct ScriptedMember(Mutex<VecDeque<ReplicaError>>);
 
     impl Transport for ScriptedMember {
-        fn submit(&self, _timeout: Duration, ask: MemberRequest, respond: ReplyHandler) {
+        fn submit(&self, _timeout: Duration, ask: MemberRequest, respond: AnswerHandler) {
             respond(match ask {
                 MemberRequest::OpenSession => Ok(asks::MemberAnswer::Session(7)),
                 MemberRequest::Command { .. } => {
@@ -677,7 +671,7 @@ mod tests {
     fn put(answers: impl IntoIterator<Item = ReplicaError>) -> ClientFailure {
         let script = Arc::new(ScriptedMember(Mutex::new(answers.into_iter().collect())));
         let client = Client::new(script, ClientSettings::default());
-        let (sender, receiver) = mpsc::channel();
+        let (sender, receiver) = crossbeam_channel::unbounded();
         let put = StoreCommand::Put(Put::new(Bytes::from_static(b"x"), Bytes::new()));
         client.command(&put, Duration::from_secs(10), move |answer| drop(sender.send(answer)));
         receiver.recv_timeout(Duration::from_secs(10)).expect("an answer").expect_err("no result")
@@ -686,12 +680,12 @@ mod tests {
     /// A member that keeps its requests, so that the test can answer them later.
     #[derive(Default)]
     struct SlowMember {
-        openings: Mutex<VecDeque<ReplyHandler>>,
+        openings: Mutex<VecDeque<AnswerHandler>>,
         commands: Mutex<Vec<(SessionStamp, Bytes)>>,
     }
 
     impl Transport for SlowMember {
-        fn submit(&self, _timeout: Duration, ask: MemberRequest, respond: ReplyHandler) {
+        fn submit(&self, _timeout: Duration, ask: MemberRequest, respond: AnswerHandler) {
             match ask {
                 MemberRequest::OpenSession => locked(&self.openings).push_back(respond),
                 MemberRequest::Command { stamp: Some(stamp), command } => {
@@ -734,7 +728,7 @@ mod tests {
     #[test]
     fn a_command_in_back_off_fails_when_the_cluster_turns_out_to_be_restored() {
         let client = Client::new(Arc::new(SlowMember::default()), ClientSettings::default());
-        let (sender, receiver) = mpsc::channel();
+        let (sender, receiver) = crossbeam_channel::unbounded();
         // A command that an overloaded member has refused waits like this, but for milliseconds.
         client.inner.leases.run_later(&client.inner, Duration::from_secs(3600), move |inner| {
             let _ = sender.send(inner.is_closed());

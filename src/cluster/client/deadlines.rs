@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
-use super::calls::locked;
 use super::now;
-use super::transport::ReplyHandler;
+use super::transport::AnswerHandler;
+use crate::base::system::locked;
 use crate::base::time::Instant;
 use crate::cluster::replica::asks::{MemberRequest, MemberResult, ReplicaError};
 
@@ -26,7 +26,7 @@ struct SharedDeadlines {
 #[derive(Default)]
 struct WaitingCaller {
     /// Each callback with the error for a missing reply, by deadline and in the order of the requests.
-    all: BTreeMap<(Instant, u64), (ReplyHandler, ReplicaError)>,
+    all: BTreeMap<(Instant, u64), (AnswerHandler, ReplicaError)>,
     count: u64,
     is_running: bool,
     is_closed: bool,
@@ -42,15 +42,15 @@ impl Deadlines {
         &self,
         timeout: Duration,
         ask: &MemberRequest,
-        respond: ReplyHandler,
+        respond: AnswerHandler,
     ) -> impl FnOnce(MemberResult) + Send + use<> {
         let error = if ask.only_reads() { ReplicaError::TimedOut } else { ReplicaError::Unknown };
         let mut waiting = locked(&self.shared.waiting);
         waiting.count += 1;
         // The count keeps requests with the same deadline apart.
-        let place = (now() + timeout + SLACK, waiting.count);
-        let is_first = waiting.all.first_key_value().is_none_or(|(first, _)| place < *first);
-        waiting.all.insert(place, (respond, error));
+        let key = (now() + timeout + SLACK, waiting.count);
+        let is_first = waiting.all.first_key_value().is_none_or(|(first, _)| key < *first);
+        waiting.all.insert(key, (respond, error));
         if !waiting.is_running {
             waiting.is_running = true;
             let shared = Arc::clone(&self.shared);
@@ -66,8 +66,8 @@ impl Deadlines {
         let shared = Arc::clone(&self.shared);
         move |reply| {
             // The reply and the deadline race. Whichever removes the entry answers, so the caller hears once.
-            let found = locked(&shared.waiting).all.remove(&place);
-            if let Some((respond, _)) = found {
+            let waiter = locked(&shared.waiting).all.remove(&key);
+            if let Some((respond, _)) = waiter {
                 respond(reply);
             }
         }
@@ -107,13 +107,12 @@ impl SharedDeadlines {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::sync::mpsc;
 
     #[test]
     fn each_hears_once_in_time_or_that_it_is_late() {
         let deadlines = Deadlines::default();
-        let (sender, heard) = mpsc::channel();
-        let respond = |name: &'static str| -> ReplyHandler {
+        let (sender, heard) = crossbeam_channel::unbounded();
+        let respond = |name: &'static str| -> AnswerHandler {
             let sender = sender.clone();
             Box::new(move |reply| drop(sender.send((name, reply))))
         };

@@ -8,8 +8,9 @@
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use super::calls::{ClientInner, locked};
+use super::calls::ClientInner;
 use super::{Client, ClientFailure, now};
+use crate::base::system::locked;
 use crate::base::time::Instant;
 use crate::cluster::replica::Consistency;
 use crate::cluster::replica::asks::{self, MemberResult};
@@ -286,7 +287,7 @@ impl Watcher {
     /// request waits for events or only asks how far history has come.
     fn answered(self: &Arc<Self>, waited: bool, answer: Result<StoreAnswer, ClientFailure>) -> Option<bool> {
         let mut progress = locked(&self.progress);
-        // A time-out does not end the wait for the first revision, because the watch asks again.
+        // A timeout does not end the wait for the first revision, because the watch asks again.
         let begun =
             if matches!(answer, Err(ClientFailure::Unavailable(_))) { None } else { progress.begun.take() };
         if let Some(begun) = begun {

@@ -133,7 +133,7 @@ impl Raft {
             self.tell_membership(out);
         }
         if !fresh.is_empty() {
-            // The term is persisted first: no journal may hold an entry of a term that its member seems not
+            // The term is persisted first: no write-ahead log may hold an entry of a term that its member seems not
             // to have reached.
             self.persist_hard_state(out);
             out.persist(RaftRecord::Append(fresh));
@@ -160,7 +160,7 @@ impl Raft {
         if let Some((matched, joined)) = self.acknowledge.take() {
             // A promise even if the appends brought nothing new: their entries may be in memory from an
             // earlier append, and not yet on the disk.
-            out.promise(leader, RaftMessage::Appended { term: self.hard.term, matched, joined });
+            out.send_after_sync(leader, RaftMessage::Appended { term: self.hard.term, matched, joined });
         }
         self.forward_reads(leader, out);
     }

@@ -47,7 +47,7 @@ pub(super) struct Transfer {
     /// The request for the transfer; `None` if the leader hands over because its own disk has stalled.
     pub(super) request: Option<RequestId>,
     /// Whether the target was told to campaign.
-    pub(super) told: bool,
+    pub(super) sent_timeout_now: bool,
 }
 
 impl Raft {
@@ -78,7 +78,7 @@ impl Raft {
         // Entries of earlier terms are committed only by an entry of the leader's own term (§3.6.2), so the
         // leader appends one at once.
         self.append_entry(RunPayload::Blank, out);
-        // The first check comes after a whole time-out, so that the peers have time to answer.
+        // The first check comes after a whole timeout, so that the peers have time to answer.
         self.set(RaftTimer::Quorum, self.now + self.settings.election_timeout, out);
         self.send_heartbeats(out);
         // These reads waited for a leader. They need the new `term_start`, so they come last.
@@ -243,7 +243,7 @@ impl Raft {
             self.storing_since.get_or_insert((self.now, last));
             // The leader replicates before its own disk has stored the entries, and counts itself once the
             // disk has (§10.2.1).
-            out.promise(self.id, RaftMessage::Stored { term: self.hard.term, last });
+            out.send_after_sync(self.id, RaftMessage::Stored { term: self.hard.term, last });
         }
         // Reads do not wait for the next heartbeat: one extra round serves all reads of this batch (§6.4).
         if self.begin_read_round() {
@@ -295,7 +295,7 @@ impl Raft {
             // A new commit index is sent even without entries. Otherwise a follower would apply the last
             // write, and serve the reads that wait for it, only after the next heartbeat.
             let has_news = peer.next <= self.log.last().index
-                || peer.told < self.commit
+                || peer.commit_sent < self.commit
                 || peer.stage == ProgressState::Probe { sent: false };
             if !has_news || !self.send_append(at, None, true, out) {
                 return;
@@ -335,7 +335,7 @@ impl Raft {
         };
         out.send(peer.id, message);
         let peer = &mut self.peers[at];
-        peer.told = self.commit;
+        peer.commit_sent = self.commit;
         match sent {
             Some((last, bytes)) => peer.sent(last, bytes),
             // An empty probe finds out as much as a full one, and one probe at a time is enough.
@@ -543,7 +543,7 @@ impl Raft {
         }
     }
 
-    /// Hands leadership over if the own disk has not answered for an election time-out, although a majority
+    /// Hands leadership over if the own disk has not answered for an election timeout, although a majority
     /// has stored the same entries without it. Where all disks are as slow, another leader would fare no
     /// better.
     fn hand_over_if_the_disk_stalls(&mut self, out: &mut Outbox<Self>) {

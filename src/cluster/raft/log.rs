@@ -1,4 +1,4 @@
-//! The log in memory: the runs of entries that are not compacted. The journal may hold older ones.
+//! The log in memory: the runs of entries that are not compacted. The write-ahead log may hold older ones.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -39,7 +39,7 @@ impl Log {
         self.bytes
     }
 
-    /// Returns the place in `runs` of the run that holds `index`.
+    /// Returns the position in `runs` of the run that holds `index`.
     #[inline]
     fn run_at(&self, index: Index) -> Option<usize> {
         if index <= self.base.index || index > self.last.index {
@@ -51,8 +51,8 @@ impl Log {
         loop {
             let low = high.saturating_sub(stride);
             if self.runs[low].first <= index {
-                let found = self.runs.range(low..high).position(|run| run.first > index);
-                return Some(found.map_or(high, |more| low + more) - 1);
+                let later = self.runs.range(low..high).position(|run| run.first > index);
+                return Some(later.map_or(high, |more| low + more) - 1);
             }
             if stride > STRIDE_MAX {
                 return Some(self.runs.partition_point(|run| run.first <= index) - 1);
@@ -176,8 +176,8 @@ impl Log {
         entries
     }
 
-    /// Returns the last entry at or before `index` whose term is not later than `term`: the last place where
-    /// this log may agree with a log that has `term` at `index`. `None` if that place lies before the base.
+    /// Returns the last entry at or before `index` whose term is not later than `term`: the last index where
+    /// this log may agree with a log that has `term` at `index`. `None` if that index lies before the base.
     pub(super) fn agreement(&self, index: Index, term: Term) -> Option<Position> {
         if index < self.base.index {
             return None;

@@ -39,7 +39,7 @@ pub struct Raft {
     pub(super) now: Instant,
     halted: Option<&'static str>,
 
-    // Persistent state, which the journal holds.
+    // Persistent state, which the write-ahead log holds.
     pub(super) hard: HardState,
     /// Whether `hard` has changed and is not yet in the outbox.
     hard_changed: bool,
@@ -54,7 +54,7 @@ pub struct Raft {
     pub(super) role: RaftRole,
     pub(super) leader: Option<NodeId>,
     /// The role, term and leader that the application was last told.
-    told: (RaftRole, Term, Option<NodeId>),
+    announced_role: (RaftRole, Term, Option<NodeId>),
     pub(super) commit: Index,
     /// The index of the last committed entry that was handed to the application.
     pub(super) last_applied: Index,
@@ -179,7 +179,7 @@ impl Raft {
             older_snapshots: Vec::new(),
             role: RaftRole::Follower,
             leader: None,
-            told: (RaftRole::Follower, 0, None),
+            announced_role: (RaftRole::Follower, 0, None),
             commit: 0,
             last_applied: 0,
             handed_bytes: 0,
@@ -345,7 +345,7 @@ impl Protocol for Raft {
         self.forwarded_reads = FollowerReads::new(random.word(), mutant!(self, ReusedReadRound));
         self.random = random;
         if records.is_empty() {
-            // With another member's journal, this member would take over votes and acknowledgements that are
+            // With another member's write-ahead log, this member would take over votes and acknowledgements that are
             // not its own. The first record lets each later start refuse that.
             out.persist(RaftRecord::Identity { cluster: self.settings.cluster, id: self.id });
         }
@@ -356,11 +356,11 @@ impl Protocol for Raft {
                 return;
             }
         }
-        // The journal does not hold the commit index: only the snapshot is known to be committed.
+        // The write-ahead log does not hold the commit index: only the snapshot is known to be committed.
         self.commit = self.snapshot.as_ref().map_or(self.log.base().index, |snapshot| snapshot.id.last.index);
         self.last_applied = self.commit;
         // A restored term is no change of role, so the first input reports none.
-        self.told = (RaftRole::Follower, self.hard.term, None);
+        self.announced_role = (RaftRole::Follower, self.hard.term, None);
         if let Some(snapshot) = &self.snapshot {
             out.notify(RaftEvent::Restore(Arc::clone(snapshot)));
         }
@@ -567,8 +567,8 @@ impl Raft {
         // Compared once for each input, so that the application never sees a state that lasted only within
         // it.
         let role = (self.role, self.hard.term, self.leader);
-        if role != self.told {
-            self.told = role;
+        if role != self.announced_role {
+            self.announced_role = role;
             out.notify(RaftEvent::Role { role: role.0, term: role.1, leader: role.2 });
             self.tell_of_handover(out);
         }
@@ -602,7 +602,7 @@ impl Raft {
         let deposed = self.role == RaftRole::Leader && term > self.hard.term && leader.is_none();
         // A member that this leader told to campaign needs time: its disk and those of its voters may be
         // slow.
-        let hands_over = self.transfer.is_some_and(|transfer| transfer.told);
+        let hands_over = self.transfer.is_some_and(|transfer| transfer.sent_timeout_now);
         if self.role == RaftRole::Leader {
             self.step_down(out);
         }
@@ -698,7 +698,7 @@ impl Raft {
         }
     }
 
-    /// Restores the state from one journal record.
+    /// Restores the state from one record of the write-ahead log.
     fn recall(&mut self, record: RaftRecord) -> Result<(), &'static str> {
         match record {
             RaftRecord::Identity { cluster, id } => self.recall_identity(cluster, id),
@@ -732,7 +732,7 @@ impl Raft {
         if !entries.well_formed() || first <= self.log.base().index || first > self.log.last().index + 1 {
             return Err("the journal has a gap");
         }
-        // The journal has no record for a truncation: an append replaces all entries from its first index on.
+        // The write-ahead log has no record for a truncation: an append replaces all entries from its first index on.
         self.truncate(first);
         for run in entries {
             self.note_membership(&run);
@@ -828,7 +828,7 @@ impl Raft {
     }
 
     /// Returns the greatest size of the log in memory, in bytes. It grows no further than half of what a record of the
-    /// journal may have, because the checkpoint after a snapshot contains all entries that came meanwhile.
+    /// write-ahead log may have, because the checkpoint after a snapshot contains all entries that came meanwhile.
     pub(super) fn log_bytes_max(&self) -> usize {
         let limit = self.settings.log_bytes_max;
         limit.max(self.scaled(limit).min(GIBIBYTE / 2))
@@ -861,10 +861,10 @@ impl Raft {
     /// because a follower's election timer moves with each append.
     #[inline]
     pub(super) fn set(&mut self, timer: RaftTimer, at: Instant, out: &mut Outbox<Self>) {
-        let place = timer as usize;
-        self.due[place] = at;
-        if at < self.alarm[place] {
-            self.alarm[place] = at;
+        let slot = timer as usize;
+        self.due[slot] = at;
+        if at < self.alarm[slot] {
+            self.alarm[slot] = at;
             out.set(timer, at);
         }
     }
@@ -880,19 +880,19 @@ impl Raft {
 
     /// Returns whether `timer` is due. If its alarm rings too early, sets the alarm again.
     fn rings(&mut self, timer: RaftTimer, out: &mut Outbox<Self>) -> bool {
-        let place = timer as usize;
+        let slot = timer as usize;
         // A driver may deliver an alarm that was replaced or has rung already. That must have no effect.
-        if self.now < self.alarm[place] || self.alarm[place] == Instant::NEVER {
+        if self.now < self.alarm[slot] || self.alarm[slot] == Instant::NEVER {
             return false;
         }
-        self.alarm[place] = Instant::NEVER;
-        let due = self.due[place];
+        self.alarm[slot] = Instant::NEVER;
+        let due = self.due[slot];
         // The timer was postponed or stopped after its alarm was set. A stopped timer gets no new alarm.
         if due > self.now {
             self.set(timer, due, out);
             return false;
         }
-        self.due[place] = Instant::NEVER;
+        self.due[slot] = Instant::NEVER;
         true
     }
 

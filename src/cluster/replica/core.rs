@@ -105,7 +105,7 @@ enum CommandRoute {
 const DEADLINE_GRID: u64 = 1_000_000;
 
 /// The greatest exponent of the back-off: an unanswered command is sent again after at most 2^6 election
-/// time-outs.
+/// timeouts.
 const BACKOFF_MAX: u8 = 6;
 
 impl Replica {
@@ -604,7 +604,7 @@ impl Replica {
         let commands = parcel.commands.clone();
         let id = self.next_request();
         // Raft appends the commands at the end of this batch of inputs, and only the replica proposes, so
-        // their place in the log is known.
+        // their position in the log is known.
         let (term, first) = (self.raft.term(), self.raft.last().index + 1);
         self.proposals.push(Proposal { id, term, first, parcel, decided: 0 });
         // Raft gets no deadline: the replica has deadlines of its own, and takes the outcome from the log.
@@ -875,7 +875,7 @@ impl Replica {
                 Effect::Send(to, message) => out.send(to, ReplicaMessage::Raft(message)),
                 Effect::Persist(record) => out.persist(record),
                 Effect::Checkpoint(record) => out.checkpoint(record),
-                Effect::Promise(to, message) => out.promise(to, ReplicaMessage::Raft(message)),
+                Effect::SendAfterSync(to, message) => out.send_after_sync(to, ReplicaMessage::Raft(message)),
                 Effect::Set(timer, at) => out.set(ReplicaTimer::Raft(timer), at),
                 Effect::Cancel(timer) => out.cancel(ReplicaTimer::Raft(timer)),
                 Effect::Answer(id, answer) => self.raft_answered(id, answer, out),
@@ -957,7 +957,7 @@ impl Replica {
             self.committed.front().copied().filter(|(index, _)| *index <= through)
         {
             self.committed.pop_front();
-            let outcome = index.checked_sub(first).and_then(|place| outcomes.get_mut(place as usize));
+            let outcome = index.checked_sub(first).and_then(|offset| outcomes.get_mut(offset as usize));
             let outcome = outcome.map(|outcome| std::mem::replace(outcome, EntryAnswer::Nothing));
             match (outcome, waiter.asker) {
                 // Only clients of this member wait here. A peer's client waits at that peer, which applies

@@ -52,7 +52,7 @@ pub enum ElectionMessage {
     },
 }
 
-/// The record in the journal: a vote.
+/// The record in the write-ahead log: a vote.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Wire)]
 pub struct ElectionVote {
     /// The term of the election.
@@ -209,7 +209,7 @@ impl Election {
         // First the candidate's own vote: the promises below leave only once its record is durable.
         self.give_vote(self.id, out);
         for peer in self.peers() {
-            out.promise(peer, ElectionMessage::Campaign { term, weight: self.weight });
+            out.send_after_sync(peer, ElectionMessage::Campaign { term, weight: self.weight });
         }
         self.wait(now, ELECTION_TIMEOUT, out);
     }
@@ -225,7 +225,7 @@ impl Election {
             out.send(candidate, message);
         } else {
             // A vote that a crash could erase could be given again, to a second candidate of the same term.
-            out.promise(candidate, message);
+            out.send_after_sync(candidate, message);
         }
     }
 

@@ -6,7 +6,7 @@
 //!   a client     Write value ──►  primary    Update ──►  every backup    Held ──►  primary   ──►  done
 //! ```
 //!
-//! The primary is chosen outside of this protocol, by a person or by a group with consensus: no time-out promotes a
+//! The primary is chosen outside of this protocol, by a person or by a group with consensus: no timeout promotes a
 //! member. A member refuses messages of earlier epochs, so a replaced primary can complete no more writes. It can
 //! complete no reads either, because a read takes the same path as a write. If a member of the view is down, writes
 //! wait for the next view.
@@ -65,7 +65,7 @@ pub enum ReplicationMessage {
     Superseded(u64),
 }
 
-/// The records in the journal.
+/// The records in the write-ahead log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
 pub enum ReplicationRecord {
     /// The member entered this view, and takes no writes of earlier epochs.
@@ -230,7 +230,7 @@ impl Replication {
     fn tell(&mut self, now: Instant, members: Vec<NodeId>, out: &mut Outbox<Self>) {
         for member in members {
             let (view, version, value) = (self.view.clone(), self.version, self.value.clone());
-            out.promise(member, ReplicationMessage::Update { view, version, value });
+            out.send_after_sync(member, ReplicationMessage::Update { view, version, value });
         }
         self.is_set = true;
         out.set(ReplicationTimer::Retry, now + RETRY_AFTER);
@@ -298,7 +298,7 @@ impl Replication {
         if planted!(self, ReplicationMutant::HeldBeforeItsRecord) {
             out.send(from, ReplicationMessage::Held(version));
         } else {
-            out.promise(from, ReplicationMessage::Held(version));
+            out.send_after_sync(from, ReplicationMessage::Held(version));
         }
     }
 }

@@ -12,7 +12,7 @@ import pytest
 
 import coterie
 from coterie.__main__ import main
-from coterie._cli import demo as _demo
+from coterie._cli import _tour
 
 
 def run(*arguments: str) -> subprocess.CompletedProcess[str]:
@@ -39,9 +39,9 @@ def test_without_a_command_it_says_what_there_is() -> None:
 def test_the_tour_has_all_chapters_and_ends_with_what_to_type_next() -> None:
     done = run("demo")
     assert done.returncode == 0, done.stderr
-    told = " ".join(done.stdout.split())  # undoes the wrapping of long lines
-    for number, chapter in enumerate(_demo.CHAPTERS, 1):
-        assert f"{number}. {chapter.__doc__}" in told
+    output = " ".join(done.stdout.split())  # undoes the wrapping of long lines
+    for number, chapter in enumerate(_tour.CHAPTERS, 1):
+        assert f"{number}. {chapter.__doc__}" in output
     last = done.stdout.splitlines()[-1]
     assert last.startswith("Next: ")
     command = shlex.split(last.removeprefix("Next: "))
@@ -50,10 +50,10 @@ def test_the_tour_has_all_chapters_and_ends_with_what_to_type_next() -> None:
 
 
 def test_the_act_with_members_finds_every_acknowledged_write_after_the_kill() -> None:
-    *_, table, about_the_lock = _demo.members()
+    *_, table, about_the_lock = _tour.members()
     assert isinstance(table, list)
     rows = {row[0]: row[1:] for row in table}
-    assert all(isinstance(count, int) and count >= _demo.ENOUGH // 2 for count in rows["acknowledged"])
+    assert all(isinstance(count, int) and count >= _tour.ENOUGH // 2 for count in rows["acknowledged"])
     assert rows["acknowledged, but lost"][-1] == 0
     assert "token" in str(about_the_lock)
 
@@ -62,14 +62,14 @@ def test_the_act_with_members_finds_every_acknowledged_write_after_the_kill() ->
 def test_titles_are_bold_on_a_terminal_unless_the_tour_is_plain(
     *, plain: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(_demo, "CHAPTERS", [_demo.consensus])
+    monkeypatch.setattr(_tour, "CHAPTERS", [_tour.consensus])
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
-    _demo.run(plain=plain)
+    _tour.run(plain=plain)
     assert ("\x1b[1m1. Consensus" in capsys.readouterr().out) is not plain
 
 
 def test_tables_stand_in_columns() -> None:
-    assert _demo.aligned([["node", "keys"], ["a", 12345], ["long name", "–"]]) == [
+    assert _tour.aligned([["node", "keys"], ["a", 12345], ["long name", "–"]]) == [
         "  node         keys",
         "  a          12,345",
         "  long name       –",
@@ -78,7 +78,7 @@ def test_tables_stand_in_columns() -> None:
 
 def test_commands_say_in_a_line_what_is_wrong(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    for arguments, told in [
+    for arguments, message in [
         (("certs", str(tmp_path / "file"), "a"), "is a file, not a folder"),
         (
             ("member", "a", "--data-dir", str(tmp_path), "--history", "forever"),
@@ -87,12 +87,12 @@ def test_commands_say_in_a_line_what_is_wrong(tmp_path: Path) -> None:
     ]:
         done = run(*arguments)
         assert done.returncode
-        assert told in done.stderr.splitlines()[-1]
+        assert message in done.stderr.splitlines()[-1]
         assert "Traceback" not in done.stderr
 
 
 @pytest.mark.parametrize(
-    ("options", "told"),
+    ("options", "message"),
     [
         ("--listen nohost", '--listen: "nohost" must be host:port'),
         ("--listen 0.0.0.0:0", "set --insecure if"),
@@ -103,7 +103,7 @@ def test_commands_say_in_a_line_what_is_wrong(tmp_path: Path) -> None:
     ],
 )
 def test_errors_name_options_and_not_parameters(
-    options: str, told: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    options: str, message: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     command = ["member", "a", "--data-dir", str(tmp_path), "--listen", "127.0.0.1:0", *options.split()]
     try:
@@ -111,7 +111,7 @@ def test_errors_name_options_and_not_parameters(
     except SystemExit as end:
         status = int(end.code or 0)
     assert status
-    assert told in capsys.readouterr().err
+    assert message in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("closed", [">&-", "2>&-", "<&- >&- 2>&-"])
@@ -121,21 +121,21 @@ def test_commands_work_with_closed_outputs(closed: str) -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def completed(shell: str, line: str, folder: Path) -> set[str]:
+def completed(shell: str, line: str, directory: Path) -> set[str]:
     """Return what a shell offers at the end of a line."""
     program = shutil.which(shell)
     if program is None:
         pytest.skip(f"{shell} is not installed")
-    script = folder / "completion"
+    script = directory / "completion"
     script.write_text(run("completion", shell).stdout)
     if shell == "fish":
         code = f"source {script}; complete -C {shlex.quote(line)}"
     else:
         words = line.split(" ")
         code = f"source {script}; COMP_WORDS=({shlex.join(words)}); COMP_CWORD={len(words) - 1}; _coterie; printf '%s\\n' ${{COMPREPLY[@]}}"
-    done = subprocess.run([program, "-c", code], capture_output=True, text=True, check=True, cwd=folder)
+    done = subprocess.run([program, "-c", code], capture_output=True, text=True, check=True, cwd=directory)
     assert done.stderr == ""
-    return {found.split("\t")[0] for found in done.stdout.splitlines() if found}
+    return {row.split("\t")[0] for row in done.stdout.splitlines() if row}
 
 
 @pytest.mark.parametrize("shell", ["bash", "fish"])
@@ -150,7 +150,7 @@ def test_the_tour_fits_a_narrow_terminal(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
-    _demo.run(plain=True)
+    _tour.run(plain=True)
     lines = capsys.readouterr().out.splitlines()
     assert len(lines) > 50
     assert [line for line in lines if len(line) > 80 and not line.startswith("Next: ")] == []

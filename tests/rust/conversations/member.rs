@@ -38,7 +38,7 @@ impl Member {
     }
 }
 
-/// A journal whose end may not be durable yet, and the promises that wait for it.
+/// A write-ahead log whose end may not be durable yet, and the promises that wait for it.
 #[derive(Default)]
 pub(super) struct Disk {
     pub(super) durable: Vec<RaftRecord>,
@@ -128,8 +128,8 @@ impl Log {
     }
 
     pub(super) fn at(&self, index: Index) -> Option<&Entry> {
-        let place = index.checked_sub(self.base.index + 1)?;
-        self.entries.get(place as usize)
+        let offset = index.checked_sub(self.base.index + 1)?;
+        self.entries.get(offset as usize)
     }
 
     pub(super) fn last(&self) -> Position {

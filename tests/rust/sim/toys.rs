@@ -108,7 +108,7 @@ impl Fingerprint for Pinger {
 /// A primary (process 1) numbers the values that it is given, and stores them. Each backup stores them too,
 /// and acknowledges them. When all have done so, the request is answered.
 #[derive(Debug, Default)]
-pub(crate) struct Keeper {
+pub(crate) struct Replicator {
     id: NodeId,
     members: u64,
     /// The stored values, in order.
@@ -131,7 +131,7 @@ pub(crate) enum Keep {
     Kept(u64),
 }
 
-impl Keeper {
+impl Replicator {
     pub(crate) fn new(id: NodeId, members: u64) -> Self {
         Self { id, members, ..Self::default() }
     }
@@ -145,12 +145,12 @@ impl Keeper {
     fn has(&mut self, node: NodeId, count: u64, out: &mut Outbox<Self>) {
         let base = self.kept.len() - self.waiting.len();
         let all = self.members as usize;
-        for (place, (id, who)) in self.waiting.iter_mut().enumerate() {
-            if ((base + place) as u64) < count && !who.contains(&node) && who.len() < all {
+        for (offset, (id, who)) in self.waiting.iter_mut().enumerate() {
+            if ((base + offset) as u64) < count && !who.contains(&node) && who.len() < all {
                 who.push(node);
                 if who.len() == all {
-                    out.answer(*id, Ok((base + place) as u64));
-                    out.notify(self.kept[base + place]);
+                    out.answer(*id, Ok((base + offset) as u64));
+                    out.notify(self.kept[base + offset]);
                 }
             }
         }
@@ -163,7 +163,7 @@ impl Keeper {
     }
 }
 
-impl Protocol for Keeper {
+impl Protocol for Replicator {
     type Message = Keep;
     type Record = u64;
     type Timer = u8;
@@ -189,7 +189,7 @@ impl Protocol for Keeper {
                     out.persist(value);
                 }
                 let kept = Keep::Kept(self.kept.len() as u64);
-                if self.hasty { out.send(from, kept) } else { out.promise(from, kept) }
+                if self.hasty { out.send(from, kept) } else { out.send_after_sync(from, kept) }
             }
             Keep::Kept(count) => {
                 if from == self.id {
@@ -218,7 +218,7 @@ impl Protocol for Keeper {
         self.kept.push(value);
         self.waiting.push((id, Vec::new()));
         out.persist(value);
-        out.promise(self.id, Keep::Kept(self.kept.len() as u64));
+        out.send_after_sync(self.id, Keep::Kept(self.kept.len() as u64));
         self.tell(out);
     }
 
@@ -254,7 +254,7 @@ impl Decode for Keep {
     }
 }
 
-impl Fingerprint for Keeper {
+impl Fingerprint for Replicator {
     fn of_message(message: &Keep) -> u64 {
         of_hash(message)
     }

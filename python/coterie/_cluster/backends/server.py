@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from math import inf
 from typing import Any, TypeVar
 
-from coterie._cluster.backends.core import Engine, now
+from coterie._cluster.backends.core import Backend, now
 from coterie._cluster.backends.tls import hidden_refusal
 from coterie.exceptions import AuthError, StoppedError, UnavailableError, UnknownOutcomeError
 
@@ -20,14 +20,14 @@ PAUSE = 0.05
 #: A request of more bytes than this may take long on a slow line.
 LARGE = 100_000
 # A request gets at least this time, in seconds, even if its caller has less left.
-_LEAST = 0.05
+_TIMEOUT_MIN = 0.05
 # The log says after this time, in seconds, that no server answers.
 _REPORTED_AFTER = 2.0
 
 _T = TypeVar("_T")
 
 
-class NoAnswer(Exception):  # noqa: N818 - never leaves the engines
+class NoAnswer(Exception):  # noqa: N818 - never leaves the backends
     """A request got no answer. If it was `sent`, it may have taken effect, or may still do so."""
 
     def __init__(self, why: object, *, sent: bool) -> None:
@@ -35,8 +35,8 @@ class NoAnswer(Exception):  # noqa: N818 - never leaves the engines
         self.sent = sent
 
 
-class Server(Engine):
-    """The base class of engines with a server."""
+class Server(Backend):
+    """The base class of backends with a server."""
 
     #: Whether a forked child process may go on to use the client.
     survives_fork = False
@@ -70,7 +70,7 @@ class Server(Engine):
         The first attempt gets a third of the time, so that a connection that has gone silent is replaced while
         there is time for another attempt. A request whose `size` in bytes is large gets all the time, because it
         would take as long the second time; the caller tries the connection by a small request before it. If a
-        request `changes` something and may have been received, the outcome of a time-out is unknown. A request that
+        request `changes` something and may have been received, the outcome of a timeout is unknown. A request that
         is not `repeatable` is only repeated if it was not sent.
         """
         until, limit, sent = now() + timeout, timeout, False
@@ -79,7 +79,7 @@ class Server(Engine):
         while True:
             self._check_open()
             try:
-                answer = call(max(_LEAST, min(limit, until - now())))
+                answer = call(max(_TIMEOUT_MIN, min(limit, until - now())))
             except NoAnswer as error:
                 self._failed(error)
                 # A refused certificate can look like an outage, which no repetition would end.
@@ -109,7 +109,7 @@ class Server(Engine):
         """Raise `AuthError` if a server refuses this client's certificate."""
         hosts = self._shown.split(",") if self._is_doubtful else []
         for host in hosts:
-            if why := hidden_refusal(host, self.files, max(_LEAST, limit / len(hosts))):
+            if why := hidden_refusal(host, self.files, max(_TIMEOUT_MIN, limit / len(hosts))):
                 raise self.refused(why)
 
     def refused(self, why: object) -> AuthError:

@@ -11,17 +11,17 @@ from coterie import _coterie
 from coterie.exceptions import ConfigError
 
 #: The hosts of a certificate for which no hosts are given.
-HERE = ("localhost", "127.0.0.1", "::1")
+LOOPBACK = ("localhost", "127.0.0.1", "::1")
 _AUTHORITY = "authority"
 
 
-def issue(folder: Path, name: str, hosts: Sequence[str] = HERE) -> tuple[Path, Path, Path]:
-    """Create a certificate for `name`, signed by the folder's authority, which is created if there is none.
+def issue(directory: Path, name: str, hosts: Sequence[str] = LOOPBACK) -> tuple[Path, Path, Path]:
+    """Create a certificate for `name`, signed by the directory's authority, which is created if there is none.
 
     Parameters
     ----------
-    folder : path
-        The folder of all files. It is created if it does not exist.
+    directory : path
+        The directory of all files. It is created if it does not exist.
     name : str
         The name in the certificate, by which roles know its owner. The files ``NAME.pem`` and ``NAME-key.pem`` are written or replaced.
     hosts : sequence of str
@@ -36,24 +36,24 @@ def issue(folder: Path, name: str, hosts: Sequence[str] = HERE) -> tuple[Path, P
     Raises
     ------
     ConfigError
-        The name or a host is invalid, or the folder has an authority that this function did not create.
+        The name or a host is invalid, or the directory has an authority that this function did not create.
     """
-    # The name becomes that of two files, so it must not leave the folder or replace the authority's.
+    # The name becomes that of two files, so it must not leave the directory or replace the authority's.
     if not re.fullmatch(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}", name) or name == _AUTHORITY:
         raise ConfigError(
             f"{name!r} cannot name a certificate: use at most 64 letters, digits and '_', after the first also '.' and '-', and not {_AUTHORITY!r}"
         )
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    authority, signs = _kept_authority(folder)
-    certificate, key = folder / f"{name}.pem", folder / f"{name}-key.pem"
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    authority, signs = _kept_authority(directory)
+    certificate, key = directory / f"{name}.pem", directory / f"{name}-key.pem"
     public, secret = _coterie.make_certificate(authority.read_text(), signs.read_text(), name, list(hosts))
     _write(key, secret, 0o600)
     _write(certificate, public, 0o644)
     return certificate, key, authority
 
 
-def _kept_authority(folder: Path) -> tuple[Path, Path]:
-    certificate, key = folder / f"{_AUTHORITY}.pem", folder / f"{_AUTHORITY}-key.pem"
+def _kept_authority(directory: Path) -> tuple[Path, Path]:
+    certificate, key = directory / f"{_AUTHORITY}.pem", directory / f"{_AUTHORITY}-key.pem"
     # A new authority would silently make all certificates of the old one useless.
     if certificate.exists() != key.exists():
         there, missing = (certificate, key) if certificate.exists() else (key, certificate)

@@ -1,0 +1,93 @@
+"""`coterie completion`: prints a script that completes commands and options in a shell."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Mapping
+from typing import Any
+
+from coterie._cli import COMMANDS
+
+
+def declare(command: argparse.ArgumentParser) -> None:
+    """Add the command's description and arguments."""
+    command.description = (
+        'Prints a script for a shell. Load it when the shell starts: eval "$(coterie completion bash)" in ~/.bashrc, the '
+        "same with zsh in ~/.zshrc, and `coterie completion fish | source` in ~/.config/fish/config.fish."
+    )
+    command.add_argument("shell", choices=("bash", "fish", "zsh"))
+
+
+def run(args: argparse.Namespace) -> int:
+    """Print the script for all commands."""
+    if args.shell == "zsh":
+        # zsh has bash's functions for completion, once its own completion is loaded.
+        print("(( $+functions[compdef] )) || { autoload -Uz compinit && compinit }")
+        print("autoload -Uz bashcompinit && bashcompinit")
+    print((_fish if args.shell == "fish" else _bash)(args.commands), end="")
+    return 0
+
+
+def _options(command: argparse.ArgumentParser) -> list[argparse.Action]:
+    return [
+        action for action in command._actions if action.option_strings and action.help != argparse.SUPPRESS
+    ]
+
+
+def _positional_choices(command: argparse.ArgumentParser) -> list[Any]:
+    return [
+        choice for action in command._actions if not action.option_strings for choice in action.choices or ()
+    ]
+
+
+def _takes_value(action: argparse.Action) -> bool:
+    return action.nargs != 0
+
+
+def _bash(commands: Mapping[str, argparse.ArgumentParser]) -> str:
+    cases = []  # command, previous word, present word
+    for name, command in commands.items():
+        options = _options(command)
+        valued = [action for action in options if _takes_value(action)]
+        cases += [(f"{name}:{each.option_strings[-1]}:*", each.choices) for each in valued if each.choices]
+        files = [f"{name}:{action.option_strings[-1]}:*" for action in valued if not action.choices]
+        if files:
+            cases.append(("|".join(files), ()))
+        # The shell takes the first pattern that matches, so the general ones come last.
+        cases.append((f"{name}:*:-*", [action.option_strings[-1] for action in options]))
+        cases.append((f"{name}:*", _positional_choices(command)))
+    lines = "\n".join(
+        f"        {pattern}) words='{' '.join(map(str, words))}' ;;" for pattern, words in cases
+    )
+    # Where there are no words, the shell completes names of files.
+    return f"""_coterie() {{
+    local words word="${{COMP_WORDS[COMP_CWORD]}}"
+    case "${{COMP_WORDS[1]}}:${{COMP_WORDS[COMP_CWORD-1]}}:$word" in
+{lines}
+    esac
+    [ "$COMP_CWORD" != 1 ] || words='{" ".join(commands)}'
+    COMPREPLY=($(compgen -W "$words" -- "$word"))
+}}
+complete -o default -F _coterie coterie
+"""
+
+
+def _fish(commands: Mapping[str, argparse.ArgumentParser]) -> str:
+    def quoted(text: str) -> str:
+        return "'" + text.replace("\\", "\\\\").replace("'", "\\'") + "'"
+
+    lines = []
+    for name, command in commands.items():
+        lines.append(f"complete -c coterie -n __fish_use_subcommand -f -a {name} -d {quoted(COMMANDS[name])}")
+        seen = f"complete -c coterie -n '__fish_seen_subcommand_from {name}'"
+        positional = [str(choice) for choice in _positional_choices(command)]
+        if positional:
+            lines.append(f"{seen} -f -a {quoted(' '.join(positional))}")
+        for action in _options(command):
+            # A value is a file, unless there are choices.
+            value = " -r" if _takes_value(action) else ""
+            if action.choices:
+                value = f" -x -a {quoted(' '.join(map(str, action.choices)))}"
+            explained = (action.help or "").replace("%(default)s", str(action.default))
+            lines.append(f"{seen} -l {action.option_strings[-1][2:]}{value} -d {quoted(explained)}")
+    return "\n".join(lines) + "\n"

@@ -1,0 +1,408 @@
+"""Starts workers by forking them from a template process; `coterie._pool.template` is the other side."""
+
+from __future__ import annotations
+
+import abc
+import contextlib
+import os
+import pickle
+import select
+import signal
+import socket
+import sys
+import threading
+import warnings
+from collections import deque
+from multiprocessing import process as processes, util
+from multiprocessing.context import set_spawning_popen
+from typing import Any
+
+from coterie._coterie import pool_await_end
+from coterie._pool import forks, template
+from coterie._pool.functions import InheritedMain, Main, dump_by_value
+from coterie._pool.relay import READY
+from coterie._pool.template import LEAVE, REAP, REPLY, REQUEST, START, UNKNOWN, Plan, Settings
+
+
+class WorkerProcess:
+    """A worker process that a template forked."""
+
+    def __init__(self, pid: int, name: str) -> None:
+        self.pid = self.ident = pid
+        self.name = name
+        self.daemon = False
+        self.exitcode: int | None = None
+        # `multiprocessing.active_children` calls `_popen.poll()` of each child.
+        self._popen = self
+
+    def poll(self) -> int | None:
+        """Return None while the process runs."""
+        return None if self.is_alive() else self.exitcode or 0
+
+    def is_alive(self) -> bool:
+        """Return whether the process runs."""
+        return self.exitcode is None and not self._has_ended(0)
+
+    def join(self, timeout: float | None = None) -> None:
+        """Wait until the process has ended, at most `timeout` seconds."""
+        if self.exitcode is None:
+            self._has_ended(timeout)
+
+    def terminate(self) -> None:
+        """Send SIGTERM to the process."""
+        self._signal(signal.SIGTERM)
+
+    def kill(self) -> None:
+        """Send SIGKILL to the process."""
+        self._signal(signal.SIGKILL)
+
+    def _signal(self, number: int) -> None:
+        if self.exitcode is None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, number)
+
+    def _has_ended(self, timeout: float | None) -> bool:
+        return pool_await_end(self.pid, None if timeout is None else max(0.0, timeout))
+
+    def __repr__(self) -> str:
+        state = "started" if self.exitcode is None else f"stopped exitcode={self.exitcode}"
+        return f"<{type(self).__name__} name={self.name!r} pid={self.pid} {state}>"
+
+
+# What a child reports in place of `READY`: another thread was importing a module, so it has half of it.
+_IMPORT = b"I"
+
+
+class _FirstWorkers:
+    """Stands for a template's first workers among multiprocessing's children until their process ids are asked for.
+
+    Nobody would otherwise wait for these when a pool is opened.
+    """
+
+    def __init__(self, template: _Template) -> None:
+        self._popen, self._template = self, template
+
+    def poll(self) -> int:
+        """Replace this entry by the workers: a child that returns a number is removed."""
+        self._template.workers()
+        return 0
+
+
+def _children() -> set[Any]:
+    """Return the processes that `multiprocessing.active_children` looks through."""
+    children: set[Any] = processes._children  # type: ignore[attr-defined]
+    return children
+
+
+def _next_number() -> int:
+    """Return the number that multiprocessing would give to the next child of this process."""
+    return int(next(processes._process_counter))  # type: ignore[attr-defined]
+
+
+class _Template(abc.ABC):
+    """The pool's side of a template, the process from which workers are forked."""
+
+    starts_early = True
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        # Workers watch the read ends of these pipes. They report the end of file when this process ends, however
+        # it ends.
+        self._alive: list[int] = []
+        self._connect()
+        # Requests and replies carry no identifier, so only one thread at a time may use the channel.
+        self._lock = threading.RLock()
+        self._workers: dict[int, WorkerProcess] = {}
+        self._pid = 0
+        # The template starts the first workers without a request. Their process ids arrive on the channel in
+        # this order; each entry is the worker's index and its process number.
+        self._numbers: deque[tuple[int, int]] = deque()
+        # Process ids of first workers that were read from the channel before `start` asked for them.
+        self._begun: dict[int, int] = {}
+        # This pool's entries in multiprocessing's set of children.
+        self._listed: set[Any] = set()
+
+    def _connect(self) -> None:
+        self._channel, self._theirs = socket.socketpair()
+        self._sentinel, alive = os.pipe()
+        # The pipes of earlier templates stay open, because their workers would end otherwise.
+        self._alive.append(alive)
+
+    @abc.abstractmethod
+    def _launch(self) -> None:
+        """Start the template's process."""
+
+    def renew(self) -> None:
+        """Start another template in place of one that has died, as when memory was short. Its workers go on."""
+        with self._lock:
+            self._channel.close()
+            with contextlib.suppress(OSError):
+                os.waitpid(self._pid, 0)
+            self._numbers.clear()
+            # The workers that are still running keep their numbers, so the new template starts none by itself.
+            self.starts_early = False
+            self._connect()
+            self._launch()
+
+    def _plan(self) -> Plan:
+        current: Any = processes.current_process()
+        numbers = tuple(_next_number() for _ in self._settings.files) if self.starts_early else ()
+        if numbers:
+            self._list(_FirstWorkers(self))
+        self._numbers.extend(enumerate(numbers))
+        return Plan(
+            self._settings, numbers, self._sentinel, tuple(current._identity), os.getpid(), current.name
+        )
+
+    def start(self, worker: int) -> int:
+        with self._lock:
+            while self._numbers and worker not in self._begun:
+                self._read_first_pid()
+            pid = self._begun.pop(worker, None)
+            if pid is None:
+                number = _next_number()
+                pid = self._register_worker(worker, number, self._ask(START, worker, number))
+        # The template answers a failed fork with the negated errno.
+        if pid < 0:
+            raise OSError(-pid, f"a worker could not be forked: {os.strerror(-pid)}")
+        return pid
+
+    def _read_first_pid(self) -> None:
+        """Read the process id of the next of the first workers."""
+        worker, number = self._numbers.popleft()
+        self._begun[worker] = self._register_worker(worker, number, self._read_reply())
+
+    def _register_worker(self, worker: int, number: int, pid: int) -> int:
+        if pid > 0:
+            identity = (*processes.current_process()._identity, number)
+            self._workers[worker] = WorkerProcess(
+                pid, self._settings.names.format(":".join(map(str, identity)))
+            )
+            self._list(self._workers[worker])
+        return pid
+
+    def _list(self, child: Any) -> None:
+        self._listed.add(child)
+        _children().add(child)
+
+    def reap(self, worker: int) -> int | None:
+        with self._lock:
+            process = self._workers[worker]
+            try:
+                status = self._ask(REAP, 0, process.pid)
+            except OSError:
+                status = UNKNOWN
+            # The status is lost if the worker's template has died. multiprocessing's forkserver reports 255
+            # then, too.
+            process.exitcode = 255 if status == UNKNOWN else status
+            self._listed.discard(process)
+            _children().discard(process)
+            return None if status == UNKNOWN else status
+
+    def dismiss(self) -> None:
+        # From now on the template waits for all workers by itself, and ends as soon as the last one has
+        # ended.
+        with self._lock, contextlib.suppress(OSError):
+            while self._numbers:
+                self._read_first_pid()
+            self._channel.sendall(REQUEST.pack(LEAVE, 0, 0))
+
+    def _ask(self, verb: bytes, worker: int, number: int) -> int:
+        # The process ids of the first workers come before the reply to this request.
+        while self._numbers:
+            self._read_first_pid()
+        # If the template has died, `_read_reply` says so.
+        with contextlib.suppress(OSError):
+            self._channel.sendall(REQUEST.pack(verb, worker, number))
+        return self._read_reply()
+
+    def _read_reply(self) -> int:
+        try:
+            answer = self._channel.recv(REPLY.size, socket.MSG_WAITALL)
+        except OSError:
+            answer = b""
+        if len(answer) != REPLY.size:
+            raise ChildProcessError("the process from which workers are forked has ended")
+        return int(REPLY.unpack(answer)[0])
+
+    def workers(self) -> list[Any]:
+        with self._lock:
+            with contextlib.suppress(OSError):
+                while self._numbers:
+                    self._read_first_pid()
+            return [self._workers[worker] for worker in sorted(self._workers)]
+
+    def stop(self) -> None:
+        with self._lock:
+            if self._pid == 0:
+                return
+            # Closing the channel is what ends a template that was not dismissed.
+            self.leave()
+            with contextlib.suppress(OSError):
+                os.waitpid(self._pid, 0)
+            self._pid = 0
+
+    def leave(self) -> None:
+        _children().difference_update(self._listed)
+        self._listed.clear()
+        self._channel.close()
+        while self._alive:
+            os.close(self._alive.pop())
+
+
+class ForkedTemplate(_Template):
+    """Workers are forked from a copy of this process, as it was when the pool was made.
+
+    With `is_checked` the first worker must report that it can work, which takes a moment, if this process has other
+    threads; otherwise `forks.StuckError` or `forks.ImportStartedError` is raised, and nothing is left of the workers.
+    """
+
+    def __init__(self, settings: Settings, *, is_checked: bool = False, starts_early: bool = True) -> None:
+        super().__init__(settings)
+        self.starts_early = starts_early
+        self.main: Main = InheritedMain(
+            settings.initializer.function, is_notebook=hasattr(sys, "ps1") and forks.has_python_threads()
+        )
+        self._launch(is_checked=is_checked and forks.has_python_threads())
+
+    def _launch(self, *, is_checked: bool = False) -> None:
+        plan, initializer = self._plan(), self._settings.initializer
+        reports = -1
+        if is_checked:
+            reports, initializer.report = os.pipe()
+        # Text that is still buffered would be written again by each worker.
+        util._flush_std_streams()  # type: ignore[attr-defined]
+        with warnings.catch_warnings():
+            # Python 3.12 and later warn of forks with threads, also of those that survive it.
+            warnings.simplefilter("ignore", DeprecationWarning)
+            self._pid = os.fork()
+        if self._pid == 0:
+            try:
+                signal.signal(signal.SIGINT, signal.SIG_IGN)
+                # Checked again in the child: a thread may have begun an import between the parent's check and
+                # the fork.
+                if reports >= 0 and forks.importers():
+                    os.write(initializer.report, _IMPORT)
+                    os._exit(0)
+                # With the parent's ends open here, neither the template nor its workers would see the end of
+                # file.
+                self.leave()
+                template.serve(self._theirs, plan)
+            except Exception as error:  # noqa: BLE001 - the pool only sees that the template has ended
+                template.report(error)
+            finally:
+                # The child must never return into the user's program, or run its exit handlers.
+                os._exit(1)
+        self._theirs.close()
+        os.close(self._sentinel)
+        if reports >= 0:
+            # This copy of the write end would keep the pipe from reporting the end of file if all children
+            # die.
+            os.close(initializer.report)
+            initializer.report = -1
+            self._check(reports)
+
+    def _check(self, reports: int) -> None:
+        """Wait for the first worker's report. If it cannot come, end all workers and raise an error."""
+        report = b""
+
+        def has_report(seconds: float) -> bool:
+            return bool(select.select([reports], [], [], seconds)[0])
+
+        def tasks() -> list[str]:
+            # The template has sent the first worker's process id, unless it is stuck itself.
+            with contextlib.suppress(BlockingIOError):
+                answer = self._channel.recv(REPLY.size, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+                if len(answer) == REPLY.size:
+                    return [f"/proc/{self._pid}", f"/proc/{REPLY.unpack(answer)[0]}"]
+            return [f"/proc/{self._pid}"]
+
+        try:
+            if forks.goes_on(has_report, tasks):
+                report = os.read(reports, 1)
+        finally:
+            os.close(reports)
+            if report != READY:
+                self._abandon()
+        if report == _IMPORT:
+            raise forks.ImportStartedError
+        if report != READY:
+            raise forks.StuckError
+
+    def _abandon(self) -> None:
+        """Kill the template, and all workers that it has started."""
+        # The template first, so that it forks no more workers while their process ids are read.
+        os.kill(self._pid, signal.SIGKILL)
+        os.waitpid(self._pid, 0)
+        self._pid = 0
+        with contextlib.suppress(OSError):
+            while len(answer := self._channel.recv(REPLY.size, socket.MSG_DONTWAIT)) == REPLY.size:
+                worker = REPLY.unpack(answer)[0]
+                if worker > 0:
+                    os.kill(worker, signal.SIGKILL)
+        self.leave()
+
+
+class FreshTemplate(_Template):
+    """Workers are forked from a new interpreter, which has only what this process sends to it."""
+
+    def __init__(self, settings: Settings) -> None:
+        super().__init__(settings._replace(environment=settings.environment.without_libraries()))
+        self.main = Main()
+        self._lent: list[int] = []
+        self._launch()
+
+    def _launch(self) -> None:
+        from multiprocessing import spawn  # noqa: PLC0415 - a pool that forks does not need it
+
+        data, pipe = os.pipe()
+        plan = self._plan()
+        preparation = spawn.get_preparation_data("template")
+        # The template must not run the user's script again: what it needs of ``__main__`` is sent by value.
+        for key in ("init_main_from_name", "init_main_from_path"):
+            preparation.pop(key, None)
+        preparation["start_method"] = "fork"
+        # multiprocessing pickles its locks, queues and descriptors only while it believes that a child is
+        # spawned.
+        set_spawning_popen(self)  # type: ignore[arg-type]
+        try:
+            sent = pickle.dumps(preparation) + dump_by_value(plan, self.main)
+        except BaseException:
+            for descriptor in (data, pipe, self._sentinel):
+                os.close(descriptor)
+            self._theirs.close()
+            self.leave()
+            raise
+        finally:
+            set_spawning_popen(None)
+        command = os.fsencode(spawn.get_executable())
+        flags: list[str] = util._args_from_interpreter_flags()  # type: ignore[attr-defined]
+        code = f"from coterie._pool.template import main; main({self._theirs.fileno()}, {data})"
+        arguments = [command, *map(os.fsencode, flags), b"-c", code.encode()]
+        # Sockets and files in the plan are inherited under the same descriptor numbers.
+        own = (data, self._sentinel, self._theirs.fileno())
+        kept = {*own, *self._lent, *(file for each in self._settings.files for file in each)}
+        # The interpreter inherits the mask: a Ctrl-C in the terminal must not end it before it can ignore that.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+        try:
+            self._pid = util.spawnv_passfds(command, arguments, sorted(kept))
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        self._theirs.close()
+        os.close(self._sentinel)
+        os.close(data)
+        # Written after the start, because the plan may be larger than the pipe's buffer.
+        with open(pipe, "wb") as out:  # noqa: PTH123 - a descriptor
+            out.write(sent)
+
+    @staticmethod
+    def DupFd(descriptor: int) -> Any:  # noqa: N802 - multiprocessing's name
+        """Return the pickled form of a descriptor; multiprocessing's reducers call this."""
+        from multiprocessing import popen_spawn_posix  # noqa: PLC0415 - a pool that forks does not need it
+
+        return popen_spawn_posix._DupFd(descriptor)
+
+    def duplicate_for_child(self, descriptor: int) -> int:
+        """Have the child inherit a descriptor under the same number; multiprocessing's reducers call this."""
+        self._lent.append(descriptor)
+        return descriptor

@@ -1,0 +1,71 @@
+"""The base of the groups of the user's node objects, and helpers that find nodes and call their methods."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from coterie.exceptions import ConfigError, UnknownNodeError
+
+
+def call_if_defined(node: Any, method: str, *arguments: Any) -> None:
+    """Call a method of a node, if the node has it."""
+    callback = getattr(node, method, None)
+    if callable(callback):
+        callback(*arguments)
+
+
+def listed(nodes: Iterable[Any], kind: str = "node") -> list[Any]:
+    """Return the given nodes as a list, which must not be empty."""
+    members = list(nodes)
+    if not members:
+        raise ConfigError(f"there must be at least one {kind}; the list is empty")
+    return members
+
+
+def index_of(node: Any, nodes: Sequence[Any]) -> int:
+    """Return the index of a node in a sequence: by identity if possible, otherwise by equality.
+
+    Nodes may be equal to each other, or have no `__eq__` of their own.
+    """
+    for index, known in enumerate(nodes):
+        if known is node:
+            return index
+    for index, known in enumerate(nodes):
+        if known == node:
+            return index
+    raise UnknownNodeError(f"there is no node {node!r}", node=node)
+
+
+class Group:
+    """A group of nodes: your own objects, or just names. Each stands for a member, which may crash."""
+
+    # What runs the members. Their numbers count from 1.
+    _members: Any
+
+    def __init__(self, nodes: Iterable[Any]) -> None:
+        self.nodes = listed(nodes)
+        self._crashed: set[int] = set()
+
+    def crash(self, node: Any) -> None:
+        """Crash a node. What it has written to its disk stays.
+
+        Parameters
+        ----------
+        node : object
+            One of :attr:`nodes`.
+
+        Raises
+        ------
+        UnknownNodeError
+            `node` is not in :attr:`nodes`.
+        """
+        index = index_of(node, self.nodes)
+        self._crashed.add(index)
+        self._members.crash(index + 1)
+
+    def restart(self, node: Any) -> None:
+        """Restart a crashed node; see :meth:`crash`."""
+        index = index_of(node, self.nodes)
+        self._crashed.discard(index)
+        self._members.restart(index + 1)

@@ -1,0 +1,230 @@
+//! Detects that workers have ended, cleans up after them and starts replacements; ends all workers when the
+//! pool stops.
+
+use std::collections::BTreeSet;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use super::{Pool, PoolFailure, PoolState, WorkerProcess};
+use crate::base::time::Instant;
+use crate::pool::system::{self, Signal};
+
+/// How often an arena that is in use returns its free memory to the operating system. Memory that is reused
+/// sooner needs no new pages.
+const TICK: Duration = Duration::from_secs(5);
+
+/// Decides when to return the arena's free memory to the operating system.
+#[derive(Default)]
+struct MemoryTrimmer {
+    /// The arena's count of changes when it was last trimmed.
+    trimmed: u64,
+    due: Option<Instant>,
+}
+
+impl MemoryTrimmer {
+    /// Trims the arena if that is due. Returns when to call this again: never while the arena is unused,
+    /// because the pool rings when it is used again.
+    fn trim_if_due(&mut self, pool: &Pool, now: Instant) -> Instant {
+        let Some(arena) = pool.arena() else { return Instant::NEVER };
+        if self.due.is_some_and(|due| now >= due) {
+            self.due = None;
+            if arena.changes() != self.trimmed {
+                // Read before the trim, so that an extent that is freed during it causes another one.
+                self.trimmed = arena.changes();
+                arena.trim();
+            }
+        }
+        if self.due.is_none() && arena.changes() == self.trimmed && arena.used() == 0 {
+            pool.arena_is_idle();
+            // A thread may have used the arena just before the mark was cleared, and so has not rung.
+            if arena.changes() == self.trimmed {
+                return Instant::NEVER;
+            }
+        }
+        *self.due.get_or_insert(now + TICK)
+    }
+}
+
+/// How long a worker may take to leave after SIGTERM.
+const GRACE: Duration = Duration::from_secs(1);
+
+impl Pool {
+    /// Starts the workers that are missing.
+    pub fn populate(&self) -> Result<(), String> {
+        while let Some(worker) = self.claim_absent() {
+            match self.host.start(worker) {
+                Ok(id) => self.register_started(worker, id),
+                Err(why) => {
+                    self.start_failed(worker, why.clone());
+                    return Err(why);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts the supervisor and the dispatcher.
+    pub fn watch(self: &Arc<Self>) -> std::io::Result<()> {
+        let (supervisor, dispatcher) = (Arc::clone(self), Arc::clone(self));
+        let mut threads = self.threads.lock().unwrap_or_else(PoisonError::into_inner);
+        let thread = || std::thread::Builder::new().name("coterie-pool".into());
+        threads.push(thread().spawn(move || {
+            if !supervisor.guarded(Self::supervise) {
+                supervisor.give_up();
+            }
+        })?);
+        threads.push(thread().spawn(move || {
+            dispatcher.guarded(Self::dispatch);
+        })?);
+        Ok(())
+    }
+
+    /// Waits until the pool's two threads have ended. To be called after the pool has stopped; a thread does
+    /// not wait for itself.
+    pub fn join_threads(&self) {
+        let threads = std::mem::take(&mut *self.threads.lock().unwrap_or_else(PoisonError::into_inner));
+        let own = std::thread::current().id();
+        for thread in threads.into_iter().filter(|thread| thread.thread().id() != own) {
+            // `guarded` has reported a panic already.
+            let _ = thread.join();
+        }
+    }
+
+    /// Runs the body of one of the pool's threads. A panic makes the pool fail. Returns whether there was
+    /// none.
+    fn guarded(&self, body: fn(&Self)) -> bool {
+        let has_returned = catch_unwind(AssertUnwindSafe(|| body(self))).is_ok();
+        if !has_returned {
+            self.fail(PoolFailure::CannotStart("one of its threads panicked; please report it".to_owned()));
+        }
+        has_returned
+    }
+
+    /// Stops the pool after the supervisor has panicked: kills all workers, and releases the threads that
+    /// wait for their end, which would go unnoticed.
+    fn give_up(&self) {
+        let mut core = self.lock();
+        core.rings.quit();
+        for worker in 0..core.processes.len() {
+            core.kill(worker);
+        }
+        core.state = PoolState::Stopped;
+        drop(core);
+        self.wake_all_waiters();
+    }
+
+    fn supervise(&self) {
+        system::block_signals();
+        // Here and not in the thread that makes the pool, which so need not wait for the workers to be
+        // forked.
+        self.identify_workers();
+        let mut trimmer = MemoryTrimmer::default();
+        let mut is_dismissed = false;
+        loop {
+            let (workers, deadline) = self.watched_workers();
+            let deadline = deadline.min(trimmer.trim_if_due(self, system::now()));
+            let watched: Vec<i32> = workers.iter().map(|&(_, watched)| watched).collect();
+            let ended = system::ended(Some(self.bell.descriptor()), &watched, deadline);
+            // Before the state is read: a ring after this point ends the next sleep at once.
+            self.bell.reset();
+            let ended = workers.iter().zip(ended).filter(|(_, ended)| *ended);
+            let mut gone: BTreeSet<usize> = ended.map(|(&(worker, _), _)| worker).collect();
+            // Threads, and processes that were gone before they could be opened, have no handle to watch.
+            gone.extend(self.workers_where(|process| process.ended));
+            for worker in gone {
+                self.report_exit(worker);
+            }
+            // An error is recorded as the pool's failure.
+            let _ = self.populate();
+            // Here, because the last worker may have ended before this thread learnt that the pool ends.
+            if !is_dismissed && self.lock().is_ending() {
+                is_dismissed = true;
+                self.host.dismiss();
+            }
+            if self.finish() {
+                return;
+            }
+        }
+    }
+
+    fn identify_workers(&self) {
+        for worker in self.workers_where(|process| process.is_unidentified) {
+            match self.host.start(worker) {
+                Ok(id) => self.register_pid(worker, id),
+                Err(why) => self.start_failed(worker, why),
+            }
+        }
+    }
+
+    /// Returns the living workers with the handles to watch, and when to continue even if none of them ends.
+    fn watched_workers(&self) -> (Vec<(usize, i32)>, Instant) {
+        let core = self.lock();
+        let living = core.processes.iter().enumerate().filter_map(|(worker, process)| {
+            let handle = process.as_ref()?.handle.as_ref()?;
+            Some((worker, handle.watched()))
+        });
+        (living.collect(), core.terminated_at.map_or(Instant::NEVER, |at| at + GRACE))
+    }
+
+    fn workers_where(&self, is_wanted: fn(&WorkerProcess) -> bool) -> Vec<usize> {
+        let processes = &self.lock().processes;
+        (0..processes.len()).filter(|&worker| processes[worker].as_ref().is_some_and(is_wanted)).collect()
+    }
+
+    fn report_exit(&self, worker: usize) {
+        // When all workers are ending, none is reaped here: the host takes care of them all when it stops.
+        let is_ending = self.mark_ended(worker);
+        // Without the lock, because the host calls Python.
+        let status = if is_ending { None } else { self.host.reap(worker) };
+        let mut core = self.lock();
+        // The channel is reset only after its last results were read. The pump then gives the dead worker's
+        // items to the others.
+        core.handle_exit(worker, status, system::now());
+        self.clear(&mut core, worker);
+        self.pump(&mut core);
+        drop(core);
+        self.wake_all_waiters();
+    }
+
+    /// Makes sure that no signal is sent to a worker that has ended. Returns whether all workers are ending.
+    fn mark_ended(&self, worker: usize) -> bool {
+        let mut core = self.lock();
+        if let Some(handle) = core.processes[worker].as_mut().and_then(|process| process.handle.as_mut()) {
+            // Once the process is reaped, its id may be given to another process.
+            handle.mark_ended();
+        }
+        core.is_ending()
+    }
+
+    /// Takes the steps that the pool's state requires. Returns whether the pool has stopped.
+    fn finish(&self) -> bool {
+        let mut core = self.lock();
+        if !core.is_ending() {
+            return false;
+        }
+        let (now, is_terminating) = (system::now(), core.state == PoolState::Terminating);
+        // SIGTERM first, and SIGKILL for those that are still there after `GRACE`.
+        if is_terminating && core.terminated_at.is_none_or(|at| now >= at + GRACE) {
+            let signal = if core.terminated_at.is_none() { Signal::TERM } else { Signal::KILL };
+            core.terminated_at = Some(now);
+            for worker in 0..core.processes.len() {
+                core.signal(worker, signal);
+            }
+        }
+        // Threads cannot be killed: those that still run an item leave when it is finished.
+        let is_thread = |process: &WorkerProcess| process.handle.is_none() && process.id == 0;
+        let is_over = core.processes.iter().flatten().all(|process| is_terminating && is_thread(process));
+        if is_over {
+            core.state = PoolState::Stopped;
+            drop(core);
+            // Results that users hold keep the mapping alive, perhaps for long, so its free pages are
+            // returned now.
+            if let Some(arena) = self.arena() {
+                arena.retire();
+            }
+            self.wake_all_waiters();
+        }
+        is_over
+    }
+}
