@@ -137,7 +137,7 @@ class Rows:
             and size <= room / 2
             and any(map(_has_calls, self._arrays))
         ):
-            # The ranges stay, so the sums have the same bits as without it.
+            # The ranges stay, so the sums are joined in the same order as without it.
             self._arrays = list(persist(*self._arrays, memory_limit=memory_limit))
             self._limit = None if memory_limit is None else limit - size
         self._pool: Pool | None = None

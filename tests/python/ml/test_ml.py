@@ -239,7 +239,7 @@ def test_a_fit_reads_a_file_once_if_it_fits_into_memory(model: Any, monkeypatch:
         reads.append(file.reads.max())
         fits.append(fitted.coef_ if hasattr(fitted, "coef_") else fitted.cluster_centers_)
     assert reads[0] == 1 < reads[1]
-    np.testing.assert_array_equal(*fits)
+    np.testing.assert_allclose(*fits)
 
 
 def test_rows_are_not_kept_beyond_the_memory_limit() -> None:

@@ -275,7 +275,7 @@ def _cut(part: tuple[slice, ...], whole: Any) -> Any:
 
 def _shares_reads(x: Array) -> bool:
     """Whether the chunks of an array cut through those that it reads, so that these would be read more than twice."""
-    grid = None if x._node is None else getattr(x._node, "grid", lambda: None)()
+    grid = None if x._node is None else x._node.grid()
     if grid is None:
         return False
     pieces = math.prod(
