@@ -33,9 +33,9 @@ impl ComputeBudget {
         self.limit.min(machine_memory()).saturating_sub(self.used.load(Ordering::Relaxed))
     }
 
-    /// Returns the memory in which chunks may wait for later readers. Beyond 1 GiB, the spill file costs little more.
+    /// Returns the memory in which chunks may wait for later readers.
     pub(super) fn room_for_chunks(&self) -> usize {
-        (self.left_in_machine() / 2).min(machine_memory() / 8).min(1 << 30)
+        (self.left_in_machine() / 2).min(machine_memory() / 8)
     }
 
     /// Reserves memory until the returned value is dropped; fails if the limit does not allow it.

@@ -72,6 +72,10 @@ enum State {
 /// About how many bytes a second go to the spill file and back.
 const SPILL_RATE: f64 = 1e9;
 
+/// The memory for waiting chunks if the data come from files, and may be of any size. Writing further chunks to the spill file
+/// costs about as much as the new pages that they would take.
+const HELD_OF_FILES: usize = 128 << 20;
+
 struct Entries {
     chunks: BTreeMap<ChunkId, (Demand, State)>,
     /// The bytes of the chunks that wait in memory, and their limit.
@@ -89,10 +93,12 @@ pub(super) struct ChunkCache {
     entries: Mutex<Entries>,
     changed: Condvar,
     spill: SpillFile,
+    /// The bytes of waiting chunks above which the spill file is preferred, even if there is room.
+    preferred: usize,
 }
 
 impl ChunkCache {
-    pub(super) fn new(demands: BTreeMap<ChunkId, Demand>) -> Self {
+    pub(super) fn new(demands: BTreeMap<ChunkId, Demand>, has_sources: bool) -> Self {
         let entries = Entries {
             chunks: demands.into_iter().map(|(id, demand)| (id, (demand, State::Absent))).collect(),
             held: 0,
@@ -102,7 +108,8 @@ impl ChunkCache {
             ahead: 0,
             is_stopped: false,
         };
-        Self { entries: Mutex::new(entries), changed: Condvar::new(), spill: SpillFile::default() }
+        let preferred = if has_sources { HELD_OF_FILES } else { usize::MAX };
+        Self { entries: Mutex::new(entries), changed: Condvar::new(), spill: SpillFile::default(), preferred }
     }
 
     fn lock(&self) -> MutexGuard<'_, Entries> {
@@ -144,6 +151,26 @@ impl ChunkCache {
         let failed =
             |error| ComputeError::no_file("a chunk for a later step", ByteCount(chunk.bytes()), error);
         Ok(State::Spilled(Arc::new(self.spill.write(&chunk.block).map_err(failed)?), chunk.region.clone()))
+    }
+
+    /// Moves a chunk that has further readers out of memory. Without a spill file it stays there if there is room.
+    fn set_aside(&self, id: ChunkId, chunk: &Chunk, is_source: bool) -> Result<(), ComputeError> {
+        // A source can be read again, so it leaves half of the disk to others.
+        let spilled =
+            if is_source && !self.spill.has_plenty() { Ok(None) } else { self.spilled(chunk).map(Some) };
+        let entries = &mut *self.lock();
+        // Its last reader may have come meanwhile.
+        let Some((_, state)) = entries.chunks.get_mut(&id) else { return Ok(()) };
+        *state = match spilled {
+            Ok(Some(spilled)) => spilled,
+            _ if entries.held + chunk.bytes() <= entries.room => {
+                entries.held += chunk.bytes();
+                State::Held { chunk: chunk.clone(), counted: true }
+            }
+            Err(error) if !is_source => return Err(error),
+            _ => State::Dropped,
+        };
+        Ok(())
     }
 
     /// Makes all reads fail with [`ComputeError::Stopped`].
@@ -262,7 +289,8 @@ impl<'a> ChunkReader<'a> {
         match &state {
             State::Fresh { chunk, took, ahead } => {
                 entries.ahead += usize::from(*ahead);
-                let counted = left > 0 && entries.held + chunk.bytes() <= entries.room;
+                let counted =
+                    left > 0 && entries.held + chunk.bytes() <= entries.room.min(self.cache.preferred);
                 entries.held += if counted { chunk.bytes() } else { 0 };
                 let is_fast = took.as_secs_f64() * left as f64 * SPILL_RATE < chunk.bytes() as f64;
                 let drops = !counted && is_fast && array.call().is_source();
@@ -278,16 +306,7 @@ impl<'a> ChunkReader<'a> {
         drop(guard);
         match state {
             State::Fresh { chunk, .. } if spills => {
-                // A source can be read again, so it leaves half of the disk to others, and survives a full one.
-                let state = match array.call().is_source() {
-                    true if !self.cache.spill.has_plenty() => State::Dropped,
-                    true => self.cache.spilled(&chunk).unwrap_or(State::Dropped),
-                    false => self.cache.spilled(&chunk)?,
-                };
-                if let Some((_, kept)) = self.cache.lock().chunks.get_mut(&id) {
-                    *kept = state;
-                }
-                Ok(chunk)
+                self.cache.set_aside(id, &chunk, array.call().is_source()).map(|()| chunk)
             }
             State::Fresh { chunk, .. } | State::Held { chunk, .. } => Ok(chunk),
             State::Spilled(spilled, region) => Ok(Chunk { block: spilled.map()?, region }),

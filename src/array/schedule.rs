@@ -42,6 +42,7 @@ struct Tally {
 pub(super) struct Schedule {
     pub(super) demands: BTreeMap<ChunkId, Demand>,
     pub(super) batches: VecDeque<BatchOrder>,
+    pub(super) has_sources: bool,
     /// The rank of the present batch's first chunk.
     first_rank: usize,
     /// By whether the array is a source, and its name.
@@ -160,6 +161,7 @@ impl Schedule {
         let inputs = inputs.max(most.saturating_sub(bytes));
         self.demands.insert(id, Demand { reads: 1, region: read.region.clone(), rank: self.demands.len() });
         order.chunks.push_back(id);
+        self.has_sources |= call.is_source();
         order.is_remote |= call.function.is_remote();
         [bytes, inputs]
     }

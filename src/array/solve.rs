@@ -139,7 +139,7 @@ impl<'a> Solver<'a> {
             done: FinishedResults::new(),
             reserved: BTreeMap::new(),
             is_rehearsal,
-            cache: Arc::new(ChunkCache::new(std::mem::take(&mut schedule.demands))),
+            cache: Arc::new(ChunkCache::new(std::mem::take(&mut schedule.demands), schedule.has_sources)),
             schedule,
             grids: Grids::default(),
             batch: Vec::new(),

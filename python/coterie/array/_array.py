@@ -303,6 +303,25 @@ class Array(base.BaseArray):
     def __complex__(self) -> complex:
         return complex(self._scalar(complex))
 
+    def __round__(self, ndigits: int | None = None) -> Any:
+        return round(self.item(), ndigits)
+
+    def item(self) -> Any:
+        """Compute the only element, and return it as a Python value.
+
+        >>> da.arange(4).sum().item()
+        6
+        """
+        return self._scalar(lambda element: element)
+
+    def tolist(self) -> Any:
+        """Compute the elements, and return them as nested lists.
+
+        >>> da.arange(3).tolist()
+        [0, 1, 2]
+        """
+        return self.compute().tolist()
+
     def __format__(self, spec: str) -> str:
         return format(self.compute(), spec) if spec and not self.ndim else super().__format__(spec)
 

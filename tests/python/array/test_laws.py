@@ -44,7 +44,7 @@ DESCRIBING = {
 ELSEWHERE = """
     acos acosh as_gufunc asin asinh assert_eq atan atan2 atop frompyfunc groupby_reduce reshape_blockwise to_dask_dataframe atanh bitwise_invert bitwise_left_shift
     bitwise_right_shift coarsen concat cumulative_prod cumulative_sum device fix from_dask from_delayed
-    from_dlpack from_zarr gufunc i0 iscomplex isneginf isnull isposinf isreal mT matrix_transpose
+    from_dlpack from_zarr gufunc i0 iscomplex isneginf isnull item tolist isposinf isreal mT matrix_transpose
     notnull permute_dims pow push ravel_multi_index shuffle sinc take_along_axis to_dask_array
     A to_backend to_delayed to_device to_hdf5 to_zarr tril_indices tril_indices_from triu_indices triu_indices_from
     unify_chunks unique_all unique_counts unique_inverse unique_values unravel_index unstack vecdot

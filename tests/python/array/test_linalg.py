@@ -109,3 +109,10 @@ def test_the_stack_of_a_thread_suffices_for_the_parallel_routines_of_openblas() 
     subprocess.run(
         [sys.executable, "-c", program], check=True, env={**os.environ, "OPENBLAS_NUM_THREADS": "2"}
     )
+
+
+def test_lazy_results_of_numpys_linalg_convert_as_numpys_own() -> None:
+    x = da.from_array(np.eye(2) * 2, chunks=1)
+    assert round(np.linalg.norm(x), 2) == 2.83
+    assert np.linalg.norm(x, 1).item() == 2
+    assert np.linalg.inv(x).tolist() == [[0.5, 0], [0, 0.5]]

@@ -140,7 +140,7 @@ def _over_windows(
     if axes != tuple(range(reduced.ndim, x.ndim)):
         return None
     total = _sum_type(x.dtype, dtype)
-    if function is np.sum and x.dtype == bool and total.kind in "iuf":  # counts need few bytes
+    if function is np.sum and x.dtype.kind == "b" and total.kind in "iuf":  # counts need few bytes
         reduced = astype(reduced, np.min_scalar_type(_count(x, axes)))
     elif function in (np.sum, np.prod):
         reduced = astype(reduced, total)
