@@ -96,7 +96,7 @@ impl<'a> JsonReader<'a> {
                 one(self)?;
                 match self.next()? {
                     b',' => {}
-                    found if found == end => break,
+                    byte if byte == end => break,
                     _ => return None,
                 }
             }
@@ -112,9 +112,9 @@ impl<'a> JsonReader<'a> {
         while matches!(bytes.get(self.at), Some(b' ' | b'\t' | b'\n' | b'\r')) {
             self.at += 1;
         }
-        let found = bytes.get(self.at).copied();
-        self.at += usize::from(found.is_some());
-        found
+        let byte = bytes.get(self.at).copied();
+        self.at += usize::from(byte.is_some());
+        byte
     }
 
     fn rest(&mut self, word: &str) -> bool {

@@ -2,6 +2,8 @@
 //!
 //! All give exactly what Python's own functions give, or nothing: then the caller asks Python.
 
+#![forbid(unsafe_code)]
+
 mod json;
 mod sums;
 mod words;

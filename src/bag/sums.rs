@@ -13,7 +13,7 @@ pub struct JsonSums<'a> {
     value: Option<&'a str>,
     /// In the order in which the keys first came. A key is a text, an integer or null: see [`bytes_of`].
     sums: Vec<(KeyBytes, JsonSum)>,
-    places: HashTable<u32>,
+    indices: HashTable<u32>,
 }
 
 /// A sum as Python's `+` gives it: an integer until a float is added.
@@ -34,7 +34,7 @@ const INTEGER: u8 = 0xff;
 impl<'a> JsonSums<'a> {
     /// Begins to add up the members named `value`, or to count without one, by the members named `key`.
     pub const fn new(key: &'a str, value: Option<&'a str>) -> Self {
-        Self { key, value, sums: Vec::new(), places: HashTable::new() }
+        Self { key, value, sums: Vec::new(), indices: HashTable::new() }
     }
 
     /// Adds the object in a line. `None` says that only Python can tell what this line gives.
@@ -88,13 +88,13 @@ impl<'a> JsonSums<'a> {
 
     fn add_to(&mut self, key: &[u8], value: JsonSum) -> Option<()> {
         let (hash, sums) = (xxh3_64(key), &mut self.sums);
-        if let Some(place) = self.places.find(hash, |place| sums[*place as usize].0[..] == *key) {
-            let sum = &mut sums[*place as usize].1;
+        if let Some(index) = self.indices.find(hash, |index| sums[*index as usize].0[..] == *key) {
+            let sum = &mut sums[*index as usize].1;
             *sum = sum.plus(value)?;
         } else {
-            let place = u32::try_from(sums.len()).ok()?;
+            let index = u32::try_from(sums.len()).ok()?;
             sums.push((KeyBytes::from_slice(key), value));
-            self.places.insert_unique(hash, place, |place| xxh3_64(&sums[*place as usize].0));
+            self.indices.insert_unique(hash, index, |index| xxh3_64(&sums[*index as usize].0));
         }
         Some(())
     }

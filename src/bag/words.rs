@@ -17,7 +17,7 @@ pub struct WordCounts {
 struct Word {
     /// Its first bytes. Most words have no others: then nothing else is read to find one, which halves the time.
     start: u64,
-    /// Where it lies in the text of all words.
+    /// Its offset in the text of all words.
     at: usize,
     length: usize,
     count: u64,
@@ -61,13 +61,13 @@ impl WordCounts {
 
     /// Returns the words in the order in which they first came, with spaces between them, and how often each comes.
     pub fn into_parts(self) -> (String, Vec<u64>) {
-        // The table has no order, but a word's place in the text says when it first came.
+        // The table has no order, but a word's offset in the text says when it first came.
         let mut words: Vec<_> = self.words.into_iter().collect();
         words.sort_unstable_by_key(|word| word.at);
         (self.text, words.into_iter().map(|word| word.count).collect())
     }
 
-    /// Adds the word that lies in a text at `from..to`.
+    /// Adds the word that is in a text at `from..to`.
     fn add_word(&mut self, text: &str, from: usize, to: usize, count: u64) {
         let (word, start) = (&text[from..to], first_bytes(text.as_bytes(), from, to - from));
         let known = &self.text;
@@ -90,7 +90,7 @@ impl WordCounts {
 /// How many bytes are searched for spaces at once.
 const BLOCK: usize = 64;
 
-/// Returns a bit for each byte with which a space may begin. No branch depends on the text, so the processor need not guess
+/// Returns a bit for each byte with which a space may begin. No branch depends on the text, so the CPU need not guess
 /// how long the words are.
 fn marks(block: &[u8]) -> u64 {
     if let Ok(block) = <&[u8; BLOCK]>::try_from(block)
@@ -120,7 +120,7 @@ fn space_length(text: &str, at: usize) -> Option<usize> {
     text[at..].chars().next().filter(|character| character.is_whitespace()).map(char::len_utf8)
 }
 
-/// Returns up to eight bytes of the word that begins at a place, as a number.
+/// Returns up to eight bytes of the word that begins at an offset, as a number.
 fn first_bytes(text: &[u8], at: usize, length: usize) -> u64 {
     let length = length.min(8);
     // One load and a mask avoid a copy of variable length. Only near the end of the text are there too few

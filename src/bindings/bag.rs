@@ -1,5 +1,7 @@
 //! What `coterie.bag` leaves to Rust: counting words, reading lines of JSON, and adding up or packing the values of keys.
 
+#![forbid(unsafe_code)]
+
 use std::borrow::Cow;
 use std::iter;
 
@@ -68,12 +70,12 @@ pub(super) fn bag_json<'py>(
     let (rows, mut is_complete) = (PyList::empty(py), true);
     for line in text.split_inclusive('\n') {
         let mut reader = JsonReader::new(line);
-        let found = match &keys {
+        let row = match &keys {
             None => values.value(&mut reader),
             Some(keys) => values.items(&mut reader, keys),
         };
         // Anything after the value is an error, which Python has to raise with its own message.
-        if let Some(value) = found.filter(|_| reader.is_at_end()) {
+        if let Some(value) = row.filter(|_| reader.is_at_end()) {
             rows.append(value)?;
         } else {
             is_complete = false;
@@ -126,7 +128,7 @@ struct JsonValues<'a, 'py> {
     py: Python<'py>,
     /// The names of members so far. The objects of a file have mostly the same, in the same order.
     names: Vec<(Cow<'a, str>, Bound<'py, PyString>)>,
-    /// The place of the name that is expected next.
+    /// The index of the name that is expected next.
     next: usize,
 }
 
@@ -163,34 +165,34 @@ impl<'a, 'py> JsonValues<'a, 'py> {
         if reader.token()? != JsonToken::Object {
             return None;
         }
-        let mut found: SmallVec<[Option<Bound<'py, PyAny>>; 4]> = smallvec![None; keys.len()];
+        let mut items: SmallVec<[Option<Bound<'py, PyAny>>; 4]> = smallvec![None; keys.len()];
         reader.members(|reader, name| {
             // The caller may ask for the same key several times.
-            let mut places = (0..keys.len()).filter(|place| keys[*place] == name);
-            let Some(first) = places.next() else { return reader.skip() };
+            let mut indices = (0..keys.len()).filter(|index| keys[*index] == name);
+            let Some(first) = indices.next() else { return reader.skip() };
             let value = self.value(reader)?;
-            for place in places {
-                found[place] = Some(value.clone());
+            for index in indices {
+                items[index] = Some(value.clone());
             }
-            found[first] = Some(value);
+            items[first] = Some(value);
             Some(())
         })?;
-        if found.iter().any(Option::is_none) {
+        if items.iter().any(Option::is_none) {
             return None;
         }
         // A single key gives the item itself, as `operator.itemgetter` does.
-        if let [value] = &mut found[..] {
+        if let [value] = &mut items[..] {
             return value.take();
         }
-        PyTuple::new(self.py, found).ok().map(Bound::into_any)
+        PyTuple::new(self.py, items).ok().map(Bound::into_any)
     }
 
     fn name(&mut self, name: Cow<'a, str>) -> Bound<'py, PyString> {
         let count = self.names.len();
         // The search begins after the last name, where it mostly ends at once. A shared string also has its
         // hash computed already.
-        let mut places = (self.next..count).chain(0..self.next);
-        let Some(place) = places.find(|place| self.names[*place].0 == name) else {
+        let mut indices = (self.next..count).chain(0..self.next);
+        let Some(index) = indices.find(|index| self.names[*index].0 == name) else {
             let text = PyString::new(self.py, &name);
             if count < NAMES_MAX {
                 self.names.push((name, text.clone()));
@@ -198,8 +200,8 @@ impl<'a, 'py> JsonValues<'a, 'py> {
             self.next = 0;
             return text;
         };
-        self.next = (place + 1) % count;
-        self.names[place].1.clone()
+        self.next = (index + 1) % count;
+        self.names[index].1.clone()
     }
 }
 
@@ -237,24 +239,24 @@ enum PackedValues<'py> {
 
 /// Group pairs, and return a dict with the values of each key: bytes for `bag_unpacked` if all are plain data, else a list.
 ///
-/// A value is encoded and freed while it is in the processor's cache. To collect all and then pickle them takes much longer.
+/// A value is encoded and freed while it is in the CPU cache. To collect all and then pickle them takes much longer.
 #[shielded]
 #[pyfunction]
 pub(super) fn bag_packed<'py>(pairs: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyDict>> {
     let py = pairs.py();
-    let (places, mut groups) = (PyDict::new(py), Vec::new());
+    let (by_key, mut groups) = (PyDict::new(py), Vec::new());
     let (mut encoded, mut decoder) = (Vec::new(), nested::Decoder::default());
     for pair in pairs.try_iter()? {
         let (key, value) = unpacked(&pair?)?;
         // A dict finds the keys, so that they are compared by Python's own rules.
-        let place = if let Some(place) = places.get_item(&key)? {
-            place.extract()?
+        let index = if let Some(index) = by_key.get_item(&key)? {
+            index.extract()?
         } else {
-            places.set_item(&key, groups.len())?;
+            by_key.set_item(&key, groups.len())?;
             groups.push((key, PackedValues::Encoded(Vec::new())));
             groups.len() - 1
         };
-        let values = &mut groups[place].1;
+        let values = &mut groups[index].1;
         // A value is encoded apart from the others, because an encoding that fails may leave a part behind.
         encoded.clear();
         match values {
@@ -273,11 +275,11 @@ pub(super) fn bag_packed<'py>(pairs: &Bound<'py, PyAny>) -> PyResult<Bound<'py, 
     // The same dict becomes the result: replacing its values keeps the order in which the keys first came.
     for (key, values) in groups {
         match values {
-            PackedValues::Encoded(bytes) => places.set_item(key, PyBytes::new(py, &bytes))?,
-            PackedValues::Objects(objects) => places.set_item(key, objects)?,
+            PackedValues::Encoded(bytes) => by_key.set_item(key, PyBytes::new(py, &bytes))?,
+            PackedValues::Objects(objects) => by_key.set_item(key, objects)?,
         }
     }
-    Ok(places)
+    Ok(by_key)
 }
 
 /// Return one list of the values that `bag_packed` has returned for a key, each time.
