@@ -1,6 +1,6 @@
 """Collections of Python objects in partitions, with the names of dask.bag, computed by worker processes.
 
-Building a bag costs nothing; `compute` does the work, on all processors.
+Building a bag costs nothing; `compute` does the work, on all cores.
 
 Examples
 --------
@@ -11,18 +11,9 @@ Examples
 """
 
 from coterie._base.exports import publish_classes as _publish_classes
-from coterie.bag._bag import (
-    Bag,
-    Item,
-    bag_range as range,
-    compute,
-    concat,
-    from_delayed,
-    from_sequence,
-    map_bags as map,
-    map_partitions,
-    zip_bags as zip,
-)
+from coterie.bag._bag import Bag, map_bags as map, map_partitions
+from coterie.bag._creation import bag_range as range, concat, from_delayed, from_sequence, zip_bags as zip
+from coterie.bag._lazy import Item, compute
 from coterie.bag._reading import read_csv, read_json, read_parquet, read_text
 
 __all__ = [

@@ -11,18 +11,28 @@ import random
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Literal, Self, TypeAlias, Unpack
 
+from coterie._base.exports import import_on_use
 from coterie._base.sizes import parse_bytes
-from coterie.bag import _elements as each, _files, _keys as keys
-from coterie.bag._explained import explained
-from coterie.bag._known import Lines
+from coterie.bag import _elements as each, _files, _keys as keys, _plans as plans
+from coterie.bag._elements import Function
+from coterie.bag._lazy import Item, Lazy, as_expression, as_tuple, dask_delayed
+from coterie.bag._plans import positive, tree
 from coterie.bag._running import Settings, running
 from coterie.bag._sharing import shared
+from coterie.bag._skipping import skip_errors
 from coterie.bag._tasks import Call, Piece, Task, call, concrete, joined, once
 from coterie.exceptions import ConfigError
 
-__all__ = ["Bag", "Item", "compute"]
+# Pickles of release 924b318 look for these names here.
+_tuple = as_tuple
+__getattr__ = import_on_use(
+    __name__,
+    dict.fromkeys(("compute", "_computed"), "coterie.bag._lazy")
+    | dict.fromkeys(
+        ("bag_range", "concat", "from_delayed", "from_sequence", "zip_bags"), "coterie.bag._creation"
+    ),
+)
 
-Function = Callable[..., Any]
 # In the class `Bag`, `str` is a property.
 String: TypeAlias = str
 
@@ -35,70 +45,6 @@ class _Missing:
 
 
 MISSING: Any = _Missing()
-# How many results are merged at a time.
-_SPLIT = 8
-
-
-class Lazy:
-    """What bags and items have in common: they are computed when their values are wanted."""
-
-    _expressions: tuple[Any, ...]
-
-    def compute(self, **settings: Unpack[Settings]) -> Any:
-        """Compute the value: see `coterie.bag.compute` for the settings."""
-        return compute(self, **settings)[0]
-
-    def explain(self) -> str:
-        """Return what will run, and where."""
-        return explained(self._expressions)
-
-
-class Item(Lazy):
-    """A single value that is computed from a bag, such as its sum.
-
-    It can be an argument of `Bag.map`. `int`, `float`, `bool` and `complex` compute it.
-
-    Examples
-    --------
-    >>> from coterie import bag
-    >>> total = bag.range(10, npartitions=2).sum()
-    >>> total.compute()
-    45
-    >>> int(total) + 1
-    46
-    """
-
-    def __init__(self, expression: Any) -> None:
-        self._expressions = (expression,)
-
-    def apply(self, func: Function) -> Item:
-        """Apply a function to the value."""
-        return Item(call(func, *self._expressions))
-
-    def to_delayed(self) -> Any:
-        """Return a `dask.delayed` object that computes the value."""
-        # Dask runs this in a worker of its own, which should not start another pool.
-        return _delayed()(self.compute)(scheduler="sync")
-
-    @staticmethod
-    def from_delayed(value: Any) -> Item:
-        """Return the value of a `dask.delayed` object as an item."""
-        return Item(_node(value))
-
-    def __int__(self) -> int:
-        return int(self.compute())
-
-    def __float__(self) -> float:
-        return float(self.compute())
-
-    def __complex__(self) -> complex:
-        return complex(self.compute())
-
-    def __bool__(self) -> bool:
-        return bool(self.compute())
-
-    def __repr__(self) -> str:
-        return "coterie.bag.Item"
 
 
 class Text:
@@ -130,7 +76,7 @@ class Text:
 
 
 class Bag(Lazy):
-    """A collection of Python objects in partitions, on which all processors work.
+    """A collection of Python objects in partitions, on which all cores work.
 
     Methods return new bags and compute nothing; `compute` does the work, and returns a list. A partition goes through a
     whole chain of functions in one worker, element by element. Functions should not depend on what other elements do.
@@ -219,7 +165,7 @@ class Bag(Lazy):
 
     def unzip(self, n: int) -> tuple[Self, ...]:
         """Return `n` bags: the first items of all elements, the second ones, and so on."""
-        return tuple(self.pluck(place) for place in range(n))
+        return tuple(self.pluck(index) for index in range(n))
 
     def map_values(self, func: Function) -> Bag:
         """Apply a function to the values of pairs of a key and a value, as in Spark."""
@@ -248,24 +194,14 @@ class Bag(Lazy):
         --------
         >>> import warnings
         >>> from coterie import bag
-        >>> with warnings.catch_warnings(record=True, action="always") as told:
+        >>> with warnings.catch_warnings(record=True, action="always") as caught:
         ...     bag.from_sequence(["1", "2", "three"]).map(int).skip_errors(ValueError).sum().compute()
         3
-        >>> print(told[0].message)
+        >>> print(caught[0].message)
         1 element was skipped:
         ValueError: invalid literal for int() with base 10: 'three'
         """
-        for error in errors:
-            if not (isinstance(error, type) and issubclass(error, Exception)):
-                raise TypeError(f"skip_errors takes classes of exceptions, one by one, not {error!r}")
-        if not any(map(_can_skip, self._expressions)):
-            raise ConfigError(
-                "call skip_errors after map, filter, pluck or flatten, and before groupby, sort and the like"
-            )
-        # Each partition counts under a number of its own, so that computing it twice does not count twice.
-        return type(self)(
-            _skipping(part, each.Skips(errors or (Exception,), next(_numbers))) for part in self._expressions
-        )
+        return type(self)(skip_errors(self._expressions, errors))
 
     # Partitions
 
@@ -290,43 +226,13 @@ class Bag(Lazy):
         if (npartitions is None) == (partition_size is None):
             raise ValueError("repartition needs either npartitions or partition_size")
         if partition_size is not None:
-            return self._sized(max(1, parse_bytes(partition_size)))
+            return type(self)(plans.sized(self.persist()._expressions, max(1, parse_bytes(partition_size))))
         count = self._count(npartitions)
-        if count == self.npartitions:
-            return self
-        if count < self.npartitions:
-            cuts = _cuts(self.npartitions, count)
-            return type(self)(call(joined, *self._expressions[a:b]) for a, b in itertools.pairwise(cuts))
-        shares = [end - start for start, end in itertools.pairwise(_cuts(count, self.npartitions))]
-        return type(self)(itertools.chain.from_iterable(self._divided(shares)))
+        return self if count == self.npartitions else type(self)(plans.repartition(self._expressions, count))
 
     def _count(self, npartitions: int | None) -> int:
         """Return the number of partitions that a new bag gets; by default that of this one."""
-        return self.npartitions if npartitions is None else _positive(npartitions, "npartitions")
-
-    def _divided(self, shares: Sequence[int]) -> Iterator[list[Any]]:
-        """Divide each partition into a number of parts."""
-        for part, share in zip(self._expressions, shares, strict=True):
-            task = Task(call(each.halved, part, share), share)
-            yield [part] if share == 1 else [Piece(task, place) for place in range(share)]
-
-    def _sized(self, size: int) -> Self:
-        """Divide and join partitions until their pickles have about a size."""
-        bag = self.persist()
-        lengths = [part.size for part in bag._expressions]
-        shares = [max(1, -(-length // size)) for length in lengths]
-        parts: list[list[Any]] = []
-        room = 0.0
-        # Large partitions are divided first. Then neighbours are joined while they fit, which keeps the order
-        # of the elements.
-        for length, share, pieces in zip(lengths, shares, bag._divided(shares), strict=True):
-            for piece in pieces:
-                if length / share > room or not parts:
-                    parts.append([])
-                    room = size
-                parts[-1].append(piece)
-                room -= length / share
-        return type(self)(call(joined, *pieces) for pieces in parts)
+        return self.npartitions if npartitions is None else positive(npartitions, "npartitions")
 
     def persist(self, **settings: Unpack[Settings]) -> Self:
         """Compute the bag now, and keep its partitions for later computations, outside of this process's memory."""
@@ -344,19 +250,19 @@ class Bag(Lazy):
         parts = self._expressions if npartitions in (None, -1) else self._expressions[:npartitions]
         if not compute:
             return type(self)([call(itertools.islice, call(joined, *parts), k)])
-        found: tuple[Any, ...] = ()
+        elements: tuple[Any, ...] = ()
         with running() as run:
             # One partition at a time, and lazily within it, so that a few elements of a large bag cost
             # little.
             for part in parts:
-                if len(found) < k:
-                    first = call(concrete, call(itertools.islice, part, k - len(found)))
-                    found += tuple(next(run.results(shared([first]))))
-        if len(found) < k and warn:
+                if len(elements) < k:
+                    first = call(concrete, call(itertools.islice, part, k - len(elements)))
+                    elements += tuple(next(run.results(shared([first]))))
+        if len(elements) < k and warn:
             import warnings  # noqa: PLC0415 - seldom needed
 
-            warnings.warn(f"there are only {len(found)} elements, not {k}", stacklevel=2)
-        return found
+            warnings.warn(f"there are only {len(elements)} elements, not {k}", stacklevel=2)
+        return elements
 
     # Reductions
 
@@ -394,7 +300,7 @@ class Bag(Lazy):
         # An empty partition yields no result, so functions such as min() never see one. Only if all are empty
         # is `function` called without elements, for its result or its error.
         parts = [once(call(each.reduced, function, part)) for part in self._expressions]
-        parts = _tree(parts, split_every, functools.partial(call, each.merged_results, aggregate))
+        parts = tree(parts, split_every, functools.partial(call, each.merged_results, aggregate))
         result = call(each.only, call(each.merged_results, aggregate, *parts, empty=function))
         return Item(result) if issubclass(out_type, Item) else out_type([result])
 
@@ -471,13 +377,13 @@ class Bag(Lazy):
         if callable(key) and each.takes_several(key):
             key = functools.partial(each.unpacked, key)
         key = key if key is None else each.key_function(key)
-        found: Bag = self._reduced(
+        largest: Bag = self._reduced(
             functools.partial(each.largest, k, key),
             functools.partial(each.largest_of_all, k, key),
             split_every,
             Bag,
         )
-        return found
+        return largest
 
     def accumulate(self, binop: Function, initial: Any = MISSING) -> Self:
         """Return the running totals, with a function of two arguments, as `itertools.accumulate` does."""
@@ -485,7 +391,7 @@ class Bag(Lazy):
         # Each total needs the one before it, so a single task goes through all partitions, which are computed
         # in parallel.
         task = Task(call(each.accumulated, binop, start, *map(once, self._expressions)), self.npartitions)
-        return type(self)(Piece(task, place) for place in range(self.npartitions))
+        return type(self)(Piece(task, index) for index in range(self.npartitions))
 
     # Keys
 
@@ -498,8 +404,8 @@ class Bag(Lazy):
         >>> bag.from_sequence("banana").frequencies(sort=True).compute()
         [('a', 3), ('n', 2), ('b', 1)]
         """
-        found = self._chained(keys.combined, keys.count)._by_key(sum, split_every, npartitions)
-        return found.sort(key=operator.itemgetter(1), reverse=True) if sort else found
+        counts = self._chained(keys.combined, keys.count)._by_key(sum, split_every, npartitions)
+        return counts.sort(key=operator.itemgetter(1), reverse=True) if sort else counts
 
     def distinct(self, key: Any = None, npartitions: int = 1) -> Bag:
         """Return the elements without repeated ones; with `key` the first element of each key."""
@@ -579,20 +485,15 @@ class Bag(Lazy):
 
     def _by_key(self, merge: keys.Merge, split_every: int | Literal[False] | None, npartitions: int) -> Bag:
         """Merge the values that the partitions of a bag of pairs have for the same keys."""
-        if _positive(npartitions, "npartitions") > 1:
+        if positive(npartitions, "npartitions") > 1:
             return self._shuffled(merge, npartitions)
         # A single partition needs no shuffle: the partitions' results are merged in a tree.
         parts = [once(part) for part in self._expressions]
-        parts = _tree(parts, split_every, functools.partial(call, keys.merged, merge))
+        parts = tree(parts, split_every, functools.partial(call, keys.merged, merge))
         return Bag([call(keys.merged, merge, *parts)])
 
     def _shuffled(self, merge: keys.Merge, count: int) -> Bag:
-        """Bring the pairs of each key to one of `count` partitions, and merge their values."""
-        # Each partition writes a stream for each new one, which then reads its stream of all of them.
-        tasks = [Task(call(keys.scatter, part, count), count) for part in self._expressions]
-        return Bag(
-            call(keys.gather, merge, *(Piece(task, place) for task in tasks)) for place in range(count)
-        )
+        return Bag(plans.shuffle(self._expressions, merge, count))
 
     def join(
         self,
@@ -627,14 +528,15 @@ class Bag(Lazy):
         mine = each.key_function(on_self)
         others = mine if on_other is None else each.key_function(on_other)
         if not isinstance(other, Bag):
-            other = Bag([_node(other if hasattr(other, "dask") else list(other))])
+            other = Bag([as_expression(other if hasattr(other, "dask") else list(other))])
         # A broadcast join: each partition looks its elements up in the whole of `other`. It cannot serve
         # right and outer joins, since no partition knows which of those elements found no partner anywhere.
         if other.npartitions == 1 and how in ("inner", "left"):
             table = once(other._expressions[0])
             return self._chained(keys.looked_up, table, others, mine, keeps=how == "left")
         # A shuffle join: both bags go into one shuffle, with a mark on each element for its side.
-        sides = concat([other._chained(keys.sided, 0, others), self._chained(keys.sided, 1, mine)])
+        left, right = self._chained(keys.sided, 1, mine), other._chained(keys.sided, 0, others)
+        sides = Bag([*right._expressions, *left._expressions])
         groups = sides._shuffled(keys.whole, max(self.npartitions, other.npartitions))
         return groups._chained(
             keys.paired, keeps_mine=how in ("left", "outer"), keeps_others=how in ("right", "outer")
@@ -642,7 +544,7 @@ class Bag(Lazy):
 
     def product(self, other: Bag) -> Bag:
         """Return all pairs of an element of this bag and one of another."""
-        _only_bags([other])
+        only_bags([other])
         return Bag(call(itertools.product, a, b) for a in self._expressions for b in other._expressions)
 
     def sort(self, key: Any = None, reverse: bool = False, npartitions: int | None = None) -> Bag:
@@ -658,21 +560,14 @@ class Bag(Lazy):
         count = self._count(npartitions)
         if count == self.npartitions == 1:
             return self._chained(each.ordered, key, reverse)
-        # A sample sort: samples of the sorted partitions give the bounds of the new ones. Equal keys go to
-        # the same new partition, in the order of the old ones, and sorted() is stable, so the whole sort is.
-        parts = [once(call(each.ordered, key, reverse, part)) for part in self._expressions]
-        samples = [once(call(each.sample, key, part)) for part in parts]
-        cuts = once(call(each.cuts, count, *samples))
-        tasks = [Task(call(each.ranges, key, reverse, count, cuts, part), count) for part in parts]
-        whole = (call(joined, *(Piece(task, place) for task in tasks)) for place in range(count))
-        return Bag(call(each.ordered, key, reverse, part) for part in whole)
+        return Bag(plans.sort(self._expressions, key, reverse, count))
 
     # Results
 
     def collect(self, **settings: Unpack[Settings]) -> list[Any]:
         """Do the same as `compute`, as in Spark."""
-        found: list[Any] = self.compute(**settings)
-        return found
+        elements: list[Any] = self.compute(**settings)
+        return elements
 
     def to_textfiles(
         self,
@@ -691,7 +586,7 @@ class Bag(Lazy):
         ----------
         path : path or list of paths
             A path with a ``*``, which is replaced by the partition's number or by what `name_function` makes of that; a
-            folder; or a path for each partition. Names that end in .gz, .bz2, .xz or .zst are compressed.
+            directory; or a path for each partition. Names that end in .gz, .bz2, .xz or .zst are compressed.
         encoding : str or None
             The encoding; None writes elements that are bytes.
         last_endline : bool
@@ -716,23 +611,7 @@ class Bag(Lazy):
 
     def to_delayed(self) -> list[Any]:
         """Return a `dask.delayed` object for each partition."""
-        return [_delayed()(Bag([part]).compute)(scheduler="sync") for part in self._expressions]
-
-
-def _tree(
-    parts: list[Piece], split_every: int | Literal[False] | None, merge: Callable[..., Call]
-) -> list[Piece]:
-    """Merge results in parallel, some at a time, until few are left."""
-    width = len(parts) if split_every is False else split_every or _SPLIT
-    if width < 2 <= len(parts):
-        raise ValueError(f"split_every must be at least 2, not {split_every}")
-    while len(parts) > width:
-        parts = [once(merge(*parts[at : at + width])) for at in range(0, len(parts), width)]
-    return parts
-
-
-# Numbers for the elements that each partition leaves out.
-_numbers = itertools.count(1)
+        return [dask_delayed()(Bag([part]).compute)(scheduler="sync") for part in self._expressions]
 
 
 def _maker(initial: Any) -> Function | None:
@@ -743,100 +622,10 @@ def _maker(initial: Any) -> Function | None:
     return maker
 
 
-def _skipping(expression: Any, skips: each.Skips) -> Any:
-    """Let the functions of an expression leave out the elements for which they raise some errors."""
-    if type(expression) is not Call:
-        return expression
-    found = expression.changed(lambda part: _skipping(part, skips))
-    if found.function is Lines and issubclass(UnicodeDecodeError, skips.errors):
-        found = found._replace(function=each.decoded)
-    if found.function not in each.SKIPPING:
-        return found
-    # An earlier skip_errors() still applies, so its errors are kept.
-    before = found.kwds.get("skips", each.NONE).errors
-    return found._replace(kwds={**found.kwds, "skips": each.Skips((*before, *skips.errors), skips.number)})
-
-
-def _can_skip(expression: Any) -> bool:
-    """Return whether `skip_errors` changes an expression."""
-    return type(expression) is Call and (
-        expression.function in (*each.SKIPPING, Lines) or any(map(_can_skip, expression.args))
-    )
-
-
-def _node(value: Any) -> Any:
-    """Return an argument as a part of an expression."""
-    if isinstance(value, Item):
-        # A task of its own, so that it is computed once for all partitions.
-        return call(each.only, once(call(_tuple, *value._expressions)))
-    return call(_computed, value) if hasattr(value, "__dask_graph__") else value
-
-
-def _computed(value: Any) -> Any:
-    return value.compute(scheduler="sync")
-
-
-def _delayed() -> Any:
-    try:
-        from dask import delayed  # type: ignore[attr-defined,unused-ignore]  # noqa: PLC0415 - optional
-    except ImportError:
-        raise ModuleNotFoundError("to_delayed needs dask: pip install dask", name="dask") from None
-    return delayed
-
-
 def _partial(func: Function, kwargs: Mapping[str, Any]) -> Any:
     """Return a function with some arguments, as a part of an expression."""
-    named = {name: _node(value) for name, value in kwargs.items()}
+    named = {name: as_expression(value) for name, value in kwargs.items()}
     return call(functools.partial, func, **named) if named else func
-
-
-# Functions of bags
-
-
-def compute(*args: Any, **settings: Unpack[Settings]) -> tuple[Any, ...]:
-    """Compute bags and items together; return a list for each bag, and other arguments as they are.
-
-    Parameters
-    ----------
-    *args : Bag, Item, Delayed or object
-        What to compute.
-    processes, num_workers : int, optional
-        The number of worker processes; by default one for each processor.
-    memory_limit : int or str, default "1 GiB"
-        The memory that all workers together may use for grouping, joining and sorting. What does not fit lies in a temporary
-        file.
-    progress : bool or callable, default False
-        Whether to draw a progress bar for each step: see `coterie.Pool`.
-    engine : str or Pool, optional
-        Who works: a `coterie.Pool`, which is left open, or a cluster, ``"dask://host:port"`` or ``"ray://host:port"``.
-    scheduler : {"processes", "threads", "sync"}, optional
-        As in dask: worker processes, threads of this process, or the calling thread alone, for a debugger.
-
-    Examples
-    --------
-    >>> from coterie import bag
-    >>> numbers = bag.range(4, npartitions=2)
-    >>> bag.compute(numbers, numbers.sum())
-    ([0, 1, 2, 3], 6)
-    """
-    args = tuple(Item.from_delayed(arg) if hasattr(arg, "__dask_graph__") else arg for arg in args)
-    wanted = [
-        # Results have to be pickled, and iterators cannot be. A list is data of this process already.
-        part if type(part) is list or isinstance(arg, Item) else call(concrete, part)
-        for arg in args
-        if isinstance(arg, Lazy)
-        for part in arg._expressions
-    ]
-    with running(**settings) as run:
-        found = run.results(shared(wanted))
-        return tuple(_value(arg, found) for arg in args)
-
-
-def _value(arg: Any, found: Iterator[Any]) -> Any:
-    """Return the value of an argument of `compute`; `found` yields those of the expressions."""
-    if isinstance(arg, Bag):
-        return list(itertools.chain.from_iterable(itertools.islice(found, arg.npartitions)))
-    return next(found) if isinstance(arg, Item) else arg
 
 
 def map_bags(func: Function, /, *args: Any, **kwargs: Any) -> Bag:
@@ -848,26 +637,24 @@ def map_bags(func: Function, /, *args: Any, **kwargs: Any) -> Bag:
     >>> bag.map(pow, 2, bag.range(4, npartitions=2)).compute()
     [1, 2, 4, 8]
     """
-    places = [place for place, arg in [*enumerate(args), *kwargs.items()] if isinstance(arg, Bag)]
-    # With a single bag in first place, the built-in map() calls the function without a Python frame in
+    slots = [slot for slot, arg in [*enumerate(args), *kwargs.items()] if isinstance(arg, Bag)]
+    # With a single bag as the first argument, the built-in map() calls the function without a Python frame in
     # between.
-    if places == [0]:
-        more = [call(itertools.repeat, _node(arg)) for arg in args[1:]]
+    if slots == [0]:
+        more = [call(itertools.repeat, as_expression(arg)) for arg in args[1:]]
         function = _partial(func, kwargs)
-        return _together(args[:1], lambda part: call(each.mapped, function, part, *more))
-    nodes = call(_tuple, *(None if isinstance(arg, Bag) else _node(arg) for arg in args))
-    named = call(dict, **{name: _node(arg) for name, arg in kwargs.items() if not isinstance(arg, Bag)})
-    return _together(
+        return together(args[:1], lambda part: call(each.mapped, function, part, *more))
+    nodes = call(as_tuple, *(None if isinstance(arg, Bag) else as_expression(arg) for arg in args))
+    named = call(
+        dict, **{name: as_expression(arg) for name, arg in kwargs.items() if not isinstance(arg, Bag)}
+    )
+    return together(
         [*args, *kwargs.values()],
-        lambda *parts: call(each.mapped_together, func, places, nodes, named, *parts),
+        lambda *parts: call(each.mapped_together, func, slots, nodes, named, *parts),
     )
 
 
-def _tuple(*values: Any) -> tuple[Any, ...]:
-    return values
-
-
-def _together(args: Iterable[Any], expression: Callable[..., Any]) -> Bag:
+def together(args: Iterable[Any], expression: Callable[..., Any]) -> Bag:
     """Return the bag of an expression that takes a partition of each bag among some arguments."""
     bags = [arg for arg in args if isinstance(arg, Bag)]
     if not bags:
@@ -879,14 +666,15 @@ def _together(args: Iterable[Any], expression: Callable[..., Any]) -> Bag:
     return type(bags[0])(itertools.starmap(expression, zip(*(bag._expressions for bag in bags), strict=True)))
 
 
-def _only_bags(bags: Iterable[Any]) -> list[Bag]:
-    found = list(bags)
-    for bag in found:
+def only_bags(values: Iterable[Any]) -> list[Bag]:
+    """Return values that have to be bags."""
+    bags = list(values)
+    for bag in bags:
         if not isinstance(bag, Bag):
             raise TypeError(
                 f"a bag is needed, not {type(bag).__name__}: put other elements into from_sequence"
             )
-    return found
+    return bags
 
 
 def map_partitions(func: Function, /, *args: Any, **kwargs: Any) -> Bag:
@@ -903,99 +691,11 @@ def map_partitions(func: Function, /, *args: Any, **kwargs: Any) -> Bag:
     def expression(*parts: Any) -> Call:
         rest = iter(parts)
         values = [
-            call(concrete, next(rest)) if isinstance(arg, Bag) else _node(arg)
+            call(concrete, next(rest)) if isinstance(arg, Bag) else as_expression(arg)
             for arg in [*args, *kwargs.values()]
         ]
         return call(
             each.applied, func, *values[: len(args)], **dict(zip(names, values[len(args) :], strict=True))
         )
 
-    return _together([*args, *kwargs.values()], expression)
-
-
-def zip_bags(*bags: Bag) -> Bag:
-    """Return tuples of the elements of several bags, whose partitions must have the same lengths.
-
-    Examples
-    --------
-    >>> from coterie import bag
-    >>> bag.zip(bag.range(3, npartitions=2), bag.from_sequence("abc", npartitions=2)).compute()
-    [(0, 'a'), (1, 'b'), (2, 'c')]
-    """
-    return _together(_only_bags(bags), functools.partial(call, each.zipped))
-
-
-def concat(bags: Iterable[Bag]) -> Bag:
-    """Return the elements of several bags, one after the other.
-
-    Examples
-    --------
-    >>> from coterie import bag
-    >>> bag.concat([bag.range(2, npartitions=1), bag.from_sequence("ab")]).compute()
-    [0, 1, 'a', 'b']
-    """
-    return Bag(part for bag in _only_bags(bags) for part in bag._expressions)
-
-
-def from_sequence(
-    seq: Iterable[Any], partition_size: int | None = None, npartitions: int | None = None
-) -> Bag:
-    """Make a bag of the elements of a sequence, in `npartitions` parts or in parts of `partition_size` elements.
-
-    By default there are at most about a hundred partitions.
-
-    Examples
-    --------
-    >>> from coterie import bag
-    >>> bag.from_sequence(["Alice", "Bob", "Chuck"], partition_size=2)
-    coterie.bag<npartitions=2>
-    """
-    elements = list(seq)
-    if partition_size is None:
-        count = 100 if npartitions is None else _positive(npartitions, "npartitions")
-        cuts = _cuts(len(elements), min(count, len(elements)) or 1)
-    elif npartitions is None:
-        cuts = [*range(0, len(elements), _positive(partition_size, "partition_size")), len(elements)]
-    else:
-        raise ValueError("choose either npartitions or partition_size")
-    return Bag([elements[start:end] for start, end in itertools.pairwise(cuts)] or [[]])
-
-
-def _positive(value: int, name: str) -> int:
-    if value < 1:
-        raise ValueError(f"{name} must be at least 1, not {value}")
-    return value
-
-
-def _cuts(length: int, count: int) -> list[int]:
-    """Return where to cut elements into `count` parts of the same length, or one less."""
-    # -(-a // b) is a / b rounded up.
-    return [-(-length * place // count) for place in range(count + 1)]
-
-
-def bag_range(n: int, npartitions: int) -> Bag:
-    """Make a bag of the numbers from 0 to `n` - 1.
-
-    Examples
-    --------
-    >>> from coterie import bag
-    >>> bag.range(5, npartitions=2).compute()
-    [0, 1, 2, 3, 4]
-    """
-    cuts = _cuts(n, _positive(npartitions, "npartitions"))
-    return Bag(range(start, end) for start, end in itertools.pairwise(cuts))
-
-
-def from_delayed(values: Any) -> Bag:
-    """Make a bag of `dask.delayed` objects, each of which gives the elements of a partition.
-
-    Examples
-    --------
-    >>> from dask import delayed
-    >>> from coterie import bag
-    >>> bag.from_delayed([delayed(range)(2), delayed(range)(3)]).compute()
-    [0, 1, 0, 1, 2]
-    """
-    return Bag(
-        call(joined, _node(value)) for value in (values if isinstance(values, (list, tuple)) else [values])
-    )
+    return together([*args, *kwargs.values()], expression)

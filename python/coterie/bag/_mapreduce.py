@@ -9,7 +9,8 @@ from typing import Any, TypeVar, Unpack
 from coterie._coterie import bag_sums
 from coterie._pool import cpus
 from coterie.bag import _files, _keys as keys
-from coterie.bag._bag import Bag, from_sequence
+from coterie.bag._bag import Bag
+from coterie.bag._creation import from_sequence
 from coterie.bag._elements import as_pairs
 from coterie.bag._known import Lines
 from coterie.bag._running import Settings
@@ -33,7 +34,7 @@ def mapreduce(
     inputs: Any,
     **settings: Unpack[Settings],
 ) -> dict[Key, Result]:
-    r"""Apply `map` to each input, and `reduce` to all values that a key has got, on all processors.
+    r"""Apply `map` to each input, and `reduce` to all values that a key has got, on all cores.
 
     Parameters
     ----------
@@ -60,9 +61,9 @@ def mapreduce(
     >>> def words(line):
     ...     for word in line.split():
     ...         yield word, 1
-    >>> with tempfile.TemporaryDirectory() as folder:
-    ...     _ = pathlib.Path(folder, "a.txt").write_text("to be or\nnot to be\n")
-    ...     mapreduce(words, sum, f"{folder}/*.txt")
+    >>> with tempfile.TemporaryDirectory() as directory:
+    ...     _ = pathlib.Path(directory, "a.txt").write_text("to be or\nnot to be\n")
+    ...     mapreduce(words, sum, f"{directory}/*.txt")
     {'to': 2, 'be': 2, 'or': 1, 'not': 1}
     """
     pairs = _bag(inputs).flat_map(map)
@@ -85,6 +86,6 @@ def _bag(inputs: Any) -> Bag:
             return from_sequence(inputs)
     paths = _files.find(inputs)
     total = sum(os.path.getsize(path) for path in paths if "://" not in path)  # noqa: PTH202 - a str
-    # About four parts for each processor, so that none idles for long while the last part is read.
+    # About four parts for each core, so that none idles for long while the last part is read.
     size = min(max(total // (4 * cpus.available()), _PART[0]), _PART[1])
     return Bag(call(Lines, part) for path in paths for part in _files.cut(_files.Text(path), size))

@@ -10,8 +10,9 @@ from typing import Any
 
 from coterie._base.sizes import parse_bytes
 from coterie.bag import _files
-from coterie.bag._bag import Bag, _positive
+from coterie.bag._bag import Bag
 from coterie.bag._known import Lines
+from coterie.bag._plans import positive
 from coterie.bag._tasks import call
 from coterie.exceptions import ConfigError
 
@@ -58,9 +59,9 @@ def read_text(
     --------
     >>> import pathlib, tempfile
     >>> from coterie import bag
-    >>> with tempfile.TemporaryDirectory() as folder:
-    ...     _ = pathlib.Path(folder, "a.txt").write_text("to be or\nnot to be\n")
-    ...     bag.read_text(f"{folder}/*.txt").str.split().flatten().frequencies().compute()
+    >>> with tempfile.TemporaryDirectory() as directory:
+    ...     _ = pathlib.Path(directory, "a.txt").write_text("to be or\nnot to be\n")
+    ...     bag.read_text(f"{directory}/*.txt").str.split().flatten().frequencies().compute()
     [('to', 2), ('be', 2), ('or', 1), ('not', 1)]
     """
     if blocksize is not None and files_per_partition is not None:
@@ -89,7 +90,7 @@ def read_text(
                     f"{text.path} cannot be cut into blocks, because it is compressed, remote, or in an encoding such as UTF-16"
                 )
     else:
-        size = 1 if files_per_partition is None else _positive(files_per_partition, "files_per_partition")
+        size = 1 if files_per_partition is None else positive(files_per_partition, "files_per_partition")
         parts = [texts[at : at + size] for at in range(0, len(texts), size)]
     bag = Bag(call(Lines, *part) for part in parts)
     return bag if collection else bag.to_delayed()
@@ -104,8 +105,8 @@ def read_json(urlpath: _files.Paths, **settings: Any) -> Bag:
     --------
     >>> import pathlib, tempfile
     >>> from coterie import bag
-    >>> with tempfile.TemporaryDirectory() as folder:
-    ...     path = pathlib.Path(folder, "a.jsonl")
+    >>> with tempfile.TemporaryDirectory() as directory:
+    ...     path = pathlib.Path(directory, "a.jsonl")
     ...     _ = path.write_text('{"user": "ann", "ms": 3}\n{"user": "bob", "ms": 5}\n')
     ...     bag.read_json(path).pluck("ms").sum().compute()
     8
@@ -137,8 +138,8 @@ def read_csv(
     --------
     >>> import pathlib, tempfile
     >>> from coterie import bag
-    >>> with tempfile.TemporaryDirectory() as folder:
-    ...     path = pathlib.Path(folder, "a.csv")
+    >>> with tempfile.TemporaryDirectory() as directory:
+    ...     path = pathlib.Path(directory, "a.csv")
     ...     _ = path.write_text("name,city\nann,Oslo\n")
     ...     bag.read_csv(path).compute()
     [{'name': 'ann', 'city': 'Oslo'}]

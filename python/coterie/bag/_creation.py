@@ -1,0 +1,91 @@
+"""Functions that make bags of sequences and of other bags."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+from collections.abc import Iterable
+from typing import Any
+
+from coterie.bag import _elements as each
+from coterie.bag._bag import Bag, only_bags, together
+from coterie.bag._lazy import as_expression
+from coterie.bag._plans import even_cuts, positive
+from coterie.bag._tasks import call, joined
+
+
+def zip_bags(*bags: Bag) -> Bag:
+    """Return tuples of the elements of several bags, whose partitions must have the same lengths.
+
+    Examples
+    --------
+    >>> from coterie import bag
+    >>> bag.zip(bag.range(3, npartitions=2), bag.from_sequence("abc", npartitions=2)).compute()
+    [(0, 'a'), (1, 'b'), (2, 'c')]
+    """
+    return together(only_bags(bags), functools.partial(call, each.zipped))
+
+
+def concat(bags: Iterable[Bag]) -> Bag:
+    """Return the elements of several bags, one after the other.
+
+    Examples
+    --------
+    >>> from coterie import bag
+    >>> bag.concat([bag.range(2, npartitions=1), bag.from_sequence("ab")]).compute()
+    [0, 1, 'a', 'b']
+    """
+    return Bag(part for bag in only_bags(bags) for part in bag._expressions)
+
+
+def from_sequence(
+    seq: Iterable[Any], partition_size: int | None = None, npartitions: int | None = None
+) -> Bag:
+    """Make a bag of the elements of a sequence, in `npartitions` parts or in parts of `partition_size` elements.
+
+    By default there are at most about a hundred partitions.
+
+    Examples
+    --------
+    >>> from coterie import bag
+    >>> bag.from_sequence(["Alice", "Bob", "Chuck"], partition_size=2)
+    coterie.bag<npartitions=2>
+    """
+    elements = list(seq)
+    if partition_size is None:
+        count = 100 if npartitions is None else positive(npartitions, "npartitions")
+        cuts = even_cuts(len(elements), min(count, len(elements)) or 1)
+    elif npartitions is None:
+        cuts = [*range(0, len(elements), positive(partition_size, "partition_size")), len(elements)]
+    else:
+        raise ValueError("choose either npartitions or partition_size")
+    return Bag([elements[start:end] for start, end in itertools.pairwise(cuts)] or [[]])
+
+
+def bag_range(n: int, npartitions: int) -> Bag:
+    """Make a bag of the numbers from 0 to `n` - 1.
+
+    Examples
+    --------
+    >>> from coterie import bag
+    >>> bag.range(5, npartitions=2).compute()
+    [0, 1, 2, 3, 4]
+    """
+    cuts = even_cuts(n, positive(npartitions, "npartitions"))
+    return Bag(range(start, end) for start, end in itertools.pairwise(cuts))
+
+
+def from_delayed(values: Any) -> Bag:
+    """Make a bag of `dask.delayed` objects, each of which gives the elements of a partition.
+
+    Examples
+    --------
+    >>> from dask import delayed
+    >>> from coterie import bag
+    >>> bag.from_delayed([delayed(range)(2), delayed(range)(3)]).compute()
+    [0, 1, 0, 1, 2]
+    """
+    return Bag(
+        call(joined, as_expression(value))
+        for value in (values if isinstance(values, (list, tuple)) else [values])
+    )

@@ -1,0 +1,148 @@
+"""Lazy values, and `compute`, which returns their results."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+from typing import Any, Unpack
+
+from coterie.bag import _elements as each
+from coterie.bag._explained import explained
+from coterie.bag._running import Settings, running
+from coterie.bag._sharing import shared
+from coterie.bag._tasks import call, concrete, once
+
+
+class Lazy:
+    """What bags and items have in common: they are computed when their values are wanted."""
+
+    _expressions: tuple[Any, ...]
+
+    def compute(self, **settings: Unpack[Settings]) -> Any:
+        """Compute the value: see `coterie.bag.compute` for the settings."""
+        return compute(self, **settings)[0]
+
+    def explain(self) -> str:
+        """Return what will run, and where."""
+        return explained(self._expressions)
+
+
+class Item(Lazy):
+    """A single value that is computed from a bag, such as its sum.
+
+    It can be an argument of `Bag.map`. `int`, `float`, `bool` and `complex` compute it.
+
+    Examples
+    --------
+    >>> from coterie import bag
+    >>> total = bag.range(10, npartitions=2).sum()
+    >>> total.compute()
+    45
+    >>> int(total) + 1
+    46
+    """
+
+    def __init__(self, expression: Any) -> None:
+        self._expressions = (expression,)
+
+    def apply(self, func: each.Function) -> Item:
+        """Apply a function to the value."""
+        return Item(call(func, *self._expressions))
+
+    def to_delayed(self) -> Any:
+        """Return a `dask.delayed` object that computes the value."""
+        # Dask runs this in a worker of its own, which should not start another pool.
+        return dask_delayed()(self.compute)(scheduler="sync")
+
+    @staticmethod
+    def from_delayed(value: Any) -> Item:
+        """Return the value of a `dask.delayed` object as an item."""
+        return Item(as_expression(value))
+
+    def __int__(self) -> int:
+        return int(self.compute())
+
+    def __float__(self) -> float:
+        return float(self.compute())
+
+    def __complex__(self) -> complex:
+        return complex(self.compute())
+
+    def __bool__(self) -> bool:
+        return bool(self.compute())
+
+    def __repr__(self) -> str:
+        return "coterie.bag.Item"
+
+
+def compute(*args: Any, **settings: Unpack[Settings]) -> tuple[Any, ...]:
+    """Compute bags and items together; return a list for each bag, and other arguments as they are.
+
+    Parameters
+    ----------
+    *args : Bag, Item, Delayed or object
+        What to compute.
+    processes, num_workers : int, optional
+        The number of worker processes; by default one for each core.
+    memory_limit : int or str, default "1 GiB"
+        The memory that all workers together may use for grouping, joining and sorting. What does not fit is stored in a temporary
+        file.
+    progress : bool or callable, default False
+        Whether to draw a progress bar for each step: see `coterie.Pool`.
+    engine : str or Pool, optional
+        The workers: a `coterie.Pool`, which is left open, or a cluster, ``"dask://host:port"`` or ``"ray://host:port"``.
+    scheduler : {"processes", "threads", "sync"}, optional
+        As in dask: worker processes, threads of this process, or the calling thread alone, for a debugger.
+
+    Examples
+    --------
+    >>> from coterie import bag
+    >>> numbers = bag.range(4, npartitions=2)
+    >>> bag.compute(numbers, numbers.sum())
+    ([0, 1, 2, 3], 6)
+    """
+    args = tuple(Item.from_delayed(arg) if hasattr(arg, "__dask_graph__") else arg for arg in args)
+    wanted = [
+        # Results have to be pickled, and iterators cannot be. A list is data of this process already.
+        part if type(part) is list or isinstance(arg, Item) else call(concrete, part)
+        for arg in args
+        if isinstance(arg, Lazy)
+        for part in arg._expressions
+    ]
+    with running(**settings) as run:
+        results = run.results(shared(wanted))
+        return tuple(_value(arg, results) for arg in args)
+
+
+def _value(arg: Any, results: Iterator[Any]) -> Any:
+    """Return the value of an argument of `compute`; `results` yields those of the expressions."""
+    if isinstance(arg, Item):
+        return next(results)
+    parts = itertools.islice(results, len(arg._expressions)) if isinstance(arg, Lazy) else None
+    return arg if parts is None else list(itertools.chain.from_iterable(parts))
+
+
+def as_expression(value: Any) -> Any:
+    """Return an argument as a part of an expression."""
+    if isinstance(value, Item):
+        # A task of its own, so that it is computed once for all partitions.
+        return call(each.only, once(call(as_tuple, *value._expressions)))
+    return call(_computed, value) if hasattr(value, "__dask_graph__") else value
+
+
+def _computed(value: Any) -> Any:
+    return value.compute(scheduler="sync")
+
+
+def dask_delayed() -> Any:
+    """Return `dask.delayed`."""
+    try:
+        from dask import delayed  # type: ignore[attr-defined,unused-ignore]  # noqa: PLC0415 - optional
+    except ImportError:
+        raise ModuleNotFoundError("to_delayed needs dask: pip install dask", name="dask") from None
+    return delayed
+
+
+def as_tuple(*values: Any) -> tuple[Any, ...]:
+    """Return the arguments."""
+    return values
