@@ -88,21 +88,21 @@ def _loop(function: Function, elements: Iterable[Any], skips: Skips) -> Iterator
 
 def mapped_together(
     function: Function,
-    places: Sequence[int | str],
+    slots: Sequence[int | str],
     args: tuple[Any, ...],
     kwds: dict[str, Any],
     *parts: Iterable[Any],
     skips: Skips = NONE,
 ) -> Iterable[Any]:
-    """Apply a function to the elements of several partitions at once; `places` says which arguments they are."""
+    """Apply a function to the elements of several partitions at once; `slots` says which arguments they are."""
 
     def call(*row: Any) -> Any:
         values, named = list(args), dict(kwds)
-        for place, value in zip(places, row, strict=True):
-            if isinstance(place, str):
-                named[place] = value
+        for slot, value in zip(slots, row, strict=True):
+            if isinstance(slot, str):
+                named[slot] = value
             else:
-                values[place] = value
+                values[slot] = value
         return function(*values, **named)
 
     return starmapped(call, zipped(*parts), skips)
@@ -232,8 +232,8 @@ def map_value(function: Function, pair: tuple[Any, Any]) -> tuple[Any, Any]:
 
 def applied(function: Function, *args: Any, **kwds: Any) -> Iterable[Any]:
     """Apply a function to partitions. A single value that it returns is the only element of the new partition."""
-    found = function(*args, **kwds)
-    return found if isinstance(found, Iterable) and not isinstance(found, (str, bytes)) else [found]
+    result = function(*args, **kwds)
+    return result if isinstance(result, Iterable) and not isinstance(result, (str, bytes)) else [result]
 
 
 def zipped(*parts: Iterable[Any]) -> Iterator[tuple[Any, ...]]:
@@ -259,21 +259,21 @@ def sampled(part: Iterable[Any], probability: float, seed: int) -> Iterator[Any]
 def halved(part: Iterable[Any], count: int) -> Iterator[list[Any]]:
     """Divide a partition into `count` lists of about the same length."""
     elements = list(part)
-    for place in range(count):
-        yield elements[len(elements) * place // count : len(elements) * (place + 1) // count]
+    for index in range(count):
+        yield elements[len(elements) * index // count : len(elements) * (index + 1) // count]
 
 
 def accumulated(function: Function, initial: tuple[Any, ...], *parts: Iterable[Any]) -> Iterator[list[Any]]:
     """Yield the running totals in each partition; the first one begins with the initial value, if there is one."""
-    found = list(initial)
+    totals = list(initial)
     # The total is a tuple of one value or of none, since None may be a value.
     total = initial
     for part in parts:
         for element in part:
             total = (function(*total, element) if total else element,)
-            found += total
-        yield found
-        found = []
+            totals += total
+        yield totals
+        totals = []
 
 
 # Sorting
@@ -296,7 +296,7 @@ def sample(key: Function | None, part: Iterable[Any]) -> list[Any]:
 def cuts(count: int, *samples: Iterable[Any]) -> list[Any]:
     """Return the keys at which sorted elements are divided into `count` parts of about the same length."""
     keys = sorted(itertools.chain.from_iterable(samples))
-    return [keys[len(keys) * place // count] for place in range(1, count)] if keys else []
+    return [keys[len(keys) * index // count] for index in range(1, count)] if keys else []
 
 
 def ranges(
@@ -305,8 +305,8 @@ def ranges(
     """Divide a partition among `count` parts of the sorted whole."""
     keys, parts = list(cuts), [list[Any]() for _ in range(count)]
     for element in part:
-        place = bisect_right(keys, element if key is None else key(element))
-        parts[count - 1 - place if reverse else place].append(element)
+        index = bisect_right(keys, element if key is None else key(element))
+        parts[count - 1 - index if reverse else index].append(element)
     return parts
 
 
@@ -393,17 +393,17 @@ def all_moments(parts: Sequence[Moments]) -> Moments:
     return base, count, total, squares
 
 
-def variance(found: Moments, ddof: int) -> float:
+def variance(sums: Moments, ddof: int) -> float:
     """Return the variance of values with these moments."""
-    _, count, total, squares = found
+    _, count, total, squares = sums
     if count <= ddof:
         raise ValueError(f"the variance with ddof={ddof} needs more than {count} elements")
     return float((squares * count - total * total) / (count * (count - ddof)))
 
 
-def mean(found: Moments) -> Any:
+def mean(sums: Moments) -> Any:
     """Return the mean of values with these moments."""
-    base, count, total, _ = found
+    base, count, total, _ = sums
     if not count:
         raise ValueError("an empty bag has no mean")
     # The only division comes last, so the sums of integers stay exact until then.

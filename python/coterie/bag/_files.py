@@ -119,21 +119,21 @@ def find(paths: Paths, options: Mapping[str, Any] | None = None) -> list[str]:
     """Return the files that paths and patterns name; those of a pattern in the order of their names."""
     if isinstance(paths, (str, os.PathLike)):
         paths = [paths]
-    found: list[str] = []
+    files: list[str] = []
     paths = [os.fspath(path) for path in paths]
     for path in paths:
         if "://" in path:
             system, _, names = _fsspec().get_fs_token_paths(path, storage_options=options)
-            found += map(system.unstrip_protocol, names)
+            files += map(system.unstrip_protocol, names)
         elif os.path.exists(path):  # noqa: PTH110 - a str; a file may be called [1].txt
-            found.append(path)
+            files.append(path)
         elif glob.has_magic(path):
-            found += sorted(filter(os.path.isfile, glob.glob(path, recursive=True)))  # noqa: PTH207 - the same
+            files += sorted(filter(os.path.isfile, glob.glob(path, recursive=True)))  # noqa: PTH207 - the same
         else:
             raise FileNotFoundError(2, "No such file", path)
-    if not found:
+    if not files:
         raise ConfigError(f"no file has a name like {', '.join(map(repr, paths))}")
-    return found
+    return files
 
 
 def cut(text: Text, size: int) -> list[Text]:
@@ -189,16 +189,16 @@ def _lines(text: Text) -> Iterator[Any]:
         # TextIOWrapper splits only at these.
         is_usual = delimiter in (None, "", "\r", "\n", "\r\n")
         numbers = itertools.count(1)
-        here.place = counted(text, numbers)
+        here.location = counted(text, numbers)
         with io.TextIOWrapper(file, encoding, text.errors, newline=delimiter if is_usual else "") as decoded:
-            found: Iterable[str] = decoded if is_usual else _divided(decoded, str(delimiter))
+            elements: Iterable[str] = decoded if is_usual else _divided(decoded, str(delimiter))
             # `compress` counts the lines, and takes less time than a loop.
-            found = itertools.compress(found, numbers)
+            elements = itertools.compress(elements, numbers)
             try:
-                yield from ((line, text.path) for line in found) if text.with_path else found
+                yield from ((line, text.path) for line in elements) if text.with_path else elements
             except UnicodeDecodeError as error:
                 # The decoder reads ahead, so the count of lines does not say where the wrong bytes are.
-                here.place = lambda: _broken(text, encoding)
+                here.location = lambda: _broken(text, encoding)
                 error.add_note("Set encoding=, or errors='replace'.")
                 raise
 
@@ -206,7 +206,7 @@ def _lines(text: Text) -> Iterator[Any]:
 def counted(text: Text, numbers: Iterator[int]) -> Callable[[], str]:
     """Return the function that says which line was read last; `numbers` are counted as lines are read."""
     # The next number is part of the text of a `count`; asking for it would change it.
-    return lambda: _place(text, int(repr(numbers)[6:-1]) - 1)
+    return lambda: _location(text, int(repr(numbers)[6:-1]) - 1)
 
 
 def blocks(text: Text, size: int) -> Iterator[bytes | None]:
@@ -252,13 +252,13 @@ def _next_line(file: IO[bytes], at: int, delimiter: bytes) -> int:
     while True:
         file.seek(at)
         data = before + file.read(_STEP)
-        place: int = data.find(delimiter)
-        if place >= 0:
-            return at - len(before) + place + len(delimiter)
+        offset: int = data.find(delimiter)
+        if offset >= 0:
+            return at - len(before) + offset + len(delimiter)
         if len(data) == len(before):
             return at
         at += len(data) - len(before)
-        # A delimiter of several bytes may lie across two reads.
+        # A delimiter of several bytes may span two reads.
         before = data[max(0, len(data) - len(delimiter) + 1) :]
 
 
@@ -273,7 +273,7 @@ def _divided(file: Any, delimiter: str) -> Iterator[str]:
         yield rest
 
 
-def _place(text: Text, line: int) -> str:
+def _location(text: Text, line: int) -> str:
     """Say which line was read last; `line` counts from the start of the part."""
     # The lines of earlier parts are counted only now, when a message needs them.
     if text.start:
@@ -301,7 +301,7 @@ def _broken(text: Text, encoding: str) -> str:
 
 
 def name_files(path: Any, count: int, name_function: Callable[[int], str] | None) -> list[str]:
-    """Return the paths of `count` files: `path` is a pattern with a `*`, a folder, or a list of paths."""
+    """Return the paths of `count` files: `path` is a pattern with a `*`, a directory, or a list of paths."""
     if isinstance(path, (list, tuple)):
         if len(path) != count:
             raise ConfigError(f"there are {count} partitions, but {len(path)} paths")
@@ -315,15 +315,15 @@ def name_files(path: Any, count: int, name_function: Callable[[int], str] | None
         raise ConfigError(f"{pattern!r} has more than one *")
     width = len(str(count - 1))  # with zeros in front, so that the names are in the order of the partitions
     names = [
-        str(place).zfill(width) if name_function is None else name_function(place) for place in range(count)
+        str(index).zfill(width) if name_function is None else name_function(index) for index in range(count)
     ]
     if len(set(names)) < count:
         raise ConfigError("name_function gives several files the same name")
     paths = [pattern.replace("*", name) for name in names]
     if "://" in pattern:
         return paths
-    for folder in {Path(path).parent for path in paths}:
-        folder.mkdir(parents=True, exist_ok=True)
+    for directory in {Path(path).parent for path in paths}:
+        directory.mkdir(parents=True, exist_ok=True)
     start, end = pattern.split("*")
     # An earlier run with more partitions leaves files that this one would not replace.
     there = glob.glob(f"{glob.escape(start)}[0-9]*{glob.escape(end)}")  # noqa: PTH207 - a str
@@ -349,7 +349,7 @@ def write(
     if compression == "infer":
         compression = _ENDINGS.get(Path(path).suffix)
     is_remote = "://" in path
-    # The draft lies beside the file, so renaming it is atomic. The process id keeps workers apart that write
+    # The draft is beside the file, so renaming it is atomic. The process id keeps workers apart that write
     # the same partition.
     draft = path if is_remote else f"{path}.{os.getpid()}.unfinished"
     try:

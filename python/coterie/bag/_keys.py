@@ -1,6 +1,6 @@
 """Grouping by key: combining a partition's elements, and the shuffle that brings all values of a key to one partition.
 
-Keys are equal if Python says so, whichever worker has them: `place` gives 1, 1.0 and True the same place. Python's own hash of
+Keys are equal if Python says so, whichever worker has them: `stable_hash` is the same for 1, 1.0 and True. Python's own hash of
 a text differs from process to process.
 """
 
@@ -44,7 +44,7 @@ def check(key: Any, *, is_last_read: bool = False) -> None:
     # Tuples compare their items by identity first, so one with NaN in it equals itself until it is pickled.
     if key != key or (isinstance(key, tuple) and any(part != part for part in key)):  # noqa: PLR0124 - that is NaN
         if not is_last_read:  # keys are checked after grouping, when other lines have been read
-            here.place = None
+            here.location = None
         raise ValueError(
             f"the key {key!r} is not equal to itself: use another one for missing values, such as None"
         )
@@ -123,14 +123,14 @@ def _divided(pairs: Iterable[Pair], count: int, level: int, file: Spill | str | 
         # Pairs are packed only the first time; those of a further level are packed already.
         for pair in batch if level else bag_packed(batch).items():
             # With the level in the hash, keys that came to the same part are spread when it is divided again.
-            parts[hash((place(pair[0]), level)) % count].append(pair)
+            parts[hash((stable_hash(pair[0]), level)) % count].append(pair)
         blobs = list(map(dump, parts.values()))
         learn(sum(map(len, blobs)))
         # All parts of a batch are stored together: one by one, they might each be too small for the file, and
         # pile up in memory.
         for part, extent in zip(parts, keep(path, blobs), strict=True):
             extents[part].append(extent)
-    return [Stored(file, found) for found in extents]
+    return [Stored(file, stream) for stream in extents]
 
 
 def gather(merge: Merge, *parts: Stored, level: int = 0) -> Iterator[Pair]:
@@ -146,21 +146,21 @@ def gather(merge: Merge, *parts: Stored, level: int = 0) -> Iterator[Pair]:
     return itertools.chain.from_iterable(gather(merge, part, level=level + 1) for part in smaller)
 
 
-def place(key: Any) -> int:
+def stable_hash(key: Any) -> int:
     """Return a number that is the same for equal keys, in every process.
 
     Keys whose equality cannot be known here all have the same number: they are grouped correctly, by one worker.
     """
-    found = _BY_HASH.get(type(key).__hash__)
-    if found is None:
-        found = next((function for kind, function in _BY_TYPE if isinstance(key, kind)), _unknown)
-    return found(key)
+    hasher = _BY_HASH.get(type(key).__hash__)
+    if hasher is None:
+        hasher = next((function for kind, function in _BY_TYPE if isinstance(key, kind)), _unknown)
+    return hasher(key)
 
 
 def _unknown(key: Any) -> int:
-    # A scalar of NumPy's equals the Python value that it stands for, so it has to get the same place.
+    # A scalar of NumPy's equals the Python value that it stands for, so it has to get the same hash.
     is_value = type(key).__module__ == "numpy" and hasattr(key, "item")
-    return place(key.item()) if is_value else 0
+    return stable_hash(key.item()) if is_value else 0
 
 
 def _number(key: Any) -> int:
@@ -173,7 +173,7 @@ def _moment(key: datetime) -> int:
     """Return the same number for a time in all time zones."""
     if key.tzinfo is not None:
         key = key.astimezone(UTC).replace(tzinfo=None)
-    return place(key.replace(fold=0).isoformat(timespec="microseconds"))
+    return stable_hash(key.replace(fold=0).isoformat(timespec="microseconds"))
 
 
 # A subclass that compares its values in its own way also has its own method `__hash__`.
@@ -181,10 +181,10 @@ _BY_HASH: dict[Any, Callable[[Any], int]] = {
     int.__hash__: hash,
     str.__hash__: lambda key: zlib.crc32(key.encode("utf-8", "surrogatepass")),
     bytes.__hash__: zlib.crc32,
-    tuple.__hash__: lambda key: hash(tuple(map(place, key))),
-    frozenset.__hash__: lambda key: hash(frozenset(map(place, key))),
+    tuple.__hash__: lambda key: hash(tuple(map(stable_hash, key))),
+    frozenset.__hash__: lambda key: hash(frozenset(map(stable_hash, key))),
     date.__hash__: date.toordinal,
-    Enum.__hash__: lambda key: place(key.name),
+    Enum.__hash__: lambda key: stable_hash(key.name),
 }
 _BY_TYPE: tuple[tuple[Any, Callable[[Any], int]], ...] = ((Number, _number), (datetime, _moment))
 
@@ -272,10 +272,10 @@ def looked_up(
     nothing = [None] if keeps else []
     for element in part:
         name = key(element)
-        others_found = groups.get(name)
-        if others_found is None:
+        partners = groups.get(name)
+        if partners is None:
             check(name, is_last_read=True)
-        for other in nothing if others_found is None else others_found:
+        for other in nothing if partners is None else partners:
             yield other, element
 
 

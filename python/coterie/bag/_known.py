@@ -10,10 +10,10 @@ import contextlib
 import functools
 import itertools
 import json
-import re
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from enum import Enum, auto
 from operator import itemgetter, methodcaller
 from typing import Any
 
@@ -31,17 +31,38 @@ def not_blank(line: str) -> str:
 
 #: Puts the elements of the elements in a row.
 FLAT: Step = itertools.chain.from_iterable
-# A letter for each function that the compiled module knows. Changes of case come out the same before and after words are
-# counted, so they are made to different words only.
-_LETTERS: dict[Any, str] = {str.split: "s", FLAT: "f", json.loads: "j", not_blank: "b"} | dict.fromkeys(
-    (str.lower, str.upper, str.casefold, str.strip), "c"
-)
-# Its programs: words, in any case; values of lines that are not blank, or some of their items.
-_WORDS, _VALUES = "c*sfc*", "b?ji?"
-_BEGUN = re.compile("c*(s(fc*)?)?|b?(ji?)?")
+
+
+class Stage(Enum):
+    """What the elements are after the steps that compiled code can do."""
+
+    LINES = auto()
+    RECASED_LINES = auto()
+    WORD_LISTS = auto()
+    WORDS = auto()
+    FILLED_LINES = auto()
+    JSON_VALUES = auto()
+    JSON_ITEMS = auto()
+
+
+# These give the same before and after words are counted, so they are applied to each distinct word only once.
+_RECASING = (str.lower, str.upper, str.casefold, str.strip)
+# The functions that may follow each stage, and the stage that they lead to.
+_NEXT: dict[Stage, list[tuple[tuple[Step, ...], Stage]]] = {
+    Stage.LINES: [
+        (_RECASING, Stage.RECASED_LINES),
+        ((str.split,), Stage.WORD_LISTS),
+        ((not_blank,), Stage.FILLED_LINES),
+        ((json.loads,), Stage.JSON_VALUES),
+    ],
+    Stage.RECASED_LINES: [(_RECASING, Stage.RECASED_LINES), ((str.split,), Stage.WORD_LISTS)],
+    Stage.WORD_LISTS: [((FLAT,), Stage.WORDS)],
+    Stage.WORDS: [(_RECASING, Stage.WORDS)],
+    Stage.FILLED_LINES: [((json.loads,), Stage.JSON_VALUES)],
+}
 # How many bytes are read at a time.
 _BLOCK = 1 << 20
-# The same where they become objects, which should still be in the processor's cache when they are used.
+# The same where they become objects, which should still be in the CPU cache when they are used.
 _VALUES_BLOCK = 1 << 15
 # How many different words are counted in memory before they are passed on; where only Python can read them, how many words.
 _WORDS_MAX, _PLAIN_WORDS_MAX = 1 << 18, 1 << 20
@@ -62,65 +83,59 @@ class CountedWords:
 
 def merged_words(batches: Iterable[Iterable[Any]]) -> CountedWords | None:
     """Merge the words that partitions have counted; None if there are other pairs among them."""
-    found = []
+    counted = []
     for batch in batches:
         if type(batch) is not CountedWords:
             return None
-        found.append((batch.text, batch.counts))
-    return CountedWords(*bag_merged_words(found))
+        counted.append((batch.text, batch.counts))
+    return CountedWords(*bag_merged_words(counted))
 
 
-def _letter(step: Step) -> str:
+def _next_stage(stage: Stage, step: Step) -> Stage | None:
     # These objects show their arguments only to pickle.
     if type(step) in (itemgetter, methodcaller):
         reduced: Any = step.__reduce__()  # the function that makes it, and its arguments
         made, args = reduced
         if made is itemgetter:
-            return "i" if all(type(key) is str for key in args) else "?"
+            takes_items = stage is Stage.JSON_VALUES and all(type(key) is str for key in args)
+            return Stage.JSON_ITEMS if takes_items else None
         # Bag.str makes methodcallers. One without arguments is the method of `str` itself.
         step = getattr(str, args[0], step) if made is methodcaller and len(args) == 1 else step
-    try:
-        return _LETTERS.get(step, "?")
-    except TypeError:  # it cannot be hashed
-        return "?"
+    return next((after for functions, after in _NEXT.get(stage, ()) if step in functions), None)
 
 
 class Lines:
     """The lines of files after some functions. It can be iterated over once, like any partition."""
 
-    def __init__(self, *texts: _files.Text, steps: tuple[Step, ...] = (), letters: str = "") -> None:
-        self._texts, self._steps, self._letters = texts, steps, letters
+    def __init__(self, *texts: _files.Text, steps: tuple[Step, ...] = (), stage: Stage = Stage.LINES) -> None:
+        self._texts, self._steps, self._stage = texts, steps, stage
 
     def then(self, step: Step) -> Lines | None:
         """Return what a further function makes of this; None if only Python can tell."""
-        letters = self._letters + _letter(step)
-        # The steps so far have to be the beginning of a program that the compiled module has.
-        if not _BEGUN.fullmatch(letters):
-            return None
-        return Lines(*self._texts, steps=(*self._steps, step), letters=letters)
+        stage = _next_stage(self._stage, step)
+        return None if stage is None else Lines(*self._texts, steps=(*self._steps, step), stage=stage)
 
     def __iter__(self) -> Iterator[Any]:
-        is_json = re.fullmatch(_VALUES, self._letters) is not None
+        is_json = self._stage in (Stage.JSON_VALUES, Stage.JSON_ITEMS)
         return itertools.chain.from_iterable(map(self._values if is_json else self._plain, self._texts))
 
     def _plain(self, text: _files.Text) -> Iterator[Any]:
         """Return the elements as Python makes them."""
         elements: Iterable[Any] = _files.lines(text)
-        for step, letter in zip(self._steps, self._letters, strict=True):
-            if letter == "f":
-                elements = FLAT(elements)
-            else:
-                elements = (filter if letter == "b" else map)(step, elements)
+        for step in self._steps:
+            elements = (
+                FLAT(elements) if step is FLAT else (filter if step is not_blank else map)(step, elements)
+            )
         return iter(elements)
 
     def counts(self) -> Iterator[Iterable[tuple[Any, int]]] | None:
         """Return pairs of a word and how often it comes, each word perhaps several times; None if these are no words."""
-        if re.fullmatch(_WORDS, self._letters) is None:
+        if self._stage is not Stage.WORDS:
             return None
         return itertools.chain.from_iterable(map(self._words, self._texts))
 
     def _words(self, text: _files.Text) -> Iterator[Iterable[tuple[Any, int]]]:
-        cases = [step for step, letter in zip(self._steps, self._letters, strict=True) if letter == "c"]
+        cases = [step for step in self._steps if _next_stage(Stage.WORDS, step)]
         blocks = _files.blocks(text, _BLOCK)
         first = next(blocks, b"")
         if first is None:
@@ -130,12 +145,12 @@ class Lines:
             return
         blocks = itertools.chain((first,), blocks)
         # Each call goes on where the last one has stopped reading `blocks`, until no words are left.
-        while (found := _read(bag_words(blocks, _WORDS_MAX), text))[0]:
+        while (counted := _read(bag_words(blocks, _WORDS_MAX), text))[0]:
             if cases:
                 # All words are changed at once, as one text. Some become equal, so their counts are merged.
-                words = functools.reduce(lambda words, change: change(words), cases, found[0])
-                found = bag_merged_words([(words, found[1])])
-            yield CountedWords(*found)
+                words = functools.reduce(lambda words, change: change(words), cases, counted[0])
+                counted = bag_merged_words([(words, counted[1])])
+            yield CountedWords(*counted)
 
     def sums(self, most: int, *, counts: bool) -> list[tuple[Any, Any]] | None:
         """Return the sums by key of pairs of JSON items, or how often each single item comes.
@@ -148,11 +163,11 @@ class Lines:
         blocks = (_unified(data) for text in self._texts for data in _files.blocks(text, 4 * _VALUES_BLOCK))
         # The compiled function may give up midway, which would leave a file open.
         with contextlib.closing(blocks):
-            return bag_json_sums(blocks, *names, most=most, skips_blank=self._letters.startswith("b"))
+            return bag_json_sums(blocks, *names, most=most, skips_blank=not_blank in self._steps)
 
     def _names(self) -> list[Any] | None:
         """Return the names of the items that are taken from JSON objects; None if the elements are something else."""
-        return list(self._steps[-1].__reduce__()[1]) if self._letters.endswith("i") else None
+        return list(self._steps[-1].__reduce__()[1]) if self._stage is Stage.JSON_ITEMS else None
 
     def _values(self, text: _files.Text) -> Iterator[Any]:
         keys, numbers = self._names(), itertools.count(1)
@@ -161,7 +176,7 @@ class Lines:
                 yield from self._plain(text)
                 return
             rows, is_complete = _read(bag_json(lines, keys), text)
-            here.place = _files.counted(text, numbers)
+            here.location = _files.counted(text, numbers)
             if is_complete:
                 yield from itertools.compress(rows, numbers)
                 continue
@@ -172,7 +187,7 @@ class Lines:
                     yield row
                     continue
                 line = row.decode()
-                if not self._letters.startswith("b") or not_blank(line):
+                if not_blank not in self._steps or not_blank(line):
                     value = json.loads(line)
                     yield value if keys is None else self._steps[-1](value)
 
@@ -182,10 +197,10 @@ def _unified(data: bytes | None) -> bytes | None:
     return data.replace(b"\r\n", b"\n").replace(b"\r", b"\n") if data and b"\r" in data else data
 
 
-def _read(found: Any, text: _files.Text) -> Any:
-    """Return what the compiled module has found; None stands for a file that is not in UTF-8."""
-    if found is not None:
-        return found
+def _read(result: Any, text: _files.Text) -> Any:
+    """Return what the compiled module has returned; None stands for a file that is not in UTF-8."""
+    if result is not None:
+        return result
     # Python says which line it is.
     deque(_files.lines(text), maxlen=0)
     raise OSError(f"{text.path} has changed since the computation began")

@@ -1,4 +1,4 @@
-"""Who computes bags: the settings of a computation, and its pool."""
+"""The settings of a computation, and its pool."""
 
 from __future__ import annotations
 

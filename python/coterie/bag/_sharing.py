@@ -28,7 +28,7 @@ def shared(expressions: Iterable[Any]) -> list[Any]:
 
     def new(expression: Any) -> Any:
         if type(expression) is Piece:
-            return Piece(made[id(expression.task)], expression.place)
+            return Piece(made[id(expression.task)], expression.stream)
         return made[id(expression)] if type(expression) is Call else expression
 
     for node in nodes:
@@ -50,7 +50,7 @@ def _parts(node: Call | Task) -> list[Any]:
 
 def _ordered(expressions: list[Any]) -> tuple[list[Any], Counter[int]]:
     """Return the calls and tasks in expressions, each behind those that it needs, and how often each is needed."""
-    found: list[Any] = []
+    nodes: list[Any] = []
     uses = Counter[int]()
     # A stack replaces recursion, as a chain may be longer than Python's recursion limit. A node is pushed a
     # second time, marked as complete, beneath its inputs.
@@ -58,7 +58,7 @@ def _ordered(expressions: list[Any]) -> tuple[list[Any], Counter[int]]:
     while waiting:
         node, is_complete = waiting.pop()
         if is_complete:
-            found.append(node)
+            nodes.append(node)
             continue
         node = node.task if type(node) is Piece else node
         if type(node) not in (Call, Task):
@@ -67,7 +67,7 @@ def _ordered(expressions: list[Any]) -> tuple[list[Any], Counter[int]]:
         if uses[id(node)] == 1:
             waiting.append((node, True))
             waiting += [(part, False) for part in _parts(node)]
-    return found, uses
+    return nodes, uses
 
 
 def _is_known(expression: Any) -> bool:

@@ -26,7 +26,7 @@ from coterie._pool.functions import Main, dump_by_name, dump_by_value
 if TYPE_CHECKING:
     from coterie._pool.pool import Pool
 
-# A part of a stored stream: its pickle, or where the pickle lies in the file and its length.
+# A part of a stored stream: its pickle, or its offset in the file and its length.
 _Extent = bytes | tuple[int, int]
 # Pickles that are together shorter than this are not worth a file.
 _SMALL = 1 << 12
@@ -71,7 +71,7 @@ class Piece(NamedTuple):
     """One of the iterables that a task gives, as a part of another expression."""
 
     task: Task
-    place: int = 0
+    stream: int = 0
 
 
 def once(expression: Any) -> Piece:
@@ -82,7 +82,7 @@ def once(expression: Any) -> Piece:
 class _Shared(NamedTuple):
     """An argument that several tasks have: it is sent to the workers once."""
 
-    place: int
+    slot: int
 
 
 def joined(*parts: Iterable[Any]) -> Iterator[Any]:
@@ -99,7 +99,7 @@ class _Here(threading.local):
     #: How many bytes this worker may hold in memory.
     budget: int = 0
     #: Returns the file and line that were read last.
-    place: Callable[[], str] | None = None
+    location: Callable[[], str] | None = None
     #: For each number of `Skips` how many elements were left out, and why some of them.
     skipped: dict[int, tuple[int, list[str]]]
 
@@ -110,7 +110,7 @@ here = _Here()
 def evaluate(expression: Any) -> Any:
     """Evaluate an expression in this process."""
     if type(expression) is _Shared:
-        return here.shared[expression.place]
+        return here.shared[expression.slot]
     if type(expression) is not Call:
         return expression
     function, args, kwds, _ = expression
@@ -129,12 +129,12 @@ class Failure(Exception):  # noqa: N818 - it carries an error
     A note alone would be lost: exceptions like `json.JSONDecodeError` are pickled without their notes.
     """
 
-    def __init__(self, error: Exception, place: str) -> None:
-        super().__init__(error, place)
-        self.error, self.place = error, place
+    def __init__(self, error: Exception, location: str) -> None:
+        super().__init__(error, location)
+        self.error, self.location = error, location
 
     def __str__(self) -> str:
-        return f"{type(self.error).__name__}: {self.error}\n{self.place}"
+        return f"{type(self.error).__name__}: {self.error}\n{self.location}"
 
 
 def _work(
@@ -149,14 +149,14 @@ def _work(
         return evaluate(expression), here.skipped
     except Exception as error:
         if isinstance(error, StopIteration):
-            # Whoever asks for results would take it for their end.
+            # The caller would take it for their end.
             raised = RuntimeError("a function raised StopIteration, as next() does where nothing is left")
-            if here.place is not None:
-                raised.add_note(here.place())
+            if here.location is not None:
+                raised.add_note(here.location())
             raise raised from error
-        if here.place is None:
+        if here.location is None:
             raise
-        raise Failure(error, here.place()) from error
+        raise Failure(error, here.location()) from error
     finally:
         mine.clear()
         mine.update(before)
@@ -166,8 +166,8 @@ def skip(error: Exception, number: int) -> None:
     """Count an element that is left out because a function raised this error."""
     count, reasons = here.skipped.get(number, (0, []))
     if len(reasons) < _REASONS:
-        place = "" if here.place is None else f" ({here.place()})"
-        reasons.append(f"{type(error).__name__}: {error}{place}")
+        location = "" if here.location is None else f" ({here.location()})"
+        reasons.append(f"{type(error).__name__}: {error}{location}")
     here.skipped[number] = count + 1, reasons
 
 
@@ -203,7 +203,7 @@ def _append(path: str, data: bytes) -> int:
         # appended since.
         return os.lseek(file, 0, os.SEEK_CUR) - len(data)
     except OSError as error:
-        error.add_note("TMPDIR names the folder for temporary files: choose one with more room.")
+        error.add_note("TMPDIR names the directory for temporary files: choose one with more room.")
         raise
     finally:
         os.close(file)
@@ -228,7 +228,7 @@ def batches(elements: Iterable[Any], size: int) -> Iterator[tuple[Iterator[Any],
 def store(streams: Iterable[Iterable[Any]]) -> list[list[_Extent]]:
     """Store streams of elements, and return where they are."""
     return [
-        # What a shuffle gives lies there already.
+        # What a shuffle gives is stored there already.
         list(stream.extents)
         if type(stream) is Stored and str(stream.file) == here.path
         else list(_stored(stream))
@@ -294,7 +294,7 @@ class Stored:
 
     def batches(self) -> Iterator[Iterable[Any]]:
         """Yield the elements as they are stored, many at a time."""
-        # The file is opened only if an extent lies in it: workers of a cluster have none.
+        # The file is opened only if an extent is stored in it: workers of a cluster have none.
         with contextlib.ExitStack() as stack:
             file = -1
             for extent in self.extents:
@@ -317,13 +317,13 @@ class Spill:
     """A temporary file without a name. Workers open it through the process that has made it."""
 
     def __init__(self) -> None:
-        # Not /tmp, which may lie in memory.
-        folder = os.environ.get("TMPDIR") or ("/var/tmp" if os.path.isdir("/var/tmp") else None)  # noqa: PTH112, S108 - quicker
-        self._file: IO[bytes] = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115 - open as long as this object exists
+        # Not /tmp, which may be in memory.
+        directory = os.environ.get("TMPDIR") or ("/var/tmp" if os.path.isdir("/var/tmp") else None)  # noqa: PTH112, S108 - quicker
+        self._file: IO[bytes] = tempfile.TemporaryFile(dir=directory)  # noqa: SIM115 - open as long as this object exists
         # A file without a name is gone with the process, even if that is killed.
         self.path = f"/proc/{os.getpid()}/fd/{self._file.fileno()}"
         if not os.path.exists(self.path):  # noqa: PTH110 - not Linux: there it needs a name
-            self._file = tempfile.NamedTemporaryFile(dir=folder)  # noqa: SIM115 - the same
+            self._file = tempfile.NamedTemporaryFile(dir=directory)  # noqa: SIM115 - the same
             self.path = self._file.name
 
     def __str__(self) -> str:
@@ -337,7 +337,7 @@ class Spill:
 
 
 class Run:
-    """One computation: who works, and the results of the tasks that are done."""
+    """One computation: its workers, and the results of the tasks that are done."""
 
     def __init__(self, pool: Pool | None, budget: int, *, shares_files: bool = True) -> None:
         self._pool, self._budget = pool, budget
@@ -362,24 +362,24 @@ class Run:
             for value, skipped in values:
                 self._skipped |= skipped
                 yield value
-        except Failure as found:
-            failure = found
+        except Failure as caught:
+            failure = caught
         else:
             return
         # Outside of the `except` block, so that the error is shown alone, with the worker's traceback as its cause.
-        failure.error.add_note(failure.place)
+        failure.error.add_note(failure.location)
         if failure.__cause__ is not failure.error:
             failure.error.__cause__ = failure.__cause__
         raise failure.error
 
     def stored(self, expressions: Sequence[Any]) -> list[Stored]:
         """Evaluate partitions, and store them."""
-        found = self.results([call(store, call(alone, expression)) for expression in expressions])
-        return [Stored(self._file, extents) for (extents,) in found]
+        results = self.results([call(store, call(alone, expression)) for expression in expressions])
+        return [Stored(self._file, extents) for (extents,) in results]
 
     def warn(self) -> None:
         """Say how many elements were skipped, if there were any."""
-        count = sum(found for found, _ in self._skipped.values())
+        count = sum(skipped for skipped, _ in self._skipped.values())
         if count:
             reasons = [reason for _, some in self._skipped.values() for reason in some]
             what = "1 element was" if count == 1 else f"{count} elements were"
@@ -391,14 +391,14 @@ class Run:
         # A task may be on several levels. It runs on the deepest one, before everything that needs it.
         for tasks in reversed(list(steps(expressions))):
             due = [task for task in tasks if task not in self._done]
-            found = self._values([call(store, task.expression) for task in due])
-            for task, streams in zip(due, found, strict=True):
+            results = self._values([call(store, task.expression) for task in due])
+            for task, streams in zip(due, results, strict=True):
                 self._done[task] = [Stored(self._file, extents) for extents in streams]
 
     def _bound(self, expression: Any) -> Any:
         """Replace the pieces of tasks by their results."""
         if type(expression) is Piece:
-            return self._done[expression.task][expression.place]
+            return self._done[expression.task][expression.stream]
         return expression.changed(self._bound) if type(expression) is Call else expression
 
 
@@ -425,12 +425,12 @@ def _share(expressions: list[Any]) -> tuple[tuple[Any, ...], list[Any]]:
     seen = Counter(
         id(leaf) for expression in expressions for leaf in {id(x): x for x in _leaves([expression])}.values()
     )
-    places = {address: place for place, address in enumerate(each for each in leaves if seen[each] > 1)}
+    slots = {address: slot for slot, address in enumerate(each for each in leaves if seen[each] > 1)}
 
     def shared(expression: Any) -> Any:
         if type(expression) is Call:
             return expression.changed(shared)
-        place = places.get(id(expression))
-        return expression if place is None else _Shared(place)
+        slot = slots.get(id(expression))
+        return expression if slot is None else _Shared(slot)
 
-    return tuple(leaves[address] for address in places), list(map(shared, expressions))
+    return tuple(leaves[address] for address in slots), list(map(shared, expressions))

@@ -229,11 +229,11 @@ EQUAL = [
 ]
 
 
-def test_equal_keys_have_the_same_place_in_every_process() -> None:
-    places = [{_keys.place(key) for key in keys} for keys in EQUAL]
+def test_equal_keys_have_the_same_hash_in_every_process() -> None:
+    places = [{_keys.stable_hash(key) for key in keys} for keys in EQUAL]
     assert all(len(found) == 1 for found in places)
     assert len(set(map(tuple, places))) >= 8
-    program = "from coterie.bag._keys import place; print(*map(place, ['red', b'red', ('a', None), frozenset('ab')]))"
+    program = "from coterie.bag._keys import stable_hash; print(*map(stable_hash, ['red', b'red', ('a', None), frozenset('ab')]))"
     said = {
         subprocess.run(
             [sys.executable, "-c", program],
