@@ -6,10 +6,12 @@
 
 mod json;
 mod sums;
+mod table;
 mod words;
 
 pub use json::{JsonReader, JsonToken};
 pub use sums::{JsonSum, JsonSums};
+pub use table::TextTable;
 pub use words::WordCounts;
 
 /// One in each of eight bytes.

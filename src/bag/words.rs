@@ -1,26 +1,11 @@
 //! Counting the words of texts.
 
-use hashbrown::HashTable;
-use xxhash_rust::xxh3::xxh3_64;
-
-use super::ONES;
+use super::{ONES, TextTable};
 
 /// The different words of texts, and how often each comes. Words are what Python's `str.split` makes of a text.
 #[derive(Debug, Default)]
 pub struct WordCounts {
-    words: HashTable<Word>,
-    /// All words in the order in which they first came, each with a space behind it.
-    text: String,
-}
-
-#[derive(Debug)]
-struct Word {
-    /// Its first bytes. Most words have no others: then nothing else is read to find one, which halves the time.
-    start: u64,
-    /// Its offset in the text of all words.
-    at: usize,
-    length: usize,
-    count: u64,
+    words: TextTable<u64>,
 }
 
 impl WordCounts {
@@ -29,7 +14,8 @@ impl WordCounts {
         let mut counts = counts.into_iter();
         let mut add = |from, to| {
             if from < to {
-                self.add_word(text, from, to, counts.next().unwrap_or(0));
+                let count = counts.next().unwrap_or(0);
+                self.words.update(text, from, to, count, |total| *total += count);
             }
         };
         let (mut start, mut base) = (0, 0);
@@ -61,29 +47,7 @@ impl WordCounts {
 
     /// Returns the words in the order in which they first came, with spaces between them, and how often each comes.
     pub fn into_parts(self) -> (String, Vec<u64>) {
-        // The table has no order, but a word's offset in the text says when it first came.
-        let mut words: Vec<_> = self.words.into_iter().collect();
-        words.sort_unstable_by_key(|word| word.at);
-        (self.text, words.into_iter().map(|word| word.count).collect())
-    }
-
-    /// Adds the word that is in a text at `from..to`.
-    fn add_word(&mut self, text: &str, from: usize, to: usize, count: u64) {
-        let (word, start) = (&text[from..to], first_bytes(text.as_bytes(), from, to - from));
-        let known = &self.text;
-        let is_same = |other: &Word| {
-            other.start == start
-                && other.length == word.len()
-                && (word.len() <= 8 || known[other.at..][..word.len()] == *word)
-        };
-        let hash = hash(word, start);
-        if let Some(word) = self.words.find_mut(hash, is_same) {
-            word.count += count;
-            return;
-        }
-        let new = Word { start, at: known.len(), length: word.len(), count };
-        self.words.insert_unique(hash, new, |word| self::hash(&known[word.at..][..word.length], word.start));
-        self.text.extend([word, " "]);
+        (self.words.keys().into(), self.words.iter().map(|(_, count)| count).collect())
     }
 }
 
@@ -118,29 +82,6 @@ fn space_length(text: &str, at: usize) -> Option<usize> {
         return Some(1);
     }
     text[at..].chars().next().filter(|character| character.is_whitespace()).map(char::len_utf8)
-}
-
-/// Returns up to eight bytes of the word that begins at an offset, as a number.
-fn first_bytes(text: &[u8], at: usize, length: usize) -> u64 {
-    let length = length.min(8);
-    // One load and a mask avoid a copy of variable length. Only near the end of the text are there too few
-    // bytes for it.
-    if let Some(bytes) = text[at..].first_chunk() {
-        return u64::from_le_bytes(*bytes) & u64::MAX >> (64 - 8 * length);
-    }
-    let mut first = [0; 8];
-    first[..length].copy_from_slice(&text[at..at + length]);
-    u64::from_le_bytes(first)
-}
-
-fn hash(word: &str, start: u64) -> u64 {
-    if word.len() > 8 {
-        return xxh3_64(word.as_bytes());
-    }
-    // `start` has the whole word. Folding the product mixes all of its bits into both ends of the hash, which
-    // the table uses.
-    let product = u128::from(start ^ 0x9e37_79b9_7f4a_7c15) * 0xa076_1d64_78bd_642f;
-    (product >> 64) as u64 ^ product as u64
 }
 
 #[cfg(test)]

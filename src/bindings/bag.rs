@@ -9,11 +9,11 @@ use coterie_macros::shielded;
 use pyo3::IntoPyObjectExt;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
-use pyo3::types::{PyBytes, PyDict, PyInt, PyList, PyString, PyTuple};
+use pyo3::types::{PyBytes, PyDict, PyInt, PyIterator, PyList, PyString, PyTuple};
 use smallvec::{SmallVec, smallvec};
 
 use super::pool::nested;
-use crate::bag::{JsonReader, JsonSum, JsonSums, JsonToken, WordCounts};
+use crate::bag::{JsonReader, JsonSum, JsonSums, JsonToken, TextTable, WordCounts};
 
 /// Return the different words of texts, with spaces between them, and how often each comes, as 64-bit numbers.
 ///
@@ -206,17 +206,23 @@ impl<'a, 'py> JsonValues<'a, 'py> {
 }
 
 /// Add the values of pairs to those that their keys have in `totals`; the first one to 0, unless `from_zero` is false.
+///
+/// It stops reading pairs when there are more than `most` keys.
 #[shielded]
 #[pyfunction]
-#[pyo3(signature = (totals, pairs, *, from_zero=true))]
+#[pyo3(signature = (totals, pairs, *, from_zero=true, most=None))]
 pub(super) fn bag_sums(
     totals: &Bound<'_, PyDict>,
     pairs: &Bound<'_, PyAny>,
     from_zero: bool,
+    most: Option<usize>,
 ) -> PyResult<()> {
     let zero = PyInt::new(totals.py(), 0_i32).into_any();
-    for pair in pairs.try_iter()? {
-        let (key, value) = unpacked(&pair?)?;
+    let (mut pairs, most) = (pairs.try_iter()?, most.unwrap_or(usize::MAX));
+    // A total that is there already may be a float, to which the values have to be added one by one.
+    let mut next =
+        if totals.is_empty() { add_integers(totals, &mut pairs, most)? } else { next_pair(&mut pairs)? };
+    while let Some((key, value)) = next {
         let total = totals.get_item(&key)?;
         // Adding an int to 0 changes nothing. Other values may change or fail as in Python's `sum`: 0 + True
         // is 1.
@@ -225,8 +231,47 @@ pub(super) fn bag_sums(
         } else {
             totals.set_item(key, total.as_ref().unwrap_or(&zero).add(value)?)?;
         }
+        next = if totals.len() > most { None } else { next_pair(&mut pairs)? };
     }
     Ok(())
+}
+
+type Pair<'py> = (Bound<'py, PyAny>, Bound<'py, PyAny>);
+
+/// Adds up pairs of a `str` and an `int` without Python objects, and returns the first other pair.
+fn add_integers<'py>(
+    totals: &Bound<'py, PyDict>,
+    pairs: &mut Bound<'py, PyIterator>,
+    most: usize,
+) -> PyResult<Option<Pair<'py>>> {
+    let (mut sums, mut other) = (TextTable::<i64>::default(), None);
+    while sums.len() <= most
+        && let Some((key, value)) = next_pair(pairs)?
+    {
+        // Subclasses may compare and add in their own way.
+        let mut is_added = false;
+        if let Ok(text) = key.cast_exact::<PyString>()
+            && value.is_exact_instance_of::<PyInt>()
+            && let (Ok(text), Ok(number)) = (text.to_str(), value.extract())
+        {
+            is_added = true;
+            sums.update(text, 0, text.len(), number, |total| match total.checked_add(number) {
+                Some(sum) => *total = sum,
+                None => is_added = false,
+            });
+        }
+        if !is_added {
+            other = Some((key, value));
+            break;
+        }
+    }
+    sums.iter().try_for_each(|(key, total)| totals.set_item(key, total))?;
+    Ok(other)
+}
+
+#[inline]
+fn next_pair<'py>(pairs: &mut Bound<'py, PyIterator>) -> PyResult<Option<Pair<'py>>> {
+    pairs.next().map(|pair| unpacked(&pair?)).transpose()
 }
 
 /// The values of one key.
@@ -297,7 +342,8 @@ pub(super) fn bag_unpacked<'py>(parts: &Bound<'py, PyList>) -> PyResult<Bound<'p
 }
 
 /// Unpacks a pair as Python does, whatever its type.
-fn unpacked<'py>(pair: &Bound<'py, PyAny>) -> PyResult<(Bound<'py, PyAny>, Bound<'py, PyAny>)> {
+#[inline]
+fn unpacked<'py>(pair: &Bound<'py, PyAny>) -> PyResult<Pair<'py>> {
     // Only an exact tuple is read directly: a subclass may iterate in its own way.
     if let Ok(pair) = pair.cast_exact::<PyTuple>()
         && pair.len() == 2

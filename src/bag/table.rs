@@ -1,0 +1,109 @@
+//! A hash table for short texts as keys.
+
+use hashbrown::HashTable;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// A value for each text.
+#[derive(Debug, Default)]
+pub struct TextTable<V> {
+    entries: HashTable<Entry<V>>,
+    /// All keys in the order in which they first came, each with a space behind it.
+    text: String,
+}
+
+#[derive(Debug)]
+struct Entry<V> {
+    /// The key's first bytes. Most keys have no others: then nothing else is read to find one, which halves the time.
+    start: u64,
+    /// The key's offset in the text of all keys.
+    at: usize,
+    length: usize,
+    value: V,
+}
+
+impl<V: Copy> TextTable<V> {
+    /// Changes the value of the key `text[from..to]`, or gives a new key the value `first`.
+    #[inline]
+    pub fn update(&mut self, text: &str, from: usize, to: usize, first: V, change: impl FnOnce(&mut V)) {
+        let (key, start) = (&text[from..to], first_bytes(text.as_bytes(), from, to - from));
+        let keys = &self.text;
+        let is_same = |other: &Entry<V>| {
+            other.start == start
+                && other.length == key.len()
+                && (key.len() <= 8 || keys[other.at..][..key.len()] == *key)
+        };
+        let hash = hash(key, start);
+        if let Some(entry) = self.entries.find_mut(hash, is_same) {
+            return change(&mut entry.value);
+        }
+        let new = Entry { start, at: keys.len(), length: key.len(), value: first };
+        self.entries.insert_unique(hash, new, |old| self::hash(&keys[old.at..][..old.length], old.start));
+        self.text.extend([key, " "]);
+    }
+
+    /// Returns how many keys there are.
+    pub fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    /// Returns whether there are no keys.
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    /// Returns all keys in the order in which they first came, each with a space behind it.
+    pub fn keys(&self) -> &str {
+        &self.text
+    }
+
+    /// Returns each key with its value, in the order in which the keys first came.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, V)> {
+        // The table has no order, but a key's offset in the text says when it first came.
+        let mut entries: Vec<_> =
+            self.entries.iter().map(|entry| (entry.at, entry.length, entry.value)).collect();
+        entries.sort_unstable_by_key(|entry| entry.0);
+        entries.into_iter().map(|(at, length, value)| (&self.text[at..][..length], value))
+    }
+}
+
+/// Returns up to eight bytes of the key that begins at an offset, as a number.
+#[inline]
+fn first_bytes(text: &[u8], at: usize, length: usize) -> u64 {
+    let length = length.min(8);
+    // Loads and masks avoid a copy of variable length.
+    if let Some(bytes) = text[at..].first_chunk().filter(|_| length > 0) {
+        return u64::from_le_bytes(*bytes) & u64::MAX >> (64 - 8 * length);
+    }
+    let key = &text[at..at + length];
+    if let (Some(low), Some(high)) = (key.first_chunk(), key.last_chunk()) {
+        return u64::from(u32::from_le_bytes(*low))
+            | u64::from(u32::from_le_bytes(*high)) << (8 * (length - 4));
+    }
+    key.iter().rev().fold(0, |bytes, byte| bytes << 8 | u64::from(*byte))
+}
+
+#[inline]
+fn hash(key: &str, start: u64) -> u64 {
+    if key.len() > 8 {
+        return xxh3_64(key.as_bytes());
+    }
+    // `start` has the whole key. Folding the product mixes all of its bits into both ends of the hash, which
+    // the table uses.
+    let product = u128::from(start ^ 0x9e37_79b9_7f4a_7c15) * 0xa076_1d64_78bd_642f;
+    (product >> 64) as u64 ^ product as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::TextTable;
+
+    #[test]
+    fn a_key_is_the_same_alone_and_within_a_text() {
+        let (text, mut table) = ("a b\0defghijkl", TextTable::default());
+        for end in 0..=text.len() {
+            table.update(text, 0, end, 1, |count| *count += 1);
+            table.update(&text[..end], 0, end, 1, |count| *count += 1);
+        }
+        assert!(table.iter().eq((0..=text.len()).map(|end| (&text[..end], 2))));
+    }
+}
