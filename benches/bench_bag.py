@@ -5,8 +5,8 @@
 
 Each measurement runs in a process of its own, without the time of imports, and the contestants take turns. The figures are
 medians of wall time; behind them stands the processor time of all processes. The input is made once: `--files` text files of
-12 MB with 50,000 different words, and as many files with 140,000 JSON records of 10,000 users. All contestants must give the
-same result. `--slow` adds dask.bag's groupby, which takes half a minute or more.
+12 MB with 50,000 different words, and as many files with 140,000 JSON records of 10,000 users; also 10,000 files of 10 kB.
+All contestants must give the same result. `--slow` adds dask.bag's groupby, which takes half a minute or more.
 
 `--shuffle` groups so many GB of records by key within a memory limit, and needs a little more room than that in $TMPDIR.
 
@@ -200,6 +200,17 @@ WORK: dict[str, tuple[str, dict[str, Callable[[list[str]], Any]]]] = {
             ),
         },
     ),
+    "groupby, 10,000 files": (
+        "small",
+        {"loop": grouped_by_loop, "coterie": lambda files: computed(grouped(ours(files)))},
+    ),
+    "groupby, 2,500 files": (
+        "small",
+        {
+            "loop": lambda files: grouped_by_loop(files[:2500]),
+            "coterie": lambda files: computed(grouped(ours(files[:2500]))),
+        },
+    ),
     "groupby, lambdas": (
         "jsonl",
         {
@@ -235,6 +246,13 @@ def make(folder: Path, files: int) -> None:
                         "path": f"/api/v1/{draw.choice(vocabulary)}",
                     }
                     file.write(json.dumps(record) + "\n")
+
+
+def split(folder: Path) -> None:
+    """Write 10,000 files of 10 kB, if they are not there yet."""
+    lines = itertools.cycle((folder / "0.jsonl").read_text().splitlines(keepends=True))
+    for number in range(0 if (folder / "9999.small").exists() else 10_000):
+        (folder / f"{number}.small").write_text("".join(itertools.islice(lines, 125)))
 
 
 def measure(work: str, contestant: str, files: list[str]) -> dict[str, Any]:
@@ -299,12 +317,13 @@ def main() -> None:
         return
     if args.one:
         ending = WORK[args.one[0]][0]
-        files = sorted(map(str, args.folder.glob(f"*.{ending}")))[: args.files]
+        files = sorted(map(str, args.folder.glob(f"*.{ending}")))[: None if ending == "small" else args.files]
         print(json.dumps(measure(*args.one, files)))
         return
     args.folder.mkdir(exist_ok=True)
     make(args.folder, args.files)
-    print(f"{'seconds (processor time)':30}", *(f"{name:>17}" for name in CONTESTANTS), "  times dask.bag")
+    split(args.folder)
+    print(f"{'seconds (processor time)':30}", *(f"{name:>17}" for name in CONTESTANTS), "  times as fast as")
     for work, (_, programs) in WORK.items():
         if args.only not in work:
             continue
@@ -335,9 +354,9 @@ def show(work: str, found: dict[str, list[dict[str, Any]]]) -> None:
         )
         row.append(f"{'-':>17}" if seconds is None else f"{seconds:9.2f} ({cpu:5.2f})")
         medians[name] = seconds, cpu
-    if found["dask.bag"]:
-        ratios = map(operator.truediv, medians["dask.bag"], medians["coterie"])
-        row.append("{:9.1f} ({:4.1f})".format(*ratios))
+    rival = next(name for name in ("dask.bag", "multiprocessing", "loop") if found[name])
+    ratios = map(operator.truediv, medians[rival], medians["coterie"])
+    row.append("{:6.2f} ({:5.2f}) {}".format(*ratios, rival))
     print(f"{work:30}", *row, flush=True)
     peaks = (
         f"{name} {max(one['peaks'][0] for one in each)}/{max(one['peaks'][1] for one in each)}"

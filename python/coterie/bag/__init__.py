@@ -11,6 +11,7 @@ Examples
 """
 
 from coterie._base.exports import publish_classes as _publish_classes
+from coterie.bag import random as random
 from coterie.bag._bag import Bag, map_bags as map, map_partitions
 from coterie.bag._creation import bag_range as range, concat, from_delayed, from_sequence, zip_bags as zip
 from coterie.bag._lazy import Item, compute

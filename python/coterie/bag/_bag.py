@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import functools
 import itertools
-import math
 import operator
 import random
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -13,14 +12,15 @@ from typing import Any, Literal, Self, TypeAlias, Unpack
 
 from coterie._base.exports import import_on_use
 from coterie._base.sizes import parse_bytes
-from coterie.bag import _elements as each, _files, _keys as keys, _plans as plans
+from coterie.bag import _elements as each, _keys as keys, _parquet, _plans as plans, _writing
+from coterie.bag._compression import check_compression
 from coterie.bag._elements import Function
-from coterie.bag._lazy import Item, Lazy, as_expression, as_tuple, dask_delayed
+from coterie.bag._lazy import Item, Lazy, as_expression, as_tuple, delayed_parts
 from coterie.bag._plans import positive, tree
 from coterie.bag._running import Settings, running
 from coterie.bag._sharing import shared
-from coterie.bag._skipping import skip_errors
-from coterie.bag._tasks import Call, Piece, Task, call, concrete, joined, once
+from coterie.bag._skipping import SkipCalls, in_step, skip_errors
+from coterie.bag._tasks import Call, Piece, Task, as_returned, call, concrete, joined, once
 from coterie.exceptions import ConfigError
 
 # Pickles of release 924b318 look for these names here.
@@ -208,6 +208,9 @@ class Bag(Lazy):
     def map_partitions(self, func: Function, /, *args: Any, **kwargs: Any) -> Bag:
         """Apply a function to each partition, which it gets as a list; it returns the new elements.
 
+        If it returns something else than a list or an iterator, such as an array, the function of a following
+        `map_partitions` or `reduction` gets that object.
+
         Examples
         --------
         >>> from coterie import bag
@@ -237,7 +240,11 @@ class Bag(Lazy):
     def persist(self, **settings: Unpack[Settings]) -> Self:
         """Compute the bag now, and keep its partitions for later computations, outside of this process's memory."""
         with running(**settings) as run:
-            return type(self)(run.stored(shared(self._expressions)))
+            parts = run.stored(shared(self._expressions))
+        skip_calls = SkipCalls(self._expressions).of(self._expressions)
+        for part in parts:
+            part.skip_calls = skip_calls
+        return type(self)(parts)
 
     def take(self, k: int, npartitions: int | None = None, compute: bool = True, warn: bool = True) -> Any:
         """Return the first `k` elements as a tuple; with `compute=False` as a bag.
@@ -251,13 +258,14 @@ class Bag(Lazy):
         if not compute:
             return type(self)([call(itertools.islice, call(joined, *parts), k)])
         elements: tuple[Any, ...] = ()
+        tasks: dict[Task, Task] = {}
         with running() as run:
             # One partition at a time, and lazily within it, so that a few elements of a large bag cost
             # little.
             for part in parts:
                 if len(elements) < k:
                     first = call(concrete, call(itertools.islice, part, k - len(elements)))
-                    elements += tuple(next(run.results(shared([first]))))
+                    elements += tuple(next(run.results(shared([first], tasks))))
         if len(elements) < k and warn:
             import warnings  # noqa: PLC0415 - seldom needed
 
@@ -356,8 +364,8 @@ class Bag(Lazy):
         return self._item(all, all, split_every)
 
     def mean(self) -> Item:
-        """Return the arithmetic mean."""
-        return self._item(each.moments, each.all_moments).apply(each.mean)
+        """Return the arithmetic mean. Like `var` and `std`, it computes with 64 bits or more, also for arrays."""
+        return self._item(each.summed, each.all_moments).apply(each.mean)
 
     def var(self, ddof: int = 0) -> Item:
         """Return the variance; `ddof=1` estimates that of the population from which the elements are a sample."""
@@ -365,7 +373,7 @@ class Bag(Lazy):
 
     def std(self, ddof: int = 0) -> Item:
         """Return the standard deviation, the square root of `var`."""
-        return self.var(ddof).apply(math.sqrt)
+        return self.var(ddof).apply(each.root)
 
     def _item(self, *functions: Any) -> Item:
         item: Item = self._reduced(*functions)
@@ -557,10 +565,7 @@ class Bag(Lazy):
         ['fig', 'pear', 'apple']
         """
         key = key if key is None else each.key_function(key)
-        count = self._count(npartitions)
-        if count == self.npartitions == 1:
-            return self._chained(each.ordered, key, reverse)
-        return Bag(plans.sort(self._expressions, key, reverse, count))
+        return Bag(plans.sort(self._expressions, key, reverse, self._count(npartitions)))
 
     # Results
 
@@ -582,6 +587,8 @@ class Bag(Lazy):
     ) -> Any:
         """Write a text file for each partition, with a line for each element, and return the paths.
 
+        The files get their names when all are complete, so a computation that fails changes none.
+
         Parameters
         ----------
         path : path or list of paths
@@ -592,13 +599,42 @@ class Bag(Lazy):
         last_endline : bool
             Whether the last line has an end, too.
         """
-        _files.check_compression(compression)
-        paths = _files.name_files(path, self.npartitions, name_function)
-        written = Bag(
-            call(_files.write, part, name, compression, encoding, last_endline, storage_options)
-            for part, name in zip(self._expressions, paths, strict=True)
+        check_compression(compression)
+        output = _writing.Output(path, self.npartitions, name_function, storage_options, ".part")
+        files = zip(self._expressions, output.paths, output.names, strict=True)
+        how = compression, encoding, last_endline, storage_options
+        if compute:
+            return output.save(
+                [call(_writing.draft_text, part, file, *how) for part, file, _ in files], **settings
+            )
+        return delayed_parts(
+            [call(_writing.write, part, file, *how, name=name) for part, file, name in files], settings
         )
-        return written.compute(**settings) if compute else written.to_delayed()
+
+    def to_parquet(
+        self,
+        path: Any,
+        name_function: Callable[[int], String] | None = None,
+        *,
+        schema: Any = None,
+        compression: String | None = "snappy",
+        storage_options: Mapping[String, Any] | None = None,
+        **settings: Unpack[Settings],
+    ) -> list[String]:
+        """Write dicts as the rows of a Parquet file for each partition, like `to_textfiles`. It needs pyarrow.
+
+        All files have the same schema: by default one with all fields of all elements, which takes a pass over them, or
+        else a `pyarrow.Schema`. `compression` is one of pyarrow's, such as ``"zstd"``.
+        """
+        _parquet.arrow()
+        output = _writing.Output(path, self.npartitions, name_function, storage_options, ".parquet")
+        if schema is None:
+            schemas = (once(call(_parquet.schemas, part)) for part in self._expressions)
+            schema = as_expression(Item(call(_parquet.unified, *schemas)))
+        files = zip(self._expressions, output.paths, strict=True)
+        return output.save(
+            [call(_parquet.draft, *file, schema, compression, storage_options) for file in files], **settings
+        )
 
     def to_dataframe(self, meta: Any = None, columns: Sequence[String] | None = None) -> Item:
         """Return a pandas DataFrame, as an item: `compute` makes it. Elements are tuples, dicts or single values.
@@ -611,7 +647,7 @@ class Bag(Lazy):
 
     def to_delayed(self) -> list[Any]:
         """Return a `dask.delayed` object for each partition."""
-        return [dask_delayed()(Bag([part]).compute)(scheduler="sync") for part in self._expressions]
+        return delayed_parts(self._expressions, {})
 
 
 def _maker(initial: Any) -> Function | None:
@@ -650,12 +686,16 @@ def map_bags(func: Function, /, *args: Any, **kwargs: Any) -> Bag:
     )
     return together(
         [*args, *kwargs.values()],
-        lambda *parts: call(each.mapped_together, func, slots, nodes, named, *parts),
+        functools.partial(call, each.mapped_together, func, slots, nodes, named),
+        pairs=True,
     )
 
 
-def together(args: Iterable[Any], expression: Callable[..., Any]) -> Bag:
-    """Return the bag of an expression that takes a partition of each bag among some arguments."""
+def together(args: Iterable[Any], expression: Callable[..., Any], *, pairs: bool = False) -> Bag:
+    """Return the bag of an expression that takes a partition of each bag among some arguments.
+
+    `pairs` says that it pairs their elements.
+    """
     bags = [arg for arg in args if isinstance(arg, Bag)]
     if not bags:
         raise ValueError("one of the arguments must be a bag")
@@ -663,7 +703,11 @@ def together(args: Iterable[Any], expression: Callable[..., Any]) -> Bag:
         raise ValueError(
             f"bags must have the same number of partitions, not {[bag.npartitions for bag in bags]}"
         )
-    return type(bags[0])(itertools.starmap(expression, zip(*(bag._expressions for bag in bags), strict=True)))
+    sides: Sequence[Sequence[Any]] = [bag._expressions for bag in bags]
+    if pairs:
+        sides, pairing = in_step(sides)
+        expression = functools.partial(expression, pairing=pairing)
+    return type(bags[0])(itertools.starmap(expression, zip(*sides, strict=True)))
 
 
 def only_bags(values: Iterable[Any]) -> list[Bag]:
@@ -691,7 +735,7 @@ def map_partitions(func: Function, /, *args: Any, **kwargs: Any) -> Bag:
     def expression(*parts: Any) -> Call:
         rest = iter(parts)
         values = [
-            call(concrete, next(rest)) if isinstance(arg, Bag) else as_expression(arg)
+            call(as_returned, next(rest)) if isinstance(arg, Bag) else as_expression(arg)
             for arg in [*args, *kwargs.values()]
         ]
         return call(

@@ -23,7 +23,7 @@ def zip_bags(*bags: Bag) -> Bag:
     >>> bag.zip(bag.range(3, npartitions=2), bag.from_sequence("abc", npartitions=2)).compute()
     [(0, 'a'), (1, 'b'), (2, 'c')]
     """
-    return together(only_bags(bags), functools.partial(call, each.zipped))
+    return together(only_bags(bags), functools.partial(call, each.zipped), pairs=True)
 
 
 def concat(bags: Iterable[Bag]) -> Bag:

@@ -8,17 +8,25 @@ import functools
 import heapq
 import inspect
 import itertools
+import math
 import random
 import reprlib
-from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set as AbstractSet
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set as AbstractSet, Sized
+from enum import Enum, auto
 from operator import itemgetter
 from typing import Any, NamedTuple
 
+from coterie._base.exports import import_on_use
 from coterie.bag._files import Text, lines
 from coterie.bag._known import FLAT, Lines, not_blank
-from coterie.bag._tasks import skip
+from coterie.bag._tasks import Whole, here, skip, unstored
+from coterie.exceptions import ConfigError
+
+# Pickles of release 924b318 look for these names here.
+__getattr__ = import_on_use(
+    __name__, dict.fromkeys(("cuts", "ordered", "ranges", "sample"), "coterie.bag._sorting")
+)
 
 
 class Skips(NamedTuple):
@@ -26,6 +34,21 @@ class Skips(NamedTuple):
 
     errors: tuple[type[Exception], ...] = ()
     number: int = 0
+    #: The same for all partitions of one call of `skip_errors`.
+    call: int = 0
+
+
+class Pairing(Enum):
+    """How `zipped` makes sure that skipped elements do not shift one partition against another."""
+
+    #: None skips on its own.
+    PLAIN = auto()
+    #: One does, which the lengths show. They are compared before a doubtful pair is given out, as `take` stops early.
+    LENGTHS_AT_GAP = auto()
+    #: The same, but it is not known where it skips.
+    LENGTHS_FIRST = auto()
+    #: Several do, and have to skip at the same positions.
+    SAME_GAPS = auto()
 
 
 NONE = Skips()
@@ -93,6 +116,7 @@ def mapped_together(
     kwds: dict[str, Any],
     *parts: Iterable[Any],
     skips: Skips = NONE,
+    pairing: Pairing = Pairing.PLAIN,
 ) -> Iterable[Any]:
     """Apply a function to the elements of several partitions at once; `slots` says which arguments they are."""
 
@@ -105,7 +129,7 @@ def mapped_together(
                 values[slot] = value
         return function(*values, **named)
 
-    return starmapped(call, zipped(*parts), skips)
+    return starmapped(call, zipped(*parts, pairing=pairing), skips)
 
 
 def filtered(
@@ -231,23 +255,48 @@ def map_value(function: Function, pair: tuple[Any, Any]) -> tuple[Any, Any]:
 
 
 def applied(function: Function, *args: Any, **kwds: Any) -> Iterable[Any]:
-    """Apply a function to partitions. A single value that it returns is the only element of the new partition."""
+    """Apply a function to partitions."""
     result = function(*args, **kwds)
-    return result if isinstance(result, Iterable) and not isinstance(result, (str, bytes)) else [result]
+    return result if type(result) is list or isinstance(result, Iterator) else Whole(result)
 
 
-def zipped(*parts: Iterable[Any]) -> Iterator[tuple[Any, ...]]:
-    """Return tuples of the elements of partitions, which must have the same length."""
+#: What is wrong with pairing the elements of bags that skip errors each on its own.
+UNPAIRED = (
+    "skip_errors may leave out different records of each bag, so that zip or map would pair the wrong ones: put the bags "
+    "together first, then apply the functions that may fail, and then call skip_errors"
+)
+
+
+def zipped(*parts: Iterable[Any], pairing: Pairing = Pairing.PLAIN) -> Iterator[tuple[Any, ...]]:
+    """Return tuples of the elements of partitions, which must have the same length, and skip the same ones."""
     try:
-        yield from zip(*parts, strict=True)
+        if pairing is Pairing.PLAIN:
+            yield from zip(*parts, strict=True)
+            return
+        rows = (tuple(zip(*row, strict=True)) for row in zip(*map(_with_gaps, parts), strict=True))
+        for elements, gaps in rows:
+            if pairing is not Pairing.LENGTHS_FIRST and len(set(gaps)) == 1:
+                yield elements
+            elif pairing is Pairing.SAME_GAPS:
+                raise ConfigError(UNPAIRED)
+            else:
+                yield from [elements, *(later for later, _ in rows)]
     except ValueError as error:
         # Users' functions run while the parts are read, and their errors must pass unchanged.
         if not str(error).startswith("zip() argument"):
             raise
         raise ValueError(
-            "bags can be put together only if their partitions have the same lengths: filter afterwards, or call "
+            "bags can be put together only if their partitions have the same lengths: filter and skip errors afterwards, or call "
             "repartition(1) on each bag"
         ) from error
+
+
+def _with_gaps(part: Iterable[Any]) -> Iterator[tuple[Any, int]]:
+    """Yield each element, and how many were skipped just before it."""
+    before = here.skip_count
+    for element in part:
+        yield element, here.skip_count - before
+        before = here.skip_count
 
 
 def sampled(part: Iterable[Any], probability: float, seed: int) -> Iterator[Any]:
@@ -276,40 +325,6 @@ def accumulated(function: Function, initial: tuple[Any, ...], *parts: Iterable[A
         totals = []
 
 
-# Sorting
-
-
-def ordered(key: Function | None, reverse: bool, part: Iterable[Any]) -> list[Any]:
-    """Return the elements of a partition in order."""
-    return sorted(part, key=key, reverse=reverse)
-
-
-def sample(key: Function | None, part: Iterable[Any]) -> list[Any]:
-    """Return the keys of some elements of a sorted partition."""
-    elements = list(part)
-    # The step is rounded up, so there are at most 100 keys, evenly spaced.
-    return [
-        element if key is None else key(element) for element in elements[:: -(-len(elements) // 100) or 1]
-    ]
-
-
-def cuts(count: int, *samples: Iterable[Any]) -> list[Any]:
-    """Return the keys at which sorted elements are divided into `count` parts of about the same length."""
-    keys = sorted(itertools.chain.from_iterable(samples))
-    return [keys[len(keys) * index // count] for index in range(1, count)] if keys else []
-
-
-def ranges(
-    key: Function | None, reverse: bool, count: int, cuts: Iterable[Any], part: Iterable[Any]
-) -> list[list[Any]]:
-    """Divide a partition among `count` parts of the sorted whole."""
-    keys, parts = list(cuts), [list[Any]() for _ in range(count)]
-    for element in part:
-        index = bisect_right(keys, element if key is None else key(element))
-        parts[count - 1 - index if reverse else index].append(element)
-    return parts
-
-
 # Reductions
 
 
@@ -321,14 +336,16 @@ def folded(function: Function, initial: tuple[Any, ...], part: Iterable[Any]) ->
 
 def reduced(function: Function, part: Iterable[Any]) -> Iterator[Any]:
     """Yield the result for a partition; nothing if that is empty."""
-    iterator = iter(part)
+    iterator = iter(part := unstored(part))
     for first in itertools.islice(iterator, 1):
-        yield function(itertools.chain((first,), iterator))
+        # Some collections can be read only once, although they are no iterators.
+        is_whole = type(part) is Whole and part.is_collection and isinstance(part.value, Sized)
+        yield function(part if is_whole else itertools.chain((first,), iterator))
 
 
 def on_list(function: Function, part: Iterable[Any]) -> Any:
-    """Call a function with a partition as a list, so that it can go over it several times."""
-    return function(list(part))
+    """Call a function with a partition as a list, so that it can go over it several times, or as it was returned."""
+    return function(part.value if type(part) is Whole else list(part))
 
 
 def merged_results(function: Function, *parts: Iterable[Any], empty: Function | None = None) -> Iterator[Any]:
@@ -346,6 +363,8 @@ def only(part: Iterable[Any]) -> Any:
 
 def length(part: Iterable[Any]) -> int:
     """Return the number of elements."""
+    if type(part) is Whole:
+        return len(part.value)  # the rows of a DataFrame
     # A deque without room consumes the elements without a loop in Python, and keeps none of them.
     numbers = itertools.count()
     deque(zip(part, numbers), maxlen=0)  # noqa: B905 - `zip` takes a number only for an element
@@ -372,7 +391,7 @@ def moments(part: Iterable[Any]) -> Moments:
     Differences from the first value keep the digits that squares of large values would lose.
     """
     base, count, total, squares = None, 0, 0, 0
-    for value in part:
+    for value in map(_widened, part):
         base = value if base is None else base
         apart = value - base
         count += 1
@@ -398,7 +417,32 @@ def variance(sums: Moments, ddof: int) -> float:
     _, count, total, squares = sums
     if count <= ddof:
         raise ValueError(f"the variance with ddof={ddof} needs more than {count} elements")
-    return float((squares * count - total * total) / (count * (count - ddof)))
+    result = (squares * count - total * total) / (count * (count - ddof))
+    return result if getattr(result, "ndim", 0) and _kind(result) == "f" else float(result)
+
+
+def root(value: Any) -> Any:
+    """Return the square root of a float, or of each number in an array."""
+    return math.sqrt(value) if type(value) is float else value**0.5
+
+
+def summed(part: Iterable[Any]) -> Moments:
+    """Return what the mean alone needs. The base is 0, since the differences from an infinite value are NaN."""
+    numbers = itertools.count(1)
+    total = sum(map(_widened, itertools.compress(part, numbers)))
+    return 0, next(numbers) - 1, total, 0
+
+
+def _widened(value: Any) -> Any:
+    """Return a number or an array of NumPy's or pandas' in a type whose sums do not wrap around."""
+    if type(value) in (int, float) or not hasattr(value, "astype") or (kind := _kind(value)) not in "biufc":
+        return value
+    return value.astype("c16" if kind == "c" else "f8") if value.ndim else value.item()
+
+
+def _kind(array: Any) -> str:
+    # A DataFrame has no dtype.
+    return getattr(getattr(array, "dtype", None), "kind", "f")
 
 
 def mean(sums: Moments) -> Any:

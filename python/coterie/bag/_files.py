@@ -1,51 +1,30 @@
-"""Text files as partitions: how they are found, cut, decompressed and decoded, and how bags are written to them."""
+"""Text files as partitions: how they are cut and decoded."""
 
 from __future__ import annotations
 
-import bz2
 import codecs
 import contextlib
-import glob
-import gzip
 import io
 import itertools
-import lzma
 import os
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from importlib import import_module
-from pathlib import Path
+from collections.abc import Callable, Iterable, Iterator
 from typing import IO, Any, NamedTuple
 
+from coterie._base.exports import import_on_use
+from coterie.bag._compression import decompressed, peeked
+from coterie.bag._storage import Options, opened
 from coterie.bag._tasks import here
-from coterie.exceptions import ConfigError
 
-__all__ = ["Text", "cut", "find", "lines", "name_files", "write"]
+# Pickles of release 924b318 look for it here.
+__getattr__ = import_on_use(__name__, {"write": "coterie.bag._writing"})
 
-Paths = str | os.PathLike[str] | Iterable[str | os.PathLike[str]]
-
-
-def _zstd(file: Any, mode: str) -> Any:
-    # The first is part of Python 3.14. The last cannot go back in a file, and does not notice one that is cut off.
-    for name in ("compression.zstd", "backports.zstd", *(() if mode == "rb" else ("zstandard",))):
-        try:
-            zstd = import_module(name)
-        except ImportError:
-            continue
-        return zstd.open(file, mode)
-    raise ModuleNotFoundError(
-        "files compressed with zstd need Python 3.14, or: pip install backports.zstd", name="backports.zstd"
-    )
-
-
-# For each compression: how its files begin, and the function that opens them.
-_COMPRESSIONS: dict[str, tuple[bytes, Callable[[Any, str], Any]]] = {
-    "gzip": (rb"\x1f\x8b\x08", gzip.open),
-    "bz2": (rb"BZh[1-9](1AY&SY|\x17rE8P\x90)", bz2.open),
-    "xz": (rb"\xfd7zXZ\x00", lzma.open),
-    "zstd": (rb"\x28\xb5\x2f\xfd", _zstd),
+# How files begin that are given to readers of text by mistake, and what to say.
+_FOREIGN = {
+    rb"PK\x03\x04": "a zip archive or a spreadsheet: read the members of an archive with 'zip://*::ARCHIVE'",
+    rb"(?s).{257}ustar(\x0000|  \x00)": "a tar archive: read its members with 'tar://*::ARCHIVE'",
+    rb"PAR1\x15": "a Parquet file: use read_parquet",
 }
-_ENDINGS = {".gz": "gzip", ".gzip": "gzip", ".bz2": "bz2", ".xz": "xz", ".zst": "zstd", ".zstd": "zstd"}
 # The encodings that a byte-order mark tells; the longer marks first.
 _MARKS = {
     b"\xff\xfe\x00\x00": "utf-32",
@@ -54,8 +33,10 @@ _MARKS = {
     b"\xff\xfe": "utf-16",
     b"\xfe\xff": "utf-16",
 }
+# How many bytes show what kind of file it is.
+_HEAD = 512
 # How many bytes are read at a time when a file is searched.
-_STEP = 1 << 20
+_STEP = 1 << 16
 
 
 class Text(NamedTuple):
@@ -68,8 +49,14 @@ class Text(NamedTuple):
     errors: str = "strict"
     delimiter: str | None = None
     compression: str | None = "infer"
-    options: Mapping[str, Any] | None = None
+    options: Options = None
     with_path: bool = False
+    name: str | None = None
+
+    @property
+    def shown(self) -> str:
+        """The path as the caller knows it."""
+        return self.name or self.path
 
     @property
     def line_end(self) -> bytes:
@@ -80,84 +67,30 @@ class Text(NamedTuple):
     @contextlib.contextmanager
     def open(self) -> Iterator[Any]:
         """Open the whole file as decompressed bytes."""
-        with _opened(self.path, "rb", self.options) as file:
-            kind = self.compression
-            if kind == "infer":
-                start = file.read(10)
-                file.seek(0)
-                kind = next(
-                    (name for name, (mark, _) in _COMPRESSIONS.items() if re.match(mark, start)), None
-                )
-            if kind is None:
-                yield file
-            else:
-                with _COMPRESSIONS[kind][1](file, "rb") as whole:
-                    yield whole
+        # A part asks for its bytes all at once.
+        with opened(self.path, self.options, *[_STEP] * (self.end is not None)) as file:
+            yield decompressed(file, self.compression, self.shown)
 
 
-def check_compression(kind: str | None) -> None:
-    """Refuse the name of a compression that is unknown."""
-    if kind is not None and kind != "infer" and kind not in _COMPRESSIONS:
-        raise ConfigError(f"compression={kind!r} is not one of {', '.join(_COMPRESSIONS)}, 'infer' and None")
-
-
-def _opened(path: str, mode: str, options: Mapping[str, Any] | None) -> Any:
-    if "://" not in path:
-        return open(path, mode)  # noqa: PTH123 - a str; the caller closes it
-    return _fsspec().open(path, mode, **(options or {})).open()
-
-
-def _fsspec() -> Any:
-    try:
-        import fsspec  # type: ignore[import-untyped,unused-ignore]  # noqa: PLC0415 - optional
-    except ImportError:
-        raise ModuleNotFoundError("paths like s3://… need: pip install fsspec", name="fsspec") from None
-    return fsspec
-
-
-def find(paths: Paths, options: Mapping[str, Any] | None = None) -> list[str]:
-    """Return the files that paths and patterns name; those of a pattern in the order of their names."""
-    if isinstance(paths, (str, os.PathLike)):
-        paths = [paths]
-    files: list[str] = []
-    paths = [os.fspath(path) for path in paths]
-    for path in paths:
-        if "://" in path:
-            system, _, names = _fsspec().get_fs_token_paths(path, storage_options=options)
-            files += map(system.unstrip_protocol, names)
-        elif os.path.exists(path):  # noqa: PTH110 - a str; a file may be called [1].txt
-            files.append(path)
-        elif glob.has_magic(path):
-            files += sorted(filter(os.path.isfile, glob.glob(path, recursive=True)))  # noqa: PTH207 - the same
-        else:
-            raise FileNotFoundError(2, "No such file", path)
-    if not files:
-        raise ConfigError(f"no file has a name like {', '.join(map(repr, paths))}")
-    return files
-
-
-def cut(text: Text, size: int) -> list[Text]:
-    """Cut a file into parts of about `size` bytes, at the ends of lines; a file that cannot be cut stays whole."""
-    if "://" in text.path or not _is_cuttable(text):
+def cut(text: Text, length: int | None, size: int) -> list[Text]:
+    """Cut a file of `length` bytes into parts of about `size`, at the ends of lines; one that cannot be cut stays whole."""
+    if length is None or length <= size or not _is_cuttable(text._replace(end=length)):
         return [text]
-    length = os.path.getsize(text.path)  # noqa: PTH202 - a str
     delimiter = text.delimiter or "\n"
     if any(delimiter.startswith(delimiter[at:]) for at in range(1, len(delimiter))):
         return [text._replace(end=length)]  # in $$$$ only the start of the file tells which $$ ends a line
-    starts = range(0, max(length, 1), max(size, 1))
+    starts = range(0, length, size)
     # The cuts are plain offsets. Each worker moves both of its own on to the next start of a line, so
     # neighbours agree without anyone reading the file now.
     return [text._replace(start=start, end=min(start + starts.step, length)) for start in starts]
 
 
 def _is_cuttable(text: Text) -> bool:
-    """Return whether each line can be read alone: the file is not compressed, and the end of a line is always the same."""
-    with text.open() as file, open(text.path, "rb") as raw:  # noqa: PTH123 - a str
-        start = raw.read(4)
-        # A compressed file is opened as an object of its decompressor.
-        if type(file) is not type(raw):
+    """Return whether each line can be read alone: the file is seekable, and the end of a line is always the same."""
+    with text.open() as file:
+        if not file.seekable():
             return False
-    encoding = _encoding(text, start)
+        encoding = _encoding(text, file.read(_HEAD))
     return (
         # A line end has to be the single byte 10. The difference of both lengths leaves out a byte-order
         # mark.
@@ -169,6 +102,16 @@ def _is_cuttable(text: Text) -> bool:
 def _encoding(text: Text, start: bytes) -> str:
     """Return the encoding of a file that begins with these bytes."""
     mark = next((name for mark, name in _MARKS.items() if start.startswith(mark)), None)
+    if text.encoding is None and mark is None and text.errors == "strict":
+        # Such files may pass for UTF-8.
+        if b"\0" not in text.line_end and re.match(rb"([^\0]\0){4}|(\0[^\0]){4}", start):
+            order = "le" if start[0] else "be"
+            raise UnicodeError(
+                f"{text.shown} seems to be UTF-16 without a byte-order mark: set encoding='utf-16-{order}'"
+            )
+        for magic, what in _FOREIGN.items():
+            if re.match(magic, start):
+                raise UnicodeError(f"{text.shown} is no text, but {what}")
     if text.encoding is None:
         return mark or "utf-8"
     if codecs.lookup(text.encoding).name in ("utf-8", "utf-8-sig"):
@@ -195,7 +138,7 @@ def _lines(text: Text) -> Iterator[Any]:
             # `compress` counts the lines, and takes less time than a loop.
             elements = itertools.compress(elements, numbers)
             try:
-                yield from ((line, text.path) for line in elements) if text.with_path else elements
+                yield from ((line, text.shown) for line in elements) if text.with_path else elements
             except UnicodeDecodeError as error:
                 # The decoder reads ahead, so the count of lines does not say where the wrong bytes are.
                 here.location = lambda: _broken(text, encoding)
@@ -233,12 +176,11 @@ def _part(text: Text, file: Any) -> tuple[Any, str]:
     """Return the lines that begin between the start and the end of a part, as a file of bytes, and their encoding."""
     if text.end is not None:
         if file.seek(0, os.SEEK_END) < text.end:
-            raise OSError(f"{text.path} has become shorter since the computation began")
+            raise OSError(f"{text.shown} has become shorter since the computation began")
         start, end = (_next_line(file, at, text.line_end) for at in (text.start, text.end))
         file.seek(start)
         file = io.BytesIO(file.read(end - start))
-    first = file.read(4) if text.start == 0 else b""
-    file.seek(0)
+    first, file = peeked(file, _HEAD if text.start == 0 else 0)
     return file, _encoding(text, first)
 
 
@@ -265,7 +207,7 @@ def _next_line(file: IO[bytes], at: int, delimiter: bytes) -> int:
 def _divided(file: Any, delimiter: str) -> Iterator[str]:
     """Yield the text between delimiters, each with the delimiter at its end."""
     rest = ""
-    while text := file.read(_STEP):
+    while text := file.read(_STEP + len(rest)):
         *whole, rest = (rest + text).split(delimiter)
         for line in whole:
             yield line + delimiter
@@ -283,7 +225,7 @@ def _location(text: Text, line: int) -> str:
             while left and (data := file.read(min(left, _STEP))):
                 line += data.count(text.line_end)
                 left -= len(data)
-    return f"The last line read was line {line} of {text.path}."
+    return f"The last line read was line {line} of {text.shown}."
 
 
 def _broken(text: Text, encoding: str) -> str:
@@ -293,85 +235,5 @@ def _broken(text: Text, encoding: str) -> str:
             try:
                 line.decode(encoding)
             except UnicodeDecodeError:
-                return f"Line {number} of {text.path} is not in {encoding}."
-    return f"{text.path} is not in {encoding}."
-
-
-# Writing
-
-
-def name_files(path: Any, count: int, name_function: Callable[[int], str] | None) -> list[str]:
-    """Return the paths of `count` files: `path` is a pattern with a `*`, a directory, or a list of paths."""
-    if isinstance(path, (list, tuple)):
-        if len(path) != count:
-            raise ConfigError(f"there are {count} partitions, but {len(path)} paths")
-        return [os.fspath(each) for each in path]
-    if not isinstance(path, (str, os.PathLike)):
-        raise TypeError(f"a path, a pattern with a * or a list of paths is needed, not {path!r}")
-    pattern = os.fspath(path)
-    if "*" not in pattern:
-        pattern = os.path.join(pattern, "*.part")  # noqa: PTH118 - it may have a scheme
-    if pattern.count("*") > 1:
-        raise ConfigError(f"{pattern!r} has more than one *")
-    width = len(str(count - 1))  # with zeros in front, so that the names are in the order of the partitions
-    names = [
-        str(index).zfill(width) if name_function is None else name_function(index) for index in range(count)
-    ]
-    if len(set(names)) < count:
-        raise ConfigError("name_function gives several files the same name")
-    paths = [pattern.replace("*", name) for name in names]
-    if "://" in pattern:
-        return paths
-    for directory in {Path(path).parent for path in paths}:
-        directory.mkdir(parents=True, exist_ok=True)
-    start, end = pattern.split("*")
-    # An earlier run with more partitions leaves files that this one would not replace.
-    there = glob.glob(f"{glob.escape(start)}[0-9]*{glob.escape(end)}")  # noqa: PTH207 - a str
-    old = sorted(
-        path for path in there if path[len(start) : len(path) - len(end)].isdigit() and path not in paths
-    )
-    if old and name_function is None:
-        raise ConfigError(
-            f"{old[0]} and {len(old)} files in all are older, and would be read together with the new ones: remove them first"
-        )
-    return paths
-
-
-def write(
-    elements: Iterable[Any],
-    path: str,
-    compression: str | None,
-    encoding: str | None,
-    last_endline: bool,
-    options: Mapping[str, Any] | None,
-) -> Sequence[str]:
-    """Write the elements to a file, one a line. It has its name only when it is complete."""
-    if compression == "infer":
-        compression = _ENDINGS.get(Path(path).suffix)
-    is_remote = "://" in path
-    # The draft is beside the file, so renaming it is atomic. The process id keeps workers apart that write
-    # the same partition.
-    draft = path if is_remote else f"{path}.{os.getpid()}.unfinished"
-    try:
-        with contextlib.ExitStack() as stack:
-            file = stack.enter_context(_opened(draft, "wb", options))
-            if compression is not None:
-                file = stack.enter_context(_COMPRESSIONS[compression][1](file, "wb"))
-            out: Any = file
-            if encoding is not None:
-                out = stack.enter_context(io.TextIOWrapper(file, encoding, newline="\n"))
-            end, before = (b"\n", b"") if encoding is None else ("\n", "")
-            for element in elements:
-                # The line end goes before the next element, since it is not known which element is the last.
-                out.write(before)
-                out.write(element)
-                before = end
-            if last_endline:
-                out.write(before)
-        if not is_remote:
-            Path(draft).replace(path)
-    except BaseException:
-        if not is_remote:
-            Path(draft).unlink(missing_ok=True)
-        raise
-    return [path]
+                return f"Line {number} of {text.shown} is not in {encoding}."
+    return f"{text.shown} is not in {encoding}."

@@ -10,17 +10,23 @@ import functools
 import itertools
 import operator
 import zlib
+from bisect import bisect_right
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator
-from datetime import UTC, date, datetime
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from datetime import UTC, date, datetime, timedelta
 from enum import Enum
+from ipaddress import IPv4Address, IPv6Address
 from numbers import Number
+from pathlib import PurePath
 from typing import Any
+from uuid import UUID
 
 from coterie._coterie import bag_packed, bag_sums, bag_unpacked
 from coterie.bag._elements import Function, check_pair
 from coterie.bag._known import Lines, merged_words
-from coterie.bag._tasks import Batched, Spill, Stored, batches, dump, here, keep
+from coterie.bag._sorting import ordered
+from coterie.bag._spilling import GROWTH, divided, pickled_size
+from coterie.bag._tasks import Batched, Spill, Stored, here
 
 # A group of values, or what a partition has made of it, with its key.
 Pair = tuple[Any, Any]
@@ -32,8 +38,6 @@ Merge = Callable[[list[Any]], Any]
 _KEYS = 1 << 18
 # How many values are reduced at a time.
 _VALUES = 1 << 20
-# How much more memory objects take than their pickles.
-_GROWTH = 8
 # How many times, and into how many parts, pairs are divided further. The values of one key cannot be divided.
 _LEVELS = 3
 _PARTS = 256
@@ -68,23 +72,41 @@ def _combined(add: Add, elements: Iterable[Any], *, are_pairs: bool) -> Iterator
     for first in iterator:
         if are_pairs:
             check_pair(first)
-        add(groups, itertools.chain((first,), itertools.islice(iterator, _KEYS)))
-        if len(groups) > _KEYS:
+        if add in (bag_sums, add_up) and type(first) is tuple and list(map(type, first)) == [str, int]:
+            # Its fast path needs an empty dict, so it gets no batches. Such pairs are small.
+            bag_sums(groups, itertools.chain((first,), iterator), from_zero=add is bag_sums, most=_KEYS)
+        else:
+            add(groups, itertools.chain((first,), itertools.islice(iterator, min(_KEYS, here.budget >> 12))))
+        if len(groups) > _KEYS or _is_too_large(groups):
             yield from groups.items()
             groups = {}
     yield from groups.items()
 
 
+def _is_too_large(groups: dict[Any, Any]) -> bool:
+    # A few keys have to fit anyway, and their values may be too large to pickle for each batch.
+    if len(groups) < _PARTS:
+        return False
+    newest = list(itertools.islice(reversed(groups.items()), 64))
+    return 2 * pickled_size(newest) * len(groups) > here.budget * len(newest)
+
+
 def merged(merge: Merge, *parts: Stored) -> Iterable[Pair]:
     """Merge the values that partitions have for the same keys, in the order in which the keys come."""
     pairs = itertools.chain.from_iterable(parts)
-    if merge not in (sum, total):
-        return _merged(merge, _grouped(pairs))
     # Counted words are merged in compiled code, without a Python object for each. Stored parts can be read
     # again if there is anything else.
-    words = merged_words(itertools.chain.from_iterable(part.batches() for part in parts))
-    if words is not None:
+    batches = itertools.chain.from_iterable(part.batches() for part in parts)
+    if merge in (sum, total) and (words := merged_words(batches)) is not None:
         return Batched([words])
+    # Less than GROWTH, because the parts mostly have the same keys.
+    if 2 * sum(part.size for part in parts) > here.budget:
+        groups = _regrouped((key, (number, value)) for number, (key, value) in enumerate(pairs))
+        return _in_order(
+            (values[0][0], (key, merge([value for _, value in values]))) for key, values in groups
+        )
+    if merge not in (sum, total):
+        return _merged(merge, _grouped(pairs))
     totals: dict[Any, Any] = {}
     # sum() starts from 0, whereas reduce_by_key() starts from the first value, which may be a text or a list.
     bag_sums(totals, pairs, from_zero=merge is sum)
@@ -110,57 +132,68 @@ def _grouped(pairs: Iterable[Pair]) -> dict[Any, list[Any]]:
 # The shuffle
 
 
-def scatter(pairs: Iterable[Pair], count: int) -> list[Stored]:
-    """Divide pairs among `count` streams by their keys. Each stored pair has several values: see `bag_packed`."""
-    return _divided(pairs, count, 0, here.path)
+def scatter(
+    pairs: Iterable[Pair], count: int, starts: Sequence[int] = (), *, is_packed: bool = False
+) -> list[Stored]:
+    """Divide pairs among `count` partitions by their keys; a stream has the partitions from one of `starts` on.
+
+    Each stored pair has several values: see `bag_packed`.
+    """
+    starts = list(starts or range(count))
+
+    def stream_of(pair: Pair) -> int:
+        return bisect_right(starts, hash((stable_hash(pair[0]), 0)) % count) - 1
+
+    return divided(pairs, stream_of, len(starts), here.path, iter if is_packed else _packed)
 
 
-def _divided(pairs: Iterable[Pair], count: int, level: int, file: Spill | str | None) -> list[Stored]:
-    extents: list[list[Any]] = [[] for _ in range(count)]
-    path = None if file is None else str(file)
-    for batch, learn in batches(pairs, here.budget // 32):
-        parts = defaultdict[int, list[Pair]](list)
-        # Pairs are packed only the first time; those of a further level are packed already.
-        for pair in batch if level else bag_packed(batch).items():
-            # With the level in the hash, keys that came to the same part are spread when it is divided again.
-            parts[hash((stable_hash(pair[0]), level)) % count].append(pair)
-        blobs = list(map(dump, parts.values()))
-        learn(sum(map(len, blobs)))
-        # All parts of a batch are stored together: one by one, they might each be too small for the file, and
-        # pile up in memory.
-        for part, extent in zip(parts, keep(path, blobs), strict=True):
-            extents[part].append(extent)
-    return [Stored(file, stream) for stream in extents]
+def _packed(pairs: Iterable[Pair]) -> Iterable[Pair]:
+    return bag_packed(pairs).items()
 
 
 def gather(merge: Merge, *parts: Stored, level: int = 0) -> Iterator[Pair]:
     """Merge the pairs of some keys. If they do not fit into memory, divide them further, and merge part by part."""
-    size = sum(part.size for part in parts) * _GROWTH
+    size = sum(part.size for part in parts) * GROWTH
     pairs = itertools.chain.from_iterable(parts)
     # The levels are limited, because dividing does not help if a single key has most of the values.
     if size <= here.budget or level == _LEVELS:
         return _merged(lambda packed: merge(bag_unpacked(packed)), _grouped(pairs))
     count = min(size // here.budget + 2, _PARTS)
-    # In a file of their own, whose room is free again as soon as they are merged.
-    smaller = _divided(pairs, count, level + 1, Spill())
+    # With the level in the hash, keys that came to the same part are spread. One process has them all, so
+    # Python's hash serves for any type. The file is their own, and its room is free as soon as they are merged.
+    smaller = divided(
+        pairs, lambda pair: hash((stable_hash(pair[0], hash), level + 1)) % count, count, Spill()
+    )
     return itertools.chain.from_iterable(gather(merge, part, level=level + 1) for part in smaller)
 
 
-def stable_hash(key: Any) -> int:
+def _regrouped(pairs: Iterable[Pair]) -> Iterator[Pair]:
+    """Return the list of values of each key, in any order, from pairs that need not fit into memory."""
+    return gather(whole, *divided(pairs, lambda _: 0, 1, Spill(), _packed))
+
+
+def _in_order(numbered: Iterable[tuple[int, Any]]) -> Iterator[Any]:
+    """Return elements in the order of their numbers, which is the one that they would have had in memory."""
+    return map(operator.itemgetter(1), ordered(operator.itemgetter(0), False, numbered))
+
+
+def stable_hash(key: Any, unknown: Callable[[Any], int] = lambda _: 0) -> int:
     """Return a number that is the same for equal keys, in every process.
 
-    Keys whose equality cannot be known here all have the same number: they are grouped correctly, by one worker.
+    Keys whose equality cannot be known here get theirs from `unknown`. By default one worker groups all of them.
     """
-    hasher = _BY_HASH.get(type(key).__hash__)
-    if hasher is None:
-        hasher = next((function for kind, function in _BY_TYPE if isinstance(key, kind)), _unknown)
-    return hasher(key)
-
-
-def _unknown(key: Any) -> int:
+    method = type(key).__hash__
+    if (hasher := _BY_HASH.get(method)) is not None:
+        return hasher(key)
+    if method is tuple.__hash__ or method is frozenset.__hash__:
+        hashes = [stable_hash(item, unknown) for item in key]
+        return hash(tuple(hashes) if method is tuple.__hash__ else frozenset(hashes))
+    for kind, hasher in _BY_TYPE:
+        if isinstance(key, kind):
+            return hasher(key)
     # A scalar of NumPy's equals the Python value that it stands for, so it has to get the same hash.
     is_value = type(key).__module__ == "numpy" and hasattr(key, "item")
-    return stable_hash(key.item()) if is_value else 0
+    return stable_hash(key.item(), unknown) if is_value else unknown(key)
 
 
 def _number(key: Any) -> int:
@@ -181,12 +214,18 @@ _BY_HASH: dict[Any, Callable[[Any], int]] = {
     int.__hash__: hash,
     str.__hash__: lambda key: zlib.crc32(key.encode("utf-8", "surrogatepass")),
     bytes.__hash__: zlib.crc32,
-    tuple.__hash__: lambda key: hash(tuple(map(stable_hash, key))),
-    frozenset.__hash__: lambda key: hash(frozenset(map(stable_hash, key))),
+    UUID.__hash__: hash,
+    IPv4Address.__hash__: lambda key: hash(int(key)),
+    IPv6Address.__hash__: lambda key: hash(int(key)),
+    PurePath.__hash__: lambda key: stable_hash(str(key).lower()),
     date.__hash__: date.toordinal,
     Enum.__hash__: lambda key: stable_hash(key.name),
 }
-_BY_TYPE: tuple[tuple[Any, Callable[[Any], int]], ...] = ((Number, _number), (datetime, _moment))
+_BY_TYPE: tuple[tuple[Any, Callable[[Any], int]], ...] = (
+    (Number, _number),
+    (datetime, _moment),
+    (timedelta, hash),
+)
 
 
 # What partitions do with the elements of a key
@@ -211,10 +250,11 @@ def add_folded(
     elements: Iterable[Any],
 ) -> None:
     """Reduce the elements of each key with a function of two arguments."""
+    get, new = groups.get, object()
     for element in elements:
         name = key(element)
-        if name in groups:
-            groups[name] = function(groups[name], element)
+        if (total := get(name, new)) is not new:
+            groups[name] = function(total, element)
         else:
             # Each key gets a new initial value, as the function may change it.
             groups[name] = element if initial is None else function(initial(), element)
@@ -263,9 +303,15 @@ def whole(values: list[Any]) -> list[Any]:
 
 
 def looked_up(
-    table: Iterable[Any], others: Function, key: Function, part: Iterable[Any], *, keeps: bool
+    table: Stored, others: Function, key: Function, part: Iterable[Any], *, keeps: bool
 ) -> Iterator[Pair]:
     """Yield each element with those of a table that have the same key; if there are none and `keeps`, with None."""
+    if table.size * GROWTH > here.budget:
+        # Both sides are grouped on disk.
+        sides = itertools.chain(sided(0, others, table), sided(1, lambda row: key(row[1]), enumerate(part)))
+        rows = paired(_regrouped(sides), keeps_mine=keeps, keeps_others=False)
+        yield from _in_order((number, (other, element)) for other, (number, element) in rows)
+        return
     groups = _grouped(keyed(others, table))
     for name in groups:
         check(name)

@@ -188,8 +188,17 @@ class Lines:
                     continue
                 line = row.decode()
                 if not_blank not in self._steps or not_blank(line):
-                    value = json.loads(line)
+                    value = _loaded(line)
                     yield value if keys is None else self._steps[-1](value)
+
+
+def _loaded(line: str) -> Any:
+    try:
+        return json.loads(line)
+    except ValueError:
+        if line.rstrip().endswith(("[", "{", ",")) and (location := here.location):
+            here.location = lambda: f"{location()} If values span lines, use read_json(…, lines=False)."
+        raise
 
 
 def _unified(data: bytes | None) -> bytes | None:
@@ -203,4 +212,4 @@ def _read(result: Any, text: _files.Text) -> Any:
         return result
     # Python says which line it is.
     deque(_files.lines(text), maxlen=0)
-    raise OSError(f"{text.path} has changed since the computation began")
+    raise OSError(f"{text.shown} has changed since the computation began")

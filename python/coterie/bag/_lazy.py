@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, Unpack
 
 from coterie.bag import _elements as each
 from coterie.bag._explained import explained
 from coterie.bag._running import Settings, running
-from coterie.bag._sharing import shared
-from coterie.bag._tasks import call, concrete, once
+from coterie.bag._sharing import in_order, shared
+from coterie.bag._tasks import Call, Stored, Task, call, concrete, once
 
 
 class Lazy:
@@ -52,7 +53,7 @@ class Item(Lazy):
     def to_delayed(self) -> Any:
         """Return a `dask.delayed` object that computes the value."""
         # Dask runs this in a worker of its own, which should not start another pool.
-        return dask_delayed()(self.compute)(scheduler="sync")
+        return _delayed()(self.compute)(scheduler="sync")
 
     @staticmethod
     def from_delayed(value: Any) -> Item:
@@ -134,8 +135,48 @@ def _computed(value: Any) -> Any:
     return value.compute(scheduler="sync")
 
 
-def dask_delayed() -> Any:
-    """Return `dask.delayed`."""
+def delayed_parts(parts: Sequence[Any], settings: Settings) -> list[Any]:
+    """Return a `dask.delayed` object for each partition. What they need together, such as a shuffle, is one more."""
+    # Dask runs these in workers of its own, which should not start further pools.
+    if not settings.keys() & {"engine", "scheduler", "processes", "num_workers"}:
+        settings = {**settings, "scheduler": "sync"}
+    delayed, items = _delayed(), [Item(call(concrete, part)) for part in parts]
+    if not any(type(node) is Task for node in in_order(parts)[0]):
+        return [delayed(functools.partial(item.compute, **settings))() for item in items]
+    prepared = delayed(functools.partial(_prepare, [item._expressions[0] for item in items], settings))()
+    return [
+        delayed(functools.partial(_Prepared.compute, index=index, **settings))(prepared)
+        for index in range(len(parts))
+    ]
+
+
+class _Prepared:
+    """Partitions whose tasks have run."""
+
+    def __init__(self, parts: list[Any]) -> None:
+        self._parts = parts
+
+    def compute(self, index: int, **settings: Unpack[Settings]) -> Any:
+        return Item(self._parts[index]).compute(**settings)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # The temporary file ends with this process, and another machine cannot open it.
+        inline = functools.cache(lambda stored: Stored(None, list(stored.pickles())))
+
+        def portable(expression: Any) -> Any:
+            if type(expression) is Call:
+                return expression.changed(portable)
+            return inline(expression) if type(expression) is Stored else expression
+
+        return _Prepared, (list(map(portable, self._parts)),)
+
+
+def _prepare(parts: list[Any], settings: Settings) -> _Prepared:
+    with running(**settings) as run:
+        return _Prepared(run.prepared(shared(parts)))
+
+
+def _delayed() -> Any:
     try:
         from dask import delayed  # type: ignore[attr-defined,unused-ignore]  # noqa: PLC0415 - optional
     except ImportError:

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Literal
 
-from coterie.bag import _elements as each, _keys as keys
+from coterie.bag import _elements as each, _keys as keys, _sorting as sorting
 from coterie.bag._tasks import Call, Piece, Stored, Task, call, joined, once
 
 # How many results are merged at a time.
 _SPLIT = 8
+# The most streams that the tasks of a shuffle write in all, and that each writes. The caller keeps track of every stream.
+_STREAMS, _FAN_OUT = 1 << 14, 256
 
 
 def positive(value: int, name: str) -> int:
@@ -72,17 +75,57 @@ def sized(parts: Sequence[Stored], size: int) -> list[Call]:
 
 def shuffle(parts: Sequence[Any], merge: keys.Merge, count: int) -> list[Call]:
     """Bring the pairs of each key to one of `count` partitions, and merge their values."""
-    # Each partition writes a stream for each new one, which then reads its stream of all of them.
-    tasks = [Task(call(keys.scatter, part, count), count) for part in parts]
-    return [call(keys.gather, merge, *(Piece(task, index) for task in tasks)) for index in range(count)]
+    parts, starts = _senders(parts, count)
+    inputs = _exchange(
+        parts,
+        count,
+        starts,
+        lambda part, starts, again: call(keys.scatter, part, count, starts, is_packed=again),
+    )
+    return [call(keys.gather, merge, *pieces) for pieces in inputs]
 
 
 def sort(parts: Sequence[Any], key: each.Function | None, reverse: bool, count: int) -> list[Call]:
     """Sort the elements of all partitions into `count` new ones."""
-    # A sample sort: samples of the sorted partitions give the bounds of the new ones. Equal keys go to
-    # the same new partition, in the order of the old ones, and sorted() is stable, so the whole sort is.
-    parts = [once(call(each.ordered, key, reverse, part)) for part in parts]
-    cuts = once(call(each.cuts, count, *(once(call(each.sample, key, part)) for part in parts)))
-    tasks = [Task(call(each.ranges, key, reverse, count, cuts, part), count) for part in parts]
-    whole = (call(joined, *(Piece(task, index) for task in tasks)) for index in range(count))
-    return [call(each.ordered, key, reverse, part) for part in whole]
+    if count == len(parts) == 1:
+        return [call(sorting.ordered, key, reverse, *parts)]
+    # A sample sort: samples of the partitions give the bounds of the new ones. Equal keys go to the same new
+    # partition, in the order of the old ones, and each is sorted stably, so the whole sort is stable.
+    parts, starts = _senders(parts, count)
+    parts = list(map(once, parts))
+    cuts = once(call(sorting.cuts, count, *(once(call(sorting.sample, key, part)) for part in parts)))
+    inputs = _exchange(
+        parts,
+        count,
+        starts,
+        lambda part, starts, _: call(sorting.ranges, key, reverse, count, cuts, part, starts),
+    )
+    return [call(sorting.ordered, key, reverse, call(joined, *pieces)) for pieces in inputs]
+
+
+def _senders(parts: Sequence[Any], count: int) -> tuple[Sequence[Any], Sequence[int]]:
+    """Return the inputs of the first round of an exchange, and the first new partition in each of its streams.
+
+    A stream from each of n partitions to each of n others would take time and memory of n². So neighbours are joined,
+    and many new partitions are reached in two rounds, of about √n streams for each task.
+    """
+    starts = even_cuts(count, count if count <= _FAN_OUT else math.isqrt(count))[:-1]
+    most = max(1, _STREAMS // len(starts))
+    return parts if len(parts) <= most else repartition(parts, most), starts
+
+
+def _exchange(
+    parts: Sequence[Any],
+    count: int,
+    starts: Sequence[int],
+    divide: Callable[[Any, Sequence[int], bool], Call],
+) -> Iterator[list[Piece]]:
+    """Yield the pieces of each new partition. `divide` gets elements, `starts`, and whether it is the second round."""
+    tasks = [Task(divide(part, starts, False), len(starts)) for part in parts]
+    for stream, (start, end) in enumerate(itertools.pairwise([*starts, count])):
+        pieces = [Piece(task, stream) for task in tasks]
+        if end - start == 1:
+            yield pieces
+        else:
+            second = Task(divide(call(joined, *pieces), range(start, end), True), end - start)
+            yield from ([Piece(second, index)] for index in range(end - start))

@@ -3,24 +3,29 @@
 from __future__ import annotations
 
 import csv
+import itertools
 import json
+import re
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from operator import methodcaller
 from typing import Any
 
 from coterie._base.sizes import parse_bytes
-from coterie.bag import _files
+from coterie.bag import _csv, _files, _parquet
 from coterie.bag._bag import Bag
+from coterie.bag._compression import check_compression
 from coterie.bag._known import Lines
 from coterie.bag._plans import positive
-from coterie.bag._tasks import call
-from coterie.exceptions import ConfigError
+from coterie.bag._storage import File, Paths, find
+from coterie.bag._tasks import call, here
 
-__all__ = ["read_csv", "read_json", "read_parquet", "read_text"]
+# Pickles of release 924b318 look for it here.
+_records = _parquet.records
 
 
 def read_text(
-    urlpath: _files.Paths,
+    urlpath: Paths,
     blocksize: float | str | None = None,
     compression: str | None = "infer",
     encoding: str | None = None,
@@ -36,10 +41,10 @@ def read_text(
     Parameters
     ----------
     urlpath : path or list of paths
-        Paths and patterns: ``"logs/*.gz"``. Paths with a scheme, such as ``s3://``, need fsspec and take `storage_options`.
+        Files, directories and patterns: ``"logs/*.gz"``. Paths with a scheme, such as ``s3://``, need fsspec and take `storage_options`.
     blocksize : int or str, optional
         Cuts larger files into partitions of about this size, ``"64 MiB"``, at the ends of lines. By default each file is a
-        partition.
+        partition. A file that cannot be cut, such as a compressed one, stays whole, with a warning.
     compression : {"infer", "gzip", "bz2", "xz", "zstd", None}
         By default it is recognized by the first bytes of a file, whatever its name.
     encoding : str, optional
@@ -66,29 +71,19 @@ def read_text(
     """
     if blocksize is not None and files_per_partition is not None:
         raise ValueError("choose either blocksize or files_per_partition")
-    _files.check_compression(compression)
+    check_compression(compression)
+    files = find(urlpath, storage_options)
     texts = [
         _files.Text(
-            path,
-            encoding=encoding,
-            errors=errors,
-            delimiter=linedelimiter,
-            compression=compression,
-            options=storage_options,
-            with_path=include_path,
+            path, 0, None, encoding, errors, linedelimiter, compression, storage_options, include_path, name
         )
-        for path in _files.find(urlpath, storage_options)
+        for path, name, _ in files
     ]
     if blocksize is not None:
-        size = parse_bytes(blocksize)
-        if size < 1:
-            raise ValueError(f"blocksize must be at least 1, not {blocksize!r}")
-        parts = [[part] for text in texts for part in _files.cut(text, size)]
-        for text, *_ in parts:
-            if text.end is None:
-                raise ConfigError(
-                    f"{text.path} cannot be cut into blocks, because it is compressed, remote, or in an encoding such as UTF-16"
-                )
+        size = _block_bytes(blocksize)
+        blocks = [_files.cut(text, file.size, size) for text, file in zip(texts, files, strict=True)]
+        _warn_of_uncut(files, [each[0] for each in blocks], size)
+        parts = [[block] for block in itertools.chain.from_iterable(blocks)]
     else:
         size = 1 if files_per_partition is None else positive(files_per_partition, "files_per_partition")
         parts = [texts[at : at + size] for at in range(0, len(texts), size)]
@@ -96,10 +91,29 @@ def read_text(
     return bag if collection else bag.to_delayed()
 
 
-def read_json(urlpath: _files.Paths, **settings: Any) -> Bag:
+def _block_bytes(blocksize: float | str) -> int:
+    size = parse_bytes(blocksize)
+    if size < 1:
+        raise ValueError(f"blocksize must be at least 1, not {blocksize!r}")
+    return size
+
+
+def _warn_of_uncut(files: list[File], first_blocks: list[_files.Text], size: int) -> None:
+    for file, block in zip(files, first_blocks, strict=True):
+        if block.end is None and (file.size is None or file.size > size):
+            warnings.warn(
+                f"{file.name} cannot be cut into blocks, and is one partition: it is compressed, in an encoding such as "
+                "UTF-16, or on a server that sends it only as a whole",
+                stacklevel=3,
+            )
+            return
+
+
+def read_json(urlpath: Paths, *, lines: bool = True, **settings: Any) -> Bag:
     r"""Make a bag of the values in files that have a JSON value in each line; settings are those of `read_text`.
 
-    Blank lines are skipped.
+    Blank lines are skipped. With `lines=False` values may span lines, and an array gives its elements; each file then has
+    to fit into memory.
 
     Examples
     --------
@@ -114,25 +128,47 @@ def read_json(urlpath: _files.Paths, **settings: Any) -> Bag:
     for name in ("collection", "include_path"):
         if name in settings:
             raise TypeError(f"read_json has no {name}=: use read_text, and map(json.loads)")
-    lines: Bag = read_text(urlpath, **settings)
+    if not lines and (settings.get("blocksize") or settings.get("linedelimiter")):
+        raise ValueError("with lines=False files are read whole: leave out blocksize and linedelimiter")
+    texts: Bag = read_text(urlpath, **settings)
+    if not lines:
+        return Bag(call(_documents, *part.args) for part in texts._expressions)
     if delimiter := settings.get("linedelimiter"):
         # The parser skips white space, but would refuse any other delimiter.
-        lines = lines.map(methodcaller("removesuffix", delimiter))
-    return lines.filter(str.strip).map(json.loads)
+        texts = texts.map(methodcaller("removesuffix", delimiter))
+    return texts.filter(str.strip).map(json.loads)
+
+
+def _documents(*texts: _files.Text) -> Iterator[Any]:
+    """Yield the JSON values that follow each other in files; of an array, its elements."""
+    decode, start_of_value = json.JSONDecoder().raw_decode, re.compile(r"\S").search
+    for text in texts:
+        content, end = "".join(_files.lines(text)), 0
+        here.location = f"The last file read was {text.shown}.".__str__
+        while start := start_of_value(content, end):
+            value, end = decode(content, start.start())
+            yield from value if type(value) is list else [value]
 
 
 def read_csv(
-    urlpath: _files.Paths,
+    urlpath: Paths,
     encoding: str | None = None,
     errors: str = "strict",
     compression: str | None = "infer",
     storage_options: Mapping[str, Any] | None = None,
+    *,
+    blocksize: float | str | None = None,
+    skiprows: int = 0,
+    fieldnames: Sequence[Any] | None = None,
+    restkey: Any = None,
+    restval: Any = None,
     **settings: Any,
 ) -> Bag:
     r"""Make a bag of the rows of CSV files, as dicts of texts.
 
-    Each file begins with the names of its columns, unless `fieldnames` has them. The first settings are those of `read_text`,
-    all others those of `csv.DictReader`, such as `delimiter`.
+    Each file begins with the names of its columns, unless `fieldnames` has them; `skiprows` leaves out lines before that.
+    Commas, semicolons, tabs and ``|`` are recognized, unless `delimiter` is given. Empty rows are left out. The settings up
+    to `blocksize` are those of `read_text`, all others those of `csv.DictReader`.
 
     Examples
     --------
@@ -144,38 +180,49 @@ def read_csv(
     ...     bag.read_csv(path).compute()
     [{'name': 'ann', 'city': 'Oslo'}]
     """
-    _files.check_compression(compression)
+    check_compression(compression)
+    csv.reader((), **settings)  # refuses unknown settings now
+    if skiprows < 0:
+        raise ValueError(f"skiprows must be at least 0, not {skiprows}")
+    given = _csv.Format(
+        skiprows, None if fieldnames is None else list(fieldnames), restkey, restval, settings
+    )
+    files = find(urlpath, storage_options)
+    # The empty delimiter is newline="", which the csv module needs for line ends within quoted fields.
     texts = [
-        # The empty delimiter is newline="", which the csv module needs for line ends within quoted fields.
-        _files.Text(path, 0, None, encoding, errors, "", compression, storage_options)
-        for path in _files.find(urlpath, storage_options)
+        _files.Text(path, 0, None, encoding, errors, "", compression, storage_options, name=name)
+        for path, name, _ in files
     ]
-    return Bag(call(csv.DictReader, call(_files.lines, text), **settings) for text in texts)
+    if blocksize is None:
+        return Bag(call(_csv.rows, text, given) for text in texts)
+    size = _block_bytes(blocksize)
+    blocks = [_csv.blocks(text, given, file.size, size) for text, file in zip(texts, files, strict=True)]
+    _warn_of_uncut(files, [each[0][0] for each in blocks], size)
+    return Bag(call(_csv.rows, *block) for block in itertools.chain.from_iterable(blocks))
 
 
-def read_parquet(urlpath: _files.Paths, columns: Sequence[str] | None = None) -> Bag:
+def read_parquet(
+    urlpath: Paths,
+    columns: Sequence[str] | None = None,
+    *,
+    blocksize: float | str | None = None,
+    storage_options: Mapping[str, Any] | None = None,
+) -> Bag:
     """Make a bag of the rows of Parquet files, as dicts. It needs pyarrow.
+
+    Directories with names like ``day=mon`` give further columns. Each file is a partition; `blocksize` divides larger ones
+    between their row groups.
 
     Examples
     --------
     >>> from coterie import bag
     >>> rows = bag.read_parquet("measured/*.parquet", columns=["city"])  # doctest: +SKIP
     """
-    try:
-        import pyarrow.parquet as _  # type: ignore[import-untyped,unused-ignore]  # noqa: F401, PLC0415 - optional
-    except ImportError:
-        raise ModuleNotFoundError("read_parquet needs pyarrow: pip install pyarrow", name="pyarrow") from None
-    return Bag(call(_records, path, columns) for path in _files.find(urlpath))
-
-
-def _records(path: str, columns: Sequence[str] | None) -> Iterator[dict[str, Any]]:
-    from pyarrow import parquet  # noqa: PLC0415 - optional
-
-    with _files.Text(path, compression=None).open() as file:
-        table = parquet.ParquetFile(file)
-        names = table.schema_arrow.names
-        for column in columns or ():
-            if column not in names and column.split(".")[0] not in names:  # a.b is a field of a
-                raise ValueError(f"{path} has no column {column!r}, only {', '.join(names)}")
-        for batch in table.iter_batches(columns=columns):
-            yield from batch.to_pylist()
+    _parquet.arrow()
+    paths = [file.path for file in find(urlpath, storage_options, hidden=(".", "_"))]
+    size = None if blocksize is None else _block_bytes(blocksize)
+    return Bag(
+        call(_parquet.records, path, columns, storage_options, constants, groups)
+        for path, constants in zip(paths, _parquet.partition_columns(paths), strict=True)
+        for groups in ([None] if size is None else _parquet.blocks(path, storage_options, size))
+    )

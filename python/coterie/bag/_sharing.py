@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import Any
 
 from coterie.bag._elements import filtered, flattened, mapped
@@ -14,13 +14,15 @@ from coterie.bag._tasks import Call, Piece, Task, evaluate, once
 _DEPTH = 100
 
 
-def shared(expressions: Iterable[Any]) -> list[Any]:
+def shared(expressions: Iterable[Any], tasks: dict[Task, Task] | None = None) -> list[Any]:
     """Make tasks of the partitions that come several times in expressions.
 
-    Else their functions would run again for each, and give other elements if they draw random numbers.
+    Else their functions would run again for each, and give other elements if they draw random numbers. `tasks` remembers
+    what each task has become, for further calls in the same computation, so that none runs twice.
     """
     expressions = list(expressions)
-    nodes, uses = _ordered(expressions)
+    tasks = {} if tasks is None else tasks
+    nodes, uses = in_order(expressions, tasks)
     # Calls go by id: they are tuples, whose hash would walk the whole expression and fail at a list or dict.
     # `nodes` keeps them alive, so no id is reused.
     made: dict[int, Any] = {}
@@ -28,15 +30,15 @@ def shared(expressions: Iterable[Any]) -> list[Any]:
 
     def new(expression: Any) -> Any:
         if type(expression) is Piece:
-            return Piece(made[id(expression.task)], expression.stream)
+            return Piece(tasks[expression.task], expression.stream)
         return made[id(expression)] if type(expression) is Call else expression
 
     for node in nodes:
         if type(node) is Task:
-            made[id(node)] = Task(new(node.expression), node.count)
+            tasks[node] = Task(new(node.expression), node.count)
             continue
         again = node.changed(new)
-        depth = 1 + max((depths[id(arg)] for arg in _parts(node) if type(arg) is Call), default=0)
+        depth = 1 + max((depths[id(arg)] for arg in inputs(node) if type(arg) is Call), default=0)
         if node.is_partition and (depth > _DEPTH or (uses[id(node)] > 1 and not _is_known(again))):
             # A stored partition is a leaf, so the chain of calls begins anew.
             again, depth = once(again), 0
@@ -44,11 +46,12 @@ def shared(expressions: Iterable[Any]) -> list[Any]:
     return list(map(new, expressions))
 
 
-def _parts(node: Call | Task) -> list[Any]:
+def inputs(node: Call | Task) -> list[Any]:
+    """Return the arguments of a call, or the expression of a task."""
     return [node.expression] if isinstance(node, Task) else [*node.args, *node.kwds.values()]
 
 
-def _ordered(expressions: list[Any]) -> tuple[list[Any], Counter[int]]:
+def in_order(expressions: Iterable[Any], known: Container[Task] = ()) -> tuple[list[Any], Counter[int]]:
     """Return the calls and tasks in expressions, each behind those that it needs, and how often each is needed."""
     nodes: list[Any] = []
     uses = Counter[int]()
@@ -61,12 +64,12 @@ def _ordered(expressions: list[Any]) -> tuple[list[Any], Counter[int]]:
             nodes.append(node)
             continue
         node = node.task if type(node) is Piece else node
-        if type(node) not in (Call, Task):
+        if type(node) not in (Call, Task) or (type(node) is Task and node in known):
             continue
         uses[id(node)] += 1
         if uses[id(node)] == 1:
             waiting.append((node, True))
-            waiting += [(part, False) for part in _parts(node)]
+            waiting += [(part, False) for part in inputs(node)]
     return nodes, uses
 
 

@@ -1,17 +1,23 @@
-"""How `skip_errors` changes the expressions of a bag."""
+"""How `skip_errors` changes the expressions of a bag, and how bags that skip are put together."""
 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from coterie.bag import _elements as each
 from coterie.bag._known import Lines
-from coterie.bag._tasks import Call
+from coterie.bag._sharing import in_order, inputs
+from coterie.bag._tasks import Call, Piece, Stored, joined
 from coterie.exceptions import ConfigError
 
 _numbers = itertools.count(1)
+# The number of the last call of `skip_errors`. As long as there is none, no expression has to be searched.
+_last_call = [0]
+_PAIRING = (each.zipped, each.mapped_together)
+# These take an element only when they need it, so `each.zipped` sees where one is skipped below them.
+_LAZY = (*each.SKIPPING, each.zipped, each.sampled, joined)
 
 
 def skip_errors(parts: Sequence[Any], errors: tuple[type[Exception], ...]) -> list[Any]:
@@ -23,23 +29,30 @@ def skip_errors(parts: Sequence[Any], errors: tuple[type[Exception], ...]) -> li
         raise ConfigError(
             "call skip_errors after map, filter, pluck or flatten, and before groupby, sort and the like"
         )
+    _last_call[0] = call = next(_numbers)
     # Each partition counts under a number of its own, so that computing it twice does not count twice.
-    return [_skipping(part, each.Skips(errors or (Exception,), next(_numbers))) for part in parts]
+    return [_skipping(part, each.Skips(errors or (Exception,), next(_numbers), call)) for part in parts]
 
 
 def _skipping(expression: Any, skips: each.Skips) -> Any:
     if type(expression) is not Call:
         return expression
     changed = expression.changed(lambda part: _skipping(part, skips))
+    if changed.function in _PAIRING:
+        sides = [arg for arg in expression.args if _can_skip(arg)]
+        hidden = [{id(source) for source in _sources(side) if _can_skip(source)} for side in sides]
+        # An earlier skip_errors() may have asked for more.
+        choices = changed.kwds.get("pairing", each.Pairing.PLAIN), _pairing(len(sides), hidden)
+        changed = changed._replace(
+            kwds={**changed.kwds, "pairing": max(choices, key=lambda choice: choice.value)}
+        )
     if changed.function is Lines and issubclass(UnicodeDecodeError, skips.errors):
         changed = changed._replace(function=each.decoded)
     if changed.function not in each.SKIPPING:
         return changed
     # An earlier skip_errors() still applies, so its errors are kept.
     before = changed.kwds.get("skips", each.NONE).errors
-    return changed._replace(
-        kwds={**changed.kwds, "skips": each.Skips((*before, *skips.errors), skips.number)}
-    )
+    return changed._replace(kwds={**changed.kwds, "skips": skips._replace(errors=(*before, *skips.errors))})
 
 
 def _can_skip(expression: Any) -> bool:
@@ -47,3 +60,65 @@ def _can_skip(expression: Any) -> bool:
     return type(expression) is Call and (
         expression.function in (*each.SKIPPING, Lines) or any(map(_can_skip, expression.args))
     )
+
+
+def _sources(expression: Any) -> Iterator[Any]:
+    """Yield what the lazy functions at the end of an expression read."""
+    if type(expression) is Call and expression.function in _LAZY:
+        for arg in expression.args:
+            yield from _sources(arg)
+    else:
+        yield expression
+
+
+def _pairing(skipping: int, hidden: list[set[int]]) -> each.Pairing:
+    """Return the check for a number of sides that skip on their own; `hidden` has what each skips out of its sight."""
+    if skipping <= 1:
+        return (
+            each.Pairing.LENGTHS_FIRST
+            if any(hidden)
+            else each.Pairing.LENGTHS_AT_GAP
+            if skipping
+            else each.Pairing.PLAIN
+        )
+    if sum(bool(side - set.intersection(*hidden)) for side in hidden) > 1:
+        raise ConfigError(each.UNPAIRED)
+    return each.Pairing.SAME_GAPS
+
+
+class SkipCalls:
+    """The calls of `skip_errors` that expressions have gone through."""
+
+    def __init__(self, expressions: Sequence[Any]) -> None:
+        self._calls: dict[int, frozenset[int]] = {}
+        for node in in_order(expressions if _last_call[0] else ())[0]:
+            own = getattr(node, "kwds", {}).get("skips")
+            self._calls[id(node)] = self.of(inputs(node)) | ({own.call} if type(own) is each.Skips else set())
+
+    def of(self, expressions: Sequence[Any]) -> frozenset[int]:
+        """Return those of some of the expressions, or of their parts."""
+        nodes = (part.task if type(part) is Piece else part for part in expressions)
+        return frozenset().union(
+            *(node.skip_calls if type(node) is Stored else self._calls.get(id(node), ()) for node in nodes)
+        )
+
+
+def in_step(bags: Sequence[Sequence[Any]]) -> tuple[Sequence[Sequence[Any]], each.Pairing]:
+    """Return the partitions of bags that are to be paired, and the check that they need."""
+    calls = SkipCalls([part for parts in bags for part in parts])
+    each_bag = list(map(calls.of, bags))
+    common = frozenset.intersection(*each_bag)
+    if all(own == common for own in each_bag):
+        return bags, each.Pairing.PLAIN
+
+    def unshared(expression: Any) -> Any:
+        # What another result needs as well would be stored, and skip out of sight.
+        if type(expression) is Call and expression.function in _LAZY and calls.of([expression]) - common:
+            return expression.changed(unshared)._replace(is_partition=False)
+        return expression
+
+    bags = [list(map(unshared, parts)) for parts in bags]
+    hidden = [
+        set(calls.of([source for part in parts for source in _sources(part)]) - common) for parts in bags
+    ]
+    return bags, _pairing(sum(own != common for own in each_bag), hidden)

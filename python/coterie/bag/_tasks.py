@@ -18,7 +18,7 @@ import tempfile
 import threading
 import warnings
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
 from coterie._pool.functions import Main, dump_by_name, dump_by_value
@@ -34,6 +34,7 @@ _SMALL = 1 << 12
 _HUGE = 1 << 30
 # The size of the pickles that a stream is divided into.
 _PICKLE = 1 << 20
+_NO_CALLS = frozenset[int]()
 # How many of the skipped elements are described.
 _REASONS = 3
 
@@ -102,6 +103,8 @@ class _Here(threading.local):
     location: Callable[[], str] | None = None
     #: For each number of `Skips` how many elements were left out, and why some of them.
     skipped: dict[int, tuple[int, list[str]]]
+    #: How many were left out in all.
+    skip_count: int = 0
 
 
 here = _Here()
@@ -169,6 +172,7 @@ def skip(error: Exception, number: int) -> None:
         location = "" if here.location is None else f" ({here.location()})"
         reasons.append(f"{type(error).__name__}: {error}{location}")
     here.skipped[number] = count + 1, reasons
+    here.skip_count += 1
 
 
 # Stored results
@@ -214,7 +218,7 @@ def batches(elements: Iterable[Any], size: int) -> Iterator[tuple[Iterator[Any],
 
     Each has to be read to its end, and comes with a function that has to be called with the size that the pickle had.
     """
-    iterator, count = iter(elements), 64
+    iterator, count = iter(elements), 8
 
     def learn(length: int) -> None:
         nonlocal count
@@ -261,7 +265,44 @@ class Batched:
         return itertools.chain.from_iterable(self.batches)
 
 
+class Whole:
+    """What a function of `map_partitions` has returned, such as an array: the next such function gets it as it is."""
+
+    __slots__ = ("value",)
+
+    def __init__(self, value: Any) -> None:
+        self.value = value
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self.value if self.is_collection else [self.value])
+
+    @property
+    def is_collection(self) -> bool:
+        """Whether it has elements; any other value is the only element of its partition."""
+        return isinstance(self.value, Iterable) and not isinstance(self.value, (str, bytes))
+
+
+def unstored(part: Iterable[Any]) -> Iterable[Any]:
+    """Return the `Whole` that a partition was before it was stored, if it was one; else its elements."""
+    return next(part.batches()) if type(part) is Stored and len(part.extents) == 1 else part
+
+
+def as_returned(part: Iterable[Any]) -> Any:
+    """Return a partition for a function of `map_partitions`: as the previous one has returned it, or as a list."""
+    part = unstored(part)
+    return part.value if type(part) is Whole else concrete(part)
+
+
 def _stored(stream: Iterable[Any]) -> Iterator[_Extent]:
+    stream = unstored(stream)
+    if type(stream) is Whole:
+        try:
+            blob = dump(stream)
+        except Exception:  # noqa: BLE001, S110 - such as the items of a dict; its elements may still be pickled
+            pass
+        else:
+            yield from keep(here.path, [blob])
+            return
     if type(stream) is Batched:
         for batch in stream.batches:
             yield from keep(here.path, [dump(batch)])
@@ -275,10 +316,12 @@ def _stored(stream: Iterable[Any]) -> Iterator[_Extent]:
 class Stored:
     """A stream of elements that a task has stored. It can be read any number of times, and piece by piece."""
 
-    __slots__ = ("extents", "file")
+    __slots__ = ("extents", "file", "skip_calls")
 
     def __init__(self, file: Spill | str | None, extents: Sequence[_Extent]) -> None:
         self.file, self.extents = file, extents
+        #: The calls of `skip_errors` that a persisted partition has gone through.
+        self.skip_calls = _NO_CALLS
 
     def __reduce__(self) -> tuple[Any, ...]:
         # An open file cannot be pickled, so workers get its path. The original keeps the `Spill` open.
@@ -293,24 +336,26 @@ class Stored:
         return sum(len(extent) if isinstance(extent, bytes) else extent[1] for extent in self.extents)
 
     def batches(self) -> Iterator[Iterable[Any]]:
-        """Yield the elements as they are stored, many at a time."""
+        """Return the elements as they are stored, many at a time."""
+        return map(pickle.loads, self.pickles())
+
+    def pickles(self) -> Iterator[bytes]:
+        """Yield the pickle of each batch."""
         # The file is opened only if an extent is stored in it: workers of a cluster have none.
         with contextlib.ExitStack() as stack:
             file = -1
             for extent in self.extents:
-                if isinstance(extent, bytes):
-                    yield pickle.loads(extent)
-                    continue
-                if file < 0:
+                if not isinstance(extent, bytes) and file < 0:
                     file = os.open(str(self.file), os.O_RDONLY)
                     stack.callback(os.close, file)
-                start, length = extent
-                data = os.pread(file, length, start)
-                if len(data) != length:
-                    raise OSError(f"{length} bytes of a temporary file are lost")
-                yield pickle.loads(data)
-                # Otherwise this pickle would stay in memory while the next one is read.
-                del data
+                yield extent if isinstance(extent, bytes) else _read(file, *extent)
+
+
+def _read(file: int, start: int, length: int) -> bytes:
+    data = os.pread(file, length, start)
+    if len(data) != length:
+        raise OSError(f"{length} bytes of a temporary file are lost")
+    return data
 
 
 class Spill:
@@ -354,6 +399,11 @@ class Run:
         self._finish(expressions)
         yield from self._values(expressions)
 
+    def prepared(self, expressions: Sequence[Any]) -> list[Any]:
+        """Run the tasks that expressions need, and return expressions that have their results instead."""
+        self._finish(expressions)
+        return list(map(self._bound, expressions))
+
     def _values(self, expressions: Iterable[Any]) -> Iterator[Any]:
         shared, expressions = _share([self._bound(each) for each in expressions])
         work = functools.partial(_work, shared, None if self._file is None else self._file.path, self._budget)
@@ -389,7 +439,7 @@ class Run:
     def _finish(self, expressions: Iterable[Any]) -> None:
         """Run the tasks whose results these expressions need, after those that they need themselves."""
         # A task may be on several levels. It runs on the deepest one, before everything that needs it.
-        for tasks in reversed(list(steps(expressions))):
+        for tasks in reversed(list(steps(expressions, self._done))):
             due = [task for task in tasks if task not in self._done]
             results = self._values([call(store, task.expression) for task in due])
             for task, streams in zip(due, results, strict=True):
@@ -411,9 +461,13 @@ def _leaves(expressions: Iterable[Any]) -> Iterator[Any]:
             yield expression
 
 
-def steps(expressions: Iterable[Any]) -> Iterator[list[Task]]:
-    """Yield the tasks that expressions need, then those that these need, and so on."""
-    while tasks := list(dict.fromkeys(leaf.task for leaf in _leaves(expressions) if type(leaf) is Piece)):
+def steps(expressions: Iterable[Any], done: Container[Task] = ()) -> Iterator[list[Task]]:
+    """Yield the tasks that expressions need, then those that these need, and so on, except those that are done."""
+    while tasks := list(
+        dict.fromkeys(
+            leaf.task for leaf in _leaves(expressions) if type(leaf) is Piece and leaf.task not in done
+        )
+    ):
         yield tasks
         expressions = [task.expression for task in tasks]
 

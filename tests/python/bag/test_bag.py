@@ -30,7 +30,7 @@ from hypothesis import given, settings, strategies as st
 
 import coterie
 from coterie import bag
-from coterie.bag import Bag, _keys
+from coterie.bag import Bag, _keys, _spilling
 from coterie.exceptions import ConfigError
 
 
@@ -271,14 +271,14 @@ def test_a_shuffle_that_does_not_fit_into_memory_goes_through_files() -> None:
 
 def test_the_parts_of_a_shuffle_lie_in_a_file_however_small_they_are(monkeypatch: pytest.MonkeyPatch) -> None:
     stored = list[int]()
-    keep = _keys.keep
+    keep = _spilling.keep
 
     def watched(path: Any, blobs: Any) -> Any:
         extents = keep(path, blobs)
         stored.extend(len(extent) for extent in extents if isinstance(extent, bytes))
         return extents
 
-    monkeypatch.setattr(_keys, "keep", watched)
+    monkeypatch.setattr(_spilling, "keep", watched)
     numbers = bag.range(20_000, npartitions=2).map(str)
     groups = numbers.groupby(lambda text: text, npartitions=500).count()
     assert groups.compute(scheduler="sync", memory_limit="8 MiB") == 20_000

@@ -65,7 +65,7 @@ def test_each_line_is_in_one_part_only(size: int, delimiter: str | None, tmp_pat
     path = tmp_path / "a.txt"
     text = (delimiter or "\n").join(["", "a", "bcdef", "", "é", "last$"])
     path.write_bytes(text.encode())
-    parts = _files.cut(_files.Text(str(path), delimiter=delimiter), size)
+    parts = _files.cut(_files.Text(str(path), delimiter=delimiter), path.stat().st_size, size)
     whole = list(_files.lines(_files.Text(str(path), delimiter=delimiter)))
     assert len(parts) == (1 if delimiter == "$$" else -(-len(text.encode()) // size))
     assert list(_files.lines(*parts)) == whole

@@ -1,0 +1,137 @@
+"""Compressed files: recognized by their first bytes, and read to their end without seeking."""
+
+from __future__ import annotations
+
+import bz2
+import functools
+import gzip
+import io
+import itertools
+import lzma
+import re
+from collections.abc import Callable, Iterable, Iterator
+from importlib import import_module
+from pathlib import PurePath
+from typing import Any
+
+from coterie.exceptions import ConfigError
+
+# How the files of each compression begin. The second form of zstd is a skippable frame.
+_MAGIC = {
+    "gzip": rb"\x1f\x8b",
+    "bz2": rb"BZh[1-9](1AY&SY|\x17rE8P\x90)",
+    "xz": rb"\xfd7zXZ\x00",
+    "zstd": rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18",
+}
+_ENDINGS = {".gz": "gzip", ".gzip": "gzip", ".bz2": "bz2", ".xz": "xz", ".zst": "zstd", ".zstd": "zstd"}
+# The beginnings of those, as in a file that is cut off within them.
+_STUBS = (b"\x1f", b"\xfd7zXZ", b"\x28\xb5\x2f", *(b"BZh%d1AY&S" % level for level in range(1, 10)))
+_CHUNK = 1 << 16
+
+
+def check_compression(kind: str | None) -> None:
+    """Refuse the name of a compression that is unknown."""
+    if kind is not None and kind != "infer" and kind not in _MAGIC:
+        raise ConfigError(f"compression={kind!r} is not one of {', '.join(_MAGIC)}, 'infer' and None")
+
+
+def _named(path: str) -> str | None:
+    return _ENDINGS.get(PurePath(path.partition("::")[0] if "://" in path else path).suffix.lower())
+
+
+def _library(kind: str) -> Any:
+    if kind != "zstd":
+        return {"gzip": gzip, "bz2": bz2, "xz": lzma}[kind]
+    for name in ("compression.zstd", "backports.zstd", "zstandard"):
+        try:
+            return import_module(name)
+        except ImportError:
+            continue
+    raise ModuleNotFoundError(
+        "files compressed with zstd need Python 3.14, or: pip install backports.zstd", name="backports.zstd"
+    )
+
+
+def compressing(file: Any, kind: str | None, path: str) -> Any:
+    """Return a file that writes to another one; ``"infer"`` takes the compression from the ending of `path`."""
+    kind = _named(path) if kind == "infer" else kind
+    if kind == "gzip":
+        # Its header would have the name of the draft.
+        return gzip.GzipFile("", "wb", fileobj=file)
+    return file if kind is None else _library(kind).open(file, "wb")
+
+
+def decompressed(file: Any, kind: str | None, path: str) -> Any:
+    """Return the content of a file; ``"infer"`` takes the compression from its first bytes."""
+    if kind == "infer":
+        head, file = peeked(file, 10)
+        kind = next((name for name, magic in _MAGIC.items() if re.match(magic, head)), None)
+        if kind is None and _named(path) and any(stub.startswith(head) for stub in _STUBS):
+            raise EOFError(f"{path} is cut off: it has only {len(head)} bytes")
+    return file if kind is None else stream_of(_content(file, kind, path))
+
+
+def _content(file: Any, kind: str, path: str) -> Iterator[bytes]:
+    library = _library(kind)
+    try:
+        if kind == "gzip":
+            with gzip.open(file) as members:
+                yield from chunks_of(members.read)
+        else:
+            # The files of these libraries end without an error at padding or a damaged later frame, and those
+            # of zstandard also where a frame is cut off.
+            name = {"bz2": "BZ2Decompressor", "xz": "LZMADecompressor", "zstd": "ZstdDecompressor"}[kind]
+            yield from _frames(chunks_of(file.read), getattr(library, name))
+    except Exception as error:
+        error.add_note(f"{path} cannot be read as {kind}.")
+        raise
+
+
+def _frames(chunks: Iterator[bytes], decompressor: Callable[[], Any]) -> Iterator[bytes]:
+    """Decompress frames that follow each other, with any zeros between and behind them."""
+    data = next(chunks, b"")
+    while True:
+        frame = decompressor()
+        # zstandard has another interface, which cannot limit its output.
+        frame, limit = (frame.decompressobj(), ()) if hasattr(frame, "decompressobj") else (frame, (_CHUNK,))
+        while not frame.eof:
+            if not data and getattr(frame, "needs_input", True) and not (data := next(chunks, b"")):
+                raise EOFError("the compressed file is cut off")
+            yield frame.decompress(data, *limit)
+            data = b""
+        unpadded = (chunk.lstrip(b"\0") for chunk in itertools.chain((frame.unused_data,), chunks))
+        if not (data := next(filter(None, unpadded), b"")):
+            return
+
+
+def peeked(file: Any, count: int) -> tuple[bytes, Any]:
+    """Return the first bytes of a file that has just been opened, and a file that still has all."""
+    head = file.read(count)
+    if not file.seekable():
+        return head, stream_of(itertools.chain((head,), chunks_of(file.read)))
+    file.seek(0)
+    return head, file
+
+
+def chunks_of(read: Callable[[int], bytes]) -> Iterator[bytes]:
+    """Return the rest of a file in pieces."""
+    return iter(functools.partial(read, _CHUNK), b"")
+
+
+def stream_of(chunks: Iterable[bytes]) -> Any:
+    """Return pieces as a file that is not seekable."""
+    return io.BufferedReader(_Chunks(chunks), _CHUNK)
+
+
+class _Chunks(io.RawIOBase):
+    def __init__(self, chunks: Iterable[bytes]) -> None:
+        self._chunks, self._rest = filter(None, chunks), memoryview(b"")
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        rest = self._rest or memoryview(next(self._chunks, b""))
+        count = min(len(buffer), len(rest))
+        buffer[:count], self._rest = rest[:count], rest[count:]
+        return count

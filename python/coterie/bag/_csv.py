@@ -1,0 +1,192 @@
+"""The rows of CSV files as people save them. Where a file is ambiguous, the error names the setting that decides."""
+
+from __future__ import annotations
+
+import contextlib
+import csv
+import itertools
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from typing import Any, NamedTuple
+
+from coterie.bag._files import Text, counted, cut, lines
+from coterie.bag._tasks import here
+
+_DELIMITERS = ",;\t|"
+# How many lines show the layout of a file.
+_SAMPLE = 100
+# The most characters in a cell. Without a limit, an unclosed quote would load a file of any size.
+_CELL = 1 << 27
+
+
+class Format(NamedTuple):
+    """What the caller has said about the files."""
+
+    skiprows: int
+    fieldnames: list[Any] | None
+    restkey: Any
+    restval: Any
+    #: The settings of `csv.reader`.
+    dialect: dict[str, Any]
+
+
+class _Layout(NamedTuple):
+    names: list[Any]
+    dialect: dict[str, Any]
+    #: The lines before the first row.
+    header: list[str]
+
+
+def blocks(
+    text: Text, given: Format, length: int | None, size: int
+) -> list[tuple[Text, Format, _Layout | None]]:
+    """Cut a file into blocks, and return the arguments of `rows` for each."""
+    parts = cut(text, length, size)
+    if len(parts) == 1:
+        return [(parts[0], given, None)]
+    layout = _layout(list(itertools.islice(lines(text), given.skiprows + _SAMPLE)), given, text)
+    # The first block has to have the whole header, and a byte-order mark.
+    end = len("".join(layout.header).encode(text.encoding or "utf-8", "replace")) + 3
+    later = [part for part in parts if part.start > end]
+    first = text._replace(end=later[0].start if later else length)
+    return [(first, given, layout), *((part, given, layout._replace(header=[])) for part in later)]
+
+
+def rows(text: Text, given: Format, layout: _Layout | None = None) -> Iterator[dict[Any, Any]]:
+    """Yield the rows of a file, or of a block, as dicts."""
+    source = lines(text)
+    if layout is None:
+        head = list(itertools.islice(source, given.skiprows + _SAMPLE))
+        layout, source = _layout(head, given, text), itertools.chain(_recounted(head, text), source)
+    names, dialect, header = layout
+    width = len(names)
+    for cells in _records(itertools.islice(source, len(header), None), dialect, text):
+        # Spreadsheets save an empty row as its delimiters.
+        if not cells or (width > 1 and not (str(cells[0]).strip() or _filled(cells))):
+            continue
+        row = dict(zip(names, cells, strict=False))
+        if len(cells) < width:
+            row |= dict.fromkeys(names[len(cells) :], given.restval)
+        elif len(cells) > width and _filled(cells) > width:
+            row[given.restkey] = cells[width:]
+        yield row
+
+
+def _recounted(head: list[str], text: Text) -> Iterator[str]:
+    """Yield lines that were read ahead, so that an error still names the right one."""
+    numbers, location = itertools.count(1), here.location
+    here.location = counted(text, numbers)
+    yield from itertools.compress(head, numbers)
+    here.location = location
+
+
+def _reader(source: Iterable[str], dialect: dict[str, Any]) -> Any:
+    csv.field_size_limit(max(csv.field_size_limit(), _CELL))
+    return csv.reader(source, **dialect)
+
+
+def _records(source: Iterable[str], dialect: dict[str, Any], text: Text) -> Iterator[list[str]]:
+    """Yield the cells of each row, and refuse a quote that swallows the rows behind it."""
+    taken: list[str] = []
+    # With the added line, a quote that is open in the last line spans several, too.
+    for cells in _reader(itertools.filterfalse(taken.append, itertools.chain(source, ["\n"])), dialect):
+        # Only such rows are read strictly: within a line, `"12" pizza` loses no data.
+        if len(taken) > 1:
+            try:
+                next(_reader(taken, {"strict": True} | dialect))
+            except csv.Error:
+                blocks = "" if text.end is None else "; if cells have line breaks, leave out blocksize="
+                raise csv.Error(
+                    f"{text.shown} has a quote that is not closed, in the row that begins {taken[0][:60]!r}: close it, or "
+                    f"set quoting=csv.QUOTE_NONE{blocks}"
+                ) from None
+        taken.clear()
+        yield cells
+
+
+def _layout(head: list[str], given: Format, text: Text) -> _Layout:
+    """Find the delimiter and the names of the columns in the first lines of a file."""
+    start, dialect, path = given.skiprows, given.dialect, text.shown
+    # Excel's way to name the delimiter.
+    if head and (named := re.fullmatch(r'"?sep=(.)"?\1*\s*', head[0], re.IGNORECASE)):
+        start, dialect = max(start, 1), {"delimiter": named[1]} | dialect
+    is_known = dialect.keys() & {"delimiter", "dialect"} or len(given.fieldnames or "..") == 1
+    choices = (
+        [dialect]
+        if is_known
+        else [dialect | {"delimiter": each} for each in _DELIMITERS if each not in dialect.values()]
+    )
+    tables = [_Table(head[start:], choice) for choice in choices]
+    # Of equals the first one wins, which is the comma.
+    table = max(tables, key=lambda table: table.count(table.width) if table.width > 1 else 0)
+    if given.fieldnames is not None:
+        fitting = next((each for each in tables if each.width == len(given.fieldnames)), tables[0])
+        return _Layout(_distinct(given.fieldnames, path), fitting.dialect, head[:start])
+    for other in tables:
+        if other is not table and other.width > 1 and other.count(other.width) == len(other.rows) > 1:
+            both = [each.dialect["delimiter"] for each in (table, other)]
+            raise csv.Error(
+                f"the cells of {path} may be separated by {both[0]!r} or by {both[1]!r}: set delimiter="
+            )
+        if given.restkey is None and (line := other.header_behind_title(table)) is not None:
+            raise csv.Error(
+                f"the first row of {path} has fewer cells than those from line {start + line + 1} on: if it is a title, set "
+                f"skiprows={start + line}; if it is the header, set delimiter= and restkey=, or fieldnames="
+            )
+    list(_records(head[start : start + table.header_end], table.dialect, text))  # checks the header's quotes
+    names = table.rows[0] if table.rows else []
+    # Spreadsheets also save columns that are empty.
+    names = names[: max(map(_filled, table.rows), default=0)]
+    return _Layout(_distinct(names, path), table.dialect, head[: start + table.header_end])
+
+
+class _Table:
+    """The first rows of a file that are not empty, as one dialect reads them."""
+
+    def __init__(self, head: list[str], dialect: dict[str, Any]) -> None:
+        self.dialect, self.header_end = dialect, len(head)
+        self.rows: list[list[str]] = []
+        self._starts: list[int] = []
+        reader, start = _reader(head, dialect), 0
+        # A strict dialect refuses a sample that ends within quotes. Real errors come again with the rows.
+        with contextlib.suppress(csv.Error, ValueError):
+            for cells in reader:
+                if _filled(cells):
+                    self.header_end = self.header_end if self.rows else reader.line_num
+                    self.rows.append(cells)
+                    self._starts.append(start)
+                start = reader.line_num
+        self.width = len(self.rows[0]) if self.rows else 0
+
+    def count(self, width: int) -> int:
+        """Return how many rows have a number of cells."""
+        return sum(len(cells) == width for cells in self.rows)
+
+    def header_behind_title(self, chosen: _Table) -> int | None:
+        """Return the line at which most rows begin to be wider than the first one, if they do."""
+        widths = list(map(_filled, self.rows))
+        usual, count = max(Counter(widths[1:]).items(), key=lambda pair: pair[::-1], default=(0, 0))
+        if self is chosen:
+            # A spreadsheet fills a title's row with empty cells.
+            is_title = usual > self.width or (widths[:1] == [1] and usual > 1)
+        else:
+            is_title = usual > max(1, widths[0] if widths else 0) and (
+                count > chosen.count(chosen.width) if chosen.width > 1 else count > len(widths) / 2
+            )
+        return self._starts[widths.index(usual)] if is_title and (count > 1 or self is chosen) else None
+
+
+def _filled(cells: list[Any]) -> int:
+    """Return the number of cells up to the last one that is not empty."""
+    return next((count for count in range(len(cells), 0, -1) if str(cells[count - 1]).strip()), 0)
+
+
+def _distinct(names: list[Any], path: str) -> list[Any]:
+    for name, count in Counter(names).items():
+        if count > 1:
+            raise csv.Error(
+                f"{path} has {count} columns named {name!r}: name them with fieldnames=[…] and skiprows=1, or leave out a "
+                "title with skiprows="
+            )
+    return names

@@ -1,0 +1,72 @@
+"""What workers do in a sample sort, within their memory."""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+from coterie.bag._spilling import GROWTH, divided, fill
+from coterie.bag._tasks import Spill, Stored, here
+
+Key = Callable[[Any], Any] | None
+# How many sorted runs are merged at a time. Each has an open file and a batch in memory.
+_RUNS = 64
+# The most keys in the sample of a partition.
+_SAMPLE = 128
+
+
+def ordered(key: Key, reverse: bool, part: Iterable[Any]) -> Iterable[Any]:
+    """Return the elements of a partition in order, by an external merge sort if they do not fit into memory."""
+    elements = iter(part)
+    run, is_full = fill(elements)
+    run.sort(key=key, reverse=reverse)
+    if not is_full:
+        return run
+    file, runs = Spill(), []
+    while run:
+        runs.append(_spilled(run, file))
+        run.clear()
+        run, _ = fill(elements)
+        run.sort(key=key, reverse=reverse)
+    while len(runs) > _RUNS:
+        file, groups = Spill(), [runs[at : at + _RUNS] for at in range(0, len(runs), _RUNS)]
+        runs = [_spilled(heapq.merge(*group, key=key, reverse=reverse), file) for group in groups]
+    return heapq.merge(*runs, key=key, reverse=reverse)
+
+
+def _spilled(run: Iterable[Any], file: Spill) -> Stored:
+    # Much smaller batches would stay in memory: see `keep`.
+    return divided(run, lambda _: 0, 1, file, batch_size=max(1 << 13, here.budget // GROWTH // _RUNS))[0]
+
+
+def sample(key: Key, part: Iterable[Any]) -> list[Any]:
+    """Return the keys of some elements of a partition, evenly spaced."""
+    elements, step = iter(part), 1
+    kept: list[Any] = []
+    while more := list(itertools.islice(elements, 0, (_SAMPLE - len(kept)) * step, step)):
+        kept += more
+        if len(kept) == _SAMPLE:
+            kept, step = kept[::2], 2 * step
+    return kept if key is None else [key(element) for element in kept]
+
+
+def cuts(count: int, *samples: Iterable[Any]) -> list[Any]:
+    """Return the keys at which sorted elements are divided into `count` parts of about the same length."""
+    keys = sorted(itertools.chain.from_iterable(samples))
+    return [keys[len(keys) * index // count] for index in range(1, count)] if keys else []
+
+
+def ranges(
+    key: Key, reverse: bool, count: int, cuts: Iterable[Any], part: Iterable[Any], starts: Sequence[int] = ()
+) -> list[Stored]:
+    """Divide a partition among `count` parts of the sorted whole; a stream has the parts from one of `starts` on."""
+    keys, starts = list(cuts), list(starts or range(count))
+
+    def stream_of(element: Any) -> int:
+        index = bisect_right(keys, element if key is None else key(element))
+        return bisect_right(starts, count - 1 - index if reverse else index) - 1
+
+    return divided(part, stream_of, len(starts), here.path)

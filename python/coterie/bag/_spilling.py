@@ -1,0 +1,59 @@
+"""How a worker stays within its memory: it measures elements by their pickles, and moves them to temporary files."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
+
+from coterie.bag._tasks import Spill, Stored, batches, dump, here, keep
+
+#: How much more memory objects take than their pickles.
+GROWTH = 8
+
+
+def pickled_size(elements: Sequence[Any]) -> int:
+    """Estimate the bytes of the pickles of elements from some of them; 0 if they cannot be pickled, and so not spilled."""
+    # A prime, so that the sample does not follow a pattern in the elements.
+    sample = elements[::13]
+    try:
+        return len(dump(sample)) * len(elements) // len(sample)
+    except Exception:  # noqa: BLE001 - whatever a user's class raises
+        return 0
+
+
+def fill(elements: Iterator[Any]) -> tuple[list[Any], bool]:
+    """Take as many elements as fit into memory; also return whether it is full, so that there may be more."""
+    taken: list[Any] = []
+    room = here.budget // GROWTH
+    for batch, learn in batches(elements, room // 8):
+        more = list(batch)
+        learn(size := pickled_size(more))
+        taken += more
+        if (room := room - size) < 0:
+            return taken, True
+    return taken, False
+
+
+def divided(
+    elements: Iterable[Any],
+    stream_of: Callable[[Any], int],
+    count: int,
+    file: Spill | str | None,
+    pack: Callable[[Iterable[Any]], Iterable[Any]] = iter,
+    batch_size: int | None = None,
+) -> list[Stored]:
+    """Divide elements among `count` stored streams, after `pack` has changed each batch of them."""
+    extents: list[list[Any]] = [[] for _ in range(count)]
+    path = None if file is None else str(file)
+    for batch, learn in batches(elements, batch_size or here.budget // 32):
+        parts = defaultdict[int, list[Any]](list)
+        for element in pack(batch):
+            parts[stream_of(element)].append(element)
+        blobs = list(map(dump, parts.values()))
+        learn(sum(map(len, blobs)))
+        # All parts of a batch are stored together: one by one, they might each be too small for the file, and
+        # pile up in memory.
+        for part, extent in zip(parts, keep(path, blobs), strict=True):
+            extents[part].append(extent)
+    return [Stored(file, stream) for stream in extents]

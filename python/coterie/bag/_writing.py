@@ -1,0 +1,183 @@
+"""Output that is whole or absent: workers write drafts, which get their names when all are complete."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import os
+import posixpath
+import re
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, Unpack
+
+from coterie.bag._compression import compressing
+from coterie.bag._lazy import Item, compute
+from coterie.bag._running import Settings
+from coterie.bag._storage import DRAFTS, Options, absolute, locate
+from coterie.bag._tasks import Call
+from coterie.exceptions import ConfigError
+
+# How many drafts are renamed at a time: an object store takes two requests for each.
+_RENAMES = 16
+
+
+class Output:
+    """The files for the partitions of a bag: `path` is a pattern with a `*`, a directory, or a list of paths."""
+
+    def __init__(
+        self, path: Any, count: int, name_function: Callable[[int], str] | None, options: Options, ending: str
+    ) -> None:
+        self._options = options
+        # The names that a run with any number of partitions would write.
+        self._numbered = re.compile("(?!)")
+        if isinstance(path, (list, tuple)):
+            if len(path) != count:
+                raise ConfigError(f"there are {count} partitions, but {len(path)} paths")
+            self.names = [_writable(each) for each in path]
+        else:
+            self.names = self._named(_writable(path), count, name_function, ending)
+        self.paths = list(map(absolute, self.names))
+        if len(set(self.paths)) < count:
+            raise ConfigError("several partitions would be written to the same file")
+        self._directories = defaultdict[str, set[str]](set)
+        for directory, name in map(posixpath.split, self.paths):
+            self._directories[directory].add(name)
+        for directory in self._directories:
+            system, inner, *_ = locate(directory, options)
+            # In an object store this makes only the bucket, which few may do.
+            with contextlib.suppress(*[PermissionError] * ("://" in directory)):
+                system.makedirs(inner, exist_ok=True)
+
+    def _named(
+        self, pattern: str, count: int, name_function: Callable[[int], str] | None, ending: str
+    ) -> list[str]:
+        if "*" not in pattern:
+            pattern = posixpath.join(pattern, f"*{ending}")
+        if pattern.count("*") > 1:
+            raise ConfigError(f"{pattern!r} has more than one *")
+        if name_function is not None:
+            return [pattern.replace("*", name_function(index)) for index in range(count)]
+        # With zeros in front, so that the names are in the order of the partitions.
+        numbers = [str(index).zfill(len(str(count - 1))) for index in range(count)]
+        start, end = absolute(pattern).rsplit("*", 1)
+        (directory, prefix), (suffix, slash, below) = posixpath.split(start), end.partition("/")
+        self._numbered = re.compile(rf"{re.escape(prefix)}\d+{re.escape(suffix)}")
+        # An earlier run with more partitions leaves files that this one would not replace.
+        system, inner, *_ = locate(directory, self._options)
+        others = _listed(system, inner) - {prefix + number + suffix for number in numbers}
+        old = sorted(name + slash + below for name in filter(self._numbered.fullmatch, others))
+        if old := [name for name in old if not slash or system.exists(f"{inner}/{name}")]:
+            raise ConfigError(
+                f"{directory}/{old[0]} and {len(old)} files in all are older, and would be read together with the new "
+                "ones: remove them first"
+            )
+        return [pattern.replace("*", number) for number in numbers]
+
+    def save(self, drafts: Sequence[Call], **settings: Unpack[Settings]) -> list[str]:
+        """Evaluate expressions that each write a draft, give the drafts their names, and return these."""
+        from concurrent.futures import ThreadPoolExecutor  # noqa: PLC0415 - it loads slowly
+
+        try:
+            written = compute(*map(Item, drafts), **settings)
+            with ThreadPoolExecutor(_RENAMES if "://" in self.paths[0] else 1) as threads:
+                list(threads.map(_rename, written, self.paths, [self._options] * len(written)))
+        finally:
+            self._remove_drafts()
+        return self.names
+
+    def _remove_drafts(self) -> None:
+        """Remove the drafts of this run and of earlier ones, but not those of other files in the same directory."""
+        for directory, names in self._directories.items():
+            system, inner, *_ = locate(directory, self._options)
+            for draft in filter(None, map(DRAFTS.fullmatch, _listed(system, inner))):
+                if (name := draft[1] or draft[2]) in names or self._numbered.fullmatch(name):
+                    _remove(system, f"{inner}/{draft[0]}")
+
+
+def _writable(path: Any) -> str:
+    if not isinstance(path, (str, os.PathLike)):
+        raise TypeError(f"a path, a pattern with a * or a list of paths is needed, not {path!r}")
+    name: str = os.fspath(path)
+    if re.match(r"https?://|\w+://[^[].*::", name):
+        raise ConfigError(
+            f"bags cannot write to archives and web servers, such as {name}: write to a directory"
+        )
+    return name if "://" in name else os.path.expanduser(name)  # noqa: PTH111 - Path would normalize it
+
+
+def _listed(system: Any, directory: str) -> set[str]:
+    """Return the names in a directory; none if it is not there, or may only be written to."""
+    try:
+        return {posixpath.basename(path.rstrip("/")) for path in system.ls(directory, detail=False)}
+    except (FileNotFoundError, PermissionError):
+        return set()
+
+
+def _remove(system: Any, path: str) -> None:
+    # An error here must not hide that of the computation. Drafts that stay are never read.
+    with contextlib.suppress(OSError):
+        system.rm(path, recursive=True)
+
+
+def _rename(draft: str, path: str, options: Options) -> None:
+    system, inner, *_ = locate(path, options)
+    # The mv() that object stores inherit does the same, but takes names for patterns, and lists directories.
+    if system.mv.__qualname__ == "AbstractFileSystem.mv":
+        system.cp_file(draft, inner)
+        system.rm_file(draft)
+    else:
+        system.mv(draft, inner)
+
+
+@contextlib.contextmanager
+def draft_of(path: str, options: Options) -> Iterator[tuple[Any, str]]:
+    """Open a draft for writing; also give its path within its file system."""
+    system, inner, *_ = locate(path, options)
+    # A hidden directory beside the file: no pattern of the output matches what is in it, and renaming is atomic.
+    directory = "{}/.{}.unfinished".format(*posixpath.split(inner))
+    # A cluster may compute a partition on two workers at once.
+    draft = f"{directory}/{os.urandom(8).hex()}"
+    try:
+        file = system.open(draft, "wb")
+    except FileNotFoundError:
+        system.makedirs(directory, exist_ok=True)
+        file = system.open(draft, "wb")
+    with file:
+        yield file, draft
+
+
+def draft_text(
+    elements: Iterable[Any],
+    path: str,
+    compression: str | None,
+    encoding: str | None,
+    last_endline: bool,
+    options: Options,
+) -> str:
+    """Write the elements to a draft, one a line, and return its path."""
+    with draft_of(path, options) as (file, draft), contextlib.ExitStack() as stack:
+        out = compressing(file, compression, path)
+        stack.callback(out.close)
+        if encoding is not None:
+            out = stack.enter_context(io.TextIOWrapper(out, encoding, newline="\n"))
+        end, before = (b"\n", b"") if encoding is None else ("\n", "")
+        for element in elements:
+            # The line end goes before the next element, since it is not known which element is the last.
+            out.write(before)
+            out.write(element)
+            before = end
+        if last_endline:
+            out.write(before)
+    return draft
+
+
+def write(elements: Iterable[Any], path: str, *settings: Any, name: str | None = None) -> list[str]:
+    """Write a single text file, without waiting for others; `settings` are the further ones of `draft_text`."""
+    options, path = settings[-1], absolute(path)
+    try:
+        _rename(draft_text(elements, path, *settings), path, options)
+    finally:
+        system, inner, *_ = locate(path, options)
+        _remove(system, "{}/.{}.unfinished".format(*posixpath.split(inner)))
+    return [name or path]

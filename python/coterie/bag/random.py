@@ -1,0 +1,42 @@
+"""Random samples of bags, as in `dask.bag.random`."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterable
+from typing import Any
+
+from coterie.bag._bag import Bag
+from coterie.bag._tasks import call
+
+__all__ = ["sample"]
+
+
+def sample(
+    population: Bag, k: int, split_every: int | None = None, *, random_state: int | None = None
+) -> Bag:
+    """Return exactly `k` elements, drawn without replacement. The same bag always has the same sample.
+
+    Examples
+    --------
+    >>> from coterie import bag
+    >>> bag.random.sample(bag.range(100, npartitions=4), 3).count().compute()
+    3
+    """
+    if k < 0:
+        raise ValueError(f"a sample cannot have {k} elements")
+    state = random.Random(random_state)  # noqa: S311 - not for secrets
+    # Each element draws a number, and the largest numbers win.
+    drawn = Bag(call(_drawn, part, state.getrandbits(64)) for part in population._expressions)
+    return drawn.topk(k, key=0, split_every=split_every)._chained(_exactly, k)
+
+
+def _drawn(part: Iterable[Any], seed: int) -> Iterable[tuple[float, Any]]:
+    return zip(iter(random.Random(seed).random, None), part, strict=False)  # noqa: S311 - the same
+
+
+def _exactly(k: int, winners: Iterable[tuple[float, Any]]) -> list[Any]:
+    elements = [element for _, element in winners]
+    if len(elements) < k:
+        raise ValueError(f"a sample of {k} is larger than the bag, which has {len(elements)} elements")
+    return elements

@@ -1,0 +1,119 @@
+"""Bags read each format and compression from web servers and S3, and write them to S3. All servers are on loopback."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+import pytest
+from bag.file_table import FORMATS, ROWS, check_guards, check_reading, check_writing, files
+
+import coterie
+from coterie import bag
+
+s3fs = pytest.importorskip("s3fs")
+moto = pytest.importorskip("moto.server")
+
+
+@pytest.fixture(scope="module")
+def options() -> Iterator[dict[str, Any]]:
+    """The `storage_options` of an S3 server with the bucket `data`."""
+    server = moto.ThreadedMotoServer("127.0.0.1", 0, verbose=False)
+    server.start()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+        patch.setenv("no_proxy", "127.0.0.1")
+        endpoint = f"http://127.0.0.1:{server.get_host_and_port()[1]}"
+        options = {"endpoint_url": endpoint, "key": "dummy", "secret": "dummy"}
+        s3fs.S3FileSystem(**options).mkdir("data")
+        yield options
+    server.stop()
+
+
+@pytest.fixture
+def store(options: dict[str, Any]) -> Any:
+    """A client that shares no cached listings with that of the bags."""
+    return s3fs.S3FileSystem(**options, use_listings_cache=False)
+
+
+@pytest.mark.parametrize("kind", FORMATS)
+def test_objects_are_read_and_written(kind: str, store: Any, options: dict[str, Any]) -> None:
+    store.pipe({f"data/in/{name}": content for name, content in files(kind).items()})
+    check_reading(kind, lambda name: f"s3://data/in/{name}", storage_options=options)
+    check_writing(
+        kind, f"s3://data/{kind}", lambda name: store.cat(f"data/{kind}/{name}"), storage_options=options
+    )
+
+
+def test_output_is_whole_or_absent(store: Any, options: dict[str, Any]) -> None:
+    check_guards(
+        "s3://data/out",
+        lambda: [name.removeprefix("data/out/") for name in store.find("data/out")],
+        lambda name: store.pipe(f"data/out/{name}", b"99"),
+        storage_options=options,
+    )
+
+
+def test_workers_of_a_pool_see_objects_that_were_replaced(options: dict[str, Any]) -> None:
+    with coterie.Pool(2) as pool:
+        for count in (4, 400):
+            bag.range(count, npartitions=2).map(str).to_textfiles(
+                "s3://data/pool", storage_options=options, engine=pool
+            )
+            counts = coterie.mapreduce(
+                lambda _: [("lines", 1)], sum, "s3://data/pool", storage_options=options, engine=pool
+            )
+            assert counts == {"lines": count}
+
+
+@pytest.mark.parametrize("kind", FORMATS)
+@pytest.mark.parametrize("sends", ["no length", "length", "ranges"])
+def test_files_of_web_servers_are_read(kind: str, sends: str) -> None:
+    served = files(kind)
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_HEAD(self) -> bytes:
+            content = served[self.path[1:].partition("?")[0]]
+            wanted = self.headers["Range"] if sends == "ranges" else None
+            self.send_response(206 if wanted else 200)
+            if wanted:
+                start, last = map(int, wanted.removeprefix("bytes=").split("-"))
+                self.send_header("Content-Range", f"bytes {start}-{last}/{len(content)}")
+                content = content[start : last + 1]
+            if sends != "no length":
+                self.send_header("Content-Length", str(len(content)))
+            self.end_headers()
+            return content
+
+        def do_GET(self) -> None:
+            self.wfile.write(self.do_HEAD())
+
+        def log_message(self, *_: Any) -> None:
+            pass
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        try:
+            url = f"http://127.0.0.1:{server.server_port}"
+            check_reading(
+                kind,
+                lambda name: f"{url}/{name}{'?v=1' * name.startswith('plain')}",
+                has_ranges=sends == "ranges",
+            )
+        finally:
+            server.shutdown()
+
+
+def test_zstandard_serves_where_python_has_no_zstd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    pytest.importorskip("zstandard")
+    for name, content in files("jsonl").items():
+        (tmp_path / name).write_bytes(content)
+    for name in ("compression.zstd", "backports.zstd"):
+        monkeypatch.setitem(sys.modules, name, None)
+    check_reading("jsonl", lambda name: f"{tmp_path}/{name}")
+    check_writing("jsonl", str(tmp_path), lambda name: (tmp_path / name).read_bytes())
+    assert bag.read_json(tmp_path / "zst").compute() == ROWS

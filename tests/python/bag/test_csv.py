@@ -1,0 +1,105 @@
+"""A CSV file as people save it gives the rows of a clean one, or an error that names the cause."""
+
+from __future__ import annotations
+
+import csv
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from coterie import bag
+
+CLEAN = "id,name\n1,Ann\n2,Bob\n3,Zoë\n"
+ROWS = [{"id": "1", "name": "Ann"}, {"id": "2", "name": "Bob"}, {"id": "3", "name": "Zoë"}]
+
+
+def read(directory: Path, text: str, saved_as: str = "utf-8", **settings: Any) -> Any:
+    (directory / "a.csv").write_bytes(text.encode(saved_as))
+    return bag.read_csv(directory / "a.csv", **settings).compute(scheduler="sync")
+
+
+@pytest.mark.parametrize("blocksize", [None, 1, 12])
+@pytest.mark.parametrize(
+    "text",
+    [
+        *(CLEAN.replace(",", delimiter) for delimiter in ",;\t|"),
+        *(CLEAN.replace("\n", end) for end in ("\r\n", "\r", "\n\n", "\n,\n", "\n \n", ",,\n")),
+        "sep=:\n" + CLEAN.replace(",", ":"),
+        "\ufeffSEP=;\r\n" + CLEAN.replace(",", ";"),
+        "\n\n" + CLEAN.strip(),
+    ],
+)
+def test_the_same_rows_are_read(text: str, blocksize: int | None, tmp_path: Path) -> None:
+    assert read(tmp_path, text, blocksize=blocksize) == ROWS
+
+
+@pytest.mark.parametrize("delimiter", ",;\t")
+@pytest.mark.parametrize("title", ["Staff\n", "Staff\n\nMay\n", "Staff{}\n{}\n"])
+def test_a_title_is_refused_with_the_lines_to_skip(title: str, delimiter: str, tmp_path: Path) -> None:
+    text, count = title.replace("{}", delimiter) + CLEAN.replace(",", delimiter), title.count("\n")
+    with pytest.raises(csv.Error, match=f"if it is a title, set skiprows={count};"):
+        read(tmp_path, text)
+    assert read(tmp_path, text, skiprows=count) == ROWS
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ('a,b\n1,"x\n2,y\n', "quote that is not closed"),
+        ('a,b\n1,"x\n2,"y"\n', "quote that is not closed"),
+        ('a,b\n1,"x', "quote that is not closed"),
+        ('a,"b\n1,x\n', "quote that is not closed"),
+        ("a,b,b\n1,2,3\n", "2 columns named 'b'"),
+        ("name;price, EUR\nink;1,5\n", "separated by ',' or by ';'"),
+        ("Staff, May\na;b;c\n1;2;3\n", "skiprows=1"),
+        ("Staff\na,b\n", "skiprows=1"),
+    ],
+)
+def test_what_would_lose_data_is_refused(text: str, cause: str, tmp_path: Path) -> None:
+    with pytest.raises(csv.Error, match=cause):
+        read(tmp_path, text)
+
+
+@pytest.mark.parametrize(
+    ("text", "settings"),
+    [
+        ("", {}),
+        ("a;b,c\n", {}),
+        ('a\nx;y\n""\nz\nw\n', {}),
+        ("a\nx;y\nz;w\n", {"delimiter": ","}),
+        (",a\n0,x\n1,y\n", {}),
+        ("a,b,\n1,2,3\n", {}),
+        ("a,b\n1\n1,2\n3,4\n1,2,3\n", {"restval": "-"}),
+        ("a\n1,2\n3,4\n", {"restkey": "more"}),
+        ('a,b\n"12" pizza,1\n2,"two\nlines; ""x"""\n', {}),
+        ("1,2\n3,4\n", {"fieldnames": ["a", "b"]}),
+        ("1;2\n", {"fieldnames": ["a"]}),
+        ('"a","b"\n0,0\n', {"quoting": csv.QUOTE_NONNUMERIC}),
+        ("a\tb\n1,5\t2\n", {"dialect": "excel-tab"}),
+        pytest.param("a,b\n1," + "x" * 200_000, {}, id="long cell"),
+    ],
+)
+def test_other_files_are_read_as_by_the_csv_module(text: str, settings: Any, tmp_path: Path) -> None:
+    assert read(tmp_path, text, **settings) == list(
+        csv.DictReader(text.splitlines(keepends=True), **settings)
+    )
+
+
+def test_decimal_commas_do_not_hide_semicolons(tmp_path: Path) -> None:
+    assert read(tmp_path, "a;b\n1,5;2,5\n3,5;4,5\n", "utf-16") == [
+        {"a": "1,5", "b": "2,5"},
+        {"a": "3,5", "b": "4,5"},
+    ]
+
+
+def test_a_block_that_ends_within_quotes_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(csv.Error, match="leave out blocksize"):
+        read(tmp_path, "a,b\n" + '1,"x\n2,y"\n' * 9, blocksize=7)
+
+
+@pytest.mark.parametrize("line", [3, 300])
+def test_an_error_names_the_line(line: int, tmp_path: Path) -> None:
+    (tmp_path / "a.csv").write_text("a,b\n" + "1,2\n" * (line - 2) + "x,2\n" + "1,2\n" * 200)
+    with pytest.raises(ValueError, match=f"line {line} of"):
+        bag.read_csv(tmp_path / "a.csv").pluck("a").map(int).compute(scheduler="sync")

@@ -1,0 +1,97 @@
+"""Each format and compression works at each kind of location. `tests/engines/test_bags_remote.py` has those with servers."""
+
+from __future__ import annotations
+
+import gzip
+import tarfile
+import zipfile
+from pathlib import Path
+
+import dask
+import pytest
+from bag.file_table import FORMATS, SYNC, check_guards, check_reading, check_writing, files
+
+from coterie import ConfigError, bag
+
+LOCAL = {"absolute": "{}", "relative": ".", "home": "~", "url": "file://{}", "relative url": "file://."}
+
+
+@pytest.fixture(autouse=True)
+def in_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+
+
+def put(name: str, content: bytes = b"99") -> None:
+    Path(name).parent.mkdir(parents=True, exist_ok=True)
+    Path(name).write_bytes(content)
+
+
+@pytest.mark.parametrize("kind", FORMATS)
+@pytest.mark.parametrize("location", LOCAL)
+def test_local_files_are_read_and_written(kind: str, location: str, tmp_path: Path) -> None:
+    directory = LOCAL[location].format(tmp_path)
+    for name, content in files(kind).items():
+        put(name, content)
+    check_reading(kind, lambda name: f"{directory}/{name}")
+    check_writing(kind, directory, lambda name: Path(name).read_bytes())
+
+
+@pytest.mark.parametrize("kind", FORMATS)
+def test_members_of_an_archive_are_read(kind: str) -> None:
+    with zipfile.ZipFile("all.zip", "w", zipfile.ZIP_DEFLATED) as archive:
+        for name, content in files(kind).items():
+            archive.writestr(f"in/{name}", content)
+    check_reading(kind, lambda name: f"zip://in/{name}::all.zip")
+    assert FORMATS[kind][1]("zip://in/whole*::~/all.zip").count().compute(**SYNC) == 4 * 300
+    with pytest.raises(ConfigError, match="cannot write to archives"):
+        bag.from_sequence("ab").to_textfiles("zip://*.txt::all.zip")
+
+
+@pytest.mark.parametrize("location", LOCAL)
+def test_output_is_whole_or_absent(location: str, tmp_path: Path) -> None:
+    def names_in() -> list[str]:
+        return sorted(str(path.relative_to("out")) for path in Path("out").rglob("*") if path.is_file())
+
+    check_guards(f"{LOCAL[location].format(tmp_path)}/out", names_in, lambda name: put(f"out/{name}"))
+
+
+def test_a_bag_keeps_its_files_and_their_names_in_another_directory(monkeypatch: pytest.MonkeyPatch) -> None:
+    put("[a]*/logs/1.txt")
+    monkeypatch.chdir("[a]*")
+    with zipfile.ZipFile("a.zip", "w") as archive:
+        archive.writestr("a", "7")
+    bags = [bag.read_text(path, include_path=True) for path in ("logs/*", "logs", "logs/1.txt")]
+    member, writes = (
+        bag.read_text("zip://*::a.zip"),
+        bag.from_sequence("b").to_textfiles("out", compute=False),
+    )
+    monkeypatch.chdir("..")
+    assert bag.compute(*bags, member, **SYNC) == (*[[("99", "logs/1.txt")]] * 3, ["7"])
+    assert dask.compute(*writes) == (["out/0.part"],)
+    assert [path.name for path in Path("[a]*/out").iterdir()] == ["0.part"]
+
+
+def test_older_parts_in_directories_of_their_own_are_refused() -> None:
+    bag.from_sequence("abc").to_textfiles("out/part-*/a.TXT.GZ", **SYNC)
+    assert gzip.decompress(Path("out/part-2/a.TXT.GZ").read_bytes()) == b"c"
+    with pytest.raises(ConfigError, match=r"part-2/a\.TXT\.GZ and 1 files"):
+        bag.from_sequence("ab").to_textfiles("out/part-*/a.TXT.GZ")
+    assert len(bag.from_sequence("ab").to_textfiles("out/part-*/b.txt", **SYNC)) == 2
+
+
+def test_what_is_no_text_is_refused_with_the_cause() -> None:
+    put("a.txt", "one\ntwo\n".encode("utf-16-le"))
+    put("a.parquet", files("parquet")["plain.parquet"])
+    with zipfile.ZipFile("a.zip", "w") as archive, tarfile.open("a.tar.gz", "w:gz") as tar:
+        archive.write("a.txt")
+        tar.add("a.txt")
+    for name, cause in {
+        "txt": "utf-16-le",
+        "parquet": "read_parquet",
+        "zip": "zip://",
+        "tar.gz": "tar://",
+    }.items():
+        with pytest.raises(UnicodeError, match=cause):
+            bag.read_text(f"a.{name}").compute(**SYNC)
+    assert bag.read_text("tar://*::a.tar.gz", encoding="utf-16-le").compute(**SYNC) == ["one\n", "two\n"]
