@@ -654,6 +654,8 @@ def _maker(initial: Any) -> Function | None:
     """Return the function that gives each key its own initial value, which a fold may change."""
     if initial is MISSING:
         return None
+    if type(initial) in (int, float):
+        return functools.partial(operator.pos, initial)  # much faster than a copy
     maker: Function = initial if callable(initial) else functools.partial(copy.deepcopy, initial)
     return maker
 

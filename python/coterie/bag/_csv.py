@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
-from coterie.bag._files import Text, counted, cut, lines
+from coterie.bag._files import Text, counted_back, cut, lines
 from coterie.bag._tasks import here
 
 _DELIMITERS = ",;\t|"
@@ -65,7 +65,7 @@ def rows(text: Text, given: Format, layout: _Layout | None = None) -> Iterator[d
         # Spreadsheets save an empty row as its delimiters.
         if not cells or (width > 1 and not (str(cells[0]).strip() or _filled(cells))):
             continue
-        row = dict(zip(names, cells, strict=False))
+        row: dict[Any, Any] = dict(zip(names, cells, strict=False))
         if len(cells) < width:
             row |= dict.fromkeys(names[len(cells) :], given.restval)
         elif len(cells) > width and _filled(cells) > width:
@@ -75,9 +75,9 @@ def rows(text: Text, given: Format, layout: _Layout | None = None) -> Iterator[d
 
 def _recounted(head: list[str], text: Text) -> Iterator[str]:
     """Yield lines that were read ahead, so that an error still names the right one."""
-    numbers, location = itertools.count(1), here.location
-    here.location = counted(text, numbers)
-    yield from itertools.compress(head, numbers)
+    unread, location = iter(head), here.location
+    here.location = counted_back(text, len(head), unread)
+    yield from unread
     here.location = location
 
 

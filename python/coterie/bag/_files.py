@@ -6,6 +6,7 @@ import codecs
 import contextlib
 import io
 import itertools
+import operator
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator
@@ -150,6 +151,11 @@ def counted(text: Text, numbers: Iterator[int]) -> Callable[[], str]:
     """Return the function that says which line was read last; `numbers` are counted as lines are read."""
     # The next number is part of the text of a `count`; asking for it would change it.
     return lambda: _location(text, int(repr(numbers)[6:-1]) - 1)
+
+
+def counted_back(text: Text, count: int, unread: Iterator[Any]) -> Callable[[], str]:
+    """Do the same without counting: `unread` iterates over a list that ends with line number `count`."""
+    return lambda: _location(text, count - operator.length_hint(unread))
 
 
 def blocks(text: Text, size: int) -> Iterator[bytes | None]:

@@ -182,7 +182,7 @@ def stable_hash(key: Any, unknown: Callable[[Any], int] = lambda _: 0) -> int:
 
     Keys whose equality cannot be known here get theirs from `unknown`. By default one worker groups all of them.
     """
-    method = type(key).__hash__
+    method: Any = type(key).__hash__
     if (hasher := _BY_HASH.get(method)) is not None:
         return hasher(key)
     if method is tuple.__hash__ or method is frozenset.__hash__:
@@ -250,10 +250,14 @@ def add_folded(
     elements: Iterable[Any],
 ) -> None:
     """Reduce the elements of each key with a function of two arguments."""
-    get, new = groups.get, object()
+    new = object()
     for element in elements:
         name = key(element)
-        if (total := get(name, new)) is not new:
+        try:
+            total = groups[name]
+        except KeyError:
+            total = new
+        if total is not new:
             groups[name] = function(total, element)
         else:
             # Each key gets a new initial value, as the function may change it.

@@ -116,8 +116,9 @@ class Lines:
         return None if stage is None else Lines(*self._texts, steps=(*self._steps, step), stage=stage)
 
     def __iter__(self) -> Iterator[Any]:
-        is_json = self._stage in (Stage.JSON_VALUES, Stage.JSON_ITEMS)
-        return itertools.chain.from_iterable(map(self._values if is_json else self._plain, self._texts))
+        if self._stage in (Stage.JSON_VALUES, Stage.JSON_ITEMS):
+            return itertools.chain.from_iterable(rows for text in self._texts for rows in self._values(text))
+        return itertools.chain.from_iterable(map(self._plain, self._texts))
 
     def _plain(self, text: _files.Text) -> Iterator[Any]:
         """Return the elements as Python makes them."""
@@ -169,27 +170,27 @@ class Lines:
         """Return the names of the items that are taken from JSON objects; None if the elements are something else."""
         return list(self._steps[-1].__reduce__()[1]) if self._stage is Stage.JSON_ITEMS else None
 
-    def _values(self, text: _files.Text) -> Iterator[Any]:
-        keys, numbers = self._names(), itertools.count(1)
+    def _values(self, text: _files.Text) -> Iterator[Iterable[Any]]:
+        """Yield the values of each block of lines: a generator of single values would be slower."""
+        keys, count = self._names(), 0
         for lines in map(_unified, _files.blocks(text, _VALUES_BLOCK)):
             if lines is None:
-                yield from self._plain(text)
+                yield self._plain(text)
                 return
             rows, is_complete = _read(bag_json(lines, keys), text)
-            here.location = _files.counted(text, numbers)
-            if is_complete:
-                yield from itertools.compress(rows, numbers)
-                continue
-            for row in itertools.compress(rows, numbers):
-                # No JSON value is bytes, so bytes stand for a line that only Python can read, or has to
-                # refuse.
-                if type(row) is not bytes:
-                    yield row
-                    continue
-                line = row.decode()
-                if not_blank not in self._steps or not_blank(line):
-                    value = _loaded(line)
-                    yield value if keys is None else self._steps[-1](value)
+            count += len(rows)
+            rows = iter(rows)
+            here.location = _files.counted_back(text, count, rows)
+            yield rows if is_complete else self._completed(rows)
+
+    def _completed(self, rows: Iterable[Any]) -> Iterator[Any]:
+        for row in rows:
+            # No JSON value is bytes, so bytes stand for a line that only Python can read, or has to refuse.
+            if type(row) is not bytes:
+                yield row
+            elif not_blank(line := row.decode()) or not_blank not in self._steps:
+                value = _loaded(line)
+                yield self._steps[-1](value) if self._stage is Stage.JSON_ITEMS else value
 
 
 def _loaded(line: str) -> Any:

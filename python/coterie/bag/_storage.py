@@ -39,7 +39,7 @@ class _Disk:
     """The methods of fsspec's file systems that bags use, for plain paths: fsspec is optional."""
 
     protocol = "file"
-    exists, makedirs, mv = map(staticmethod, (os.path.exists, os.makedirs, os.replace))
+    exists, makedirs, mv = staticmethod(os.path.exists), staticmethod(os.makedirs), staticmethod(os.replace)
 
     def open(self, path: str, mode: str, **_: Any) -> Any:
         return open(path, mode)

@@ -40,3 +40,7 @@ def _exactly(k: int, winners: Iterable[tuple[float, Any]]) -> list[Any]:
     if len(elements) < k:
         raise ValueError(f"a sample of {k} is larger than the bag, which has {len(elements)} elements")
     return elements
+
+
+def __dir__() -> list[str]:
+    return __all__

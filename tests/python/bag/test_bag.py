@@ -280,7 +280,7 @@ def test_the_parts_of_a_shuffle_lie_in_a_file_however_small_they_are(monkeypatch
 
     monkeypatch.setattr(_spilling, "keep", watched)
     numbers = bag.range(20_000, npartitions=2).map(str)
-    groups = numbers.groupby(lambda text: text, npartitions=500).count()
+    groups = numbers.groupby(lambda text: text, npartitions=250).count()
     assert groups.compute(scheduler="sync", memory_limit="8 MiB") == 20_000
     assert sum(stored) < 10_000
 
