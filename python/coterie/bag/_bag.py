@@ -310,7 +310,7 @@ class Bag(Lazy):
         parts = [once(call(each.reduced, function, part)) for part in self._expressions]
         parts = tree(parts, split_every, functools.partial(call, each.merged_results, aggregate))
         result = call(each.only, call(each.merged_results, aggregate, *parts, empty=function))
-        return Item(result) if issubclass(out_type, Item) else out_type([result])
+        return Item(result) if issubclass(out_type, Item) else out_type([call(each.partition, result)])
 
     def fold(
         self,

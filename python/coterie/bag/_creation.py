@@ -11,7 +11,7 @@ from coterie.bag import _elements as each
 from coterie.bag._bag import Bag, only_bags, together
 from coterie.bag._lazy import as_expression
 from coterie.bag._plans import even_cuts, positive
-from coterie.bag._tasks import call, joined
+from coterie.bag._tasks import call
 
 
 def zip_bags(*bags: Bag) -> Bag:
@@ -86,6 +86,6 @@ def from_delayed(values: Any) -> Bag:
     [0, 1, 0, 1, 2]
     """
     return Bag(
-        call(joined, as_expression(value))
+        call(each.partition, as_expression(value))
         for value in (values if isinstance(values, (list, tuple)) else [values])
     )

@@ -167,14 +167,15 @@ class _Table:
         """Return the line at which most rows begin to be wider than the first one, if they do."""
         widths = list(map(_filled, self.rows))
         usual, count = max(Counter(widths[1:]).items(), key=lambda pair: pair[::-1], default=(0, 0))
+        if usual <= 1:
+            return None
+        line = self._starts[widths.index(usual)]
         if self is chosen:
             # A spreadsheet fills a title's row with empty cells.
-            is_title = usual > self.width or (widths[:1] == [1] and usual > 1)
-        else:
-            is_title = usual > max(1, widths[0] if widths else 0) and (
-                count > chosen.count(chosen.width) if chosen.width > 1 else count > len(widths) / 2
-            )
-        return self._starts[widths.index(usual)] if is_title and (count > 1 or self is chosen) else None
+            return line if usual > self.width or widths[0] == 1 else None
+        # The first row chose its delimiter, but the real header has another one.
+        is_one_cell = line in chosen._starts and _filled(chosen.rows[chosen._starts.index(line)]) == 1
+        return line if is_one_cell and usual > widths[0] and count > max(1, len(widths) / 3) else None
 
 
 def _filled(cells: list[Any]) -> int:

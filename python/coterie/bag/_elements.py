@@ -256,7 +256,11 @@ def map_value(function: Function, pair: tuple[Any, Any]) -> tuple[Any, Any]:
 
 def applied(function: Function, *args: Any, **kwds: Any) -> Iterable[Any]:
     """Apply a function to partitions."""
-    result = function(*args, **kwds)
+    return partition(function(*args, **kwds))
+
+
+def partition(result: Any) -> Iterable[Any]:
+    """Return what a user's function has made as a partition."""
     return result if type(result) is list or isinstance(result, Iterator) else Whole(result)
 
 

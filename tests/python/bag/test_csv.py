@@ -65,6 +65,8 @@ def test_what_would_lose_data_is_refused(text: str, cause: str, tmp_path: Path) 
     ("text", "settings"),
     [
         ("", {}),
+        ('a,b\n1,"' + "x;y;z\n" * 9 + '"\n', {}),
+        ("a,b,c\n" + "1,x|y|z|w\n" * 5, {}),
         ("a;b,c\n", {}),
         ('a\nx;y\n""\nz\nw\n', {}),
         ("a\nx;y\nz;w\n", {"delimiter": ","}),

@@ -75,6 +75,12 @@ def test_map_partitions_passes_on_what_the_function_returned(first: Any, second:
     assert bag.compute(made.map_partitions(second), made.count(), **SYNC)[0] == wanted
 
 
+def test_arrays_of_reductions_and_delayed_objects_are_passed_on() -> None:
+    sums = bag.range(4, npartitions=2).reduction(sum, np.array, out_type=bag.Bag)
+    for arrays in (sums, bag.from_delayed([dask.delayed(np.array)([1, 5])])):
+        assert arrays.map_partitions(lambda array: array * 2).compute(**SYNC) == [2, 10]
+
+
 def test_a_reduction_gets_a_data_frame() -> None:
     frames = bag.range(7, npartitions=2).map_partitions(lambda part: pd.DataFrame({"a": part}))
     assert bag.compute(frames.reduction(lambda frame: frame.a.sum(), sum), frames.count(), **SYNC) == (21, 7)
