@@ -6,7 +6,8 @@
 Each measurement runs in a process of its own, without the time of imports, and the contestants take turns. The figures are
 medians of wall time; behind them stands the processor time of all processes. The input is made once: `--files` text files of
 12 MB with 50,000 different words, and as many files with 140,000 JSON records of 10,000 users; also 10,000 files of 10 kB.
-All contestants must give the same result. `--slow` adds dask.bag's groupby, which takes half a minute or more.
+All contestants must give the same result. The loops and the rows of small files run only once.
+`--slow` adds dask.bag's groupby, which takes half a minute or more.
 
 `--shuffle` groups so many GB of records by key within a memory limit, and needs a little more room than that in $TMPDIR.
 
@@ -331,7 +332,9 @@ def main() -> None:
             name: name.removesuffix(", slow") for name in programs if args.slow or not name.endswith("slow")
         }
         found: dict[str, list[dict[str, Any]]] = collections.defaultdict(list)
-        for _, name in itertools.product(range(args.rounds), names):
+        for turn, name in itertools.product(range(args.rounds), names):
+            if turn and (name == "loop" or WORK[work][0] == "small"):
+                continue
             settings = ["--folder", str(args.folder), "--files", str(args.files)]
             command = [sys.executable, __file__, *settings, "--one", work, name]
             done = subprocess.run(command, capture_output=True, text=True, check=False)

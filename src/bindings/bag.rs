@@ -207,7 +207,7 @@ impl<'a, 'py> JsonValues<'a, 'py> {
 
 /// Add the values of pairs to those that their keys have in `totals`; the first one to 0, unless `from_zero` is false.
 ///
-/// It stops reading pairs when there are more than `most` keys.
+/// It stops reading pairs soon after there are more than `most` keys.
 #[shielded]
 #[pyfunction]
 #[pyo3(signature = (totals, pairs, *, from_zero=true, most=None))]
@@ -238,6 +238,9 @@ pub(super) fn bag_sums(
 
 type Pair<'py> = (Bound<'py, PyAny>, Bound<'py, PyAny>);
 
+/// How many keys are looked up in a row. Without Python code between them, the CPU waits for several cache misses at once.
+const BATCH: usize = 512;
+
 /// Adds up pairs of a `str` and an `int` without Python objects, and returns the first other pair.
 fn add_integers<'py>(
     totals: &Bound<'py, PyDict>,
@@ -245,23 +248,35 @@ fn add_integers<'py>(
     most: usize,
 ) -> PyResult<Option<Pair<'py>>> {
     let (mut sums, mut other) = (TextTable::<i64>::default(), None);
-    while sums.len() <= most
-        && let Some((key, value)) = next_pair(pairs)?
-    {
-        // Subclasses may compare and add in their own way.
-        let mut is_added = false;
-        if let Ok(text) = key.cast_exact::<PyString>()
-            && value.is_exact_instance_of::<PyInt>()
-            && let (Ok(text), Ok(number)) = (text.to_str(), value.extract())
-        {
-            is_added = true;
-            sums.update(text, 0, text.len(), number, |total| match total.checked_add(number) {
-                Some(sum) => *total = sum,
-                None => is_added = false,
-            });
+    // No total can overflow as long as the sum of all magnitudes does not.
+    let mut magnitudes = 0_i64;
+    let (mut keys, mut batch) = (String::new(), Vec::with_capacity(BATCH));
+    loop {
+        for pair in pairs.by_ref().take(BATCH) {
+            let pair = pair?;
+            // Subclasses may compare and add in their own way.
+            if let Ok(tuple) = pair.cast_exact::<PyTuple>()
+                && tuple.len() == 2
+                && let (Ok(key), Ok(value)) = (tuple.get_borrowed_item(0), tuple.get_borrowed_item(1))
+                && let (Ok(key), Ok(value)) = (key.cast_exact::<PyString>(), value.cast_exact::<PyInt>())
+                && let (Ok(key), Ok(value)) = (key.to_str(), value.extract::<i64>())
+                && let Some(sum) = magnitudes.checked_add_unsigned(value.unsigned_abs())
+            {
+                magnitudes = sum;
+                keys.push_str(key);
+                batch.push((keys.len(), value));
+            } else {
+                other = Some(unpacked(&pair)?);
+                break;
+            }
         }
-        if !is_added {
-            other = Some((key, value));
+        let (is_last, mut start) = (batch.len() < BATCH, 0);
+        for (end, value) in batch.drain(..) {
+            sums.update(&keys, start, end, value, |total| *total += value);
+            start = end;
+        }
+        keys.clear();
+        if is_last || sums.len() > most {
             break;
         }
     }

@@ -188,7 +188,18 @@ class Name(str):
     ],
 )
 def test_compiled_sums_go_on_in_python_at_any_other_pair(odd: Any) -> None:
-    pairs = [("a", 1), ("", -2), ("a b", 3), ("a longer key", 4), odd, ("a", 5), ("new", 6), ("", 7), odd]
+    pairs = [
+        ("a", 1),
+        ("", -2),
+        ("a b", 3),
+        ("a longer key", 4),
+        *((f"ü{n % 300}", n) for n in range(1020)),
+        odd,
+        ("a", 5),
+        ("new", 6),
+        ("", 7),
+        odd,
+    ]
     wanted: dict[Any, Any] = {}
     for key, value in pairs:
         wanted[key] = wanted.get(key, 0) + value
