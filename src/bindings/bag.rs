@@ -1,5 +1,7 @@
 //! What `coterie.bag` leaves to Rust: counting words, reading lines of JSON, and adding up or packing the values of keys.
 
+#![forbid(unsafe_code)]
+
 use std::borrow::Cow;
 use std::iter;
 
@@ -7,11 +9,11 @@ use coterie_macros::shielded;
 use pyo3::IntoPyObjectExt;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
-use pyo3::types::{PyBytes, PyDict, PyInt, PyList, PyString, PyTuple};
+use pyo3::types::{PyBytes, PyDict, PyInt, PyIterator, PyList, PyString, PyTuple};
 use smallvec::{SmallVec, smallvec};
 
 use super::pool::nested;
-use crate::bag::{JsonReader, JsonSum, JsonSums, JsonToken, WordCounts};
+use crate::bag::{JsonReader, JsonSum, JsonSums, JsonToken, TextTable, WordCounts};
 
 /// Return the different words of texts, with spaces between them, and how often each comes, as 64-bit numbers.
 ///
@@ -68,12 +70,12 @@ pub(super) fn bag_json<'py>(
     let (rows, mut is_complete) = (PyList::empty(py), true);
     for line in text.split_inclusive('\n') {
         let mut reader = JsonReader::new(line);
-        let found = match &keys {
+        let row = match &keys {
             None => values.value(&mut reader),
             Some(keys) => values.items(&mut reader, keys),
         };
         // Anything after the value is an error, which Python has to raise with its own message.
-        if let Some(value) = found.filter(|_| reader.is_at_end()) {
+        if let Some(value) = row.filter(|_| reader.is_at_end()) {
             rows.append(value)?;
         } else {
             is_complete = false;
@@ -126,7 +128,7 @@ struct JsonValues<'a, 'py> {
     py: Python<'py>,
     /// The names of members so far. The objects of a file have mostly the same, in the same order.
     names: Vec<(Cow<'a, str>, Bound<'py, PyString>)>,
-    /// The place of the name that is expected next.
+    /// The index of the name that is expected next.
     next: usize,
 }
 
@@ -163,34 +165,34 @@ impl<'a, 'py> JsonValues<'a, 'py> {
         if reader.token()? != JsonToken::Object {
             return None;
         }
-        let mut found: SmallVec<[Option<Bound<'py, PyAny>>; 4]> = smallvec![None; keys.len()];
+        let mut items: SmallVec<[Option<Bound<'py, PyAny>>; 4]> = smallvec![None; keys.len()];
         reader.members(|reader, name| {
             // The caller may ask for the same key several times.
-            let mut places = (0..keys.len()).filter(|place| keys[*place] == name);
-            let Some(first) = places.next() else { return reader.skip() };
+            let mut indices = (0..keys.len()).filter(|index| keys[*index] == name);
+            let Some(first) = indices.next() else { return reader.skip() };
             let value = self.value(reader)?;
-            for place in places {
-                found[place] = Some(value.clone());
+            for index in indices {
+                items[index] = Some(value.clone());
             }
-            found[first] = Some(value);
+            items[first] = Some(value);
             Some(())
         })?;
-        if found.iter().any(Option::is_none) {
+        if items.iter().any(Option::is_none) {
             return None;
         }
         // A single key gives the item itself, as `operator.itemgetter` does.
-        if let [value] = &mut found[..] {
+        if let [value] = &mut items[..] {
             return value.take();
         }
-        PyTuple::new(self.py, found).ok().map(Bound::into_any)
+        PyTuple::new(self.py, items).ok().map(Bound::into_any)
     }
 
     fn name(&mut self, name: Cow<'a, str>) -> Bound<'py, PyString> {
         let count = self.names.len();
         // The search begins after the last name, where it mostly ends at once. A shared string also has its
         // hash computed already.
-        let mut places = (self.next..count).chain(0..self.next);
-        let Some(place) = places.find(|place| self.names[*place].0 == name) else {
+        let mut indices = (self.next..count).chain(0..self.next);
+        let Some(index) = indices.find(|index| self.names[*index].0 == name) else {
             let text = PyString::new(self.py, &name);
             if count < NAMES_MAX {
                 self.names.push((name, text.clone()));
@@ -198,23 +200,29 @@ impl<'a, 'py> JsonValues<'a, 'py> {
             self.next = 0;
             return text;
         };
-        self.next = (place + 1) % count;
-        self.names[place].1.clone()
+        self.next = (index + 1) % count;
+        self.names[index].1.clone()
     }
 }
 
 /// Add the values of pairs to those that their keys have in `totals`; the first one to 0, unless `from_zero` is false.
+///
+/// It stops reading pairs soon after there are more than `most` keys.
 #[shielded]
 #[pyfunction]
-#[pyo3(signature = (totals, pairs, *, from_zero=true))]
+#[pyo3(signature = (totals, pairs, *, from_zero=true, most=None))]
 pub(super) fn bag_sums(
     totals: &Bound<'_, PyDict>,
     pairs: &Bound<'_, PyAny>,
     from_zero: bool,
+    most: Option<usize>,
 ) -> PyResult<()> {
     let zero = PyInt::new(totals.py(), 0_i32).into_any();
-    for pair in pairs.try_iter()? {
-        let (key, value) = unpacked(&pair?)?;
+    let (mut pairs, most) = (pairs.try_iter()?, most.unwrap_or(usize::MAX));
+    // A total that is there already may be a float, to which the values have to be added one by one.
+    let mut next =
+        if totals.is_empty() { add_integers(totals, &mut pairs, most)? } else { next_pair(&mut pairs)? };
+    while let Some((key, value)) = next {
         let total = totals.get_item(&key)?;
         // Adding an int to 0 changes nothing. Other values may change or fail as in Python's `sum`: 0 + True
         // is 1.
@@ -223,8 +231,62 @@ pub(super) fn bag_sums(
         } else {
             totals.set_item(key, total.as_ref().unwrap_or(&zero).add(value)?)?;
         }
+        next = if totals.len() > most { None } else { next_pair(&mut pairs)? };
     }
     Ok(())
+}
+
+type Pair<'py> = (Bound<'py, PyAny>, Bound<'py, PyAny>);
+
+/// How many keys are looked up in a row. Without Python code between them, the CPU waits for several cache misses at once.
+const BATCH: usize = 512;
+
+/// Adds up pairs of a `str` and an `int` without Python objects, and returns the first other pair.
+fn add_integers<'py>(
+    totals: &Bound<'py, PyDict>,
+    pairs: &mut Bound<'py, PyIterator>,
+    most: usize,
+) -> PyResult<Option<Pair<'py>>> {
+    let (mut sums, mut other) = (TextTable::<i64>::default(), None);
+    // No total can overflow as long as the sum of all magnitudes does not.
+    let mut magnitudes = 0_i64;
+    let (mut keys, mut batch) = (String::new(), Vec::with_capacity(BATCH));
+    loop {
+        for pair in pairs.by_ref().take(BATCH) {
+            let pair = pair?;
+            // Subclasses may compare and add in their own way.
+            if let Ok(tuple) = pair.cast_exact::<PyTuple>()
+                && tuple.len() == 2
+                && let (Ok(key), Ok(value)) = (tuple.get_borrowed_item(0), tuple.get_borrowed_item(1))
+                && let (Ok(key), Ok(value)) = (key.cast_exact::<PyString>(), value.cast_exact::<PyInt>())
+                && let (Ok(key), Ok(value)) = (key.to_str(), value.extract::<i64>())
+                && let Some(sum) = magnitudes.checked_add_unsigned(value.unsigned_abs())
+            {
+                magnitudes = sum;
+                keys.push_str(key);
+                batch.push((keys.len(), value));
+            } else {
+                other = Some(unpacked(&pair)?);
+                break;
+            }
+        }
+        let (is_last, mut start) = (batch.len() < BATCH, 0);
+        for (end, value) in batch.drain(..) {
+            sums.update(&keys, start, end, value, |total| *total += value);
+            start = end;
+        }
+        keys.clear();
+        if is_last || sums.len() > most {
+            break;
+        }
+    }
+    sums.iter().try_for_each(|(key, total)| totals.set_item(key, total))?;
+    Ok(other)
+}
+
+#[inline]
+fn next_pair<'py>(pairs: &mut Bound<'py, PyIterator>) -> PyResult<Option<Pair<'py>>> {
+    pairs.next().map(|pair| unpacked(&pair?)).transpose()
 }
 
 /// The values of one key.
@@ -237,24 +299,24 @@ enum PackedValues<'py> {
 
 /// Group pairs, and return a dict with the values of each key: bytes for `bag_unpacked` if all are plain data, else a list.
 ///
-/// A value is encoded and freed while it is in the processor's cache. To collect all and then pickle them takes much longer.
+/// A value is encoded and freed while it is in the CPU cache. To collect all and then pickle them takes much longer.
 #[shielded]
 #[pyfunction]
 pub(super) fn bag_packed<'py>(pairs: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyDict>> {
     let py = pairs.py();
-    let (places, mut groups) = (PyDict::new(py), Vec::new());
+    let (by_key, mut groups) = (PyDict::new(py), Vec::new());
     let (mut encoded, mut decoder) = (Vec::new(), nested::Decoder::default());
     for pair in pairs.try_iter()? {
         let (key, value) = unpacked(&pair?)?;
         // A dict finds the keys, so that they are compared by Python's own rules.
-        let place = if let Some(place) = places.get_item(&key)? {
-            place.extract()?
+        let index = if let Some(index) = by_key.get_item(&key)? {
+            index.extract()?
         } else {
-            places.set_item(&key, groups.len())?;
+            by_key.set_item(&key, groups.len())?;
             groups.push((key, PackedValues::Encoded(Vec::new())));
             groups.len() - 1
         };
-        let values = &mut groups[place].1;
+        let values = &mut groups[index].1;
         // A value is encoded apart from the others, because an encoding that fails may leave a part behind.
         encoded.clear();
         match values {
@@ -273,11 +335,11 @@ pub(super) fn bag_packed<'py>(pairs: &Bound<'py, PyAny>) -> PyResult<Bound<'py, 
     // The same dict becomes the result: replacing its values keeps the order in which the keys first came.
     for (key, values) in groups {
         match values {
-            PackedValues::Encoded(bytes) => places.set_item(key, PyBytes::new(py, &bytes))?,
-            PackedValues::Objects(objects) => places.set_item(key, objects)?,
+            PackedValues::Encoded(bytes) => by_key.set_item(key, PyBytes::new(py, &bytes))?,
+            PackedValues::Objects(objects) => by_key.set_item(key, objects)?,
         }
     }
-    Ok(places)
+    Ok(by_key)
 }
 
 /// Return one list of the values that `bag_packed` has returned for a key, each time.
@@ -295,7 +357,8 @@ pub(super) fn bag_unpacked<'py>(parts: &Bound<'py, PyList>) -> PyResult<Bound<'p
 }
 
 /// Unpacks a pair as Python does, whatever its type.
-fn unpacked<'py>(pair: &Bound<'py, PyAny>) -> PyResult<(Bound<'py, PyAny>, Bound<'py, PyAny>)> {
+#[inline]
+fn unpacked<'py>(pair: &Bound<'py, PyAny>) -> PyResult<Pair<'py>> {
     // Only an exact tuple is read directly: a subclass may iterate in its own way.
     if let Ok(pair) = pair.cast_exact::<PyTuple>()
         && pair.len() == 2

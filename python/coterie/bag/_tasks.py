@@ -18,7 +18,7 @@ import tempfile
 import threading
 import warnings
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
 from coterie._pool.functions import Main, dump_by_name, dump_by_value
@@ -26,7 +26,7 @@ from coterie._pool.functions import Main, dump_by_name, dump_by_value
 if TYPE_CHECKING:
     from coterie._pool.pool import Pool
 
-# A part of a stored stream: its pickle, or where the pickle lies in the file and its length.
+# A part of a stored stream: its pickle, or its offset in the file and its length.
 _Extent = bytes | tuple[int, int]
 # Pickles that are together shorter than this are not worth a file.
 _SMALL = 1 << 12
@@ -34,6 +34,7 @@ _SMALL = 1 << 12
 _HUGE = 1 << 30
 # The size of the pickles that a stream is divided into.
 _PICKLE = 1 << 20
+_NO_CALLS = frozenset[int]()
 # How many of the skipped elements are described.
 _REASONS = 3
 
@@ -71,7 +72,7 @@ class Piece(NamedTuple):
     """One of the iterables that a task gives, as a part of another expression."""
 
     task: Task
-    place: int = 0
+    stream: int = 0
 
 
 def once(expression: Any) -> Piece:
@@ -82,7 +83,7 @@ def once(expression: Any) -> Piece:
 class _Shared(NamedTuple):
     """An argument that several tasks have: it is sent to the workers once."""
 
-    place: int
+    slot: int
 
 
 def joined(*parts: Iterable[Any]) -> Iterator[Any]:
@@ -99,9 +100,11 @@ class _Here(threading.local):
     #: How many bytes this worker may hold in memory.
     budget: int = 0
     #: Returns the file and line that were read last.
-    place: Callable[[], str] | None = None
+    location: Callable[[], str] | None = None
     #: For each number of `Skips` how many elements were left out, and why some of them.
     skipped: dict[int, tuple[int, list[str]]]
+    #: How many were left out in all.
+    skip_count: int = 0
 
 
 here = _Here()
@@ -110,7 +113,7 @@ here = _Here()
 def evaluate(expression: Any) -> Any:
     """Evaluate an expression in this process."""
     if type(expression) is _Shared:
-        return here.shared[expression.place]
+        return here.shared[expression.slot]
     if type(expression) is not Call:
         return expression
     function, args, kwds, _ = expression
@@ -129,12 +132,12 @@ class Failure(Exception):  # noqa: N818 - it carries an error
     A note alone would be lost: exceptions like `json.JSONDecodeError` are pickled without their notes.
     """
 
-    def __init__(self, error: Exception, place: str) -> None:
-        super().__init__(error, place)
-        self.error, self.place = error, place
+    def __init__(self, error: Exception, location: str) -> None:
+        super().__init__(error, location)
+        self.error, self.location = error, location
 
     def __str__(self) -> str:
-        return f"{type(self.error).__name__}: {self.error}\n{self.place}"
+        return f"{type(self.error).__name__}: {self.error}\n{self.location}"
 
 
 def _work(
@@ -149,14 +152,14 @@ def _work(
         return evaluate(expression), here.skipped
     except Exception as error:
         if isinstance(error, StopIteration):
-            # Whoever asks for results would take it for their end.
+            # The caller would take it for their end.
             raised = RuntimeError("a function raised StopIteration, as next() does where nothing is left")
-            if here.place is not None:
-                raised.add_note(here.place())
+            if here.location is not None:
+                raised.add_note(here.location())
             raise raised from error
-        if here.place is None:
+        if here.location is None:
             raise
-        raise Failure(error, here.place()) from error
+        raise Failure(error, here.location()) from error
     finally:
         mine.clear()
         mine.update(before)
@@ -166,9 +169,10 @@ def skip(error: Exception, number: int) -> None:
     """Count an element that is left out because a function raised this error."""
     count, reasons = here.skipped.get(number, (0, []))
     if len(reasons) < _REASONS:
-        place = "" if here.place is None else f" ({here.place()})"
-        reasons.append(f"{type(error).__name__}: {error}{place}")
+        location = "" if here.location is None else f" ({here.location()})"
+        reasons.append(f"{type(error).__name__}: {error}{location}")
     here.skipped[number] = count + 1, reasons
+    here.skip_count += 1
 
 
 # Stored results
@@ -203,7 +207,7 @@ def _append(path: str, data: bytes) -> int:
         # appended since.
         return os.lseek(file, 0, os.SEEK_CUR) - len(data)
     except OSError as error:
-        error.add_note("TMPDIR names the folder for temporary files: choose one with more room.")
+        error.add_note("TMPDIR names the directory for temporary files: choose one with more room.")
         raise
     finally:
         os.close(file)
@@ -214,7 +218,7 @@ def batches(elements: Iterable[Any], size: int) -> Iterator[tuple[Iterator[Any],
 
     Each has to be read to its end, and comes with a function that has to be called with the size that the pickle had.
     """
-    iterator, count = iter(elements), 64
+    iterator, count = iter(elements), 8
 
     def learn(length: int) -> None:
         nonlocal count
@@ -228,7 +232,7 @@ def batches(elements: Iterable[Any], size: int) -> Iterator[tuple[Iterator[Any],
 def store(streams: Iterable[Iterable[Any]]) -> list[list[_Extent]]:
     """Store streams of elements, and return where they are."""
     return [
-        # What a shuffle gives lies there already.
+        # What a shuffle gives is stored there already.
         list(stream.extents)
         if type(stream) is Stored and str(stream.file) == here.path
         else list(_stored(stream))
@@ -261,7 +265,44 @@ class Batched:
         return itertools.chain.from_iterable(self.batches)
 
 
+class Whole:
+    """What a function of `map_partitions` has returned, such as an array: the next such function gets it as it is."""
+
+    __slots__ = ("value",)
+
+    def __init__(self, value: Any) -> None:
+        self.value = value
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self.value if self.is_collection else [self.value])
+
+    @property
+    def is_collection(self) -> bool:
+        """Whether it has elements; any other value is the only element of its partition."""
+        return isinstance(self.value, Iterable) and not isinstance(self.value, (str, bytes))
+
+
+def unstored(part: Iterable[Any]) -> Iterable[Any]:
+    """Return the `Whole` that a partition was before it was stored, if it was one; else its elements."""
+    return next(part.batches()) if type(part) is Stored and len(part.extents) == 1 else part
+
+
+def as_returned(part: Iterable[Any]) -> Any:
+    """Return a partition for a function of `map_partitions`: as the previous one has returned it, or as a list."""
+    part = unstored(part)
+    return part.value if type(part) is Whole else concrete(part)
+
+
 def _stored(stream: Iterable[Any]) -> Iterator[_Extent]:
+    stream = unstored(stream)
+    if type(stream) is Whole:
+        try:
+            blob = dump(stream)
+        except Exception:  # noqa: BLE001, S110 - such as the items of a dict; its elements may still be pickled
+            pass
+        else:
+            yield from keep(here.path, [blob])
+            return
     if type(stream) is Batched:
         for batch in stream.batches:
             yield from keep(here.path, [dump(batch)])
@@ -275,10 +316,12 @@ def _stored(stream: Iterable[Any]) -> Iterator[_Extent]:
 class Stored:
     """A stream of elements that a task has stored. It can be read any number of times, and piece by piece."""
 
-    __slots__ = ("extents", "file")
+    __slots__ = ("extents", "file", "skip_calls")
 
     def __init__(self, file: Spill | str | None, extents: Sequence[_Extent]) -> None:
         self.file, self.extents = file, extents
+        #: The calls of `skip_errors` that a persisted partition has gone through.
+        self.skip_calls = _NO_CALLS
 
     def __reduce__(self) -> tuple[Any, ...]:
         # An open file cannot be pickled, so workers get its path. The original keeps the `Spill` open.
@@ -293,37 +336,39 @@ class Stored:
         return sum(len(extent) if isinstance(extent, bytes) else extent[1] for extent in self.extents)
 
     def batches(self) -> Iterator[Iterable[Any]]:
-        """Yield the elements as they are stored, many at a time."""
-        # The file is opened only if an extent lies in it: workers of a cluster have none.
+        """Return the elements as they are stored, many at a time."""
+        return map(pickle.loads, self.pickles())
+
+    def pickles(self) -> Iterator[bytes]:
+        """Yield the pickle of each batch."""
+        # The file is opened only if an extent is stored in it: workers of a cluster have none.
         with contextlib.ExitStack() as stack:
             file = -1
             for extent in self.extents:
-                if isinstance(extent, bytes):
-                    yield pickle.loads(extent)
-                    continue
-                if file < 0:
+                if not isinstance(extent, bytes) and file < 0:
                     file = os.open(str(self.file), os.O_RDONLY)
                     stack.callback(os.close, file)
-                start, length = extent
-                data = os.pread(file, length, start)
-                if len(data) != length:
-                    raise OSError(f"{length} bytes of a temporary file are lost")
-                yield pickle.loads(data)
-                # Otherwise this pickle would stay in memory while the next one is read.
-                del data
+                yield extent if isinstance(extent, bytes) else _read(file, *extent)
+
+
+def _read(file: int, start: int, length: int) -> bytes:
+    data = os.pread(file, length, start)
+    if len(data) != length:
+        raise OSError(f"{length} bytes of a temporary file are lost")
+    return data
 
 
 class Spill:
     """A temporary file without a name. Workers open it through the process that has made it."""
 
     def __init__(self) -> None:
-        # Not /tmp, which may lie in memory.
-        folder = os.environ.get("TMPDIR") or ("/var/tmp" if os.path.isdir("/var/tmp") else None)  # noqa: PTH112, S108 - quicker
-        self._file: IO[bytes] = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115 - open as long as this object exists
+        # Not /tmp, which may be in memory.
+        directory = os.environ.get("TMPDIR") or ("/var/tmp" if os.path.isdir("/var/tmp") else None)  # noqa: PTH112, S108 - quicker
+        self._file: IO[bytes] = tempfile.TemporaryFile(dir=directory)  # noqa: SIM115 - open as long as this object exists
         # A file without a name is gone with the process, even if that is killed.
         self.path = f"/proc/{os.getpid()}/fd/{self._file.fileno()}"
         if not os.path.exists(self.path):  # noqa: PTH110 - not Linux: there it needs a name
-            self._file = tempfile.NamedTemporaryFile(dir=folder)  # noqa: SIM115 - the same
+            self._file = tempfile.NamedTemporaryFile(dir=directory)  # noqa: SIM115 - the same
             self.path = self._file.name
 
     def __str__(self) -> str:
@@ -337,7 +382,7 @@ class Spill:
 
 
 class Run:
-    """One computation: who works, and the results of the tasks that are done."""
+    """One computation: its workers, and the results of the tasks that are done."""
 
     def __init__(self, pool: Pool | None, budget: int, *, shares_files: bool = True) -> None:
         self._pool, self._budget = pool, budget
@@ -354,6 +399,11 @@ class Run:
         self._finish(expressions)
         yield from self._values(expressions)
 
+    def prepared(self, expressions: Sequence[Any]) -> list[Any]:
+        """Run the tasks that expressions need, and return expressions that have their results instead."""
+        self._finish(expressions)
+        return list(map(self._bound, expressions))
+
     def _values(self, expressions: Iterable[Any]) -> Iterator[Any]:
         shared, expressions = _share([self._bound(each) for each in expressions])
         work = functools.partial(_work, shared, None if self._file is None else self._file.path, self._budget)
@@ -362,24 +412,24 @@ class Run:
             for value, skipped in values:
                 self._skipped |= skipped
                 yield value
-        except Failure as found:
-            failure = found
+        except Failure as caught:
+            failure = caught
         else:
             return
         # Outside of the `except` block, so that the error is shown alone, with the worker's traceback as its cause.
-        failure.error.add_note(failure.place)
+        failure.error.add_note(failure.location)
         if failure.__cause__ is not failure.error:
             failure.error.__cause__ = failure.__cause__
         raise failure.error
 
     def stored(self, expressions: Sequence[Any]) -> list[Stored]:
         """Evaluate partitions, and store them."""
-        found = self.results([call(store, call(alone, expression)) for expression in expressions])
-        return [Stored(self._file, extents) for (extents,) in found]
+        results = self.results([call(store, call(alone, expression)) for expression in expressions])
+        return [Stored(self._file, extents) for (extents,) in results]
 
     def warn(self) -> None:
         """Say how many elements were skipped, if there were any."""
-        count = sum(found for found, _ in self._skipped.values())
+        count = sum(skipped for skipped, _ in self._skipped.values())
         if count:
             reasons = [reason for _, some in self._skipped.values() for reason in some]
             what = "1 element was" if count == 1 else f"{count} elements were"
@@ -389,16 +439,16 @@ class Run:
     def _finish(self, expressions: Iterable[Any]) -> None:
         """Run the tasks whose results these expressions need, after those that they need themselves."""
         # A task may be on several levels. It runs on the deepest one, before everything that needs it.
-        for tasks in reversed(list(steps(expressions))):
+        for tasks in reversed(list(steps(expressions, self._done))):
             due = [task for task in tasks if task not in self._done]
-            found = self._values([call(store, task.expression) for task in due])
-            for task, streams in zip(due, found, strict=True):
+            results = self._values([call(store, task.expression) for task in due])
+            for task, streams in zip(due, results, strict=True):
                 self._done[task] = [Stored(self._file, extents) for extents in streams]
 
     def _bound(self, expression: Any) -> Any:
         """Replace the pieces of tasks by their results."""
         if type(expression) is Piece:
-            return self._done[expression.task][expression.place]
+            return self._done[expression.task][expression.stream]
         return expression.changed(self._bound) if type(expression) is Call else expression
 
 
@@ -411,9 +461,13 @@ def _leaves(expressions: Iterable[Any]) -> Iterator[Any]:
             yield expression
 
 
-def steps(expressions: Iterable[Any]) -> Iterator[list[Task]]:
-    """Yield the tasks that expressions need, then those that these need, and so on."""
-    while tasks := list(dict.fromkeys(leaf.task for leaf in _leaves(expressions) if type(leaf) is Piece)):
+def steps(expressions: Iterable[Any], done: Container[Task] = ()) -> Iterator[list[Task]]:
+    """Yield the tasks that expressions need, then those that these need, and so on, except those that are done."""
+    while tasks := list(
+        dict.fromkeys(
+            leaf.task for leaf in _leaves(expressions) if type(leaf) is Piece and leaf.task not in done
+        )
+    ):
         yield tasks
         expressions = [task.expression for task in tasks]
 
@@ -425,12 +479,12 @@ def _share(expressions: list[Any]) -> tuple[tuple[Any, ...], list[Any]]:
     seen = Counter(
         id(leaf) for expression in expressions for leaf in {id(x): x for x in _leaves([expression])}.values()
     )
-    places = {address: place for place, address in enumerate(each for each in leaves if seen[each] > 1)}
+    slots = {address: slot for slot, address in enumerate(each for each in leaves if seen[each] > 1)}
 
     def shared(expression: Any) -> Any:
         if type(expression) is Call:
             return expression.changed(shared)
-        place = places.get(id(expression))
-        return expression if place is None else _Shared(place)
+        slot = slots.get(id(expression))
+        return expression if slot is None else _Shared(slot)
 
-    return tuple(leaves[address] for address in places), list(map(shared, expressions))
+    return tuple(leaves[address] for address in slots), list(map(shared, expressions))

@@ -30,7 +30,7 @@ from hypothesis import given, settings, strategies as st
 
 import coterie
 from coterie import bag
-from coterie.bag import Bag, _keys
+from coterie.bag import Bag, _keys, _spilling
 from coterie.exceptions import ConfigError
 
 
@@ -229,11 +229,11 @@ EQUAL = [
 ]
 
 
-def test_equal_keys_have_the_same_place_in_every_process() -> None:
-    places = [{_keys.place(key) for key in keys} for keys in EQUAL]
+def test_equal_keys_have_the_same_hash_in_every_process() -> None:
+    places = [{_keys.stable_hash(key) for key in keys} for keys in EQUAL]
     assert all(len(found) == 1 for found in places)
     assert len(set(map(tuple, places))) >= 8
-    program = "from coterie.bag._keys import place; print(*map(place, ['red', b'red', ('a', None), frozenset('ab')]))"
+    program = "from coterie.bag._keys import stable_hash; print(*map(stable_hash, ['red', b'red', ('a', None), frozenset('ab')]))"
     said = {
         subprocess.run(
             [sys.executable, "-c", program],
@@ -271,16 +271,16 @@ def test_a_shuffle_that_does_not_fit_into_memory_goes_through_files() -> None:
 
 def test_the_parts_of_a_shuffle_lie_in_a_file_however_small_they_are(monkeypatch: pytest.MonkeyPatch) -> None:
     stored = list[int]()
-    keep = _keys.keep
+    keep = _spilling.keep
 
     def watched(path: Any, blobs: Any) -> Any:
         extents = keep(path, blobs)
         stored.extend(len(extent) for extent in extents if isinstance(extent, bytes))
         return extents
 
-    monkeypatch.setattr(_keys, "keep", watched)
+    monkeypatch.setattr(_spilling, "keep", watched)
     numbers = bag.range(20_000, npartitions=2).map(str)
-    groups = numbers.groupby(lambda text: text, npartitions=500).count()
+    groups = numbers.groupby(lambda text: text, npartitions=250).count()
     assert groups.compute(scheduler="sync", memory_limit="8 MiB") == 20_000
     assert sum(stored) < 10_000
 

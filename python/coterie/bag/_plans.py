@@ -1,0 +1,131 @@
+"""How data moves between partitions: functions from the expressions of a bag to those of another."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Literal
+
+from coterie.bag import _elements as each, _keys as keys, _sorting as sorting
+from coterie.bag._tasks import Call, Piece, Stored, Task, call, joined, once
+
+# How many results are merged at a time.
+_SPLIT = 8
+# The most streams that the tasks of a shuffle write in all, and that each writes. The caller keeps track of every stream.
+_STREAMS, _FAN_OUT = 1 << 14, 256
+
+
+def positive(value: int, name: str) -> int:
+    """Return an argument that has to be 1 or more."""
+    if value < 1:
+        raise ValueError(f"{name} must be at least 1, not {value}")
+    return value
+
+
+def even_cuts(length: int, count: int) -> list[int]:
+    """Return where to cut elements into `count` parts of the same length, or one less."""
+    # -(-a // b) is a / b rounded up.
+    return [-(-length * index // count) for index in range(count + 1)]
+
+
+def tree(
+    parts: list[Piece], split_every: int | Literal[False] | None, merge: Callable[..., Call]
+) -> list[Piece]:
+    """Merge results in parallel, some at a time, until few are left."""
+    width = len(parts) if split_every is False else split_every or _SPLIT
+    if width < 2 <= len(parts):
+        raise ValueError(f"split_every must be at least 2, not {split_every}")
+    while len(parts) > width:
+        parts = [once(merge(*parts[at : at + width])) for at in range(0, len(parts), width)]
+    return parts
+
+
+def repartition(parts: Sequence[Any], count: int) -> list[Any]:
+    """Join or divide partitions, so that there are `count`."""
+    if count < len(parts):
+        return [call(joined, *parts[a:b]) for a, b in itertools.pairwise(even_cuts(len(parts), count))]
+    shares = [end - start for start, end in itertools.pairwise(even_cuts(count, len(parts)))]
+    return list(itertools.chain.from_iterable(_divided(parts, shares)))
+
+
+def _divided(parts: Sequence[Any], shares: Sequence[int]) -> Iterator[list[Any]]:
+    """Divide each partition into a number of parts."""
+    for part, share in zip(parts, shares, strict=True):
+        task = Task(call(each.halved, part, share), share)
+        yield [part] if share == 1 else [Piece(task, index) for index in range(share)]
+
+
+def sized(parts: Sequence[Stored], size: int) -> list[Call]:
+    """Divide and join partitions until their pickles have about a size."""
+    shares = [max(1, -(-part.size // size)) for part in parts]
+    groups: list[list[Any]] = []
+    room = 0.0
+    # Large partitions are divided first. Then neighbours are joined while they fit, which keeps the order.
+    for part, share, pieces in zip(parts, shares, _divided(parts, shares), strict=True):
+        length = part.size / share
+        for piece in pieces:
+            if length > room or not groups:
+                groups.append([])
+                room = size
+            groups[-1].append(piece)
+            room -= length
+    return [call(joined, *pieces) for pieces in groups]
+
+
+def shuffle(parts: Sequence[Any], merge: keys.Merge, count: int) -> list[Call]:
+    """Bring the pairs of each key to one of `count` partitions, and merge their values."""
+    parts, starts = _senders(parts, count)
+    inputs = _exchange(
+        parts,
+        count,
+        starts,
+        lambda part, starts, again: call(keys.scatter, part, count, starts, is_packed=again),
+    )
+    return [call(keys.gather, merge, *pieces) for pieces in inputs]
+
+
+def sort(parts: Sequence[Any], key: each.Function | None, reverse: bool, count: int) -> list[Call]:
+    """Sort the elements of all partitions into `count` new ones."""
+    if count == len(parts) == 1:
+        return [call(sorting.ordered, key, reverse, *parts)]
+    # A sample sort: samples of the partitions give the bounds of the new ones. Equal keys go to the same new
+    # partition, in the order of the old ones, and each is sorted stably, so the whole sort is stable.
+    parts, starts = _senders(parts, count)
+    parts = list(map(once, parts))
+    cuts = once(call(sorting.cuts, count, *(once(call(sorting.sample, key, part)) for part in parts)))
+    inputs = _exchange(
+        parts,
+        count,
+        starts,
+        lambda part, starts, _: call(sorting.ranges, key, reverse, count, cuts, part, starts),
+    )
+    return [call(sorting.ordered, key, reverse, call(joined, *pieces)) for pieces in inputs]
+
+
+def _senders(parts: Sequence[Any], count: int) -> tuple[Sequence[Any], Sequence[int]]:
+    """Return the inputs of the first round of an exchange, and the first new partition in each of its streams.
+
+    A stream from each of n partitions to each of n others would take time and memory of n². So neighbours are joined,
+    and many new partitions are reached in two rounds, of about √n streams for each task.
+    """
+    starts = even_cuts(count, count if count <= _FAN_OUT else math.isqrt(count))[:-1]
+    most = max(1, _STREAMS // len(starts))
+    return parts if len(parts) <= most else repartition(parts, most), starts
+
+
+def _exchange(
+    parts: Sequence[Any],
+    count: int,
+    starts: Sequence[int],
+    divide: Callable[[Any, Sequence[int], bool], Call],
+) -> Iterator[list[Piece]]:
+    """Yield the pieces of each new partition. `divide` gets elements, `starts`, and whether it is the second round."""
+    tasks = [Task(divide(part, starts, False), len(starts)) for part in parts]
+    for stream, (start, end) in enumerate(itertools.pairwise([*starts, count])):
+        pieces = [Piece(task, stream) for task in tasks]
+        if end - start == 1:
+            yield pieces
+        else:
+            second = Task(divide(call(joined, *pieces), range(start, end), True), end - start)
+            yield from ([Piece(second, index)] for index in range(end - start))
