@@ -144,7 +144,7 @@ __all__ = [
 ]
 
 # Names that are imported on first use, and their modules.
-_HOMES = {
+_LAZY_NAMES = {
     "Cluster": "coterie._cluster.member.cluster",
     "ConsistentHash": "coterie.ring",
     "DatabaseTransaction": "coterie._cluster.connect.synchronous",
@@ -164,7 +164,7 @@ _HOMES = {
     "two_phase_commit": "coterie._cluster.recipes.commit",
 }
 if sys.platform not in ("linux", "darwin"):
-    _HOMES |= dict.fromkeys(("Executor", "Future", "Pool"), "coterie._pool.unsupported")
+    _LAZY_NAMES |= dict.fromkeys(("Executor", "Future", "Pool"), "coterie._pool.unsupported")
 # Modules that need other packages. `dir` leaves them out, for tools that import every name.
 _OPTIONAL_MODULES = ("array", "joblib")
 _MODULES = (
@@ -190,8 +190,8 @@ def __getattr__(name: str) -> Any:
     # plugins of all installed packages at every start, and must not pay for unused features.
     if name in _MODULES or name in _OPTIONAL_MODULES:
         return import_module(f"coterie.{name}")
-    if name in _HOMES:
-        value: Any = getattr(import_module(_HOMES[name]), name)
+    if name in _LAZY_NAMES:
+        value: Any = getattr(import_module(_LAZY_NAMES[name]), name)
     elif name == "__version__":
         # From the compiled module: reading the package's metadata would take milliseconds.
         value = import_module("coterie._coterie").version()

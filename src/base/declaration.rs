@@ -27,7 +27,7 @@ pub struct PythonClass {
     pub docs: &'static str,
     /// For an error: the message, with the fields in braces.
     pub message: &'static str,
-    /// Whether the variant stands for a type that is declared on its own.
+    /// Whether the variant only wraps a type that has its own Python class (`#[python(itself)]`).
     pub is_itself: bool,
     /// The fields of the class.
     pub fields: &'static [PythonField],

@@ -40,20 +40,20 @@ pub(super) fn config(error: impl Display) -> PyErr {
     ConfigError::new_err(error.to_string())
 }
 
-/// Returns the error for a thread that the system has refused.
+/// Returns the error for a thread that could not be started.
 pub(super) fn no_thread(error: impl Display) -> PyErr {
     config(format!("no thread can be started: {error}"))
 }
 
-/// Returns an exception of class `E` with the fields that `fill` sets, or the error of the attempt to make it.
+/// Returns an exception of class `E` with the fields that `fill` sets, or the error that creating it raised.
 fn with_fields<'py, E: PyTypeInfo>(
     py: Python<'py>,
     message: &str,
     fill: impl FnOnce(&Bound<'py, PyDict>) -> PyResult<()>,
 ) -> PyErr {
     let fields = PyDict::new(py);
-    let made = fill(&fields).and_then(|()| py.get_type::<E>().call((message,), Some(&fields)));
-    made.map_or_else(|error| error, PyErr::from_value)
+    let instance = fill(&fields).and_then(|()| py.get_type::<E>().call((message,), Some(&fields)));
+    instance.map_or_else(|error| error, PyErr::from_value)
 }
 
 /// Returns the error for an unknown `node`, which the message calls a `kind`.
@@ -73,8 +73,8 @@ pub(super) fn no_backend(py: Python<'_>, reasons: &[(Py<PyAny>, String)]) -> PyE
         if reasons.is_empty() {
             message.push_str(": the balancer has none; add one with add()");
         }
-        for (place, (backend, reason)) in reasons.iter().enumerate() {
-            message.push_str(if place == 0 { ": " } else { "; " });
+        for (index, (backend, reason)) in reasons.iter().enumerate() {
+            message.push_str(if index == 0 { ": " } else { "; " });
             let _ = write!(message, "{}: {reason}", backend.bind(py).repr()?);
             table.set_item(backend, reason)?;
         }
@@ -112,12 +112,12 @@ pub(super) fn failure(py: Python<'_>, failure: &ClientFailure) -> PyErr {
 }
 
 /// Returns the error for a file that could not be written.
-pub(super) fn unwritten(py: Python<'_>, path: &Path, error: &std::io::Error) -> PyErr {
-    let complaint = format!("{} could not be written: {error}", path.display());
-    storage(py, &complaint, &path.to_string_lossy(), None)
+pub(super) fn unwritable(py: Python<'_>, path: &Path, error: &std::io::Error) -> PyErr {
+    let message = format!("{} could not be written: {error}", path.display());
+    storage(py, &message, &path.to_string_lossy(), None)
 }
 
-/// Returns the error for data that a disk has failed to keep.
+/// Returns the error for data that could not be stored, or is damaged.
 pub(super) fn storage(py: Python<'_>, message: &str, path: &str, offset: Option<u64>) -> PyErr {
     with_fields::<StorageError>(py, message, |fields| {
         fields.set_item("path", path)?;

@@ -44,12 +44,11 @@ pub(crate) fn field<T: PythonValue>(value: &Bound<'_, PyAny>, name: &str) -> PyR
 // Apart from `field`, so that this is compiled once and not for each type.
 fn wrong_field(value: &Bound<'_, PyAny>, name: &str, error: PyErr) -> PyErr {
     let py = value.py();
-    let type_name = value.get_type().name().map_or_else(|_| "?".to_owned(), |name| name.to_string());
-    let told = format!("{type_name}.{name}: {}", error.value(py));
+    let message = format!("{}.{name}: {}", type_name(value), error.value(py));
     let wrong = if error.is_instance_of::<PyTypeError>(py) {
-        PyTypeError::new_err(told)
+        PyTypeError::new_err(message)
     } else {
-        PyValueError::new_err(told)
+        PyValueError::new_err(message)
     };
     wrong.set_cause(py, Some(error));
     wrong
@@ -76,8 +75,11 @@ pub(crate) fn setting<T: PythonValue>(given: &Bound<'_, PyDict>, name: &str) -> 
 
 /// Returns the error for an object of the wrong class.
 pub(crate) fn unexpected(value: &Bound<'_, PyAny>, wanted: &str) -> PyErr {
-    let found = value.get_type().name().map_or_else(|_| "?".to_owned(), |name| name.to_string());
-    PyTypeError::new_err(format!("expected {wanted}, not {found}"))
+    PyTypeError::new_err(format!("expected {wanted}, not {}", type_name(value)))
+}
+
+fn type_name(value: &Bound<'_, PyAny>) -> String {
+    value.get_type().name().map_or_else(|_| "?".to_owned(), |name| name.to_string())
 }
 
 macro_rules! plain {

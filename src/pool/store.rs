@@ -8,11 +8,11 @@ use super::arena::{ExtentKeeper, OwnedExtent};
 use super::message::{BodyKind, append, split};
 use super::parcel::{self, PartMode};
 
-/// Items join a batch up to this size in bytes.
+/// The size up to which a batch grows, in bytes.
 const BATCH_BYTES: usize = 1 << 16;
 /// Offers of fewer bytes join the last batch: single calls come one by one, and a batch for each would cost
 /// more than the calls.
-const SMALL: usize = 1 << 12;
+const SMALL_OFFER_BYTES: usize = 1 << 12;
 
 /// Consecutive encoded items that call the same function.
 #[derive(Debug)]
@@ -25,7 +25,7 @@ pub struct ItemBatch {
     pub bytes: Vec<u8>,
     /// The offset of each item in `bytes`.
     pub starts: Vec<u32>,
-    left: u64,
+    unfinished: u64,
 }
 
 impl ItemBatch {
@@ -48,7 +48,7 @@ pub struct PendingItems {
     batches: VecDeque<ItemBatch>,
     count: u64,
     /// The arena extents of items, by index.
-    kept: BTreeMap<u64, Vec<ExtentKeeper>>,
+    extents: BTreeMap<u64, Vec<ExtentKeeper>>,
 }
 
 impl PendingItems {
@@ -58,24 +58,24 @@ impl PendingItems {
     }
 
     /// Appends items: their messages, and where each begins. An item that is larger than `body_max` must come
-    /// alone. Returns whether they are a new batch, which is one more user of the function until
-    /// [`PendingItems::finished`] or [`PendingItems::functions`] returns it.
+    /// alone. Returns whether they start a new batch. Each batch holds one reference to its function, which the
+    /// caller releases when [`PendingItems::finished`] or [`PendingItems::functions`] reports it.
     pub fn push(&mut self, function: u32, bytes: Vec<u8>, starts: Vec<u32>) -> bool {
-        let (first, left) = (self.count, starts.len() as u64);
-        self.count += left;
+        let (first, unfinished) = (self.count, starts.len() as u64);
+        self.count += unfinished;
         if let Some(last) = self.batches.back_mut() {
-            let fits = bytes.len() < SMALL && last.bytes.len() + bytes.len() <= BATCH_BYTES;
+            let fits = bytes.len() < SMALL_OFFER_BYTES && last.bytes.len() + bytes.len() <= BATCH_BYTES;
             // A finished batch has released its bytes and its function. A gap is left by an item that was
             // skipped.
-            if last.function == function && fits && last.left > 0 && last.end() == first {
+            if last.function == function && fits && last.unfinished > 0 && last.end() == first {
                 let base = last.bytes.len() as u32;
                 last.bytes.extend_from_slice(&bytes);
                 last.starts.extend(starts.iter().map(|start| base + start));
-                last.left += left;
+                last.unfinished += unfinished;
                 return false;
             }
         }
-        self.batches.push_back(ItemBatch { first, function, bytes, starts, left });
+        self.batches.push_back(ItemBatch { first, function, bytes, starts, unfinished });
         true
     }
 
@@ -86,15 +86,15 @@ impl PendingItems {
     }
 
     /// Keeps these arena extents allocated until the item is finished.
-    pub fn keep(&mut self, index: u64, kept: Vec<ExtentKeeper>) {
-        if !kept.is_empty() {
-            self.kept.insert(index, kept);
+    pub fn keep(&mut self, index: u64, extents: Vec<ExtentKeeper>) {
+        if !extents.is_empty() {
+            self.extents.insert(index, extents);
         }
     }
 
     /// Returns the function of each batch that is not finished.
     pub fn functions(&self) -> impl Iterator<Item = u32> + '_ {
-        self.batches.iter().filter(|batch| batch.left > 0).map(|batch| batch.function)
+        self.batches.iter().filter(|batch| batch.unfinished > 0).map(|batch| batch.function)
     }
 
     /// Returns the messages of each batch that is not finished, including those of its finished items.
@@ -112,24 +112,24 @@ impl PendingItems {
     /// Registers that items are finished, and frees batches and extents that are no longer needed. Calls
     /// `release` with the function of each batch that is finished now.
     pub fn finished(&mut self, mut first: u64, mut count: u64, mut release: impl FnMut(u32)) {
-        while let Some((&index, _)) = self.kept.range(first..first + count).next() {
-            self.kept.remove(&index);
+        while let Some((&index, _)) = self.extents.range(first..first + count).next() {
+            self.extents.remove(&index);
         }
         let mut position = self.batches.partition_point(|batch| batch.end() <= first);
         while count > 0 {
             let Some(batch) = self.batches.get_mut(position) else { return };
-            let here = count.min(batch.end() - first);
-            batch.left -= here;
-            if batch.left == 0 {
+            let in_batch = count.min(batch.end() - first);
+            batch.unfinished -= in_batch;
+            if batch.unfinished == 0 {
                 // Freed at once: the batch itself stays in the queue until those before it are finished too.
                 batch.bytes = Vec::new();
                 release(batch.function);
             }
-            first += here;
-            count -= here;
+            first += in_batch;
+            count -= in_batch;
             position += 1;
         }
-        while self.batches.front().is_some_and(|batch| batch.left == 0) {
+        while self.batches.front().is_some_and(|batch| batch.unfinished == 0) {
             self.batches.pop_front();
         }
     }

@@ -13,13 +13,13 @@ from coterie.exceptions import ConfigError
 
 DEFAULT_URL = "coterie://127.0.0.1:7433"
 
-# Parameters of Python that are not named like their options.
-_OTHER_NAMES = {
+# The options whose names differ from those of their Python parameters.
+_OPTION_FOR = {
     "secret": "--secret-file",
     "snapshot_log_entries": "--snapshot-entries",
     "tls": "--tls-certificate, --tls-key and --tls-authority",
 }
-# A parameter stands at the beginning, in backticks, or has an underscore.
+# A parameter in an error message: the first word before a colon, a word in backticks, or one with an underscore.
 _PARAMETER = re.compile(r"^(?P<first>\w+): |`(?P<quoted>\w+)`|\b(?P<long>[a-z]+(?:_[a-z]+)+)\b")
 
 
@@ -37,15 +37,15 @@ def add_cluster(command: argparse.ArgumentParser, *, timeout: float) -> None:
     command.add_argument("--json", action="store_true", help="print JSON")
 
 
-def add_settings(command: argparse.ArgumentParser, described: type, *, without: tuple[str, ...]) -> None:
+def add_settings(command: argparse.ArgumentParser, cls: type, *, without: tuple[str, ...]) -> None:
     """Add an option for each setting of a class, with the setting's type, default and documentation."""
     # Annotations are text here, because they are not evaluated.
     types = {"float": positive, "float | None": _seconds, "int": whole_number, "int | None": whole_number}
     # In numpydoc, a parameter is a line "name : type", and indented lines of text.
     # Python 3.13 removes the common indentation of docstrings by itself, and earlier versions do not.
-    rows = re.findall(r"^(\w+) : .*\n((?: {4}.*\n)+)", f"{inspect.getdoc(described)}\n", re.MULTILINE)
+    rows = re.findall(r"^(\w+) : .*\n((?: {4}.*\n)+)", f"{inspect.getdoc(cls)}\n", re.MULTILINE)
     first_sentences = {name: re.split(r"\.\s", text.replace("``", ""))[0] for name, text in rows}
-    for name, parameter in inspect.signature(described).parameters.items():
+    for name, parameter in inspect.signature(cls).parameters.items():
         if name in without:
             continue
         kind, default = parameter.annotation, parameter.default
@@ -63,9 +63,9 @@ def add_settings(command: argparse.ArgumentParser, described: type, *, without: 
         command.add_argument(_option(name), help=summary, **options)
 
 
-def settings_of(args: argparse.Namespace, described: type) -> dict[str, Any]:
+def settings_of(args: argparse.Namespace, cls: type) -> dict[str, Any]:
     """Return the values of the options of `add_settings`, as keyword arguments of the class."""
-    parameters = inspect.signature(described).parameters
+    parameters = inspect.signature(cls).parameters
     return {name: value for name, value in vars(args).items() if name in parameters}
 
 
@@ -134,7 +134,7 @@ def with_options(message: str, command: argparse.ArgumentParser) -> str:
     arguments = {action.dest: action for action in command._actions}
     names = {name: action.option_strings[-1] for name, action in arguments.items() if action.option_strings}
     # Only if this command has such an option.
-    names |= {name: option for name, option in _OTHER_NAMES.items() if option.split(",")[0] in names.values()}
+    names |= {name: option for name, option in _OPTION_FOR.items() if option.split(",")[0] in names.values()}
 
     def option(match: re.Match[str]) -> str:
         name = match[match.lastgroup or 0]

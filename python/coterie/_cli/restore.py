@@ -13,8 +13,8 @@ from coterie.exceptions import ConfigError
 
 # With what a restore adds, revisions stay far from the end of 64 bits.
 _ABOVE_MAX = 1 << 62
-# The part of the quota from which on a backup may fill the store, where each key takes some bytes more than in the file.
-_FILLING = 2 / 3
+# Warn above this fraction of the quota, because each key takes more bytes in the store than in the backup.
+_QUOTA_WARNING = 2 / 3
 
 
 def declare(command: argparse.ArgumentParser) -> None:
@@ -71,7 +71,7 @@ def run(args: argparse.Namespace) -> int:
         print(
             "The new cluster serves once all its members are restored and run. This folder cannot join an existing cluster."
         )
-    if size > _FILLING * args.quota:
+    if size > _QUOTA_WARNING * args.quota:
         print(
             f"coterie restore: warning: the keys take about {size:,} bytes, and the quota is {args.quota:,}. All are restored, but "
             "the store is full or nearly full from the start: start all members with a greater --quota",

@@ -15,9 +15,9 @@ from importlib import _bootstrap
 
 from coterie._pool import native_threads
 
-# Threads that used no CPU time in so many looks, with this many seconds between them, are stuck. Time alone
+# Threads that used no CPU time in this many polls, with this many seconds between them, are stuck. Time alone
 # proves nothing on a busy machine.
-_LOOKS, _INTERVAL = 20, 0.05
+_IDLE_POLLS, _INTERVAL = 20, 0.05
 # The obstacles that were logged: each is reported once.
 _logged: set[str] = set()
 
@@ -37,7 +37,7 @@ def obstacle() -> str | None:
     """
     if names := native_threads.blocking_fork():
         return f"native threads ({', '.join(names)}) that a forked process would wait for"
-    if not goes_on(_await_imports, _importing_threads):
+    if not wait_unless_stuck(_await_imports, _importing_threads):
         return "another thread that is in the middle of an import, and waits there"
     return None
 
@@ -58,7 +58,7 @@ def warn(reason: str) -> None:
     )
 
 
-def is_alone() -> bool:
+def is_single_threaded() -> bool:
     """Return whether this process can be forked without any reservation: it has no other threads of Python."""
     return sys.platform == "linux" and not has_python_threads() and obstacle() is None
 
@@ -69,22 +69,22 @@ def has_python_threads() -> bool:
 
 
 def importers() -> list[int]:
-    """Return the identifiers of the other threads that are importing a module, in a child of those it lacks."""
+    """Return the identifiers of the other threads that are importing a module (in a forked child: at the fork)."""
     locks = (reference() for reference in list(_bootstrap._module_locks.values()))  # type: ignore[attr-defined]
     owners = {lock.owner for lock in locks if lock is not None}
     return list(owners - {None, threading.get_ident()})
 
 
-def goes_on(is_done: Callable[[float], bool], tasks: Callable[[], Iterable[str]]) -> bool:
+def wait_unless_stuck(is_done: Callable[[float], bool], tasks: Callable[[], Iterable[str]]) -> bool:
     """Wait until `is_done`, which is given the seconds that it may wait.
 
     Returns False if the threads behind `tasks`, directories in ``/proc``, are stuck.
     """
-    before, looks = None, 0
+    before, idle_polls = None, 0
     while not is_done(_INTERVAL):
-        now = [_idle_since(task) for task in tasks()]
-        looks = looks + 1 if now == before and None not in now else 0
-        if looks == _LOOKS:
+        now = [_ticks_if_idle(task) for task in tasks()]
+        idle_polls = idle_polls + 1 if now == before and None not in now else 0
+        if idle_polls == _IDLE_POLLS:
             return False
         before = now
     return True
@@ -106,7 +106,7 @@ def _importing_threads() -> list[str]:
     ]
 
 
-def _idle_since(task: str) -> int | None:
+def _ticks_if_idle(task: str) -> int | None:
     """Return the CPU time that a sleeping thread has used, in the system's ticks; None if it runs."""
     status = native_threads.status(task)
     if status is None:

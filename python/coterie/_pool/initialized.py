@@ -35,14 +35,13 @@ def initialize(initializer: Callable[..., object] | None, arguments: tuple[Any, 
     if initializer is None:
         return
     functions, objects = reached(initializer, arguments)
-    namespaces = {
-        id(each): each for each in (vars(sys.modules["__main__"]), *(one.__globals__ for one in functions))
-    }
+    main = vars(sys.modules["__main__"])
+    namespaces = {id(main): main} | {id(each.__globals__): each.__globals__ for each in functions}
     before = {key: dict(namespace) for key, namespace in namespaces.items()}
     cells = [(address, cell, contents(cell)) for each in functions for address, cell in closure_of(each)]
-    states = [_state(each) for each in objects]
+    fingerprints = [(each, _fingerprint(each)) for each in objects]
     initializer(*arguments)
-    changed = {id(each) for each, state in zip(objects, states, strict=True) if state != _state(each)}
+    changed = {id(each) for each, earlier in fingerprints if earlier != _fingerprint(each)}
 
     def is_set(value: Any, earlier: Any) -> bool:
         return value is not earlier or not changed.isdisjoint(map(id, (value, *held(value))))
@@ -65,7 +64,7 @@ def closure_of(function: FunctionType) -> Iterator[tuple[int, CellType]]:
 
 
 def _copy_to_imported_module(namespace: Namespace, names: set[str]) -> Namespace:
-    """Show what an initializer that was sent by value has set to the functions that are sent by name.
+    """Copy the globals that an initializer pickled by value has set into the module of the functions pickled by name.
 
     Return the globals of those functions, or `namespace` if there are none.
     """
@@ -82,15 +81,15 @@ def _copy_to_imported_module(namespace: Namespace, names: set[str]) -> Namespace
     return targets[0] if targets else namespace
 
 
-def _state(value: Any) -> object:
+def _fingerprint(value: Any) -> object:
     """Return something that is equal before and after a call only if the call cannot have changed `value`."""
-    # What a method or a `partial` holds has a state of its own.
+    # What a method or a `partial` holds is compared separately.
     if issubclass(type(value), (*_IMMUTABLE, MethodType, BuiltinMethodType, functools.partial)):
         return None
     if issubclass(type(value), type | FunctionType):
         attributes = [each for name, each in vars(value).items() if not name.startswith("__")]
-        return [(id(each), type(each) in (dict, list, set) and _state(each)) for each in attributes]
-    pickled = _Bounded()
+        return [(id(each), type(each) in (dict, list, set) and _fingerprint(each)) for each in attributes]
+    pickled = _BoundedBuffer()
     try:
         _PlainPickler(pickled).dump(value)
     except (OverflowError, RecursionError, TypeError):
@@ -105,7 +104,7 @@ class _PlainPickler(pickle.Pickler):
         raise TypeError
 
 
-class _Bounded(bytearray):
+class _BoundedBuffer(bytearray):
     """A file in memory that refuses to grow beyond `_COMPARED_BYTES`."""
 
     def write(self, data: bytes) -> None:

@@ -111,7 +111,7 @@ class Runtime:
 
             if is_late:
                 # Native threads may forbid a fork by the time of the first call, so a template is forked now.
-                needs_reserve = chosen_method(options.context) is None and forks.is_alone()
+                needs_reserve = chosen_method(options.context) is None and forks.is_single_threaded()
                 starter = Late(choose, choose(is_reserve=True) if needs_reserve else None)
             else:
                 starter = choose()

@@ -31,7 +31,7 @@ class Settings(NamedTuple):
     environment: WorkerEnvironment
     initializer: Begin
     initargs: tuple[Any, ...]
-    names: str
+    names: str  # the format of the workers' names
     process: type[processes.BaseProcess]
 
 
@@ -57,14 +57,14 @@ def serve(channel: socket.socket, plan: Plan) -> None:
     plan.settings.environment.apply()  # once for all workers
     workers: set[int] = set()
 
-    def start(worker: int, number: int) -> int:
+    def start(worker: int, number: int) -> None:
         child = _start(channel, plan, worker, number)
         if child > 0:
             workers.add(child)
-        return child
+        channel.sendall(REPLY.pack(child))
 
     for worker, number in enumerate(plan.numbers):
-        channel.sendall(REPLY.pack(start(worker, number)))
+        start(worker, number)
     while True:
         request = channel.recv(REQUEST.size)
         # The end of file: the pool's process has closed the channel, or has died.
@@ -72,14 +72,13 @@ def serve(channel: socket.socket, plan: Plan) -> None:
             for child in workers:  # they end by themselves, unless they were stopped
                 os.kill(child, signal.SIGKILL)
             break
-        verb, worker, number = REQUEST.unpack(request)
-        if verb == LEAVE:
+        command, worker, number = REQUEST.unpack(request)
+        if command == LEAVE:
             break
-        if verb == START:
-            channel.sendall(REPLY.pack(start(worker, number)))
+        if command == START:
+            start(worker, number)
         else:
-            # Workers are reaped only on request, so that a process id stays valid while the pool may signal
-            # it.
+            # Workers are reaped only on request, so that a process id stays valid while the pool may signal it.
             workers.discard(number)
             channel.sendall(REPLY.pack(_reap(number)))
     # Reap all workers. If the pool's process dies meanwhile, they end by themselves.
@@ -90,7 +89,7 @@ def serve(channel: socket.socket, plan: Plan) -> None:
 
 
 def _start(channel: socket.socket, plan: Plan, worker: int, number: int) -> int:
-    # A SIGTERM must not be lost before the worker can mind it.
+    # A SIGTERM must not be lost before the worker can handle it.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     try:
         with warnings.catch_warnings():
@@ -109,17 +108,16 @@ def _start(channel: socket.socket, plan: Plan, worker: int, number: int) -> int:
     try:
         # Otherwise the pool would not see the end of file when the template dies.
         channel.close()
-        # multiprocessing's own entry point of a child: it sets `current_process` and runs hooks and
-        # finalizers.
+        # multiprocessing's own entry point of a child: it sets `current_process` and runs hooks and finalizers.
         code = _process(plan, worker, number)._bootstrap(parent_sentinel=plan.sentinel)
     finally:
         os._exit(code)
 
 
 def _process(plan: Plan, worker: int, number: int) -> Any:
-    files, environment, initializer, initargs, names, kind = plan.settings
+    files, environment, initializer, initargs, names, process_class = plan.settings
     arguments = (files[worker], len(files), worker, plan.sentinel, True, environment, initializer, initargs)
-    process: Any = kind(target=work, args=arguments)
+    process: Any = process_class(target=work, args=arguments)
     # Workers appear as children of the pool's process, not of the template.
     process._identity = (*plan.identity, number)
     process._parent_pid = plan.parent_id
@@ -148,12 +146,11 @@ def report(error: Exception) -> None:
 
 def main(channel: int, data: int) -> None:
     """Run a template in a new interpreter, which reads its plan from the pipe `data`."""
-    from multiprocessing import spawn  # noqa: PLC0415 - one that is forked does without
+    from multiprocessing import spawn  # noqa: PLC0415 - a forked template does not need it
 
     with open(data, "rb") as pipe:
-        preparation = pickle.load(pipe)
         # Two pickles: the first sets `sys.path`, which unpickling the plan may need.
-        spawn.prepare(preparation)
+        spawn.prepare(pickle.load(pipe))
         plan = pickle.load(pipe)
     try:
         serve(socket.socket(fileno=channel), plan)

@@ -33,7 +33,7 @@ pub struct StoredRecord {
     pub bytes: Bytes,
 }
 
-/// The incomplete end of a write-ahead log, whose write a crash has interrupted. None of it was promised.
+/// The incomplete end of a write-ahead log, whose write a crash interrupted. None of it was acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornEnd {
     /// The file.
@@ -67,9 +67,9 @@ pub(super) fn recover(
 ) -> Result<(DiskContents, Recovery), WalError> {
     let present: BTreeSet<u64> = files.list()?.iter().filter_map(|file| number(file)).collect();
     let chain = chain(files, &present)?;
-    let walk = ChainWalk::over(&chain)?;
+    let walk = ChainWalk::new(&chain)?;
     let oldest = chain.first().map_or(0, |first| first.number);
-    let disk = walk.disk(oldest, &chain, version);
+    let disk = walk.disk_contents(oldest, &chain, version);
     // Nothing is changed before the whole chain was found valid. The sync in `write_again` also makes these
     // zeros durable.
     if let Some(torn) = &walk.torn {
@@ -89,8 +89,7 @@ pub(super) fn recover(
     Ok((disk, Recovery { records: walk.records, repaired: walk.torn }))
 }
 
-/// Overwrites a torn end with zeros. The file keeps its length, because a shorter file would be taken for one
-/// that was cut short.
+/// Overwrites a torn end with zeros. The file keeps its length, because recovery treats a short file as damage.
 fn zero_torn_end(files: &mut impl DirectoryAccess, torn: &TornEnd) -> Result<(), WalError> {
     match torn.offset {
         0 => files.remove(&torn.segment)?,
@@ -109,7 +108,7 @@ pub(super) fn accept_loss(files: &mut impl DirectoryAccess) -> Result<Option<Tor
     let mut chain = chain(files, &present)?;
     let mut lost = None;
     loop {
-        let (segment, offset) = match ChainWalk::over(&chain) {
+        let (segment, offset) = match ChainWalk::new(&chain) {
             Ok(_) => return Ok(lost),
             Err(WalError::Rotten { segment, offset, .. }) => (segment, offset),
             Err(other) => return Err(other),
@@ -121,8 +120,8 @@ pub(super) fn accept_loss(files: &mut impl DirectoryAccess) -> Result<Option<Tor
             return Err(chain[0].rotten(offset as usize, "the beginning of all that is there"));
         }
         let torn = TornEnd { segment, offset: if is_first_batch { 0 } else { offset } };
-        // The later segments depend on the lost records, so they are removed, too: the newest first, each for good,
-        // because no later run accepts a write-ahead log with a gap.
+        // The later segments depend on the lost records, so they are removed, too: newest first and each durably,
+        // because a crash in between must not leave a gap, which recovery refuses.
         for later in chain.drain(position + 1..).rev() {
             files.remove(&name(later.number))?;
             files.sync_directory()?;
@@ -148,7 +147,7 @@ pub(super) fn accept_loss(files: &mut impl DirectoryAccess) -> Result<Option<Tor
 fn write_again(
     files: &mut impl DirectoryAccess,
     segment: &StoredSegment,
-    tail: &SoundTail,
+    tail: &ValidTail,
     next: u64,
 ) -> Result<(), WalError> {
     let file = name(segment.number);
@@ -189,13 +188,13 @@ impl StoredSegment {
         first.is_some_and(|first| first.checkpoint)
     }
 
-    /// Returns whether there is the header of a batch after `number` from `at` on.
+    /// Returns whether the bytes from `at` on contain the header of a batch with a higher `number`.
     fn has_later(&self, at: usize, number: u64) -> bool {
         has_later(&self.bytes, at, self.number, number)
     }
 
     /// Returns whether the creation of this segment was never finished: it has no header.
-    fn is_begun_only(&self) -> bool {
+    fn lacks_header(&self) -> bool {
         let head = &self.bytes[..self.bytes.len().min(SegmentHeader::SIZE as usize)];
         head.len() < SegmentHeader::SIZE as usize || head.iter().all(|byte| *byte == 0)
     }
@@ -207,14 +206,9 @@ impl StoredSegment {
         !is_whole && self.header.is_some_and(|header| header.version > 1)
     }
 
-    /// Returns whether there are only zeros from `at` on.
-    fn is_blank(&self, at: usize) -> bool {
-        self.bytes[at.min(self.bytes.len())..].iter().all(|byte| *byte == 0)
-    }
-
     /// Returns whether there is at most a part of a mark from `at` on. Every batch is longer than a mark.
     fn is_unwritten(&self, at: usize) -> bool {
-        self.is_blank(at + MARK_BYTES as usize)
+        self.bytes.iter().skip(at + MARK_BYTES as usize).all(|byte| *byte == 0)
     }
 
     fn rotten(&self, offset: usize, what: &'static str) -> WalError {
@@ -255,12 +249,12 @@ struct ChainWalk {
     /// The number of the next batch.
     batch: u64,
     /// The last valid batch.
-    tail: Option<SoundTail>,
+    tail: Option<ValidTail>,
     torn: Option<TornEnd>,
 }
 
 /// The last valid batch of a write-ahead log.
-struct SoundTail {
+struct ValidTail {
     /// The index in the chain of the last segment that is kept.
     position: usize,
     /// The offset of the last batch. 0 if it is the first batch of its segment, because the segment's header
@@ -271,7 +265,7 @@ struct SoundTail {
 }
 
 impl ChainWalk {
-    fn over(chain: &[StoredSegment]) -> Result<Self, WalError> {
+    fn new(chain: &[StoredSegment]) -> Result<Self, WalError> {
         let first = chain.first().and_then(|segment| segment.header);
         // The first segment always begins with batch 1. For a later one, only its header can tell.
         let batch = first.filter(|header| header.segment > 1).map_or(1, |header| header.first);
@@ -282,7 +276,7 @@ impl ChainWalk {
                 Some(header) => {
                     let Range { start, end } = walk.read(segment, header);
                     if is_last {
-                        walk.end(segment, end)?;
+                        walk.check_end(segment, end)?;
                     } else {
                         walk.check_complete(segment, end, &chain[position + 1], position + 2 == chain.len())?;
                     }
@@ -291,11 +285,11 @@ impl ChainWalk {
                         // batch, and may be too short for the next one.
                         walk.torn = Some(TornEnd { segment: name(segment.number), offset: 0 });
                     } else {
-                        walk.tail = Some(SoundTail { position, start, end });
+                        walk.tail = Some(ValidTail { position, start, end });
                     }
                 }
                 // A crash came between the creation of the file and its first sync with data.
-                None if is_last && segment.is_begun_only() && !segment.has_later(0, walk.batch) => {
+                None if is_last && segment.lacks_header() && !segment.has_later(0, walk.batch) => {
                     walk.torn = Some(TornEnd { segment: name(segment.number), offset: 0 });
                 }
                 None => return Err(segment.rotten(0, "the header of the segment that follows")),
@@ -328,7 +322,7 @@ impl ChainWalk {
     }
 
     /// Examines the rest of the last segment after its valid batches: unused space, a torn batch, or damage.
-    fn end(&mut self, segment: &StoredSegment, end: usize) -> Result<(), WalError> {
+    fn check_end(&mut self, segment: &StoredSegment, end: usize) -> Result<(), WalError> {
         if segment.has_later(end, self.batch) {
             // A later batch or mark is written only when this batch is durable, so it is not torn.
             return Err(segment.rotten(end, "a batch, because a later one is there"));
@@ -365,7 +359,7 @@ impl ChainWalk {
         if whole { Ok(()) } else { Err(segment.rotten(end, "a batch, because a later segment is there")) }
     }
 
-    fn disk(&self, oldest: u64, chain: &[StoredSegment], version: u16) -> DiskContents {
+    fn disk_contents(&self, oldest: u64, chain: &[StoredSegment], version: u16) -> DiskContents {
         match &self.tail {
             Some(tail) => DiskContents {
                 oldest,

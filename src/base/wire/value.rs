@@ -76,7 +76,7 @@ impl Integer {
         let mut bytes = [0; 16];
         bytes
             .get_mut(..self.magnitude.len())
-            .filter(|room| room.len() <= 8)?
+            .filter(|low_bytes| low_bytes.len() <= 8)?
             .copy_from_slice(&self.magnitude);
         let magnitude = i128::from_le_bytes(bytes);
         i64::try_from(if self.negative { -magnitude } else { magnitude }).ok()
@@ -182,16 +182,15 @@ impl Decode for WireValue {
     const SIZE_MIN: usize = 1;
 
     fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
-        nested(input, DEPTH_MAX)
+        decode_nested(input, DEPTH_MAX)
     }
 }
 
 /// Decodes a value of at most `depth` levels.
-fn nested(input: &mut WireReader, depth: usize) -> Result<WireValue, Malformed> {
+fn decode_nested(input: &mut WireReader, depth: usize) -> Result<WireValue, Malformed> {
     let Some(below) = depth.checked_sub(1) else { return Err(input.malformed("a value less deep")) };
-    let pair = |input: &mut WireReader| Ok((nested(input, below)?, nested(input, below)?));
-    // A field takes at least five bytes: the length of its name, and the tag of its value.
-    let field = |input: &mut WireReader| Ok((String::decode(input)?, nested(input, below)?));
+    let pair = |input: &mut WireReader| Ok((decode_nested(input, below)?, decode_nested(input, below)?));
+    let field = |input: &mut WireReader| Ok((String::decode(input)?, decode_nested(input, below)?));
     match input.u8()? {
         tag::NONE => Ok(WireValue::None),
         tag::FALSE => Ok(WireValue::Bool(false)),
@@ -201,10 +200,11 @@ fn nested(input: &mut WireReader, depth: usize) -> Result<WireValue, Malformed> 
         tag::FLOAT => input.u64().map(WireValue::Float),
         tag::STR => String::decode(input).map(WireValue::Str),
         tag::BYTES => input.range().map(WireValue::Bytes),
-        tag::LIST => input.sequence(1, |input| nested(input, below)).map(WireValue::List),
-        tag::TUPLE => input.sequence(1, |input| nested(input, below)).map(WireValue::Tuple),
+        tag::LIST => input.sequence(1, |input| decode_nested(input, below)).map(WireValue::List),
+        tag::TUPLE => input.sequence(1, |input| decode_nested(input, below)).map(WireValue::Tuple),
         tag::DICT => input.sequence(2, pair).map(WireValue::Dict),
         tag::RECORD => {
+            // A field takes at least five bytes: the length of its name, and the tag of its value.
             Ok(WireValue::Record { name: String::decode(input)?, fields: input.sequence(5, field)? })
         }
         _ => Err(input.malformed("the tag of a value before this")),
@@ -230,8 +230,8 @@ impl Display for Integer {
             f.write_str("-")?;
         }
         let mut bytes = [0; 16];
-        if let Some(room) = bytes.get_mut(..self.magnitude.len()) {
-            room.copy_from_slice(&self.magnitude);
+        if let Some(low_bytes) = bytes.get_mut(..self.magnitude.len()) {
+            low_bytes.copy_from_slice(&self.magnitude);
             return Display::fmt(&u128::from_le_bytes(bytes), f);
         }
         f.write_str("0x")?;
@@ -254,25 +254,15 @@ impl Display for WireValue {
             Self::Float(bits) => write_float(f64::from_bits(*bits), f),
             Self::Str(text) => write_text(text, f),
             Self::Bytes(bytes) => write!(f, "b'{}'", bytes.escape_ascii().to_string().replace("\\\"", "\"")),
-            Self::List(items) => {
-                f.write_str("[")?;
-                separated(items, f, Display::fmt)?;
-                f.write_str("]")
-            }
-            Self::Tuple(items) => {
-                f.write_str("(")?;
-                separated(items, f, Display::fmt)?;
-                f.write_str(if items.len() == 1 { ",)" } else { ")" })
-            }
+            Self::List(items) => write_items("[", items, "]", f, Display::fmt),
+            Self::Tuple(items) if items.len() == 1 => write_items("(", items, ",)", f, Display::fmt),
+            Self::Tuple(items) => write_items("(", items, ")", f, Display::fmt),
             Self::Dict(pairs) => {
-                f.write_str("{")?;
-                separated(pairs, f, |(key, value), f| write!(f, "{key}: {value}"))?;
-                f.write_str("}")
+                write_items("{", pairs, "}", f, |(key, value), f| write!(f, "{key}: {value}"))
             }
             Self::Record { name, fields } => {
-                write!(f, "{name}(")?;
-                separated(fields, f, |(field, value), f| write!(f, "{field}={value}"))?;
-                f.write_str(")")
+                f.write_str(name)?;
+                write_items("(", fields, ")", f, |(field, value), f| write!(f, "{field}={value}"))
             }
         }
     }
@@ -284,18 +274,21 @@ impl Debug for WireValue {
     }
 }
 
-fn separated<T>(
-    things: &[T],
+fn write_items<T>(
+    open: &str,
+    items: &[T],
+    close: &str,
     f: &mut fmt::Formatter<'_>,
-    mut one: impl FnMut(&T, &mut fmt::Formatter<'_>) -> fmt::Result,
+    mut write_item: impl FnMut(&T, &mut fmt::Formatter<'_>) -> fmt::Result,
 ) -> fmt::Result {
-    for (position, thing) in things.iter().enumerate() {
+    f.write_str(open)?;
+    for (position, item) in items.iter().enumerate() {
         if position > 0 {
             f.write_str(", ")?;
         }
-        one(thing, f)?;
+        write_item(item, f)?;
     }
-    Ok(())
+    f.write_str(close)
 }
 
 /// Writes a float as Python does (`nan`, `inf`, `1.0`, `1e+16`), with the fewest digits that read back as the

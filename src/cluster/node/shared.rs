@@ -31,7 +31,7 @@ pub enum MemberPart {
 /// The member's status, as other threads see it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeStatus {
-    /// The status that clients are told.
+    /// The status that is reported to clients.
     pub member: MemberStatus,
     /// The member's role.
     pub part: MemberPart,
@@ -68,7 +68,7 @@ pub(super) struct PublishedLease {
     term: AtomicU64,
     until: AtomicU64,
     /// The index that must be applied so that a read sees all acknowledged writes.
-    required: AtomicU64,
+    read_index: AtomicU64,
 }
 
 impl PublishedLease {
@@ -77,7 +77,7 @@ impl PublishedLease {
     pub(super) fn publish(&self, lease: Option<(Term, u64)>, commit: Index) {
         // The index comes first: a reader that sees the new lease also sees the index that belongs to it. All
         // accesses are `SeqCst`, so that the order of these three values holds for readers.
-        self.required.store(commit, SeqCst);
+        self.read_index.store(commit, SeqCst);
         match lease {
             Some((term, until)) => {
                 // Clear the term first, so that no reader combines the old term with the new expiry.
@@ -113,14 +113,14 @@ impl PublishedStatus {
         if term == 0 || self.lease.until.load(SeqCst) <= clock::now().as_nanos() {
             return None;
         }
-        let required = self.lease.required.load(SeqCst);
+        let read_index = self.lease.read_index.load(SeqCst);
         let machine = self.machine.read().unwrap_or_else(PoisonError::into_inner);
-        if machine.applied().index < required {
+        if machine.applied().index < read_index {
             return None;
         }
         let value = read(machine.state());
         drop(machine);
-        // The thread may have stood still for any time, so the lease is checked again after the read. The
+        // The thread may have been paused for any length of time, so the lease is checked again after the read. The
         // term is loaded last: if it is still the same, the expiry belongs to it.
         let until = self.lease.until.load(SeqCst);
         let now = clock::now().as_nanos();

@@ -22,7 +22,7 @@ pub(super) struct LockQueues {
     /// The version of the store's semantics, which determines which keys are places.
     pub(super) semantics: u16,
     pub(super) queues: BTreeMap<Bytes, LockQueue>,
-    tickets: u64,
+    ticket_count: u64,
 }
 
 /// The queue of one name.
@@ -51,7 +51,7 @@ pub(super) enum EndedWait {
 
 impl LockQueues {
     pub(super) const fn new(semantics: u16) -> Self {
-        Self { semantics, queues: BTreeMap::new(), tickets: 0 }
+        Self { semantics, queues: BTreeMap::new(), ticket_count: 0 }
     }
 
     /// Returns the places of a name that matter to a place for `purpose`.
@@ -63,7 +63,7 @@ impl LockQueues {
     ) -> Cow<'_, QueuePlaces> {
         match self.queues.get(name) {
             Some(queue) => Cow::Borrowed(&queue.places),
-            // Nobody waits for this name, so its places are read from the keys. A lock without contention so
+            // Nobody waits for this name, so its places are read from the keys. Thus an uncontended lock
             // leaves no state behind.
             None => Cow::Owned(QueuePlaces::of(history, self.semantics, name, purpose.exclusive())),
         }
@@ -90,8 +90,8 @@ impl LockQueues {
         lease: LeaseId,
     ) -> (Bytes, QueuePurpose) {
         let key = |purpose| (key_of(self.semantics, purpose, name, lease), purpose);
-        // The lease may have a place that excludes this one, because a client of version 1 cannot say what it
-        // wants. With a second place it would wait for itself.
+        // A client of version 1 cannot state its purpose, so the lease may already have a place that conflicts
+        // with this one. That place is reused: with a second one, the lease would wait for itself.
         let purposes = QueuePurpose::of(self.semantics).iter().copied().filter(|other| other.covers(purpose));
         purposes.map(key).find(|(key, _)| history.get(key).is_some()).unwrap_or_else(|| key(purpose))
     }
@@ -123,7 +123,7 @@ impl LockQueues {
         waits.lease = lease;
         // The same lease may acquire again while its first command waits. Both are answered together.
         waits.tickets.push(ticket);
-        self.tickets += 1;
+        self.ticket_count += 1;
     }
 
     /// Returns all waiting commands, with the name that they wait for and the key of their place.
@@ -134,7 +134,7 @@ impl LockQueues {
 
     /// Returns the size that all waiting commands count for, in bytes.
     pub(super) const fn bytes(&self) -> u64 {
-        self.tickets * TICKET_WEIGHT
+        self.ticket_count * TICKET_WEIGHT
     }
 
     /// Updates the queues after one revision has changed the keys of these slots. Returns the waits that have
@@ -148,43 +148,42 @@ impl LockQueues {
         if self.queues.is_empty() {
             return Vec::new();
         }
-        let mut turns = Vec::new();
+        let mut ended = Vec::new();
         let mut touched: Vec<Bytes> = Vec::new();
         // Removes all deleted places before it determines the new holders, because one revision may delete
         // several places, and the next in the queue may be among them.
         for slot in slots {
-            for (name, purpose) in self.names(&slot.key) {
+            for (name, purpose) in self.queues_of(&slot.key) {
                 let Some(queue) = self.queues.get_mut(&name) else { continue };
                 touched.push(name);
                 if !slot.latest.is_deletion() {
                     queue.places.insert(purpose, slot);
                     continue;
                 }
-                // Places are sorted by their creation, which only the version before the deletion still
-                // tells.
+                // Places are sorted by their create revision, which a deletion does not record.
                 if let Some(before) = slot.before() {
                     queue.places.remove(purpose, slot, before.origin().create_revision);
                 }
                 if let Some(WaitingCommands { lease, tickets }) = queue.waits.remove(&*slot.key) {
-                    self.tickets -= tickets.len() as u64;
-                    turns.push(EndedWait::Gone { tickets, lease });
+                    self.ticket_count -= tickets.len() as u64;
+                    ended.push(EndedWait::Gone { tickets, lease });
                 }
             }
         }
         for name in touched {
-            self.end_waits_of_holders(&name, unfair, &mut turns);
+            self.end_waits_of_holders(&name, unfair, &mut ended);
         }
-        turns
+        ended
     }
 
     /// Appends the waits that end because their place now holds the name.
-    pub(super) fn end_waits_of_holders(&mut self, name: &Bytes, unfair: bool, turns: &mut Vec<EndedWait>) {
+    pub(super) fn end_waits_of_holders(&mut self, name: &Bytes, unfair: bool, ended: &mut Vec<EndedWait>) {
         let Some(queue) = self.queues.get_mut(name) else { return };
         for (token, key) in queue.places.holders(unfair) {
             // Places that held before have no waiting commands, so only the new holders are answered.
             if let Some((key, WaitingCommands { tickets, .. })) = queue.waits.remove_entry(key) {
-                self.tickets -= tickets.len() as u64;
-                turns.push(EndedWait::Holds { tickets, key, token: *token });
+                self.ticket_count -= tickets.len() as u64;
+                ended.push(EndedWait::Holds { tickets, key, token: *token });
             }
         }
         // The places remain as keys, from which `wait` builds the queue again.
@@ -194,7 +193,7 @@ impl LockQueues {
     }
 
     /// Returns the tracked names in whose queue a key is a place, with its purpose.
-    fn names(&self, key: &[u8]) -> Vec<(Bytes, QueuePurpose)> {
+    fn queues_of(&self, key: &[u8]) -> Vec<(Bytes, QueuePurpose)> {
         if self.semantics > 1 {
             let place = QueuePlace::read(key);
             let known =

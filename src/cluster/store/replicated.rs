@@ -1,4 +1,4 @@
-//! Implements the state machine of a replica for [`Store`].
+//! Implements the state machine of a replica for [`Store`], including the expiry of leases.
 
 use bytes::Bytes;
 

@@ -13,12 +13,12 @@ use crate::base::time::Instant;
 /// expires even if no other request ends.
 #[derive(Clone, Debug, Default)]
 pub(super) struct OpenRequestCounts {
-    open: Vec<Open>,
+    open: Vec<SlotLoad>,
     /// The load of each slot with one more request, divided by its weight. Policies compare these values, so they are
     /// computed in advance.
-    after_next: Vec<f64>,
+    next_load: Vec<f64>,
     /// Slots of the failed requests that still count, in the order of the picks at which they expire.
-    held: VecDeque<(u64, BackendIndex)>,
+    failed: VecDeque<(u64, BackendIndex)>,
     /// The number of picks so far.
     picks: u64,
     /// The number of candidates at the last pick.
@@ -28,7 +28,7 @@ pub(super) struct OpenRequestCounts {
 }
 
 #[derive(Clone, Debug, Default)]
-struct Open {
+struct SlotLoad {
     count: u32,
     inverse_weight: f64,
     /// The backend's next turn among the idle backends, which take requests in the order of their turns. Each request
@@ -37,20 +37,20 @@ struct Open {
 }
 
 /// Number of picks per candidate for which a failed request still counts as open.
-const HOLD: u64 = 8;
+const FAILURE_PICKS: u64 = 8;
 
 impl OpenRequestCounts {
     pub(super) fn weigh(&mut self, slot: BackendIndex, weight: f64) {
         cell(&mut self.open, slot).inverse_weight = 1.0 / weight;
-        cell(&mut self.after_next, slot);
+        cell(&mut self.next_load, slot);
         self.recount(slot);
     }
 
     pub(super) fn forget(&mut self, slot: BackendIndex) {
-        *cell(&mut self.open, slot) = Open::default();
-        *cell(&mut self.after_next, slot) = 0.0;
+        *cell(&mut self.open, slot) = SlotLoad::default();
+        *cell(&mut self.next_load, slot) = 0.0;
         // Otherwise these failures would expire later, and lower the load of the next backend in this slot.
-        self.held.retain(|&(_, held)| held != slot);
+        self.failed.retain(|&(_, other)| other != slot);
     }
 
     /// Starts a pick: removes the failed requests that have expired. Must be called once before each choice.
@@ -58,18 +58,18 @@ impl OpenRequestCounts {
     pub(super) fn begin(&mut self, candidates: usize) {
         self.picks += 1;
         self.candidates = candidates as u64;
-        while let Some(&(until, slot)) = self.held.front()
+        while let Some(&(until, slot)) = self.failed.front()
             && until <= self.picks
         {
-            self.held.pop_front();
+            self.failed.pop_front();
             self.end(slot);
         }
     }
 
     /// Returns the load of `slot` with one more request, divided by its weight.
     #[inline]
-    pub(super) fn after_next(&self, slot: BackendIndex) -> f64 {
-        self.after_next[slot as usize]
+    pub(super) fn next_load(&self, slot: BackendIndex) -> f64 {
+        self.next_load[slot as usize]
     }
 
     /// Returns the next turn of `slot` if it is idle, or `None`.
@@ -86,8 +86,7 @@ impl OpenRequestCounts {
     pub(super) fn take(&mut self, slot: BackendIndex) {
         let open = &mut self.open[slot as usize];
         if open.count == 0 {
-            // The maximum makes sure that a backend that was busy for long does not catch up on the turns
-            // that it missed.
+            // A backend that was busy for long must not catch up on the turns that it missed.
             self.turn = self.turn.max(open.turn);
             open.turn = self.turn + open.inverse_weight;
         }
@@ -98,7 +97,9 @@ impl OpenRequestCounts {
     #[inline]
     pub(super) fn done(&mut self, slot: BackendIndex, outcome: RequestOutcome) {
         match outcome {
-            RequestOutcome::Failed(_) => self.held.push_back((self.picks + HOLD * self.candidates, slot)),
+            RequestOutcome::Failed(_) => {
+                self.failed.push_back((self.picks + FAILURE_PICKS * self.candidates, slot));
+            }
             RequestOutcome::Answered(_) | RequestOutcome::Abandoned(_) => self.end(slot),
         }
     }
@@ -114,7 +115,7 @@ impl OpenRequestCounts {
     #[inline]
     fn recount(&mut self, slot: BackendIndex) {
         let open = &self.open[slot as usize];
-        self.after_next[slot as usize] = f64::from(open.count + 1) * open.inverse_weight;
+        self.next_load[slot as usize] = f64::from(open.count + 1) * open.inverse_weight;
     }
 }
 
@@ -137,15 +138,14 @@ impl Policy for LeastConnections {
 
     fn pick(&mut self, _request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
         self.load.begin(candidates.len());
-        // The search begins after the last choice, and only a lower load replaces a find, so ties are
-        // resolved in turn.
+        // The search begins after the last choice, and only a lower load wins, so ties are resolved in turn.
         let first = if self.turn < candidates.len() { self.turn } else { 0 };
         let (mut least, mut chosen) = (f64::INFINITY, 0);
         // Two plain loops are faster than a modulo operation for each candidate.
         for range in [first..candidates.len(), 0..first] {
             let offset = range.start;
             for (step, &slot) in candidates[range].iter().enumerate() {
-                let load = self.load.after_next(slot);
+                let load = self.load.next_load(slot);
                 if load < least {
                     (least, chosen) = (load, offset + step);
                 }

@@ -52,7 +52,7 @@ impl Policy for TwoChoices {
         let (first, second) = pair(&mut self.random, candidates);
         let is_second = match (self.load.idle_turn(first), self.load.idle_turn(second)) {
             (Some(one), Some(other)) => other < one,
-            _ => self.load.after_next(second) < self.load.after_next(first),
+            _ => self.load.next_load(second) < self.load.next_load(first),
         };
         let chosen = if is_second { second } else { first };
         self.load.take(chosen);

@@ -17,8 +17,8 @@ pub struct ClientWorkload {
     /// waits between a quarter of this time and twice this time; then it asks another member, with the same command
     /// under the same stamp or with a new operation. Default 500 ms.
     pub timeout: Duration,
-    /// The most values that a client sets after a timeout, at the member that did not answer and without waiting. A
-    /// leader without followers then gets a longer log than the members that left it. Default 0.
+    /// The maximum number of extra writes that a client sends, without waiting, to a member that timed out. They
+    /// make the log of an isolated leader longer than those of the other members. Default 0.
     pub insistence: u64,
 }
 

@@ -22,8 +22,8 @@ DRIFT = 0.01
 #: Seconds that releasing a lock may take when the client closes or gives up.
 CLOSE_TIMEOUT = 2.0
 # Many locks are renewed by several threads, so that none expires because a slow network delays each request: one more
-# thread for each so many locks, and how many more at most.
-_RENEWALS_EACH, _HELPERS = 2, 20
+# thread for each `_LOCKS_PER_HELPER` locks, up to `_HELPERS_MAX`.
+_LOCKS_PER_HELPER, _HELPERS_MAX = 2, 20
 # Seconds between two attempts to free what an outage has left behind.
 _RETRY_EVERY = 0.5
 
@@ -110,9 +110,9 @@ class Background:
         """Start the thread if it does not run, and return whether it was started. The caller has the lock."""
         if self._thread is not None:
             return False
-        name, mine = f"coterie-{type(self).__name__.lower()}", weakref.ref(self)
+        name, reference = f"coterie-{type(self).__name__.lower()}", weakref.ref(self)
         self._thread = threading.Thread(
-            target=_work_all, args=(mine, self._news, self._pause), name=name, daemon=True
+            target=_work_all, args=(reference, self._news, self._pause), name=name, daemon=True
         )
         self._thread.start()
         return True
@@ -171,7 +171,7 @@ class Renewals(Background):
         due.sort(key=lambda hold: hold.renew_at, reverse=True)
         helpers = [
             threading.Thread(target=self._renew_all, args=(due, limit), daemon=True)
-            for _ in range(min(len(due) // _RENEWALS_EACH, _HELPERS))
+            for _ in range(min(len(due) // _LOCKS_PER_HELPER, _HELPERS_MAX))
         ]
         for helper in helpers:
             helper.start()
@@ -201,7 +201,7 @@ class Renewals(Background):
                     self._renew(hold, limit)
                 except CoterieError:  # try again until the lock expires
                     hold.renew_at = now() + limit / 4
-            # A lost lock stays lost. The server may still have it, because it was away itself.
+            # A lost lock stays lost. The server may still have it, if the server itself was down.
             if hold.is_lost() and self.discard(hold):
                 hold.free_later()
 
@@ -230,29 +230,29 @@ class Cleanups(Background):
 
     def _begin(self) -> None:
         super()._begin()
-        self._left: list[tuple[Callable[[float], object], float]] = []
+        self._pending: list[tuple[Callable[[float], object], float]] = []
 
-    def add(self, chore: Callable[[float], object], until: float = inf) -> None:
-        """Call `chore(timeout)` until the server answers. After the time `until` that is pointless."""
+    def add(self, cleanup: Callable[[float], object], until: float = inf) -> None:
+        """Call `cleanup(timeout)` until the server answers. After the time `until` that is pointless."""
         self._check_process()
         with self._lock:
-            self._left.append((chore, until))
+            self._pending.append((cleanup, until))
             self._ensure_thread()
 
     def _work(self) -> float | None:
         with self._lock:
-            self._left = [each for each in self._left if now() < each[1]]
-            if not self._left:
+            self._pending = [each for each in self._pending if now() < each[1]]
+            if not self._pending:
                 self._thread = None
                 return None
-            present = self._left[0]
+            first = self._pending[0]
         try:
             # Without the lock, so that `add` does not wait for a server.
-            present[0](CLOSE_TIMEOUT)
+            first[0](CLOSE_TIMEOUT)
         except (UnavailableError, UnknownOutcomeError, OverloadedError):
             return _RETRY_EVERY
         except CoterieError:
             pass  # the client was closed, or the server refuses this for good
         with self._lock:
-            self._left.remove(present)
+            self._pending.remove(first)
         return 0.0

@@ -65,10 +65,10 @@ class Entries(list[Entry]):
     >>> import coterie
     >>> with coterie.connect("memory:") as client:
     ...     client.kv["config/color"] = "red"
-    ...     found = client.kv.range("config/")
-    ...     with client.watch("config/", found.revision + 1) as watch:
+    ...     entries = client.kv.range("config/")
+    ...     with client.watch("config/", entries.revision + 1) as watch:
     ...         client.kv["config/color"] = "blue"
-    ...         print(found[0].value, next(watch).value)
+    ...         print(entries[0].value, next(watch).value)
     b'red' b'blue'
     """
 

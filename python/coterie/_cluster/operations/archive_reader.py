@@ -14,8 +14,8 @@ _log = logging.getLogger("coterie.archive")
 
 # Milliseconds by which the state that `--at TIME` gives may be older than that time.
 _PRECISION = 2000
-# Milliseconds for which an archiver of an earlier release is taken to catch up after an outage, at most.
-_CATCHING_UP = 60_000
+# The longest time that an archiver of an earlier release is assumed to need to catch up after an outage, in milliseconds.
+_CATCH_UP_MAX = 60_000
 
 
 def extract(address: str, at: str | None) -> tuple[int, dict[bytes, Change]]:
@@ -66,17 +66,12 @@ def verify(address: str, *, accepts_gaps: bool = False) -> tuple[list[str], str]
             why = ": they were never archived, which --accept-gaps accepts" if is_known else ""
             problems.append(f"the changes {gap}, are missing{why}")
     # The changes just before the last full copy are written after it, unless the archiver ends first.
-    if (
-        reached := max(
-            archive.identity.revision, copies[0].revision, *(it.revision for it in archive.changes)
-        )
-    ) < archive.end:
+    reached = max(archive.identity.revision, copies[0].revision, *(it.revision for it in archive.changes))
+    if reached < archive.end:
         accepted += f", but not yet between {reached} and {archive.end}"
     first = f"revision {copies[0].revision} ({_date(copies[0].time)})"
-    return (
-        problems,
-        f"{location.address}: {first} to {archive.end} ({_date(archive.identity.time)}){accepted}",
-    )
+    end = f"{archive.end} ({_date(archive.identity.time)})"
+    return problems, f"{location.address}: {first} to {end}{accepted}"
 
 
 class _Archive:
@@ -165,7 +160,7 @@ class _Archive:
                 f"nothing was archived at {_date(moment)}: the archive begins with {next(first, 'no full copy')}"
             )
         readings = self._readings_around(moment)
-        # What a file has happened before the file was written, but maybe long before.
+        # A file's time is only an upper bound for the times of its changes.
         bounds = [(piece.revision, piece.time) for piece in [*self.copies, *self.changes]]
         bounds += [(it.revision, it.answered) for it in readings if it.revision <= self.end]
         revision, since = max(bound for bound in bounds if bound[1] <= moment)
@@ -205,7 +200,7 @@ class _Archive:
     def _end_of_outage(self, moment: int, following: list[Piece]) -> tuple[int, int] | None:
         """Return the revision and the time at which an archiver of an earlier release came back; None if it ran at `moment`.
 
-        It took no readings. But it set `PLACE_KEY` whenever it started, which is in the files with which it then caught up.
+        It took no readings. But it set `LOCATION_KEY` whenever it started, which is in the files with which it then caught up.
         """
         for after, revision in self.identity.gaps:
             copy = next((copy for copy in self.copies if copy.revision == revision), None)
@@ -214,7 +209,7 @@ class _Archive:
                 return revision, copy.time
         is_deleted = False
         for before, piece in itertools.pairwise([*following[:1], *following]):
-            if piece.time - before.time > _PRECISION or piece.time - following[0].time > _CATCHING_UP:
+            if piece.time - before.time > _PRECISION or piece.time - following[0].time > _CATCH_UP_MAX:
                 break
             values = [it.value for it in self.location.read_changes(piece)[0] if it.key == LOCATION_KEY]
             # A running archiver sets the key, too, after it has archived the key's deletion.

@@ -10,13 +10,14 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from types import CodeType
 
-_LOADS = ("LOAD_GLOBAL", "LOAD_DEREF", "LOAD_ATTR", "LOAD_METHOD")
-_CHANGING = {"add", "append", "appendleft", "clear", "discard", "extend", "insert", "move_to_end"}
-_CHANGING |= {"pop", "popitem", "popleft", "remove", "setdefault", "update"}
+_ATTRIBUTE_LOADS = ("LOAD_ATTR", "LOAD_METHOD")
+_LOADS = ("LOAD_GLOBAL", "LOAD_DEREF", *_ATTRIBUTE_LOADS)
+_MUTATING_METHODS = {"add", "append", "appendleft", "clear", "discard", "extend", "insert", "move_to_end"}
+_MUTATING_METHODS |= {"pop", "popitem", "popleft", "remove", "setdefault", "update"}
 
 
 def imports_in(code: CodeType, package: str) -> list[str]:
-    """Return the full names of all that the import statements of some code may load, also of its inner functions."""
+    """Return the full names of everything that `code` and its inner functions may import."""
     names = [
         name for each in code.co_consts if isinstance(each, CodeType) for name in imports_in(each, package)
     ]
@@ -43,7 +44,7 @@ def changes_in(code: CodeType) -> set[str]:
         # `x[key] += 1` begins with copies of the container and the key.
         if step.opname in ("STORE_SUBSCR", "DELETE_SUBSCR") or step.opname == following.opname == "COPY":
             names.update(name for name, depth in loaded if depth == 1)
-        elif step.opname in _LOADS[2:] and step.argval in _CHANGING:
+        elif step.opname in _ATTRIBUTE_LOADS and step.argval in _MUTATING_METHODS:
             names.update(name for name, depth in loaded if depth == 0)
         effect = dis.stack_effect(step.opcode, step.arg, jump=False)
         loaded = [(name, depth + effect) for name, depth in loaded if depth + effect >= 0]

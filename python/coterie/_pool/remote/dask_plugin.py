@@ -19,7 +19,7 @@ class RunsOnce(SchedulerPlugin):  # type: ignore[misc] # Dask has no types here
     name, idempotent = "coterie-runs-once", True
 
     def update_graph(self, scheduler: Scheduler, *, keys: set[Any], **_: Any) -> None:
-        """Treat new tasks as if they had used up their attempts but one."""
+        """Treat new tasks as if they had only one attempt left."""
         for key in keys:
             if str(key).startswith(PREFIX) and (task := scheduler.tasks.get(key)) is not None:
                 task.suspicious = scheduler.allowed_failures

@@ -318,7 +318,7 @@ class ForkedTemplate(_Template):
             return [f"/proc/{self._pid}"]
 
         try:
-            if forks.goes_on(has_report, tasks):
+            if forks.wait_unless_stuck(has_report, tasks):
                 report = os.read(reports, 1)
         finally:
             os.close(reports)

@@ -11,7 +11,7 @@ use crate::cluster::node::{BackupWriter, SavedBackup};
 
 /// Writes all keys, as of one revision, into a file, page by page.
 pub(super) fn save(py: Python<'_>, client: &Client, path: &Path, timeout: f64) -> PyResult<SavedBackup> {
-    let failed = |error: std::io::Error| errors::unwritten(py, path, &error);
+    let failed = |error: std::io::Error| errors::unwritable(py, path, &error);
     let mut writer = BackupWriter::create(path).map_err(failed)?;
     loop {
         // Pages are written on this thread, because the client's callbacks must not block.

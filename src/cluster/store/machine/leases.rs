@@ -1,4 +1,4 @@
-//! The commands and the query of leases.
+//! The commands and the query of leases. An expiry arrives in `store/replicated.rs`, which calls `revoke`.
 
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -52,10 +52,10 @@ impl Store {
     ) -> Result<CommandAnswer, StoreRefusal> {
         // The lease goes first. So the commands that wait under it are told that it has ended, not that they
         // were released.
-        let over = self.leases.all.remove(&lease).ok_or(StoreRefusal::LeaseNotFound)?;
+        let removed = self.leases.all.remove(&lease).ok_or(StoreRefusal::LeaseNotFound)?;
         self.lease_changes.push(LeaseChange { lease, terms: None });
-        let count = over.keys.len() as u64;
-        for key in over.keys {
+        let count = removed.keys.len() as u64;
+        for key in removed.keys {
             self.delete(&KeyRange::One(key), false);
         }
         Ok(CommandAnswer::Revoked { count })

@@ -15,7 +15,7 @@ use crate::verification::check::Violation;
 
 /// The write-ahead log of [`wal`](crate::base::wal) on files in memory.
 ///
-/// The file operations of a sync are done when the sync ends. If a crash comes first, a drawn number of them has been
+/// The file operations of a sync are done when the sync ends. If a crash comes first, a random number of them has been
 /// done. The recovered records are compared with those that were written: all durable records must be there, then
 /// perhaps some of the others in order, and nothing else.
 #[derive(Debug)]
@@ -24,10 +24,10 @@ pub struct ByteJournal<R> {
     settings: WalSettings,
     /// `None` while the process is down.
     wal: Option<Wal>,
-    under_way: Option<SyncPlan>,
+    sync_plan: Option<SyncPlan>,
     /// The digests of the records that were written, with which the recovered ones are compared. `None` if only
-    /// other judges are to notice a difference.
-    witness: Option<ValueJournal<u64>>,
+    /// other checkers are to notice a difference.
+    written: Option<ValueJournal<u64>>,
     /// The files in which a bit flipped.
     rotten: Vec<String>,
     scratch: Vec<u8>,
@@ -35,12 +35,12 @@ pub struct ByteJournal<R> {
 }
 
 /// One in this many crashes kills only the process: what it wrote to its files survives until the power fails.
-const KILLS: u64 = 4;
+const KILL_ONE_IN: u64 = 4;
 /// One in this many recoveries is interrupted by another crash.
-const INTERRUPTIONS: u64 = 8;
+const INTERRUPT_ONE_IN: u64 = 8;
 
 impl<R> ByteJournal<R> {
-    /// Creates an empty write-ahead log, whose segment size follows from `word`.
+    /// Creates an empty write-ahead log, whose segment size is derived from the random `word`.
     pub fn new(word: u64) -> Self {
         // The log must recover from files that grow and from files with preallocated space.
         let files = if word & 1 == 0 { MemoryFiles::new() } else { MemoryFiles::preallocating() };
@@ -50,8 +50,8 @@ impl<R> ByteJournal<R> {
             files,
             settings: WalSettings { segment_bytes, ..WalSettings::default() },
             wal: None,
-            under_way: None,
-            witness: Some(ValueJournal::default()),
+            sync_plan: None,
+            written: Some(ValueJournal::default()),
             rotten: Vec::new(),
             scratch: Vec::new(),
             records: PhantomData,
@@ -63,20 +63,20 @@ impl<R> ByteJournal<R> {
         &mut self.files
     }
 
-    /// Stops comparing recovered records with those that were written. Serves tests of other judges.
+    /// Stops comparing recovered records with those that were written. For tests of other checkers.
     pub fn trust(&mut self) {
-        self.witness = None;
+        self.written = None;
     }
 
     /// Opens the write-ahead log. Sometimes a crash interrupts a first attempt.
     fn open(&mut self, random: &mut Random) -> Result<(Wal, Recovery), WalError> {
-        if random.below(INTERRUPTIONS) == 0 {
+        if random.below(INTERRUPT_ONE_IN) == 0 {
             // Recovery changes files, too, so a crash after any of its first operations must leave a write-ahead log
             // that can be recovered.
             self.files.halt_after(random.below(8));
-            let begun = Wal::open(&mut self.files, self.settings);
+            let attempt = Wal::open(&mut self.files, self.settings);
             self.files.resume();
-            if let Err(WalError::Disk(_)) = begun {
+            if let Err(WalError::Disk(_)) = attempt {
                 self.files.crash(|bound| random.below(bound));
             }
         }
@@ -85,7 +85,7 @@ impl<R> ByteJournal<R> {
 
     /// Classifies the error of an unreadable write-ahead log: noticed damage if a bit flipped in its files, otherwise a bug.
     fn unreadable(&mut self, error: &WalError) -> Damage {
-        // A rotten file that a checkpoint has removed since then is no excuse.
+        // A flipped bit explains the error only if no checkpoint has removed its file since.
         let files = self.files.list().unwrap_or_default();
         if self.rotten.iter().any(|file| files.contains(file)) {
             Damage::Noticed(error.to_string())
@@ -101,15 +101,15 @@ impl<R: Encode> ByteJournal<R> {
     fn write(
         &mut self,
         record: &R,
-        replaces: bool,
+        is_checkpoint: bool,
         write: impl FnOnce(&mut Wal, &[u8]) -> Result<u64, WalError>,
     ) {
         self.scratch.clear();
         record.encode(&mut self.scratch);
         if self.wal.as_mut().is_some_and(|wal| write(wal, &self.scratch).is_ok())
-            && let Some(witness) = &mut self.witness
+            && let Some(written) = &mut self.written
         {
-            witness.queued.push_back((xxh3_64(&self.scratch), replaces));
+            written.queued.push_back((xxh3_64(&self.scratch), is_checkpoint));
         }
     }
 }
@@ -127,26 +127,28 @@ where
     }
 
     fn begin_sync(&mut self) {
-        self.under_way = self.wal.as_mut().and_then(Wal::begin_sync);
+        self.sync_plan = self.wal.as_mut().and_then(Wal::begin_sync);
     }
 
     fn end_sync(&mut self, _count: u64, failing: Option<u64>) -> Result<u64, DiskFailed> {
-        let (Some(wal), Some(sync)) = (&mut self.wal, self.under_way.take()) else { return Err(DiskFailed) };
+        let (Some(wal), Some(sync)) = (&mut self.wal, self.sync_plan.take()) else {
+            return Err(DiskFailed);
+        };
         let outcome = match failing {
             Some(word) => fail(sync, &mut self.files, word),
             None => sync.run(&mut self.files),
         };
         let durable = wal.end_sync(outcome).map_err(|_| DiskFailed)?;
-        if let Some(witness) = &mut self.witness {
-            witness.confirm(durable);
+        if let Some(written) = &mut self.written {
+            written.confirm(durable);
         }
         Ok(durable)
     }
 
     fn crash(&mut self, random: &mut Random) {
-        if let Some(mut sync) = self.under_way.take() {
+        if let Some(mut sync) = self.sync_plan.take() {
             // Anything from none to all of the operations, since a crash may also come between the last one
-            // and the news of it.
+            // and the report of its completion.
             let done = random.below(sync.operations().len() as u64 + 1);
             for _ in 0..done {
                 if sync.step(&mut self.files).is_err() {
@@ -155,7 +157,7 @@ where
             }
         }
         self.wal = None;
-        if random.below(KILLS) > 0 {
+        if random.below(KILL_ONE_IN) > 0 {
             self.files.crash(|bound| random.below(bound));
         }
     }
@@ -171,19 +173,19 @@ where
         // A record that cannot be decoded makes the write-ahead log unreadable, like a wrong checksum.
         let opened = self.open(random).and_then(|(wal, recovery)| Ok((wal, recovery.decode()?, recovery)));
         let (wal, records, recovery) = opened.map_err(|error| self.unreadable(&error))?;
-        if let Some(witness) = &mut self.witness {
+        if let Some(written) = &mut self.written {
             let recovered: Vec<u64> = recovery.records.iter().map(|stored| xxh3_64(&stored.bytes)).collect();
-            check_recovered(witness, &recovered)?;
+            check_recovered(written, &recovered)?;
         }
         self.wal = Some(wal);
         Ok(records)
     }
 }
 
-/// Runs a sync up to a drawn operation, which fails with an error or because the disk is full.
+/// Runs a sync up to a random operation, which fails with an error or because the disk is full.
 fn fail(mut sync: SyncPlan, files: &mut MemoryFiles, word: u64) -> Result<(), FileError> {
-    let sound = scale(word, sync.operations().len() as u64);
-    for _ in 0..sound {
+    let successful = scale(word, sync.operations().len() as u64);
+    for _ in 0..successful {
         sync.step(files)?;
     }
     let Some(next) = sync.operations().next() else { return Ok(()) };
@@ -209,22 +211,22 @@ const fn action(operation: &FileOperation) -> FileAction {
     }
 }
 
-/// Checks that the recovered records are the durable ones, followed by some of the others in order. They are the
-/// durable records of the next life.
-fn check_recovered(witness: &mut ValueJournal<u64>, recovered: &[u64]) -> Result<(), Violation> {
-    let durable = witness.durable.len();
+/// Checks that the recovered records are the durable ones, followed by some of the others in order. After the
+/// restart, all of them count as durable.
+fn check_recovered(written: &mut ValueJournal<u64>, recovered: &[u64]) -> Result<(), Violation> {
+    let durable = written.durable.len();
     // One record at a time, because a checkpoint among them replaces those before it: `recovered` need not begin
     // with the durable records.
-    while witness.durable != recovered {
-        if witness.queued.is_empty() {
+    while written.durable != recovered {
+        if written.queued.is_empty() {
             let detail = format!(
                 "the {} recovered records are not those that were written, of which {durable} were durable",
                 recovered.len()
             );
             return Err(Violation::new("recovery returns what was written", detail));
         }
-        witness.keep(1);
+        written.keep(1);
     }
-    witness.reset();
+    written.reset();
     Ok(())
 }

@@ -46,7 +46,7 @@ class Transaction:
         #: Whether it is part of a request that may have reached a server, and whether nobody waits for it any more.
         self.is_sent = self.is_given_up = False
         #: Whether another client has changed the store before an attempt.
-        self.was_late = False
+        self.conflicted = False
 
     def touched(self) -> Iterator[tuple[bytes, bool]]:
         """Return the keys that it may read or change, each with whether it is a prefix."""

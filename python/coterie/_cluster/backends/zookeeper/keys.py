@@ -65,7 +65,7 @@ class _Notifications:
     """The changes of nodes that the servers report.
 
     Kazoo keeps the function of each watch until the node changes, but the same function only once. So all watches
-    have this one, `tell`. It does not refer to the client, which may be forgotten before the node changes.
+    have this one, `notify`. It does not refer to the client, which may be forgotten before the node changes.
     """
 
     def __init__(self) -> None:
@@ -99,9 +99,9 @@ class ZookeeperKeys(ZookeeperServer, Keys):
             f"{self.root}/{name}" for name in ("keys", "revision", "changes")
         )
         self.notifications = _Notifications()
-        self._commits = Commits(self._commit_some)
+        self._commits = Commits(self._commit_waiting)
         # Until when to wait for a turn before a change, because other clients change the store, too.
-        self._crowded_until = 0.0
+        self._contended_until = 0.0
 
     def is_lock(self, key: bytes) -> bool:
         """Return whether a key is the node of a lock or an election."""
@@ -118,9 +118,9 @@ class ZookeeperKeys(ZookeeperServer, Keys):
         record = self._records([name], timeout)[name]
         return decode_record(name, record) if record else None
 
-    def range(self, *question: Any) -> tuple[list[RawEntry], bool, int, int]:
+    def range(self, *arguments: Any) -> tuple[list[RawEntry], bool, int, int]:
         """Return entries, whether there are more, the number of all entries, and the revision."""
-        start, end, prefix, limit, descending, keys_only, count_only, revision, timeout = question
+        start, end, prefix, limit, descending, keys_only, count_only, revision, timeout = arguments
         self._refuse_history(revision)
         # Each request has the timeout, because many records may come slowly.
         until = now() + timeout
@@ -162,11 +162,11 @@ class ZookeeperKeys(ZookeeperServer, Keys):
         transaction = Transaction(conditions, success, failure, now() + timeout)
         if self._commits.answers(transaction):
             # If conflicts have used up the time, the message below names the cause better.
-            if not (transaction.was_late and isinstance(transaction.answer.exception(), UnavailableError)):
+            if not (transaction.conflicted and isinstance(transaction.answer.exception(), UnavailableError)):
                 return transaction.answer.result()
         elif transaction.is_sent:
             raise UnknownOutcomeError(f"no answer of {self._shown} came in time")
-        if transaction.was_late:
+        if transaction.conflicted:
             why = f"{self._shown}: too many clients change the store at once; let fewer of them write, or raise the time-out"
             if trouble := self.trouble():
                 why += f" (lately, {trouble})"
@@ -181,28 +181,28 @@ class ZookeeperKeys(ZookeeperServer, Keys):
         The turn ends with the context, or earlier with a commit that deletes the key of the returned waiter.
         """
 
-    def _commit_some(self, waiting: Sequence[Transaction]) -> None:
+    def _commit_waiting(self, waiting: Sequence[Transaction]) -> None:
         """Try to commit transactions, and answer those that were committed."""
         until = max(each.until for each in waiting)
         # The client whose turn it is may have died, so leave time for a commit without a turn.
-        is_crowded = now() < self._crowded_until
-        with self._turn((until - now()) * 0.75) if is_crowded else contextlib.nullcontext() as turn:
+        is_contended = now() < self._contended_until
+        with self._turn((until - now()) * 0.75) if is_contended else contextlib.nullcontext() as turn:
             self._commit_batch(waiting, until, turn)
 
     def _commit_batch(self, waiting: Sequence[Transaction], until: float, turn: RenewedHold | None) -> None:
         # Names with a prefix must be read after the revision, too.
         has_prefixes = any(is_prefix for each in waiting for _, is_prefix in each.touched())
         earlier = self._latest(until - now()) if has_prefixes else None
-        names, some = set[bytes](), list[Transaction]()
+        names, accepted = set[bytes](), list[Transaction]()
         for each in waiting:
             try:
                 names.update(self._touched(each, until))
-                some.append(each)
+                accepted.append(each)
             except TooLargeError as error:
                 each.answer.set_exception(error)
-        present, records = self._present_records(list(names), until - now())
+        present, records = self._latest_records(list(names), until - now())
         batch = Batch(present.revision, records, {name for name in records if self.is_lock(name)})
-        for each in some:
+        for each in accepted:
             try:
                 if self._commits.claim(each) and not batch.add(each):
                     # The batch is full. This transaction and the later ones wait for the next.
@@ -210,16 +210,16 @@ class ZookeeperKeys(ZookeeperServer, Keys):
                     break
             except RequestError as error:
                 each.answer.set_exception(error)
-        is_made = earlier in (None, present) and self._is_made(present, batch, until, turn)
+        is_committed = earlier in (None, present) and self._try_commit(present, batch, until, turn)
         for each, answer in batch.answers:
-            if is_made:
+            if is_committed:
                 each.answer.set_result(answer)
             else:
                 # Nothing of the batch took effect, so `Commits` may try it again, on new records.
-                each.is_sent, each.was_late = False, True
-                self._crowded_until = now() + _CONTENTION_TIME
+                each.is_sent, each.conflicted = False, True
+                self._contended_until = now() + _CONTENTION_TIME
 
-    def _is_made(self, present: _Latest, batch: Batch, until: float, turn: RenewedHold | None) -> bool:
+    def _try_commit(self, present: _Latest, batch: Batch, until: float, turn: RenewedHold | None) -> bool:
         """Commit a batch; return False if another client has changed the store first."""
         # Nothing is written, but the results hold only if all records are of one revision.
         if not batch.history:
@@ -229,18 +229,18 @@ class ZookeeperKeys(ZookeeperServer, Keys):
         def commit(limit: float) -> Any:
             nonlocal may_be_done
             try:
-                return self.send(lambda client: self._sent(client, present, id, batch, turn), limit)
+                return self.send(lambda client: self._send(client, present, id, batch, turn), limit)
             except NoAnswer as error:
                 may_be_done = may_be_done or error.sent
                 raise
 
         done = self.ask(commit, max(0.0, until - now()), changes=True, size=batch.size)
         if turn is not None and isinstance(done[1], self.errors.NoNodeError):
-            # Its waiter has ended with its session, during an outage. Nothing else was wrong.
-            return self._is_made(present, batch, until, None)
+            # The turn's node expired with its session during an outage. That is no conflict, so commit without it.
+            return self._try_commit(present, batch, until, None)
         if any(isinstance(result, Exception) for result in done):
             # The conflict may be with this request's own first copy, whose answer was lost.
-            return may_be_done and self._has_made(present.revision + 1, id)
+            return may_be_done and self._has_committed(present.revision + 1, id)
         if turn is not None:
             turn.was_freed()
         for number in range(present.revision + 1, batch.revision + 1):
@@ -249,14 +249,14 @@ class ZookeeperKeys(ZookeeperServer, Keys):
                 self.session().client.delete_async(f"{self._changes}/{number - HISTORY}")
         return True
 
-    def _sent(self, client: Any, present: _Latest, id: bytes, batch: Batch, turn: RenewedHold | None) -> Any:
+    def _send(self, client: Any, present: _Latest, id: bytes, batch: Batch, turn: RenewedHold | None) -> Any:
         """Send the request that makes the next revisions, and ends this client's turn."""
         transaction = client.transaction()
         transaction.set_data(self._revision, b"%d" % batch.revision, present.version)
         if turn is not None:
             transaction.delete(turn.key.decode())
         for number, changes in enumerate(batch.history, present.revision + 1):
-            # The id lets `_has_made` recognize this request.
+            # The id lets `_has_committed` recognize this request.
             transaction.create(f"{self._changes}/{number}", id + changes)
         for lock, is_freed in batch.locks():
             if is_freed:
@@ -273,7 +273,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
                 transaction.create(path, after)
         return transaction.commit_async()
 
-    def _has_made(self, revision: int, id: bytes) -> bool:
+    def _has_committed(self, revision: int, id: bytes) -> bool:
         """Return whether this client's own request, which has this id, has made a revision."""
         try:
             change, _ = self.request(
@@ -305,18 +305,18 @@ class ZookeeperKeys(ZookeeperServer, Keys):
         """Return the present records of keys. The record of a missing key is empty."""
         until, records = now() + timeout, dict[bytes, bytes]()
         for at in range(0, len(names), _READ_BATCH):
-            some = names[at : at + _READ_BATCH]
-            records |= self._decoded(some, self._nodes(map(self._path_of, some), until - now()))
+            chunk = names[at : at + _READ_BATCH]
+            records |= self._decoded(chunk, self._nodes(map(self._path_of, chunk), until - now()))
         return records
 
-    def _present_records(self, names: Sequence[bytes], timeout: float) -> tuple[_Latest, dict[bytes, bytes]]:
+    def _latest_records(self, names: Sequence[bytes], timeout: float) -> tuple[_Latest, dict[bytes, bytes]]:
         """Return the latest revision, and the records of keys, which are at least as new."""
-        until, some = now() + timeout, names[:_READ_BATCH]
+        until, chunk = now() + timeout, names[:_READ_BATCH]
         while True:
             # Servers answer a client's requests in order.
-            revision, *nodes = self._nodes([self._revision, *map(self._path_of, some)], until - now())
+            revision, *nodes = self._nodes([self._revision, *map(self._path_of, chunk)], until - now())
             if revision is not None:
-                records = self._decoded(some, nodes) | self._records(names[_READ_BATCH:], until - now())
+                records = self._decoded(chunk, nodes) | self._records(names[_READ_BATCH:], until - now())
                 return _Latest(int(revision[0]), revision[1].version), records
             self._latest(until - now())  # this creates the node
 
@@ -362,7 +362,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
                 lambda client: client.get_async(self._revision, self.notifications.notify), self.timeout
             )
             last = int(latest)
-            if last < revision:  # or only this server is behind the others
+            if last < revision:  # this server may only lag behind the others
                 last = self._latest(self.timeout).revision
             if last <= revision:
                 self.check_age(last, revision)
@@ -388,15 +388,15 @@ class _ParallelRead:
     """The contents and properties of many nodes, requested in parallel; None for a missing node."""
 
     def __init__(self, keys: ZookeeperKeys, client: Any, paths: list[str]) -> None:
-        self._none, self._asked = keys.errors.NoNodeError, [client.get_async(path) for path in paths]
+        self._errors, self._requests = keys.errors, [client.get_async(path) for path in paths]
 
     def get(self, timeout: float) -> list[_Node | None]:
         """Wait for all answers, and return them."""
         until = now() + timeout
         nodes: list[_Node | None] = []
-        for asked in self._asked:
+        for request in self._requests:
             try:
-                nodes.append(asked.get(timeout=max(0.01, until - now())))
-            except self._none:
+                nodes.append(request.get(timeout=max(0.01, until - now())))
+            except self._errors.NoNodeError:
                 nodes.append(None)
         return nodes

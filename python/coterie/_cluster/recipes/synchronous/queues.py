@@ -1,8 +1,8 @@
 """Queues of work for consumers in several processes.
 
 An item is one key. Its value names the consumer that has taken it, and how often it was taken. A consumer announces
-itself with a key that vanishes with its process. So an item is free if nobody has taken it, or if the key of who has
-taken it is gone; all consumers see both in one watch, in the order of the changes.
+itself with a key that vanishes with its process. So an item is free if nobody has taken it, or if the key of its
+consumer is gone; all consumers see both in one watch, in the order of the changes.
 
 A full store accepts only deletions, so nobody can announce itself or write its name into an item. For that case each
 item has a second key, its ticket: the consumer that deletes the ticket works on the item.
@@ -67,7 +67,7 @@ _PAUSE, _PAUSE_MAX = 0.01, 0.1
 _BATCH_BYTES = 500_000
 # Seconds between two attempts to take an item in an outage.
 _RETRY_INTERVAL = 0.1
-# The longest wait without a look at the clock, which may be set; in seconds.
+# The longest wait before the clock is read again, because it may be adjusted; in seconds.
 _WAIT_MAX = 60.0
 # A request may have 1.5 MiB. The one that takes an item has its value, several keys, and these bytes at most.
 _REQUEST_MAX, _REQUEST_OVERHEAD = 3 << 19, 1024
@@ -145,12 +145,11 @@ class WorkItem(Uncopied):
         try:
             self._queue._finish(self._stored, returned)
         except LockLostError:
-            # The item is another consumer's. After other errors it is still ours, and the call may be
-            # repeated.
+            # The item is another consumer's. After other errors it is still ours, and the call may be repeated.
             self._is_over = True
             raise
         except CoterieError:
-            self._queue._unended[self] = owner(), returned
+            self._queue._unfinished[self] = owner(), returned
             raise
         self._is_over = True
 
@@ -251,9 +250,9 @@ class WorkQueue(Follower):
         # The items that threads work on, and those whose claim was sent but not answered.
         self._taken: set[bytes] = set()
         self._claimed: set[bytes] = set()
-        # Items whose `done` or `give_back` has failed, with the caller and its wish. Its next `get` completes the call.
-        self._unended: weakref.WeakKeyDictionary[WorkItem, tuple[object, StoredItem | None]]
-        self._unended = weakref.WeakKeyDictionary()
+        # Items whose `done` or `give_back` has failed, with the caller and the item to put back. Its next `get` retries.
+        self._unfinished: weakref.WeakKeyDictionary[WorkItem, tuple[object, StoredItem | None]]
+        self._unfinished = weakref.WeakKeyDictionary()
         # The time at which a waiting thread will look for items that have become due.
         self._alarm = inf
         self._shares_until = 0.0
@@ -316,11 +315,10 @@ class WorkQueue(Follower):
         wait = wait_timeout(timeout)
         end = inf if wait is None else time.monotonic() + wait
         self._check_usable()
-        for reference in (
-            self._unended.keyrefs() if self._unended else ()
-        ):  # a copy, as other threads add to it
-            if (item := reference()) is not None and self._unended[item][0] == owner():
-                item._end_beside(self._unended.pop(item)[1])
+        # `keyrefs` makes a copy, because other threads may add items.
+        for reference in self._unfinished.keyrefs() if self._unfinished else ():
+            if (item := reference()) is not None and self._unfinished[item][0] == owner():
+                item._end_beside(self._unfinished.pop(item)[1])
         self._join()
         try:
             while (chosen := self._choose(end)) is not None:
