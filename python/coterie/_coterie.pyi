@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Self, final
 from typing_extensions import Buffer, disjoint_base
 
-__all__ = ["ArrayBlock", "ArrayNode", "Balancer", "Bell", "CheckHistory", "CheckPart", "ClientAcquisition", "ClientCore", "ClientHold", "ClientQueue", "ClientWatch", "Lease", "MemberCore", "PoolCore", "PoolFunction", "PoolJob", "PoolListener", "PoolMap", "PoolWorkerChannel", "Proxy", "RaftNode", "Ring", "SimOutbox", "SimRandom", "SimWorld", "StoppedMember", "TextbookCommit", "TextbookElection", "TextbookGossip", "TextbookLedger", "TextbookLedgerKeys", "TextbookPaxos", "TextbookReplication", "accept_loss", "array_bins", "array_compute", "array_explain", "array_folds", "array_part", "array_replace", "array_steps", "array_wait", "bag_json", "bag_json_sums", "bag_merged_words", "bag_packed", "bag_sums", "bag_unpacked", "bag_words", "compare_backups", "decode_backup", "encode_backup", "make_authority", "make_certificate", "named_secret", "pool_await_end", "pool_follow", "pool_hold", "pool_pin", "pool_resume", "provoke_panic", "raft_begin", "raft_line", "restore", "sim_shrink", "sim_swarm", "textbook_trace", "version"]
+__all__ = ["ArrayBlock", "ArrayNode", "Balancer", "Bell", "CheckHistory", "CheckPart", "ClientAcquisition", "ClientCore", "ClientHold", "ClientQueue", "ClientWatch", "Lease", "MemberCore", "PoolCore", "PoolFunction", "PoolJob", "PoolListener", "PoolMap", "PoolWorkerChannel", "Proxy", "RaftNode", "Ring", "SimOutbox", "SimRandom", "SimWorld", "StoppedMember", "TextbookCommit", "TextbookElection", "TextbookGossip", "TextbookLedger", "TextbookLedgerKeys", "TextbookPaxos", "TextbookReplication", "accept_loss", "array_bins", "array_compute", "array_explain", "array_folds", "array_part", "array_replace", "array_steps", "array_wait", "bag_json", "bag_json_sums", "bag_merged_words", "bag_packed", "bag_sums", "bag_unpacked", "bag_words", "compare_backups", "decode_backup", "encode_backup", "make_authority", "make_certificate", "named_secret", "pool_await_end", "pool_follow", "pool_hold", "pool_pin", "pool_resume", "provoke_panic", "raft_begin", "raft_line", "read_certificates", "restore", "sim_shrink", "sim_swarm", "textbook_trace", "version"]
 
 @final
 class ArrayBlock:
@@ -30,6 +30,7 @@ class ArrayNode:
     @staticmethod
     def drawn(shape: SupportsGetItem[int, int], law: str, bound: int, state: tuple[int, int]) -> ArrayNode: ...
     def fold(self, /, name: str, reduced: SupportsGetItem[int, bool]) -> ArrayNode | None: ...
+    def grid(self, /) -> list[list[int]] | None: ...
     @property
     def is_memory(self, /) -> bool: ...
     def is_same(self, /, other: ArrayNode) -> bool: ...
@@ -419,7 +420,7 @@ class RaftNode:
         seed : int
             The seed for random election timeouts.
         records : sequence of coterie.raft.records.Record, default ()
-            The records that the journal kept of earlier runs; none at the first start.
+            The records that the write-ahead log kept of earlier runs; none at the first start.
 
         Returns
         -------
@@ -595,7 +596,7 @@ class SimOutbox:
     >>> from coterie import sim
     >>> out = sim.Outbox()
     >>> out.persist({"vote": 2})
-    >>> out.promise(2, "you have my vote")
+    >>> out.send_after_sync(2, "you have my vote")
     >>> out.effects
     [Persist(record={'vote': 2}), Promise(to=2, message='you have my vote')]
     """
@@ -649,7 +650,7 @@ class SimOutbox:
         """
     def persist(self, /, record: Any) -> None:
         """
-        Append a record to the journal, without waiting until the record is durable.
+        Append a record to the write-ahead log, without waiting until the record is durable.
 
         Parameters
         ----------
@@ -842,7 +843,7 @@ def accept_loss(data_dir: str | PathLike[str]) -> tuple[Path, int] | None: ...
 
 def array_bins(numbers: Any, edges: Any) -> bytes: ...
 
-def array_compute(nodes: SupportsGetItem[int, ArrayNode], threads: int, limit: int | None = None, progress: Any | None = None, spills_results: bool = False) -> list[ArrayBlock]: ...
+def array_compute(nodes: SupportsGetItem[int, ArrayNode], threads: int, limit: int | None = None, progress: Any | None = None, spills_results: bool = False, remote_threads: int = 0) -> list[ArrayBlock]: ...
 
 def array_explain(nodes: SupportsGetItem[int, ArrayNode], limit: int | None = None) -> str: ...
 
@@ -897,6 +898,8 @@ def provoke_panic() -> None: ...
 def raft_begin(membership: Any, changes: Any) -> Any: ...
 
 def raft_line(kind: str, value: Any) -> str: ...
+
+def read_certificates(pem: bytes) -> list[tuple[bytes, bytes, int]]: ...
 
 def restore(file: str | PathLike[str], data_dir: str | PathLike[str], cluster: str, name: str, peers: dict[str, str], quota: int) -> int: ...
 
