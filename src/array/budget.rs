@@ -28,9 +28,14 @@ impl ComputeBudget {
         self.limit.saturating_sub(self.used.load(Ordering::Relaxed))
     }
 
+    /// Returns the limit, or the machine's memory if that is less.
+    pub(super) fn total(&self) -> usize {
+        self.limit.min(machine_memory())
+    }
+
     /// Returns how much of the limit, or of the machine's memory, is left.
     pub(super) fn left_in_machine(&self) -> usize {
-        self.limit.min(machine_memory()).saturating_sub(self.used.load(Ordering::Relaxed))
+        self.total().saturating_sub(self.used.load(Ordering::Relaxed))
     }
 
     /// Returns the memory in which chunks may wait for later readers.

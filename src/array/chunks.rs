@@ -238,7 +238,7 @@ fn number_of(cuts: &[Vec<usize>], coordinates: impl Iterator<Item = usize>) -> u
 }
 
 /// Returns for each axis the coordinates of the chunks that a box meets.
-fn chunk_numbers(cuts: &[Vec<usize>], region: &[Range<usize>]) -> Region {
+pub(super) fn chunk_numbers(cuts: &[Vec<usize>], region: &[Range<usize>]) -> Region {
     let numbers = |(cuts, range): (&Vec<usize>, &Range<usize>)| {
         let first = cuts.partition_point(|cut| *cut <= range.start).saturating_sub(1);
         first..cuts.partition_point(|cut| *cut < range.end)

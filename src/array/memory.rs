@@ -170,6 +170,13 @@ impl Buffer {
         Ok(Self { start, layout, is_file: true, _spilled: spilled })
     }
 
+    /// Returns the first words of a buffer in a file, whose bytes are all initialized.
+    pub(super) fn words(&mut self, count: usize) -> &mut [u64] {
+        assert!(self.is_file && count * 8 <= self.layout.size());
+        // SAFETY: a mapping is aligned, has these words, and is borrowed exclusively.
+        unsafe { std::slice::from_raw_parts_mut(self.start.as_ptr().cast(), count) }
+    }
+
     /// Returns the address of the first byte.
     pub(super) fn start(&self) -> *mut u8 {
         self.start.as_ptr()

@@ -5,6 +5,7 @@
 //!   part         boxes of expressions, for whoever computes them elsewhere
 //!   loops        functions on blocks that are known as expressions
 //!   plan         which expressions get memory, and in what order
+//!   need         the box of each expression that the results depend on
 //!   split        what is too large for memory, as functions on blocks
 //!   solve        the passes over memory that this takes
 //!   program      one pass as a list of loops; views become the places at which memory is read
@@ -55,6 +56,7 @@ pub mod kernel;
 mod loops;
 mod math;
 mod memory;
+mod need;
 pub mod part;
 mod plan;
 mod program;

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::expression::{Axis, Expression, ExpressionNode, Op};
+use super::need::{Needs, needs};
 use super::part;
 use super::split::in_blocks;
 
@@ -66,8 +67,8 @@ type Reader = (usize, usize);
 pub(super) struct Plan {
     /// The expressions that stand for those which were asked for.
     pub(super) roots: Vec<Expression>,
-    /// Whether any expression calls a function on parts of an array.
-    pub(super) has_calls: bool,
+    /// The needed box of each expression, if any calls a function on parts of an array.
+    pub(super) needs: Option<Needs>,
     /// The expressions that are kept, by the order in which they can be computed.
     pub(super) levels: Vec<Vec<Expression>>,
     /// For each expression the last level that reads it.
@@ -137,7 +138,7 @@ impl Plan {
                 levels[level - 1].push(node.expression);
             }
         }
-        Self { roots: roots.to_vec(), has_calls, levels, last_read }
+        Self { roots: roots.to_vec(), needs: has_calls.then(|| needs(roots)), levels, last_read }
     }
 }
 

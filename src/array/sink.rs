@@ -6,7 +6,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use smallvec::{SmallVec, smallvec};
 
-use super::boxes::{box_count, region};
+use super::boxes::{box_count, count, region};
+use super::budget::Reserved;
 use super::dtype::DType;
 use super::expression::Block;
 use super::fold::{Fold, ReductionLoops};
@@ -44,6 +45,9 @@ pub(super) struct TaskCells {
     ended: usize,
     /// The cells of the whole result, into which those of the first `next` tasks are merged.
     merged: Vec<u64>,
+    /// Stands for `merged` if the cells are in a file; otherwise they may have a reservation.
+    pub(super) in_file: Option<Buffer>,
+    pub(super) reserved: Option<Reserved>,
     next: usize,
 }
 
@@ -247,6 +251,11 @@ impl Folding {
         (0..plane).map(|cell| (self.loops.result)([word(cell, 0), word(cell, 1), word(cell, 2)])).collect()
     }
 
+    /// Whether tasks share cells. A task that has the reduced axes in full has its own part of the result.
+    pub(super) fn merges(&self, cuts: &[Vec<usize>]) -> bool {
+        cuts.iter().zip(&self.reduced).any(|(cuts, reduced)| *reduced && cuts.len() > 2)
+    }
+
     /// Takes the cells of a task that has ended. The last task writes the result.
     pub(super) fn end_task(&self, shape: &[usize], cuts: &[Vec<usize>], task: usize, state: SinkState) {
         let lock = || self.cells.lock().unwrap_or_else(PoisonError::into_inner);
@@ -272,8 +281,7 @@ impl Folding {
             };
             copy_box(part, &block, part, output, &whole);
         };
-        // A task that has the reduced axes in full has its part of the result, and nothing has to be merged.
-        if cuts.iter().zip(&self.reduced).all(|(cuts, reduced)| !reduced || cuts.len() == 2) {
+        if !self.merges(cuts) {
             return write(&state.cells, &kept(region(cuts, task)));
         }
         let mut cells = lock();
@@ -284,7 +292,14 @@ impl Folding {
             self.merge(shape, cuts, &mut cells);
         }
         if is_last {
-            write(&std::mem::take(&mut cells.merged), &whole);
+            let mut cells = std::mem::take(&mut *cells);
+            write(
+                cells
+                    .in_file
+                    .as_mut()
+                    .map_or(&cells.merged[..], |file| file.words(count(&whole) * self.loops.planes)),
+                &whole,
+            );
         }
     }
 
@@ -296,8 +311,12 @@ impl Folding {
         let outer = strides(&lengths, 1);
         let planes = self.loops.planes;
 
-        if all.merged.is_empty() {
-            all.merged = self.empty_cells(size);
+        if all.in_file.is_none() {
+            all.merged.resize(size * planes, 0);
+        }
+        let merged = all.in_file.as_mut().map_or(&mut all.merged[..], |file| file.words(size * planes));
+        if all.next == 0 {
+            merged.chunks_mut(size.max(1)).zip(self.loops.initial).for_each(|(plane, word)| plane.fill(word));
         }
         // Floating-point addition is not associative, so any other order could change the last bits.
         while let Some(cells) = all.of_tasks.get_mut(all.next).and_then(Option::take) {
@@ -325,7 +344,7 @@ impl Folding {
                     let start = cells[at.min(planes - 1) * plane + done..].as_ptr();
                     Operand { start: start.cast(), is_scalar: false }
                 });
-                let start = all.merged.as_mut_ptr();
+                let start = merged.as_mut_ptr();
                 let into =
                     [0, 1, 2].map(|at| start.wrapping_add(at.min(planes - 1) * size + offset).cast::<u8>());
                 // SAFETY: both have a row of `row` cells from here on.

@@ -12,7 +12,7 @@ use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use super::boxes::box_count;
+use super::boxes::{Region, box_count};
 use super::budget::{ComputeBudget, Reserved, machine_memory};
 use super::cache::ChunkCache;
 use super::dtype::DType;
@@ -20,7 +20,8 @@ use super::expression::{Axis, Block, Call, Expression, ExpressionNode, Op};
 use super::fold::Fold;
 use super::grid::Grids;
 use super::loops::with_loops;
-use super::memory::{Buffer, ElementMemory, strides};
+use super::memory::{Buffer, ElementMemory, new_block, strides};
+use super::need::{clipped, read_of_input, whole};
 use super::part::deduplicated;
 use super::plan::Plan;
 use super::program::{
@@ -55,15 +56,15 @@ pub struct SolveSettings<'a> {
 pub fn compute(roots: &[Expression], settings: SolveSettings<'_>) -> Result<Vec<Block>, ComputeError> {
     with_plan(roots, settings, |plan, settings| {
         let mut schedule = Schedule::default();
-        if plan.has_calls {
+        if plan.needs.is_some() {
             let unlimited = ComputeBudget::new(None);
-            let mut rehearsal = Solver::new(settings, &unlimited, schedule, true);
-            rehearsal.solve(plan, true)?;
+            let mut rehearsal = Solver::new(plan, settings, &unlimited, schedule, true);
+            rehearsal.solve(true)?;
             schedule = rehearsal.schedule;
         }
         let budget = ComputeBudget::new(settings.limit);
-        let mut solver = Solver::new(settings, &budget, schedule, false);
-        solver.solve(plan, settings.spills_results)?;
+        let mut solver = Solver::new(plan, settings, &budget, schedule, false);
+        solver.solve(settings.spills_results)?;
         Ok(plan.roots.iter().map(|root| root.block(solver.done[&Arc::as_ptr(root)].clone())).collect())
     })
 }
@@ -74,9 +75,9 @@ pub fn explain(roots: &[Expression], limit: Option<usize>) -> Result<String, Com
         SolveSettings { threads: 1, remote_threads: 0, limit, spills_results: false, watch: &NoObserver };
     with_plan(roots, settings, |plan, settings| {
         let budget = ComputeBudget::new(limit);
-        let mut solver = Solver::new(settings, &budget, Schedule::for_explaining(), true);
+        let mut solver = Solver::new(plan, settings, &budget, Schedule::for_explaining(), true);
         solver.notes = Some(String::new());
-        solver.solve(plan, false)?;
+        solver.solve(false)?;
         let mut text = solver.notes.take().unwrap_or_default();
         solver.schedule.describe(&mut text);
         Ok(format!(
@@ -105,6 +106,7 @@ fn with_plan<T: Send>(
 }
 
 struct Solver<'a> {
+    plan: &'a Plan,
     settings: ComputeSettings<'a>,
     done: FinishedResults,
     reserved: BTreeMap<*const ExpressionNode, Reserved>,
@@ -128,6 +130,7 @@ struct Solver<'a> {
 
 impl<'a> Solver<'a> {
     fn new(
+        plan: &'a Plan,
         settings: SolveSettings<'a>,
         budget: &'a Arc<ComputeBudget>,
         mut schedule: Schedule,
@@ -135,6 +138,7 @@ impl<'a> Solver<'a> {
     ) -> Self {
         let SolveSettings { threads, remote_threads, watch, .. } = settings;
         Self {
+            plan,
             settings: ComputeSettings { threads, remote_threads, budget, watch },
             done: FinishedResults::new(),
             reserved: BTreeMap::new(),
@@ -153,7 +157,8 @@ impl<'a> Solver<'a> {
     }
 
     /// Computes the roots of a plan, whose results are then in `done`.
-    fn solve(&mut self, plan: &Plan, spills_results: bool) -> Result<(), ComputeError> {
+    fn solve(&mut self, spills_results: bool) -> Result<(), ComputeError> {
+        let plan = self.plan;
         if !spills_results {
             let result = |root: &Expression| {
                 // A change of shape takes over the memory of its input.
@@ -166,7 +171,7 @@ impl<'a> Solver<'a> {
             // Passes look themselves only if they take long.
             let share = if self.is_rehearsal { 0.0 } else { level as f64 / plan.levels.len() as f64 };
             self.settings.watch.on_progress(share).map_err(ComputeError::Failed)?;
-            self.level(results, plan.has_calls)?;
+            self.level(results)?;
             // Free the results that no later level reads.
             let is_read = |node: &*const ExpressionNode| plan.last_read.get(node) > Some(&(level + 1));
             self.done.retain(|node, _| is_read(node));
@@ -176,23 +181,25 @@ impl<'a> Solver<'a> {
     }
 
     /// Computes expressions whose inputs are all ready.
-    fn level(&mut self, results: &[Expression], has_calls: bool) -> Result<(), ComputeError> {
+    fn level(&mut self, results: &[Expression]) -> Result<(), ComputeError> {
         // Expressions share a pass if they have one shape and read the same chunks in the same way.
         let mut passes: Vec<Vec<Expression>> = Vec::new();
         let mut numbers = BTreeMap::new();
         for node in results {
-            if !is_pass(&node.op) {
+            if !is_pass(&node.op) || self.is_unneeded(node) {
                 self.one(node)?;
                 continue;
             }
             let input = input_of_pass(node);
+            let region: Vec<_> =
+                self.region_of_pass(node).iter().map(|range| [range.start, range.end]).collect();
             let mut reads: BTreeSet<(*const ExpressionNode, Vec<Axis>)> = BTreeSet::new();
-            if has_calls {
+            if self.plan.needs.is_some() {
                 let sites =
                     self.piece(&[input])?.sites.list.into_iter().filter(|site| site.call().has_chunks());
                 reads.extend(sites.map(|site| (Arc::as_ptr(&site.node), site.axes)));
             }
-            let number = *numbers.entry((&input.shape, reads)).or_insert(passes.len());
+            let number = *numbers.entry((&input.shape, region, reads)).or_insert(passes.len());
             passes.resize_with(passes.len().max(number + 1), Vec::new);
             passes[number].push(Arc::clone(node));
         }
@@ -205,12 +212,38 @@ impl<'a> Solver<'a> {
         self.run_batch()
     }
 
+    fn is_unneeded(&self, node: &Expression) -> bool {
+        // The copies that the solver adds are not in the plan.
+        self.plan.needs.as_ref().is_some_and(|needs| !needs.contains_key(&Arc::as_ptr(node)))
+            && !matches!(node.op, Op::Memory(_))
+    }
+
+    /// Returns the box over which the pass for an expression goes.
+    fn region_of_pass(&self, node: &Expression) -> Region {
+        let input = input_of_pass(node);
+        let needed = self.plan.needs.as_ref().and_then(|needs| needs.get(&Arc::as_ptr(node)));
+        let region = match &node.op {
+            Op::Fold { .. } | Op::Scan { .. } => {
+                needed.and_then(|region| read_of_input(node, region, 0, input))
+            }
+            _ => needed.cloned(),
+        };
+        region.unwrap_or_else(|| whole(&input.shape))
+    }
+
     /// Computes an expression now.
     fn one(&mut self, node: &Expression) -> Result<(), ComputeError> {
         // The batch may have it.
         self.run_batch()?;
         match &node.op {
             _ if self.done.contains_key(&Arc::as_ptr(node)) => Ok(()),
+            _ if self.is_unneeded(node) => {
+                // Programs refer to it, but read none of its elements.
+                let (nothing, _) = new_block(&[], node.dtype)?;
+                let memory = nothing.memory.with(nothing.memory.start, vec![0; node.shape.len()]);
+                self.done.insert(Arc::as_ptr(node), memory);
+                Ok(())
+            }
             Op::Scan { fold, input, axis } => self.scan(node, *fold, input, *axis),
             Op::Call(call) if call.is_whole() => self.whole(node, call),
             Op::Reshape(input) => self.rename(node, input),
@@ -235,7 +268,7 @@ impl<'a> Solver<'a> {
         let piece = Arc::new(self.piece(&inputs)?);
         let is_reduced =
             |dim: usize| jobs.iter().any(|job| matches!(&job.op, Op::Fold { reduced, .. } if reduced[dim]));
-        let cuts = self.cuts(&piece, &inputs, &is_reduced);
+        let cuts = clipped(self.cuts(&piece, &inputs, &is_reduced), &self.region_of_pass(&jobs[0]));
         let mut sinks = Vec::new();
         let mut results = Vec::new();
         for job in jobs {
@@ -243,13 +276,14 @@ impl<'a> Solver<'a> {
             results
                 .push((Arc::as_ptr(job), ElementMemory::dense(Arc::clone(&output), &job.shape, job.dtype)));
             sinks.push(match &job.op {
-                Op::Fold { fold, input, reduced } => Sink::Fold(Folding::new(
-                    *fold,
-                    input.dtype,
-                    reduced.clone(),
-                    box_count(&cuts),
-                    Some(output),
-                )?),
+                Op::Fold { fold, input, reduced } => {
+                    let mut folding =
+                        Folding::new(*fold, input.dtype, reduced.clone(), box_count(&cuts), Some(output))?;
+                    if folding.merges(&cuts) {
+                        self.place_cells(&mut folding, job)?;
+                    }
+                    Sink::Fold(folding)
+                }
                 _ => Sink::Write(output),
             });
         }
@@ -303,15 +337,34 @@ impl<'a> Solver<'a> {
         Ok(())
     }
 
+    /// Whether memory that is no result would take half of what is left, or the last quarter, which tasks need.
+    fn belongs_in_file(&self, bytes: usize) -> bool {
+        let budget = self.settings.budget;
+        let wanted: usize = self.results.values().sum();
+        let left = budget.left_in_machine().saturating_sub(wanted);
+        bytes > left / 2 || bytes >= 1 << 16 && left - bytes < budget.total() / 4
+    }
+
+    /// Counts the cells into which a reduction merges its tasks against the budget, or puts them into a file.
+    fn place_cells(&self, folding: &mut Folding, node: &Expression) -> Result<(), ComputeError> {
+        let bytes = node.size() * folding.loops.planes * 8;
+        let cells = folding.cells.get_mut().unwrap_or_else(PoisonError::into_inner);
+        if !self.belongs_in_file(bytes) {
+            cells.reserved = Some(self.settings.budget.reserve(bytes, "a reduction")?);
+        } else if !self.is_rehearsal && bytes >= 1 << 16 {
+            // Without a file they take memory beyond the limit, rather than fail.
+            cells.in_file = buffer_in_file(bytes).ok();
+        }
+        Ok(())
+    }
+
     /// Allocates the memory of a result, and counts it against the budget. What only later passes need lies in a
     /// file if it would take most of the memory.
     fn output(&mut self, node: &Expression) -> Result<Arc<Buffer>, ComputeError> {
         let bytes = node.size() * node.dtype.size();
         let what = format!("an array of shape {:?}", node.shape);
         let is_result = self.results.remove(&Arc::as_ptr(node)).is_some();
-        // The results that are still to come may not lie in files, so their memory is not available.
-        let wanted: usize = self.results.values().sum();
-        if !is_result && bytes > self.settings.budget.left_in_machine().saturating_sub(wanted) / 2 {
+        if !is_result && self.belongs_in_file(bytes) {
             self.in_files.insert(Arc::as_ptr(node));
             if !self.is_rehearsal {
                 let failed = |error| ComputeError::no_file(&what, ByteCount(bytes), error);
@@ -440,11 +493,12 @@ impl<'a> Solver<'a> {
         axis: usize,
     ) -> Result<(), ComputeError> {
         let output = self.output(node)?;
+        let region = self.region_of_pass(node);
         let mut piece = Arc::new(self.piece(&[input])?);
         if !piece.sites.is_empty() {
             // Functions return their results block by block, but the sums run through all blocks. So the
             // elements are written first, and then replaced by their sums.
-            let cuts = self.cuts(&piece, &[input], &|_| false);
+            let cuts = clipped(self.cuts(&piece, &[input], &|_| false), &region);
             let pass = Pass { piece, cuts, sinks: vec![Sink::Write(Arc::clone(&output))] };
             self.note(&pass, std::slice::from_ref(input));
             self.batch.push(pass);
@@ -457,7 +511,7 @@ impl<'a> Solver<'a> {
         // Many separate sums along the axis keep all threads busy. If there are few, the axis itself is
         // divided: a first pass sums each piece, so that the second knows where each piece has to begin.
         let is_cut = node.size() / node.shape[axis].max(1) < 64;
-        let cuts = cuts(&piece, &|dim| is_cut && dim != axis, (!is_cut).then_some(axis));
+        let cuts = clipped(cuts(&piece, &|dim| is_cut && dim != axis, (!is_cut).then_some(axis)), &region);
         let tasks = box_count(&cuts);
         let reduced = (0..node.shape.len()).map(|dim| dim == axis).collect();
         let folding = Folding::new(fold, input.dtype, reduced, tasks, None)?;

@@ -22,12 +22,12 @@ use super::solve::{SolveSettings, compute};
 /// The number of elements in a block, if the shape allows it.
 const BLOCK: usize = 1 << 19;
 
-/// Replaces the changes of shape and the running sums that have more than `room` bytes, and the large changes of shape and
-/// reductions of arrays that come in chunks. The roots themselves stay, as their results are wanted in memory.
+/// Replaces the changes of shape and the running sums that have more than `room` bytes, and the large changes of shape, running
+/// sums and reductions of arrays that come in chunks. The roots themselves stay, as their results are wanted in memory.
 pub(super) fn split(roots: &[Expression], room: usize) -> Option<Vec<Expression>> {
     let mut grids = Grids::default();
     let mut is_large = |node: &Expression| match &node.op {
-        Op::Reshape(input)
+        Op::Reshape(input) | Op::Scan { input, .. }
             if node.size() > 2 * BLOCK && grids.of([input], &FinishedResults::new()).is_some() =>
         {
             true

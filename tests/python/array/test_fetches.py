@@ -147,6 +147,12 @@ class Images:
         (lambda x: np.concatenate([x[:3], x[20:]])[[4, 0]], [0, 21]),
         (lambda x: (x[1:6] - x[:5]).std(), range(6)),
         (lambda x: (x - x.mean(axis=0))[3], range(40)),
+        (lambda x: x.mean(axis=(1, 2))[8:10], [8, 9]),
+        (lambda x: np.stack([x[:20].max(axis=0), x[20:23].max(axis=0)])[1], [20, 21, 22]),
+        (lambda x: x[:12, :50].cumsum(axis=0)[2], [0, 1, 2]),
+        (lambda x: x[:12, :50].cumsum(axis=2)[5], [5]),
+        (lambda x: x[:12, :50].reshape(12, 5, 3000)[5], [5]),
+        (lambda x: x.reshape(4, 10, 200, 300)[:, 3], [3, 13, 23, 33]),
         (lambda x: np.broadcast_to(x[4], (5, 200, 300)).T, [4]),
     ],
 )
@@ -266,6 +272,7 @@ def test_netcdf_files_are_read_under_the_lock_and_unpacked_outside_of_it(weather
         "x[np.arange(0, 1920, 2)[::-1]].std(axis=0)",
         "x.reshape(1920, 50, 4, 250).mean(axis=(2, 3))",
         "x.reshape(1920, 100, 2, 250).sum(axis=2).max()",
+        "x[:, :100].cumsum(axis=2).max()",
         "(y := da.ones((2_400_000, 40))).T @ y",
     ],
 )

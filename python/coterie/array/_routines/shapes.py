@@ -167,7 +167,28 @@ def reshape(
         raise ValueError(f"cannot reshape array of size {size} into shape {tuple(lengths)}")
     if tuple(lengths) == x.shape:
         return x.copy()
-    return from_node(node(x).reshape(lengths), chunking.reshaped(x.chunks, lengths, merge_chunks), x.dtype)
+    expression = _unstacked(x, lengths) or node(x).reshape(lengths)
+    return from_node(expression, chunking.reshaped(x.chunks, lengths, merge_chunks), x.dtype)
+
+
+def _unstacked(x: Array, lengths: list[int]) -> ArrayNode | None:
+    """Divide the first axis of a stack of images into several by views, so that a selection reads only its own images."""
+    count = len(lengths) - x.ndim + 1
+    inner = lengths[1:count]
+    if count < 2 or tuple(lengths[count:]) != x.shape[1:] or not 1 < math.prod(inner) <= 1024 or not x.ndim:
+        return None
+    grid = node(x).grid()
+    if grid is None or len(grid[0]) <= x.shape[0] or x.size < x.shape[0] << 10:
+        return None
+    shape, others = (
+        [lengths[0], *(1 for _ in inner), *x.shape[1:]],
+        [(axis, 0, 1) for axis in range(count, len(lengths))],
+    )
+    parts = [
+        ([0, *index, *(0 for _ in others)], node(x).view(shape, [(0, first, math.prod(inner)), *others]))
+        for first, index in enumerate(np.ndindex(*inner))
+    ]
+    return ArrayNode.assemble(parts, lengths)
 
 
 def reshape_blockwise(x: Any, shape: Any, chunks: Any = None) -> Array:
