@@ -121,7 +121,10 @@ pub fn strides(shape: &[usize], size: usize) -> Vec<isize> {
 
 /// Memory that the engine has allocated; at first it is uninitialized.
 pub(super) struct Buffer {
-    start: NonNull<u8>,
+    start: *mut u8,
+    bytes: usize,
+    /// The allocation or mapping in which the buffer lies.
+    base: *mut u8,
     layout: Layout,
     is_file: bool,
     /// Keeps a mapped part of the spill file from being freed.
@@ -142,17 +145,18 @@ impl Buffer {
     pub(super) fn new(bytes: usize) -> Option<Self> {
         // A huge page has to begin at a multiple of its size. Other buffers begin at a cache line.
         let align = if bytes >= 2 * HUGE { HUGE } else { 64 };
-        // An allocator must not be asked for zero bytes.
-        let layout = Layout::from_size_align(bytes.max(64), align).ok()?;
+        // The buffer is aligned here. glibc's aligned allocation leaves slivers that keep freed blocks from being used
+        // again, so that memory would grow with the number of blocks.
+        let layout = Layout::from_size_align(bytes.checked_add(align)?, 8).ok()?;
         // SAFETY: the size is not zero.
-        let start = NonNull::new(unsafe { alloc::alloc(layout) })?;
+        let base = NonNull::new(unsafe { alloc::alloc(layout) })?.as_ptr();
+        let start = base.wrapping_add(base.addr().wrapping_neg() % align);
         #[cfg(target_os = "linux")]
         if align == HUGE {
             // SAFETY: the range was just allocated. It is advice: an error changes nothing.
-            let _ =
-                unsafe { mm::madvise(start.as_ptr().cast(), bytes / HUGE * HUGE, mm::Advice::LinuxHugepage) };
+            let _ = unsafe { mm::madvise(start.cast(), bytes / HUGE * HUGE, mm::Advice::LinuxHugepage) };
         }
-        Some(Self { start, layout, is_file: false, _spilled: None })
+        Some(Self { start, bytes, base, layout, is_file: false, _spilled: None })
     }
 
     /// Maps a part of a temporary file, whose space is reserved or written. `spilled` is the block there, if the file has several.
@@ -166,20 +170,19 @@ impl Buffer {
         let access = ProtFlags::READ | ProtFlags::WRITE;
         // SAFETY: a new mapping, at an address that the system chooses. Nobody else can open the file.
         let start = unsafe { mm::mmap(ptr::null_mut(), bytes, access, MapFlags::SHARED, file, offset) }?;
-        let start = NonNull::new(start.cast()).ok_or(io::ErrorKind::OutOfMemory)?;
-        Ok(Self { start, layout, is_file: true, _spilled: spilled })
+        Ok(Self { start: start.cast(), bytes, base: start.cast(), layout, is_file: true, _spilled: spilled })
     }
 
     /// Returns the first words of a buffer in a file, whose bytes are all initialized.
     pub(super) fn words(&mut self, count: usize) -> &mut [u64] {
-        assert!(self.is_file && count * 8 <= self.layout.size());
+        assert!(self.is_file && count * 8 <= self.bytes);
         // SAFETY: a mapping is aligned, has these words, and is borrowed exclusively.
-        unsafe { std::slice::from_raw_parts_mut(self.start.as_ptr().cast(), count) }
+        unsafe { std::slice::from_raw_parts_mut(self.start.cast(), count) }
     }
 
     /// Returns the address of the first byte.
     pub(super) fn start(&self) -> *mut u8 {
-        self.start.as_ptr()
+        self.start
     }
 }
 
@@ -188,9 +191,9 @@ impl Drop for Buffer {
         // SAFETY: allocated in `new` or mapped in `map`, with this layout.
         unsafe {
             if self.is_file {
-                let _ = mm::munmap(self.start.as_ptr().cast(), self.layout.size());
+                let _ = mm::munmap(self.base.cast(), self.layout.size());
             } else {
-                alloc::dealloc(self.start.as_ptr(), self.layout);
+                alloc::dealloc(self.base, self.layout);
             }
         }
     }
@@ -218,7 +221,7 @@ pub(super) fn copy_box(
     let lengths = |region: &[Range<usize>]| region.iter().map(Range::len).collect::<Vec<_>>();
     let size = block.dtype.size();
     let is_inside = common(part, from) == part && common(part, to) == part;
-    assert!(is_inside && lengths(from) == block.shape && count(to) * size <= buffer.layout.size());
+    assert!(is_inside && lengths(from) == block.shape && count(to) * size <= buffer.bytes);
     let offset = |origin: &[Range<usize>], strides: &[isize]| -> isize {
         let axes = part.iter().zip(origin).zip(strides);
         axes.map(|((part, origin), stride)| (part.start - origin.start) as isize * stride).sum()

@@ -40,9 +40,6 @@ pub(super) struct Folding {
 pub(super) struct TaskCells {
     /// For each task its cells, from its end until they are merged.
     pub(super) of_tasks: Vec<Option<Vec<u64>>>,
-    /// The number of cells that are not merged, and of the tasks that have ended.
-    waiting: usize,
-    ended: usize,
     /// The cells of the whole result, into which those of the first `next` tasks are merged.
     merged: Vec<u64>,
     /// Stands for `merged` if the cells are in a file; otherwise they may have a reservation.
@@ -50,9 +47,6 @@ pub(super) struct TaskCells {
     pub(super) reserved: Option<Reserved>,
     next: usize,
 }
-
-/// With more cells than this, those of finished tasks are merged before the pass has ended.
-const CELLS: usize = 1 << 16;
 
 /// Returns the address of a tile in the output if the tile is contiguous there.
 pub(super) fn dense_address(output: &Buffer, tile: &Tile, shape: &[usize], size: usize) -> Option<*mut u8> {
@@ -285,13 +279,9 @@ impl Folding {
             return write(&state.cells, &kept(region(cuts, task)));
         }
         let mut cells = lock();
-        (cells.waiting, cells.ended) = (cells.waiting + state.cells.len(), cells.ended + 1);
         cells.of_tasks[task] = Some(state.cells);
-        let is_last = cells.ended == box_count(cuts);
-        if is_last || cells.waiting > CELLS {
-            self.merge(shape, cuts, &mut cells);
-        }
-        if is_last {
+        self.merge(shape, cuts, &mut cells);
+        if cells.next == box_count(cuts) {
             let mut cells = std::mem::take(&mut *cells);
             write(
                 cells
@@ -322,7 +312,6 @@ impl Folding {
         while let Some(cells) = all.of_tasks.get_mut(all.next).and_then(Option::take) {
             let region = region(cuts, all.next);
             all.next += 1;
-            all.waiting -= cells.len();
             let plane = cells.len() / planes;
             let inner: Vec<usize> =
                 region.iter().enumerate().map(|(dim, range)| length(dim, range.len())).collect();

@@ -486,7 +486,7 @@ impl SimulatedHost<WorldMember> for NativeKeys {
 /// >>> from coterie import sim
 /// >>> out = sim.Outbox()
 /// >>> out.persist({"vote": 2})
-/// >>> out.send_after_sync(2, "you have my vote")
+/// >>> out.promise(2, "you have my vote")
 /// >>> out.effects
 /// [Persist(record={'vote': 2}), Promise(to=2, message='you have my vote')]
 #[pyclass(frozen, name = "SimOutbox", module = "coterie._coterie")]
