@@ -15,9 +15,9 @@ from coterie.array import standard
 from coterie.array._core import base, chunking, earlier, running
 from coterie.array._core.earlier import also_accepts
 from coterie.array._core.masks import has_mask, is_masked
-from coterie.array._interop import dask, picture, protocols, xarray_callers
+from coterie.array._interop import dask, picture, protocols, xarray_callers, xarray_writers
 from coterie.array._interop.dask import from_graph as _from_graph
-from coterie.array._io import files, locations, storing
+from coterie.array._io import files, storing
 from coterie.array._routines import (
     blocks,
     creation,
@@ -117,10 +117,9 @@ class Array(base.BaseArray):
     @property
     def shape(self) -> tuple[Any, ...]:
         """The length along each axis; nan where it is not known yet."""
-        if "xarray" in sys.modules and (call := xarray_callers.zarr_about_to_be_replaced()):
-            locations.refuse_to_replace(
-                self.copy(), call["store"], call.get("group"), call.get("storage_options")
-            )
+        # xarray asks for the shape of each array that it takes, so this comes before any write.
+        if hasattr(sys.modules.get("xarray"), "Dataset"):
+            xarray_writers.guard()
         return tuple(map(sum, self.chunks))
 
     @property

@@ -9,8 +9,9 @@ import numpy as np
 from sklearn import decomposition  # type: ignore[import-untyped]
 
 from coterie.array import Array
+from coterie.array._core.calls import PIECE
 from coterie.ml._estimator import OnChunks
-from coterie.ml._moments import triangle
+from coterie.ml._moments import joined_factors, triangle
 
 __all__ = ["PCA"]
 
@@ -57,37 +58,58 @@ class PCA(
         ):
             return super().fit(X, y)  # type: ignore[no-any-return]
         X, _, _ = self._checked(X)
-        with self._rows(X, None, None, keeps=True) as rows:
-            total, mean, factor = triangle(rows, X.shape[1])
-            if not np.all(np.isfinite(factor)):
-                self._check_finite(rows, "X")
-        count, width = int(total), X.shape[1]
+        count, width = X.shape
         most = min(count, width)
         if wanted is not None and not 0 <= wanted <= most:
             raise ValueError(f"n_components={wanted} must be between 0 and min(n_samples, n_features)={most}")
-        # The triangular factor has the singular values and right vectors of the centred rows, but only as
-        # many rows as there are columns.
-        _, values, components = np.linalg.svd(factor)
-        values, components = values[:most], components[:most]
+        mean, values, components = self._of_wide(X) if count < width else self._of_tall(X)
         # The greatest number of each component is positive, as in scikit-learn.
         greatest = np.take_along_axis(components, np.abs(components).argmax(axis=1)[:, None], axis=1)
         components = components * np.sign(greatest)
         variance = values**2 / (count - 1)
         ratio = variance / variance.sum()
-        if wanted is None:
-            kept = most
-        elif 0 < wanted < 1:
-            # As in scikit-learn, the components have to explain strictly more than the wanted share.
-            kept = int(np.searchsorted(ratio.cumsum(), wanted, side="right")) + 1
-        else:
-            kept = int(wanted)
+        kept = len(components)
         self.n_samples_, self.n_components_, self.mean_ = count, kept, mean.astype(X.dtype)
         self.noise_variance_ = float(variance[kept:].mean()) if kept < most else 0.0
-        self.components_ = components[:kept].astype(X.dtype)
+        self.components_ = components.astype(X.dtype)
         self.explained_variance_ = variance[:kept].astype(X.dtype)
         self.explained_variance_ratio_ = ratio[:kept].astype(X.dtype)
         self.singular_values_ = values[:kept].astype(X.dtype)
         return self
+
+    def _of_tall(self, X: Any) -> tuple[Any, Any, Any]:
+        """Return the means of the columns, all singular values, and the wanted components."""
+        with self._rows(X, None, None, keeps=True) as rows:
+            _, mean, factor = triangle(rows, X.shape[1])
+            if not np.all(np.isfinite(factor)):
+                self._check_finite(rows, "X")
+        # The triangular factor has the singular values and right vectors of the centred rows, but only as
+        # many rows as there are columns.
+        _, values, components = np.linalg.svd(factor)
+        return mean, values, components[: self._kept(values)]
+
+    def _of_wide(self, X: Any) -> tuple[Any, Any, Any]:
+        """As `_of_tall`, from two passes over the columns: no matrix has a row and a column for each of them."""
+        # A chunk of a file often has all columns, so its length says nothing about a good block.
+        columns = X.T.rechunk({0: max(PIECE // len(X), 1)}) if isinstance(X, Array) else X.T
+        with self._rows(columns, keeps=True) as rows:
+            factor = rows.total(_centred_factor, merge=joined_factors, least=4 * len(X))
+            if not np.all(np.isfinite(factor)):
+                self._check_finite(rows, "X")
+            _, values, left = np.linalg.svd(factor)
+            projected = np.concatenate(rows.total(_projected, left[: self._kept(values)].T))
+        if rows.order is not None:
+            projected = projected[np.argsort(rows.order)]
+        # Unlike a division by the singular values, this also gives unit vectors where these are 0.
+        return projected[:, 0], values, np.linalg.qr(projected[:, 1:])[0].T
+
+    def _kept(self, values: Any) -> int:
+        """Return the number of components that are wanted."""
+        wanted = self.n_components
+        if wanted is None or not 0 < wanted < 1:
+            return len(values) if wanted is None else int(wanted)
+        # As in scikit-learn, the components have to explain strictly more than the wanted share.
+        return int(np.searchsorted((values**2 / np.sum(values**2)).cumsum(), wanted, side="right")) + 1
 
     def fit_transform(self, X: Any, y: Any = None) -> Any:
         """Fit the model, and return the components of each row."""
@@ -100,6 +122,16 @@ class PCA(
         X, _, _ = self._checked(X, reset=False)
         with self._rows(X) as rows:
             return float(rows.total(_likelihood, self._frozen()) / len(X))
+
+
+def _centred_factor(columns: Any) -> Any:
+    return np.linalg.qr(columns - columns.mean(axis=1, keepdims=True, dtype=float), mode="r")
+
+
+def _projected(columns: Any, vectors: Any) -> list[Any]:
+    """Return the mean of each column beside its products with vectors; in a list, so that adding joins blocks."""
+    mean = columns.mean(axis=1, keepdims=True, dtype=float)
+    return [np.hstack([mean, (columns - mean) @ vectors])]
 
 
 def _likelihood(x: Any, model: Any) -> float:

@@ -17,7 +17,7 @@ from sklearn.utils import assert_all_finite  # type: ignore[import-untyped]
 from sklearn.utils.validation import _check_sample_weight, check_is_fitted, validate_data  # type: ignore[import-untyped]
 
 from coterie.array import Array, asarray, broadcast_to
-from coterie.ml._rows import Rows, known, stored_order
+from coterie.ml._rows import Rows, known, stored_order, unlabelled
 
 if TYPE_CHECKING:
     from coterie._pool.pool import Pool
@@ -50,6 +50,8 @@ class OnChunks:
             cls.__init__ = _constructor(super().__init__, removed)  # type: ignore[method-assign]
             for name in blockwise:
                 setattr(cls, name, _blockwise(getattr(super(), name)))
+            for name in {"fit", "partial_fit", "score"} & vars(cls).keys():
+                setattr(cls, name, _without_labels(vars(cls)[name]))
         super().__init_subclass__(**settings)
 
     def __getstate__(self) -> dict[str, Any]:
@@ -117,13 +119,13 @@ class OnChunks:
             X, y = validated if isinstance(validated, tuple) else (validated, None)
             weight = None if sample_weight is None else _check_sample_weight(sample_weight, X, dtype=X.dtype)
             return X, y, weight
-        X, y, sample_weight = (known(one if one is None else asarray(one)) for one in (X, y, sample_weight))
+        X, y, sample_weight = known(*(one if one is None else asarray(one) for one in (X, y, sample_weight)))
         X = self._floats(X, reset, None if y is None else np.zeros(1))
         if sample_weight is not None and sample_weight.ndim == 0:
             sample_weight = broadcast_to(sample_weight, (len(X),))
         if y is not None and y.ndim == 2 and y.shape[1] == 1 and not settings.get("multi_output"):
             message = "A column-vector y was passed when a 1d array was expected; use y.ravel()"
-            warnings.warn(message, DataConversionWarning, stacklevel=3)
+            warnings.warn(message, DataConversionWarning, stacklevel=4)
             y = y[:, 0]
         for name, array, most in (
             ("y", y, 1 + settings.get("multi_output", False)),
@@ -201,6 +203,18 @@ def _constructor(parent: Callable[..., None], removed: list[inspect.Parameter]) 
     signature = inspect.Signature(sorted(parameters, key=lambda parameter: parameter.kind))
     __init__.__signature__ = signature  # type: ignore[attr-defined]
     return __init__
+
+
+def _without_labels(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a method that takes the chunked arrays out of xarray's objects, which scikit-learn would load."""
+
+    @functools.wraps(method)
+    def call(self: Any, *args: Any, **settings: Any) -> Any:
+        return method(
+            self, *map(unlabelled, args), **{name: unlabelled(one) for name, one in settings.items()}
+        )
+
+    return call
 
 
 def _blockwise(method: Callable[..., Any]) -> Callable[..., Any]:

@@ -9,7 +9,7 @@ from scipy import linalg  # type: ignore[import-untyped]
 
 from coterie.ml._rows import Rows
 
-__all__ = ["joined", "spread", "triangle"]
+__all__ = ["joined", "joined_factors", "spread", "triangle"]
 
 _Matrix = np.ndarray[Any, Any]
 # Below this reciprocal condition number, products of columns have lost half of the digits.
@@ -76,8 +76,8 @@ def _factor(x: Any, y: Any, weight: Any, mean: Any) -> Any:
     return np.linalg.qr(np.hstack(held) - np.outer(root, mean), mode="r")
 
 
-def _joined_factors(one: Any, other: Any) -> Any:
-    # The factor of two stacked factors is that of all their rows, as in TSQR.
+def joined_factors(one: Any, other: Any) -> Any:
+    """Join the triangular factors of two blocks: that of both, stacked, is that of all their rows, as in TSQR."""
     return np.linalg.qr(np.concatenate([one, other]), mode="r")
 
 
@@ -107,4 +107,4 @@ def triangle(rows: Rows, width: int, is_centred: bool = True) -> tuple[float, _M
         if kept.min() * np.linalg.eigvalsh(inner / np.outer(scale, scale))[0] > _LEAST_CONDITION:
             root = linalg.cholesky(inner)
             return total, mean, np.hstack([root, linalg.solve_triangular(root, cross, trans=1)])
-    return total, mean, rows.total(_factor, mean, merge=_joined_factors, least=4 * width)
+    return total, mean, rows.total(_factor, mean, merge=joined_factors, least=4 * width)

@@ -18,7 +18,7 @@ from coterie._base.sizes import parse_bytes
 from coterie._coterie import array_part, array_steps
 from coterie.array import Array, compute, from_array, persist
 from coterie.array._core import calls, chunking, running
-from coterie.array._core.base import is_unresolved
+from coterie.array._core.base import is_same, is_unresolved
 from coterie.array._core.calls import node
 from coterie.array._core.remote import _task, _work
 from coterie.array._core.selection import selection_of
@@ -28,7 +28,7 @@ from coterie.exceptions import ConfigError
 if TYPE_CHECKING:
     from coterie._pool.pool import Pool
 
-__all__ = ["Rows", "add", "known", "stored_order"]
+__all__ = ["Rows", "add", "known", "stored_order", "unlabelled"]
 
 _Merge = Callable[[Any, Any], Any]
 # Bytes of rows that a function gets at a time: they stay in the cache while it goes through them several times.
@@ -37,19 +37,34 @@ _IN_CACHE = 1 << 21
 _BLOCK = 1 << 23
 
 
-def known(array: Any) -> Any:
-    """Return an array with a known number of rows. Objects become a NumPy array: no other code computes with them."""
-    if not isinstance(array, Array):
-        return array
-    if array.dtype.hasobject:
-        return np.asarray(array)
-    selection = selection_of(array)  # so that the rows that a mask selects need not be in memory
-    if selection is not None and not is_unresolved([selection.values, selection.mask]):
-        indices = np.flatnonzero(selection.mask.compute())
+def known(*arrays: Any) -> list[Any]:
+    """Return arrays with a known number of rows. Objects become a NumPy array: no other code computes with them."""
+    masks: list[tuple[Array, np.ndarray[Any, Any]]] = []  # samples and targets mostly have the same
+
+    def one(array: Any) -> Any:
+        if not isinstance(array, Array):
+            return array
+        if array.dtype.hasobject:
+            return np.asarray(array)
+        selection = selection_of(array)  # so that the rows that a mask selects need not be in memory
+        if selection is None or is_unresolved([selection.values, selection.mask]):
+            return array.copy().compute_chunk_sizes() if math.isnan(array.size) else array
+        indices = next((rows for mask, rows in masks if is_same(mask, selection.mask)), None)
+        if indices is None:
+            indices = np.flatnonzero(selection.mask.compute())
+            masks.append((selection.mask, indices))
         counts = np.diff(np.searchsorted(indices, chunking.cuts(selection.mask.chunks[0])))
         # The rows keep the chunks that they come from, without the empty ones.
         return selection.values[indices].rechunk({0: tuple(counts[counts > 0].tolist()) or (0,)})
-    return array.copy().compute_chunk_sizes() if math.isnan(array.size) else array
+
+    return [one(array) for array in arrays]
+
+
+def unlabelled(data: Any) -> Any:
+    """Return the chunked array that an object of xarray holds, and anything else as it is."""
+    # Unlike `data`, `_data` does not load a variable that has no chunks.
+    inner = getattr(getattr(data, "variable", data), "_data", None) if hasattr(type(data), "dims") else None
+    return inner if isinstance(inner, Array) else data
 
 
 def stored_order(array: Any) -> np.ndarray[Any, Any] | None:
@@ -111,7 +126,7 @@ class Rows:
             raise ConfigError("memory_limit applies only to this machine; it cannot be combined with engine=")
         self._engine, self._limit = engine, memory_limit
         self._is_given = [array is not None for array in arrays]
-        self._arrays = [_chunked(known(array)) for array in arrays if array is not None]
+        self._arrays = [_chunked(array) for array in known(*arrays) if array is not None]
         lengths = [len(array) for array in self._arrays]
         if len(set(lengths)) > 1:
             raise ValueError(f"Found input variables with inconsistent numbers of samples: {lengths}")

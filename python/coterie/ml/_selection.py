@@ -50,7 +50,7 @@ def train_test_split(
     settings |= {"shuffle": shuffle, "stratify": stratify}
     if isinstance(stratify, Array):
         settings["stratify"] = np.asarray(stratify)
-    held = [known(array) for array in arrays]
+    held = known(*arrays)
     if not any(isinstance(array, Array) for array in held):
         return list(model_selection.train_test_split(*held, **settings))
     lengths = {array.shape[0] if hasattr(array, "shape") else len(array) for array in held}
@@ -90,13 +90,12 @@ def accuracy_score(y_true: Any, y_pred: Any, *, normalize: bool = True, sample_w
     if not isinstance(y_true, Array) and not isinstance(y_pred, Array):
         return float(metrics.accuracy_score(y_true, y_pred, normalize=normalize, sample_weight=sample_weight))
     # A column of labels counts as a vector, as in scikit-learn.
-    held = [known(asarray(one)) for one in (y_true, y_pred)]
+    *held, sample_weight = known(asarray(y_true), asarray(y_pred), sample_weight)
     held = [one[:, 0] if one.shape[1:] == (1,) else one for one in held]
     if held[0].shape != held[1].shape:
         raise ValueError(
             f"y_true and y_pred must have the same shape, not {held[0].shape} and {held[1].shape}"
         )
-    sample_weight = known(sample_weight)
     if (order := stored_order(held[1])) is not None:
         held = [one[order] for one in held]
         sample_weight = None if sample_weight is None else asarray(sample_weight)[order]

@@ -26,6 +26,7 @@ SPELLINGS = {
     "detour": lambda: "./a.zarr/../a.zarr/",
     "link": lambda: "link",
     "URL": lambda: Path("a.zarr").absolute().as_uri(),
+    "cache": lambda: "simplecache::" + Path("a.zarr").absolute().as_uri(),
     "store": lambda: zarr.storage.LocalStore("link"),
     "wrapper": lambda: zarr.storage.WrapperStore(zarr.storage.LocalStore("a.zarr")),
 }
@@ -51,6 +52,7 @@ def test_a_zarr_array_is_recognized_by_each_name(spelling: str) -> None:
             with pytest.raises(ValueError, match="nothing was changed"):
                 (x + 1).to_zarr(written, **settings)
     np.testing.assert_array_equal(zarr.open_array("a.zarr/x"), DATA)
+    name = "a.zarr" if spelling == "cache" else name  # zarr cannot write through one
     da.store(x, zarr.open_array(name, path="x", mode="r+"))
     np.testing.assert_array_equal(zarr.open_array("a.zarr/x"), DATA[::-1])
 
@@ -101,20 +103,29 @@ def test_xarray_changes_a_variable_in_place() -> None:
 
 
 @pytest.mark.parametrize("engine", ["netcdf4", "scipy"])
-def test_a_netcdf_file_that_xarray_has_emptied_is_not_silently_filled_with_nothing(engine: Any) -> None:
+def test_xarray_does_not_empty_the_netcdf_file_that_it_reads(engine: Any) -> None:
     weather().to_netcdf("w.nc", engine=engine)
+    before = Path("w.nc").read_bytes()
     with xr.open_dataset("w.nc", engine=engine, chunks={}, chunked_array_type="coterie") as ds:
         doubled = ds * 2
-    with pytest.raises(ValueError, match="has emptied"):
-        doubled.to_netcdf("w.nc", engine=engine)
+    for changed in (doubled, doubled.warm, doubled.map_blocks(abs), xr.DataTree(doubled)):
+        with pytest.raises(ValueError, match="nothing was changed"):
+            changed.to_netcdf("w.nc", engine=engine)
+    with pytest.raises(ValueError, match="nothing was changed"):
+        xr.save_mfdataset([doubled], ["w.nc"], engine=engine)
+    assert Path("w.nc").read_bytes() == before
 
 
-def test_a_store_that_a_tree_has_emptied_is_not_silently_filled_with_nothing() -> None:
+def test_a_source_is_recognized_in_a_tree_and_after_steps_of_dask() -> None:
     weather().to_zarr("w.zarr")
-    tree = xr.DataTree(xr.open_zarr("w.zarr", chunked_array_type="coterie"))
-    # Earlier releases of xarray write a tree as data sets, which is refused in time.
-    with pytest.raises(ValueError, match=r"has emptied|nothing was changed"):
-        tree.to_zarr("w.zarr", mode="w")
+    ds = xr.open_zarr("w.zarr", chunked_array_type="coterie")
+    by_dask, shared = ds.map_blocks(abs), (ds.warm - ds.warm.mean()).chunk(time=5).map_blocks(abs)
+    back = [one.chunk(chunked_array_type="coterie") for one in (by_dask, shared)]
+    for changed in (xr.DataTree.from_dict({"child": ds}), by_dask, shared, *back):
+        with pytest.raises(ValueError, match="nothing was changed"):
+            changed.to_zarr("w.zarr", mode="w")
+    by_dask.drop_encoding().to_zarr("other.zarr", mode="w")
+    xr.testing.assert_equal(xr.open_zarr("w.zarr", chunks=None), weather())
 
 
 def test_an_hdf5_data_set_is_recognized_by_another_name() -> None:

@@ -58,7 +58,7 @@ def with_lock(source: Any) -> tuple[Any, AbstractContextManager[Any]]:
     if not wrappers or not _is_from(inner, *_XARRAY_NETCDF_MODULES):
         return source, lock_of(source)
     inner = copy.copy(inner)
-    inner.__class__ = _locking(cast(Any, type(inner)))
+    inner.__class__ = _locking(cast("Any", type(inner)))
     for wrapper in map(copy.copy, reversed(wrappers)):
         wrapper.array, inner = inner, wrapper
     return inner, nullcontext()

@@ -20,7 +20,7 @@ from coterie.array._core.masks import is_masked, parts_of
 from coterie.array._core.unresolved import AwaitsElements, promise
 from coterie.array._interop import dask_tasks, xarray_callers
 from coterie.array._routines import creation, indexing
-from coterie.array._routines.blocks import blockwise, call_blocks, promised
+from coterie.array._routines.blocks import blockwise, call_blocks, fitting, promised
 from coterie.array._routines.masking import make
 
 __all__ = ["PerformanceWarning", "array_expr_enabled", "atop", "from_dask", "from_delayed"]
@@ -79,7 +79,10 @@ def from_dask(x: Any) -> Array:
         return promise(AwaitsElements(functools.partial(_unmasked, x), (), {}), x.chunks, x.dtype)
     if not x.dtype.hasobject and any(_has_whole_task(layer) for layer in x.dask.layers.values()):
         # Chunk by chunk, that task would run again each time.
-        return calls.whole(x.compute, "from_dask", [], x.chunks, x.dtype)
+        whole = calls.whole(x.compute, "from_dask", [], x.chunks, x.dtype)
+        # A write looks for this on the engine's function, to learn which files the array reads.
+        array_steps([calls.node(whole)])[0][-1][1][0].dask_array = x
+        return whole
     return creation.from_array(x, x.chunks, getitem=read)
 
 
@@ -121,9 +124,16 @@ def from_delayed(value: Any, shape: Any, dtype: Any = None, meta: Any = None, na
 
     chunks = [(length,) for length in shape]
     # The only input is the number of the running computation, under which shared tasks keep their results.
-    return call_blocks(
-        call, "from_delayed", [(dask_tasks.computation(), ())], range(len(shape)), chunks, kind
-    )
+    inputs = [(dask_tasks.computation(), ())]
+    if any(map(math.isnan, shape)) or kind.hasobject or calls.is_open(kind) or kind.names:
+        return call_blocks(call, "from_delayed", inputs, range(len(shape)), chunks, kind)
+
+    def first(block: Any, blocks: list[Any], /) -> Any:
+        return np.expand_dims(fitting(call(block, blocks), tuple(shape), "from_delayed"), 0)
+
+    # The engine computes an array of one block before all else, and keeps it. As the first of two blocks, the object is
+    # computed when it is needed, beside others, and is dropped afterwards. Nothing can ask for the second block.
+    return call_blocks(first, "from_delayed", inputs, range(len(shape) + 1), [(1, 1), *chunks], kind)[0]
 
 
 def to_delayed(x: Array, optimize_graph: bool = True) -> Any:  # noqa: ARG001 - dask's own
@@ -217,17 +227,17 @@ class _Tasks(Mapping[Any, Any]):
 
     def __init__(self, x: Array) -> None:
         # With a copy, a later assignment to `x` does not change the tasks.
-        self._x, self._name = x.copy(), token(x)
+        self.array, self._name = x.copy(), token(x)
 
     @functools.cached_property
     def is_shared(self) -> bool:
         """Whether the chunks are cut from the result of one task, because each would repeat the work of others."""
-        x = self._x
+        x = self.array
         return x.npartitions > 1 and (x.dtype.hasobject or _shares_work(x) or _shares_reads(x))
 
     @functools.cached_property
     def _tasks(self) -> dict[Any, Any]:
-        x, whole = self._x, _WHOLE + self._name
+        x, whole = self.array, _WHOLE + self._name
         tasks: dict[Any, Any] = {self._name: (x.compute,)}
         if math.isnan(x.size):
             return tasks

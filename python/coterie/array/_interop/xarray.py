@@ -20,7 +20,6 @@ from coterie.array import core
 from coterie.array._core import calls, chunking
 from coterie.array._core.unresolved import AwaitsLengths, promise
 from coterie.array._interop import dask, xarray_callers
-from coterie.array._io import locations
 from coterie.array._routines.products import one_thread
 from coterie.array.reductions import cumreduction
 
@@ -177,12 +176,6 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
         settings.pop("flush", None)  # nothing is kept back here
         sources = [sources] if (is_single := isinstance(sources, da.Array)) else _ours(sources)
         targets = [targets] if is_single else targets
-        emptied = xarray_callers.emptied_target()
-        if emptied is not None and any(locations.reads_from(source, emptied) for source in sources):
-            raise ValueError(
-                f"xarray has emptied {str(emptied)!r}, from which the data set was still to be read, so its data are "
-                "lost. Call load() before writing a file over its source, or write to another place"
-            )
         if settings.get("compute", True):
             return da.store(sources, targets, **settings)
         from dask.delayed import delayed  # noqa: PLC0415 - xarray needs it, too, to write a file later

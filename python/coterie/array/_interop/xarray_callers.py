@@ -19,8 +19,6 @@ _NOT_DASK = frozenset({
     "_dask_or_eager_func",  # it would call Dask's sliding_window_view and others, and not NumPy's
     "Dataset.interp",  # it would add arrays of Dask for the coordinates
 })  # fmt: skip
-# Its functions that empty a target before they ask anything of an array, and their arguments that name it.
-_TARGETS = {"to_netcdf": "path_or_file", "_datatree_to_netcdf": "filepath", "_datatree_to_zarr": "store"}
 # Modules that only pass on a question about an array.
 _ASKING = frozenset(
     {"xarray.namedarray.utils", "xarray.namedarray.pycompat", "xarray.namedarray.daskmanager"}
@@ -100,28 +98,6 @@ def is_checking_others() -> bool:
 def is_within_xarray() -> bool:
     """Whether a function of xarray is running on this thread."""
     return any(map(_is_xarray, _frames()))
-
-
-def zarr_about_to_be_replaced() -> dict[str, Any] | None:
-    """For `shape`: the arguments of xarray's ``to_zarr(mode="w")``, if that asks.
-
-    It asks for the size of each variable, and nothing else, before it deletes the store.
-    """
-    frame: FrameType | None = sys._getframe(1).f_back
-    while frame is not None and frame.f_code.co_name in ("shape", "size"):
-        frame = frame.f_back
-    if frame is None or frame.f_code.co_name != "to_zarr" or not _is_xarray(frame):
-        return None
-    return dict(frame.f_locals) if frame.f_locals.get("mode") == "w" else None
-
-
-def emptied_target() -> Any:
-    """For the chunk manager: the file or store that a running write of xarray with ``mode="w"`` has emptied."""
-    for frame in _frames():
-        argument = _TARGETS.get(frame.f_code.co_name)
-        if argument and _is_xarray(frame) and frame.f_locals.get("mode") == "w":
-            return frame.f_locals.get(argument)
-    return None
 
 
 def _avoids_flox(asker: FrameType) -> bool:

@@ -57,9 +57,9 @@ def identity(thing: Any) -> Hashable:
     return id(inner) if location is None else (location.identity(), variable)
 
 
-def refuse_to_replace(x: Array, store: Any, inner: str | None, storage_options: Any = None) -> None:
-    """Raise an error if an array reads from a Zarr store, or a part of one, that is about to be deleted."""
-    if store is None or not reads_from(x, store, inner, storage_options):
+def refuse_to_replace(x: Any, store: Any, inner: str | None, storage_options: Any = None) -> None:
+    """Raise an error if an array reads from a file, a Zarr store or a part of one that is about to be deleted."""
+    if store is None or not _reads_from(x, store, inner, storage_options):
         return
     raise ValueError(
         f"{str(store)!r} cannot be replaced, because the array to write is read from it; nothing was changed. "
@@ -67,7 +67,7 @@ def refuse_to_replace(x: Array, store: Any, inner: str | None, storage_options: 
     )
 
 
-def reads_from(x: Array, store: Any, inner: str | None = None, storage_options: Any = None) -> bool:
+def _reads_from(x: Any, store: Any, inner: str | None, storage_options: Any) -> bool:
     """Whether an array reads from a file, a directory or a Zarr store; `inner` is a path in the latter."""
     stored = [location for source in _sources(x) if (location := _located(_unwrapped(source))[0])]
     if not stored:
@@ -76,15 +76,35 @@ def reads_from(x: Array, store: Any, inner: str | None = None, storage_options: 
     return any(location.is_within(outer) for location in stored)
 
 
-def _sources(x: Array) -> Iterator[Any]:
-    """Yield the objects that an array reads through `from_array`."""
-    for name, parts in array_steps([node(one) for one in resolved_inputs(x)])[0]:
-        source = getattr(parts[0], "source", None) if name == "call" else None
-        if source is not None and _library(source) == "dask":  # its sources are layers of a single value
-            layers = source.dask.layers.values()
-            yield from (one for layer in layers if len(layer) == 1 for one in layer.values())
-        elif source is not None:
-            yield source
+def _sources(x: Any) -> Iterator[Any]:
+    """Yield the objects that an array reads through `from_array`, also by way of Dask."""
+    stack, seen = [x] if isinstance(x, Array) else _within_dask(x), {}
+    while stack:
+        array = stack.pop()
+        if id(array) in seen:
+            continue
+        seen[id(array)] = array
+        for name, parts in array_steps([node(one) for one in resolved_inputs(array)])[0]:
+            function = parts[0] if name == "call" else None
+            source = getattr(function, "source", getattr(function, "dask_array", None))
+            if source is not None and _library(source) == "dask":
+                stack += _within_dask(source)
+                # Its own sources are layers of a single value.
+                layers = [one for one in source.dask.layers.values() if _array_of(one) is None]
+                yield from (one for layer in layers if len(layer) == 1 for one in layer.values())
+            elif source is not None:
+                yield source
+
+
+def _within_dask(x: Any) -> list[Array]:
+    """Return the arrays of this package that an array of Dask is computed from; none for anything else."""
+    layers = getattr(getattr(x, "dask", None), "layers", {}) if _library(x) == "dask" else {}
+    return [array for layer in layers.values() if (array := _array_of(layer)) is not None]
+
+
+def _array_of(layer: Any) -> Array | None:
+    array = getattr(getattr(layer, "mapping", None), "array", None)
+    return array if isinstance(array, Array) else None
 
 
 def _library(thing: Any) -> str:
@@ -154,6 +174,9 @@ def _of_name(name: str, storage_options: Any) -> _Location:
 
 def _of_file_system(system: Any, path: str) -> _Location:
     # Wrappers add a cache, a prefix or coroutines.
-    while (inner := vars(system).get("sync_fs") or vars(system).get("fs")) is not None:
+    while True:
+        own = object.__getattribute__(system, "__dict__")  # to `vars`, a cache gives that of what it wraps
+        if (inner := own.get("sync_fs") or own.get("fs")) is None:
+            break
         system, path = inner, system._join(path) if type(system).__name__ == "DirFileSystem" else path
     return _Location(type(system).__name__, system._strip_protocol(path))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import Any
 
 import numpy as np
@@ -82,18 +83,36 @@ def gradient(f: Any, *varargs: Any, axis: Any = None, edge_order: int = 1) -> An
     for one, step in zip(
         axes, [np.asarray(each) if isinstance(each, Array) else each for each in spacing], strict=True
     ):
-        # Defaults bind the values of this round: the function is called long after the loop has ended.
-        def slope(block: Any, one: int = one, step: Any = step) -> Any:
-            order: Any = edge_order
-            return np.gradient(block, step, axis=one, edge_order=order)
-
         if f.shape[one] < edge_order + 1:
             raise ValueError(
                 "Shape of array too small to calculate a numerical gradient, "
                 "at least (edge_order + 1) elements are required."
             )
-        gradients.append(calls.along(slope, "gradient", f, [one], [f.shape[one]], dtype))
+        gradients.append(_slopes(f, step, one, edge_order, dtype))
     return gradients[0] if len(gradients) == 1 else gradients
+
+
+def _slopes(f: Array, step: Any, axis: int, edge_order: Any, dtype: Any) -> Array:
+    """Return the gradient along one axis; each block reads a few elements of its neighbours."""
+    length = f._known()[axis]
+    if np.ndim(step):
+        step = np.array(step)
+        if step.shape != (length,):
+            raise ValueError(f"distances must be scalars, or match the length of the axis, {length}")
+    cuts = calls.block_cuts(f)
+    # With this halo, even a block of one element has enough for the formula at an end of the axis.
+    halo = max(edge_order, 1)
+    ranges = [(max(start - halo, 0), min(end + halo, length)) for start, end in pairwise(cuts[axis])]
+
+    @np.errstate(all="ignore")
+    def slopes(block: Any, region: Any, blocks: list[Any]) -> Any:
+        (first, last), (start, end) = ranges[block[axis]], region[axis]
+        spacing = step[first:last] if np.ndim(step) else step
+        result = np.gradient(blocks[0], spacing, axis=axis, edge_order=edge_order)
+        return result[(*(slice(None),) * axis, slice(start - first, end - first))]
+
+    spans = [(axis, ranges) if one == axis else one for one in range(f.ndim)]
+    return calls.on_blocks(slopes, "gradient", [(f, spans)], cuts, dtype, f.chunks)
 
 
 def allclose(a: Any, b: Any, rtol: float = 1e-5, atol: float = 1e-8, equal_nan: bool = False) -> Array:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import functools
+import inspect
+import math
 import re
 from collections.abc import Callable
 from numbers import Integral
@@ -10,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from coterie.array._core import calls, chunking
 from coterie.array._core.base import Array
 from coterie.array._routines import elementwise, shapes
 from coterie.array._routines.blocks import aligned, call_blocks, fitting, lengths_of, name_of
@@ -109,6 +112,30 @@ def _core_axes(
     return core_axes[: len(inner)], core_axes[len(inner) :]
 
 
+def _innermost(func: Any) -> Any:
+    """Return the function below decorators and partial applications."""
+    func = inspect.unwrap(func)
+    return _innermost(func.func) if isinstance(func, functools.partial) else func
+
+
+def _ignores_chunks(func: Any) -> bool:
+    """Whether a function is known to treat each item by itself. A user's may not, although it should."""
+    module = str(getattr(_innermost(func), "__module__", ""))
+    return isinstance(func, np.ufunc) or module.startswith("xarray.")
+
+
+def _divided(loops: dict[int, tuple[Any, ...]], item: int) -> dict[int, tuple[Any, ...]]:
+    """Cut the chunks of the axes that are looped over, if blocks are large; `item` is the size of the core axes."""
+    loops = dict(loops)
+    if not item * math.prod(map(max, loops.values())) > 8 * calls.PIECE:  # nor if a length is unknown
+        return loops
+    for loop in sorted(loops, reverse=True):  # from the first axis on
+        row = item * math.prod(max(parts) for other, parts in loops.items() if other != loop)
+        length = max(calls.PIECE // row, 1)
+        loops[loop] = tuple(piece for part in loops[loop] for piece in chunking.uniform(part, length))
+    return loops
+
+
 def apply_gufunc(
     func: Callable[..., Any],
     signature: str,
@@ -187,6 +214,11 @@ def apply_gufunc(
     ]
     # Each core axis becomes a single chunk. That costs nothing here, so `allow_rechunk` is not needed.
     lengths = lengths_of(pairs, align=True) | {name: (size,) for name, size in sizes.items()}
+    shown, label = {loop: lengths[loop] for loop in range(loops)}, name_of(_innermost(func))
+    every = sizes | (output_sizes or {})
+    item = max(math.prod(every.get(name, 1) for name in names) for names in (*inner, *outputs))
+    lengths |= _divided(shown, item) if vectorize or _ignores_chunks(func) else {}
+    is_cut = any(lengths[loop] is not parts for loop, parts in shown.items())
     pairs = [(aligned(array, letters, lengths), letters) for array, letters in pairs]
     # This comes after the inputs are aligned, because a result may have another length for one of their axes.
     lengths |= {name: (size,) for name, size in (output_sizes or {}).items()}
@@ -208,9 +240,10 @@ def apply_gufunc(
             called = _vectorized(called, signature, dtypes) if vectorize else called
             result = called(*blocks)
             shape = tuple(parts[index] for parts, index in zip(_chunks, block, strict=True))
-            return fitting(result[_number] if several else result, shape, name_of(func), _REMEDY)
+            return fitting(result[_number] if several else result, shape, label, _REMEDY)
 
-        one = call_blocks(call, name_of(func), pairs, letters, chunks, dtype, kwargs=kwargs)
+        one = call_blocks(call, label, pairs, letters, chunks, dtype, kwargs=kwargs)
+        one = one.rechunk({loops - 1 - loop: parts for loop, parts in shown.items()}) if is_cut else one
         if keepdims:
             one = one[(..., *(None,) * len(core_axes))]
         results.append(shapes.moveaxis(one, range(-len(core_axes), 0), core_axes))

@@ -46,19 +46,24 @@ def bincount(x: Any, weights: Any = None, minlength: int = 0, split_every: Any =
         raise ValueError(f"weights has the shape {weights.shape}, but x has {x.shape}")
     unresolved: Unresolved = AwaitsElements(np.bincount, [x, weights, minlength], {})
     if ranking.is_large(x):
-        # The counts of pieces can be added only if all have the same length, so a first pass finds the
-        # greatest element.
-        def count(x: Array, weights: Array | None, greatest: Any) -> Array:
-            size = max(minlength, int(greatest) + 1)
+
+        def counts(x: Array, weights: Array | None, size: int) -> Array:
             arrays = [x] if weights is None else [x, weights]
             return _summed(functools.partial(_counts, size), "bincount", arrays, (size,), example.dtype)
 
-        unresolved = AwaitsLengths(count, [x, weights], {}, x.max())
+        # The counts of pieces can be added only if all have the same length. The first pass tries `minlength`,
+        # and finds the greatest element; a second one is needed if that lies beyond.
+        def count(x: Array, weights: Array | None, first: Any) -> Array:
+            size = int(first[0]) + 1
+            return asarray(first[1]) if size <= minlength else counts(x, weights, size)
+
+        first = [x.max(), counts(x, weights, minlength) if minlength else None]
+        unresolved = AwaitsLengths(count, [x, weights], {}, first)
     return promise(unresolved, [(minlength or np.nan,)], example.dtype)
 
 
 def _counts(size: int, x: Any, weights: Any = None) -> Any:
-    return np.bincount(x, weights, size)
+    return np.bincount(x, weights, size)[:size]
 
 
 def histogram(

@@ -49,10 +49,11 @@ def _ranked(
         with np.errstate(all="ignore"):
             missing = np.array(np.nan).astype(dtype)
         return from_node(ArrayNode.memory(missing).broadcast([sum(one) for one in chunks]), chunks, dtype)
-    if len(axes) == 1 and a.ndim > 1 and len(ahead) < 2 and weights is None:
-        (one,) = axes
+    if 0 < len(axes) < a.ndim and len(ahead) < 2 and weights is None:
+        one, *others = sorted(axes)
 
         def along(block: Any) -> Any:
+            block = _merged(block, one, others)
             if name.startswith("nan") and block.dtype.kind == "f":
                 result = _without_nan(getattr(np, name.removeprefix("nan")), block, one, dtype, q, method)
             else:
@@ -61,12 +62,11 @@ def _ranked(
             # one.
             return np.moveaxis(result, 0, one).squeeze(one + 1) if ahead else result
 
-        # The axis is replaced by that of the results.
-        result = calls.along(along, name, a, [one], [*ahead, 1][:1], dtype)
+        # The first axis is replaced by that of the results.
+        result = calls.along(along, name, a, [one, *others], [*(ahead or [1]), *[1] * len(others)], dtype)
         if ahead:
-            result = moveaxis(result, one, 0)
-            return expand_dims(result, one + 1) if keepdims else result
-        return result if keepdims else squeeze(result, one)
+            result = expand_dims(moveaxis(result, one, 0), one + 1)
+        return result if keepdims else squeeze(result, tuple(axis + len(ahead) for axis in axes))
     if ranking.is_for(a, axes, weights, method):
         find = functools.partial(ranking.find, name=name, q=q, method=method, keepdims=keepdims)
         return calls.whole(find, name, [a], chunks, dtype)
@@ -79,6 +79,13 @@ def _ranked(
 
     arrays = [a] if weights is None else [a, _of_each(weights, a, axes[0])]
     return calls.whole(whole, name, arrays, chunks, dtype, overwrites=weights is None)
+
+
+def _merged(block: Any, axis: int, others: list[int]) -> Any:
+    """Move the elements along later axes into one axis; these keep the length 1."""
+    shape = [1 if one in others else length for one, length in enumerate(block.shape)]
+    shape[axis] = -1
+    return np.moveaxis(block, others, range(axis + 1, axis + 1 + len(others))).reshape(shape)
 
 
 def _without_nan(function: Callable[..., Any], block: Any, axis: int, dtype: Any, q: Any, method: str) -> Any:

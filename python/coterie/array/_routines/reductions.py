@@ -969,7 +969,7 @@ def push(array: Any, n: int | None, axis: int) -> Array:
         last = last if n is None else np.where(indices - last > n, indices, last)
         return np.take_along_axis(block, last, one)
 
-    return calls.along(fill, "push", x, [one], [x._known()[one]], x.dtype)
+    return calls.along(fill, "push", x, [one], [x._known()[one]], x.dtype).rechunk(x.chunks)
 
 
 # ── Reductions by users' functions ───────────────────────────────────────────────────────────────────────────────────
