@@ -124,7 +124,7 @@ def _ignores_chunks(func: Any) -> bool:
     return isinstance(func, np.ufunc) or module.startswith("xarray.")
 
 
-def _divided(loops: dict[int, tuple[Any, ...]], item: int) -> dict[int, tuple[Any, ...]]:
+def _divided(loops: dict[int, tuple[Any, ...]], item: int) -> dict[Any, tuple[Any, ...]]:
     """Cut the chunks of the axes that are looped over, if blocks are large; `item` is the size of the core axes."""
     loops = dict(loops)
     if not item * math.prod(map(max, loops.values())) > 8 * calls.PIECE:  # nor if a length is unknown
@@ -214,7 +214,8 @@ def apply_gufunc(
     ]
     # Each core axis becomes a single chunk. That costs nothing here, so `allow_rechunk` is not needed.
     lengths = lengths_of(pairs, align=True) | {name: (size,) for name, size in sizes.items()}
-    shown, label = {loop: lengths[loop] for loop in range(loops)}, name_of(_innermost(func))
+    shown: dict[Any, tuple[Any, ...]] = {loop: lengths[loop] for loop in range(loops)}
+    label = name_of(_innermost(func))
     every = sizes | (output_sizes or {})
     item = max(math.prod(every.get(name, 1) for name in names) for names in (*inner, *outputs))
     lengths |= _divided(shown, item) if vectorize or _ignores_chunks(func) else {}

@@ -139,16 +139,16 @@ def _over_windows(
     # The shortcut holds only if exactly the axes of the windows, the last ones, are reduced.
     if axes != tuple(range(reduced.ndim, x.ndim)):
         return None
-    total = _sum_type(x.dtype, dtype)
-    if function is np.sum and x.dtype.kind == "b" and total.kind in "iuf":  # counts need few bytes
+    summed = _sum_type(x.dtype, dtype)
+    if function is np.sum and x.dtype.kind == "b" and summed.kind in "iuf":  # counts need few bytes
         reduced = astype(reduced, np.min_scalar_type(_count(x, axes)))
     elif function in (np.sum, np.prod):
-        reduced = astype(reduced, total)
+        reduced = astype(reduced, summed)
     elif function in (np.any, np.all):
         reduced = astype(reduced, bool)
     for axis, length in windows:
         reduced = reduced if length == 1 else _windows_along(function, reduced, axis, length)
-    reduced = astype(reduced, total) if function is np.sum else reduced
+    reduced = astype(reduced, summed) if function is np.sum else reduced
     return from_node(node(reduced), x.chunks[: reduced.ndim], reduced.dtype)
 
 
