@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import sys
 import threading
 from collections.abc import Iterator
@@ -58,6 +59,22 @@ def test_output_is_whole_or_absent(store: Any, options: dict[str, Any]) -> None:
     )
 
 
+def test_odd_keys_and_markers_of_directories_hide_no_data(store: Any, options: dict[str, Any]) -> None:
+    store.pipe({"data/odd/a": b"", "data/odd/a_$folder$": b"", "data/odd/a/db8::1": b"x"})
+    for path in ("odd", "odd/a", "odd/a/", "odd/*"):
+        texts = bag.read_text(f"s3://data/{path}", storage_options=options)
+        assert (texts.npartitions, texts.compute(scheduler="sync")) == (1, ["x"])
+
+
+def test_a_failed_write_leaves_no_bucket_and_no_draft(store: Any, options: dict[str, Any]) -> None:
+    texts = bag.from_sequence([1, 0]).map(lambda n: str(1 / n))
+    with pytest.raises(FileNotFoundError, match="bucket"):
+        texts.to_textfiles("s3://typo/a", storage_options=options, scheduler="sync")
+    with pytest.raises(ZeroDivisionError):
+        texts.to_textfiles("s3://data/o[1]", storage_options=options, scheduler="sync")
+    assert (store.ls(""), store.find("data/o[1]")) == (["data"], [])
+
+
 def test_workers_of_a_pool_see_objects_that_were_replaced(options: dict[str, Any]) -> None:
     with coterie.Pool(2) as pool:
         for count in (4, 400):
@@ -71,17 +88,21 @@ def test_workers_of_a_pool_see_objects_that_were_replaced(options: dict[str, Any
 
 
 @pytest.mark.parametrize("kind", FORMATS)
-@pytest.mark.parametrize("sends", ["no length", "length", "ranges"])
+@pytest.mark.parametrize("sends", ["no length", "length", "ranges", "short ranges", "gzip"])
 def test_files_of_web_servers_are_read(kind: str, sends: str) -> None:
     served = files(kind)
 
     class Handler(BaseHTTPRequestHandler):
         def do_HEAD(self) -> bytes:
             content = served[self.path[1:].partition("?")[0]]
-            wanted = self.headers["Range"] if sends == "ranges" else None
+            wanted = self.headers["Range"] if "ranges" in sends else None
             self.send_response(206 if wanted else 200)
+            if sends == "gzip" or "gzip" in self.headers["Accept-Encoding"]:
+                self.send_header("Content-Encoding", "gzip")
+                content = gzip.compress(content)
             if wanted:
                 start, last = map(int, wanted.removeprefix("bytes=").split("-"))
+                last = min(last, start + 700) if sends == "short ranges" else last
                 self.send_header("Content-Range", f"bytes {start}-{last}/{len(content)}")
                 content = content[start : last + 1]
             if sends != "no length":
@@ -102,8 +123,28 @@ def test_files_of_web_servers_are_read(kind: str, sends: str) -> None:
             check_reading(
                 kind,
                 lambda name: f"{url}/{name}{'?v=1' * name.startswith('plain')}",
-                has_ranges=sends == "ranges",
+                has_ranges="ranges" in sends,
             )
+        finally:
+            server.shutdown()
+
+
+def test_failures_of_a_web_server_are_errors_with_their_cause() -> None:
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.send_response(503 if self.path == "/busy" else 200)
+            self.send_header("Content-Encoding", "gzip")
+            self.end_headers()
+            self.wfile.write(gzip.compress(b"line\n" * 99)[:-9])
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        try:
+            url = f"http://127.0.0.1:{server.server_port}"
+            with pytest.raises(OSError, match="failed: 503"):
+                bag.read_text(f"{url}/busy")
+            with pytest.raises(EOFError):
+                bag.read_text(f"{url}/cut").compute(scheduler="sync")
         finally:
             server.shutdown()
 

@@ -208,7 +208,7 @@ class Bag(Lazy):
     def map_partitions(self, func: Function, /, *args: Any, **kwargs: Any) -> Bag:
         """Apply a function to each partition, which it gets as a list; it returns the new elements.
 
-        If it returns something else than a list or an iterator, such as an array, the function of a following
+        If it returns an array, a data frame or their like, the function of a following
         `map_partitions` or `reduction` gets that object.
 
         Examples

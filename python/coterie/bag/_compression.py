@@ -39,6 +39,11 @@ def _named(path: str) -> str | None:
     return _ENDINGS.get(PurePath(path.partition("::")[0] if "://" in path else path).suffix.lower())
 
 
+def without_ending(path: str) -> str:
+    """Return a path without the ending of its compression."""
+    return path.rpartition(".")[0] if _named(path) else path
+
+
 def _library(kind: str) -> Any:
     if kind != "zstd":
         return {"gzip": gzip, "bz2": bz2, "xz": lzma}[kind]
@@ -66,7 +71,7 @@ def decompressed(file: Any, kind: str | None, path: str) -> Any:
     if kind == "infer":
         head, file = peeked(file, 10)
         kind = next((name for name, magic in _MAGIC.items() if re.match(magic, head)), None)
-        if kind is None and _named(path) and any(stub.startswith(head) for stub in _STUBS):
+        if kind is None and head and _named(path) and any(stub.startswith(head) for stub in _STUBS):
             raise EOFError(f"{path} is cut off: it has only {len(head)} bytes")
     return file if kind is None else stream_of(_content(file, kind, path))
 

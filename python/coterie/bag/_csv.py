@@ -6,6 +6,7 @@ import contextlib
 import csv
 import itertools
 import re
+import warnings
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
@@ -49,7 +50,7 @@ def blocks(
     # The first block has to have the whole header, and a byte-order mark.
     end = len("".join(layout.header).encode(text.encoding or "utf-8", "replace")) + 3
     later = [part for part in parts if part.start > end]
-    first = text._replace(end=later[0].start if later else length)
+    first = text._replace(end=later[0].start if later else length, is_last=not later)
     return [(first, given, layout), *((part, given, layout._replace(header=[])) for part in later)]
 
 
@@ -61,9 +62,11 @@ def rows(text: Text, given: Format, layout: _Layout | None = None) -> Iterator[d
         layout, source = _layout(head, given, text), itertools.chain(_recounted(head, text), source)
     names, dialect, header = layout
     width = len(names)
-    for cells in _records(itertools.islice(source, len(header), None), dialect, text):
-        # Spreadsheets save an empty row as its delimiters.
-        if not cells or (width > 1 and not (str(cells[0]).strip() or _filled(cells))):
+    if list(itertools.islice(source, len(header))) != header:
+        raise OSError(f"{text.shown} has got another header since the bag was made: make it again")
+    for cells in _records(source, dialect, text):
+        # A blank line. One with delimiters is a record whose cells are empty.
+        if not cells or (len(cells) == 1 < width and not _filled(cells)):
             continue
         row: dict[Any, Any] = dict(zip(names, cells, strict=False))
         if len(cells) < width:
@@ -119,26 +122,42 @@ def _layout(head: list[str], given: Format, text: Text) -> _Layout:
     )
     tables = [_Table(head[start:], choice) for choice in choices]
     # Of equals the first one wins, which is the comma.
-    table = max(tables, key=lambda table: table.count(table.width) if table.width > 1 else 0)
+    table = max(tables, key=_Table.score)
     if given.fieldnames is not None:
-        fitting = next((each for each in tables if each.width == len(given.fieldnames)), tables[0])
+        width = len(given.fieldnames)
+        fitting = max(
+            tables, key=lambda each: max(each.count(width), len(each.rows) // 2 if each is tables[0] else 0)
+        )
         return _Layout(_distinct(given.fieldnames, path), fitting.dialect, head[:start])
-    for other in tables:
-        if other is not table and other.width > 1 and other.count(other.width) == len(other.rows) > 1:
-            both = [each.dialect["delimiter"] for each in (table, other)]
-            raise csv.Error(
-                f"the cells of {path} may be separated by {both[0]!r} or by {both[1]!r}: set delimiter="
-            )
-        if given.restkey is None and (line := other.header_behind_title(table)) is not None:
-            raise csv.Error(
-                f"the first row of {path} has fewer cells than those from line {start + line + 1} on: if it is a title, set "
-                f"skiprows={start + line}; if it is the header, set delimiter= and restkey=, or fieldnames="
-            )
+    _check_doubts(table, tables, given, start, path)
     list(_records(head[start : start + table.header_end], table.dialect, text))  # checks the header's quotes
     names = table.rows[0] if table.rows else []
     # Spreadsheets also save columns that are empty.
     names = names[: max(map(_filled, table.rows), default=0)]
     return _Layout(_distinct(names, path), table.dialect, head[: start + table.header_end])
+
+
+def _check_doubts(table: _Table, tables: list[_Table], given: Format, start: int, path: str) -> None:
+    """Refuse a file that may have a title or another delimiter; only warn if it also makes sense as `csv.DictReader` reads it."""
+    is_default = table is tables[0] and start == given.skiprows
+    is_regular = table.count(table.width) == len(table.rows)
+    for other in tables:
+        if other is not table and other.width > 1 and other.count(other.width) == len(other.rows) > 1:
+            both = [each.dialect["delimiter"] for each in (table, other)]
+            doubt = f"the cells of {path} may be separated by {both[0]!r} or by {both[1]!r}: set delimiter="
+            makes_sense = is_regular
+        elif given.restkey is None and (line := other.header_behind_title(table)) is not None:
+            doubt = (
+                f"the first row of {path} has fewer cells than those from line {start + line + 1} on: if it is a title, set "
+                f"skiprows={start + line}; if it is the header, set delimiter= and restkey=, or fieldnames="
+            )
+            makes_sense = len(tables) == 1 or (_filled(table.rows[0]) > 1 if other is table else is_regular)
+        else:
+            continue
+        if not (is_default and makes_sense):
+            raise csv.Error(doubt)
+        warnings.warn(doubt, stacklevel=1)
+        return
 
 
 class _Table:
@@ -163,12 +182,19 @@ class _Table:
         """Return how many rows have a number of cells."""
         return sum(len(cells) == width for cells in self.rows)
 
+    def score(self) -> int:
+        """Return how many rows fit the header; none if the delimiter divides only the header, or not even that."""
+        divides = self.width > 1 and (len(self.rows) == 1 or self.count(1) < len(self.rows) - 1)
+        return self.count(self.width) if divides else 0
+
     def header_behind_title(self, chosen: _Table) -> int | None:
         """Return the line at which most rows begin to be wider than the first one, if they do."""
         widths = list(map(_filled, self.rows))
         usual, count = max(Counter(widths[1:]).items(), key=lambda pair: pair[::-1], default=(0, 0))
         if usual <= 1:
-            return None
+            # A title may have more lines than its table.
+            wide = len(list(itertools.takewhile(lambda width: width > 1, reversed(widths))))
+            return self._starts[-wide] if wide > 1 and chosen.width == 1 else None
         line = self._starts[widths.index(usual)]
         if self is chosen:
             # A spreadsheet fills a title's row with empty cells.

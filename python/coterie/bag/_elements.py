@@ -261,7 +261,10 @@ def applied(function: Function, *args: Any, **kwds: Any) -> Iterable[Any]:
 
 def partition(result: Any) -> Iterable[Any]:
     """Return what a user's function has made as a partition."""
-    return result if type(result) is list or isinstance(result, Iterator) else Whole(result)
+    if not isinstance(result, Iterable) or isinstance(result, (str, bytes)):
+        return [result]
+    is_array = hasattr(type(result), "__array__") or hasattr(type(result), "shape")
+    return Whole(result) if is_array and not isinstance(result, Iterator) else result
 
 
 #: What is wrong with pairing the elements of bags that skip errors each on its own.
@@ -343,7 +346,7 @@ def reduced(function: Function, part: Iterable[Any]) -> Iterator[Any]:
     iterator = iter(part := unstored(part))
     for first in itertools.islice(iterator, 1):
         # Some collections can be read only once, although they are no iterators.
-        is_whole = type(part) is Whole and part.is_collection and isinstance(part.value, Sized)
+        is_whole = type(part) is Whole and isinstance(part.value, Sized)
         yield function(part if is_whole else itertools.chain((first,), iterator))
 
 

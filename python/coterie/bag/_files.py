@@ -53,6 +53,8 @@ class Text(NamedTuple):
     options: Options = None
     with_path: bool = False
     name: str | None = None
+    #: Whether the part goes on to the end of the file, which may have grown since it was cut.
+    is_last: bool = False
 
     @property
     def shown(self) -> str:
@@ -79,15 +81,21 @@ def cut(text: Text, length: int | None, size: int) -> list[Text]:
         return [text]
     delimiter = text.delimiter or "\n"
     if any(delimiter.startswith(delimiter[at:]) for at in range(1, len(delimiter))):
-        return [text._replace(end=length)]  # in $$$$ only the start of the file tells which $$ ends a line
+        return [text._replace(end=length, is_last=True)]  # in $$$$ only the start tells which $$ ends a line
     starts = range(0, length, size)
     # The cuts are plain offsets. Each worker moves both of its own on to the next start of a line, so
     # neighbours agree without anyone reading the file now.
-    return [text._replace(start=start, end=min(start + starts.step, length)) for start in starts]
+    return [
+        text._replace(start=start, end=min(start + size, length), is_last=start == starts[-1])
+        for start in starts
+    ]
 
 
 def _is_cuttable(text: Text) -> bool:
     """Return whether each line can be read alone: the file is seekable, and the end of a line is always the same."""
+    # To seek in an archive is to decompress all that comes before.
+    if text.path.startswith(("zip://", "tar://")):
+        return False
     with text.open() as file:
         if not file.seekable():
             return False
@@ -169,7 +177,8 @@ def blocks(text: Text, size: int) -> Iterator[bytes | None]:
         # The unfinished line is kept in pieces, so that a very long one is not copied again for each read.
         rest: list[bytes] = []
         while data := file.read(size):
-            end = data.rfind(b"\n") + 1
+            # A \r at the very end may be half of a \r\n.
+            end = data.rfind(b"\n") + 1 or data.rfind(b"\r", 0, -1) + 1
             if end:
                 yield b"".join([*rest, memoryview(data)[:end]])
                 rest.clear()
@@ -181,33 +190,34 @@ def blocks(text: Text, size: int) -> Iterator[bytes | None]:
 def _part(text: Text, file: Any) -> tuple[Any, str]:
     """Return the lines that begin between the start and the end of a part, as a file of bytes, and their encoding."""
     if text.end is not None:
-        if file.seek(0, os.SEEK_END) < text.end:
-            raise OSError(f"{text.shown} has become shorter since the computation began")
-        start, end = (_next_line(file, at, text.line_end) for at in (text.start, text.end))
+        if (length := file.seek(0, os.SEEK_END)) < text.end:
+            raise OSError(f"{text.shown} has become shorter since the bag was made: make it again")
+        start, end = (_next_line(file, at, text) for at in (text.start, length if text.is_last else text.end))
         file.seek(start)
         file = io.BytesIO(file.read(end - start))
     first, file = peeked(file, _HEAD if text.start == 0 else 0)
     return file, _encoding(text, first)
 
 
-def _next_line(file: IO[bytes], at: int, delimiter: bytes) -> int:
+def _next_line(file: IO[bytes], at: int, text: Text) -> int:
     """Return where the first line begins that does not begin before `at`."""
     if at == 0:
         return 0
+    delimiter = text.line_end
+    line_end = re.compile(re.escape(delimiter) if text.delimiter else rb"\n|\r(?=[^\n])")
     # A line begins exactly at `at` if the delimiter ends there.
     at = max(0, at - len(delimiter))
     before = b""
     while True:
         file.seek(at)
         data = before + file.read(_STEP)
-        offset: int = data.find(delimiter)
-        if offset >= 0:
-            return at - len(before) + offset + len(delimiter)
+        if match := line_end.search(data):
+            return at - len(before) + match.end()
         if len(data) == len(before):
             return at
         at += len(data) - len(before)
         # A delimiter of several bytes may span two reads.
-        before = data[max(0, len(data) - len(delimiter) + 1) :]
+        before = data[-len(delimiter) :]
 
 
 def _divided(file: Any, delimiter: str) -> Iterator[str]:
@@ -226,10 +236,10 @@ def _location(text: Text, line: int) -> str:
     # The lines of earlier parts are counted only now, when a message needs them.
     if text.start:
         with contextlib.suppress(OSError), text.open() as file:
-            left = _next_line(file, text.start, text.line_end)
+            left = _next_line(file, text.start, text)
             file.seek(0)
             while left and (data := file.read(min(left, _STEP))):
-                line += data.count(text.line_end)
+                line += data.count(text.line_end) or (0 if text.delimiter else data.count(b"\r", 0, -1))
                 left -= len(data)
     return f"The last line read was line {line} of {text.shown}."
 

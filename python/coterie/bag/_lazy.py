@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import weakref
 from collections.abc import Iterator, Sequence
 from typing import Any, Unpack
 
@@ -11,7 +12,10 @@ from coterie.bag import _elements as each
 from coterie.bag._explained import explained
 from coterie.bag._running import Settings, running
 from coterie.bag._sharing import in_order, shared
-from coterie.bag._tasks import Call, Stored, Task, call, concrete, once
+from coterie.bag._tasks import Call, Stored, Task, as_returned, call, concrete, once
+
+# What the objects of `delayed_parts` compute, by their keys. Their graphs keep the items alive.
+_DELAYED: weakref.WeakValueDictionary[str, Item] = weakref.WeakValueDictionary()
 
 
 class Lazy:
@@ -128,7 +132,11 @@ def as_expression(value: Any) -> Any:
     if isinstance(value, Item):
         # A task of its own, so that it is computed once for all partitions.
         return call(each.only, once(call(as_tuple, *value._expressions)))
-    return call(_computed, value) if hasattr(value, "__dask_graph__") else value
+    if not hasattr(value, "__dask_graph__"):
+        return value
+    # Through dask, each of them would repeat the shuffle that they share.
+    item = _DELAYED.get(key) if type(key := getattr(value, "key", None)) is str else None
+    return call(_computed, value) if item is None else item._expressions[0]
 
 
 def _computed(value: Any) -> Any:
@@ -137,17 +145,21 @@ def _computed(value: Any) -> Any:
 
 def delayed_parts(parts: Sequence[Any], settings: Settings) -> list[Any]:
     """Return a `dask.delayed` object for each partition. What they need together, such as a shuffle, is one more."""
+    has_settings = bool(settings)
     # Dask runs these in workers of its own, which should not start further pools.
     if not settings.keys() & {"engine", "scheduler", "processes", "num_workers"}:
         settings = {**settings, "scheduler": "sync"}
-    delayed, items = _delayed(), [Item(call(concrete, part)) for part in parts]
+    delayed, items = _delayed(), [Item(call(as_returned, part)) for part in parts]
     if not any(type(node) is Task for node in in_order(parts)[0]):
         return [delayed(functools.partial(item.compute, **settings))() for item in items]
-    prepared = delayed(functools.partial(_prepare, [item._expressions[0] for item in items], settings))()
-    return [
+    prepared = delayed(functools.partial(_prepare, items, settings))()
+    results = [
         delayed(functools.partial(_Prepared.compute, index=index, **settings))(prepared)
         for index in range(len(parts))
     ]
+    if not has_settings:
+        _DELAYED.update({result.key: item for result, item in zip(results, items, strict=True)})
+    return results
 
 
 class _Prepared:
@@ -171,9 +183,9 @@ class _Prepared:
         return _Prepared, (list(map(portable, self._parts)),)
 
 
-def _prepare(parts: list[Any], settings: Settings) -> _Prepared:
+def _prepare(items: list[Item], settings: Settings) -> _Prepared:
     with running(**settings) as run:
-        return _Prepared(run.prepared(shared(parts)))
+        return _Prepared(run.prepared(shared(item._expressions[0] for item in items)))
 
 
 def _delayed() -> Any:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import datetime as dt
 import io
 import itertools
 import re
@@ -29,7 +31,7 @@ def arrow() -> Any:
 def partition_columns(paths: Sequence[str]) -> list[dict[str, Any]]:
     """Return the columns that each file has in the names of its directories, such as ``day=mon``.
 
-    As in pyarrow, a column has integers if all of its values look like them.
+    A column has integers if all of its values are written as Python writes these: 01234 is a text.
     """
     files = []
     for path in paths:
@@ -43,7 +45,7 @@ def partition_columns(paths: Sequence[str]) -> list[dict[str, Any]]:
         name
         for file in files
         for name, value in file.items()
-        if value is not None and not re.fullmatch(r"-?\d+", value)
+        if value is not None and not re.fullmatch(r"0|-?[1-9][0-9]*", value)
     }
     return [
         {name: value if name in texts or value is None else int(value) for name, value in file.items()}
@@ -60,19 +62,18 @@ def _parquet_file(file: Any, path: str) -> Any:
         raise type(error)(f"{path} is cut off, or no Parquet file: {error}") from None
 
 
-def blocks(path: str, options: Options, size: int) -> list[list[int]]:
+def blocks(path: str, options: Options, size: int) -> list[slice]:
     """Divide the row groups of a file into blocks of about `size` bytes without compression."""
     with opened(path, options, 1 << 16) as file:
         metadata = _parquet_file(file, path).metadata
-    groups: list[list[int]] = [[]]
-    room = size
+    starts, room = [0], size
     for index in range(metadata.num_row_groups):
         if room <= 0:
-            groups.append([])
+            starts.append(index)
             room = size
-        groups[-1].append(index)
         room -= metadata.row_group(index).total_byte_size
-    return groups
+    # The last block has no end, as the file may be replaced by a larger one.
+    return list(map(slice, starts, [*starts[1:], None]))
 
 
 def records(
@@ -80,7 +81,7 @@ def records(
     columns: Sequence[str] | None,
     options: Options = None,
     constants: Mapping[str, Any] | None = None,
-    groups: list[int] | None = None,
+    groups: slice | None = None,
 ) -> Iterator[dict[str, Any]]:
     """Yield the rows of a file, or of some of its row groups; `constants` are further columns."""
     with opened(path, options, 1 << 16) as file:
@@ -95,7 +96,8 @@ def records(
         if columns is not None:
             constants = {name: value for name, value in constants.items() if name in columns}
             columns = [name for name in columns if name not in constants]
-        for batch in table.iter_batches(columns=columns, row_groups=groups):
+        indices = None if groups is None else list(range(table.num_row_groups)[groups])
+        for batch in table.iter_batches(columns=columns, row_groups=indices):
             rows = batch.to_pylist() if batch.num_columns else [{} for _ in range(batch.num_rows)]
             yield from (row | constants for row in rows) if constants else rows
 
@@ -110,7 +112,48 @@ def _batches(rows: Iterable[Any]) -> Iterator[list[Any]]:
 
 def schemas(rows: Iterable[Any]) -> Iterator[Any]:
     """Yield schemas that together have all fields of all rows."""
-    return (arrow().schema(arrow().infer_type(batch)) for batch in _batches(rows))
+    for batch in _batches(rows):
+        types = {}
+        for name in dict.fromkeys(itertools.chain.from_iterable(batch)):
+            with _naming(name):
+                types[name] = arrow().infer_type([row.get(name) for row in batch])
+        yield arrow().schema(types)
+
+
+@contextlib.contextmanager
+def _naming(column: str) -> Iterator[None]:
+    try:
+        yield
+    except (ValueError, TypeError, OverflowError) as error:
+        error.add_note(
+            f"This is in the column {column!r}: convert its values, or give it a type with schema=."
+        )
+        raise
+
+
+def _check_exact(values: Iterable[Any], kind: Any) -> None:
+    """Refuse values of which pyarrow would silently keep a part: 1.7 as an integer, or a time as a date."""
+    types = arrow().types
+    # Plain integers are exact, or refused by pyarrow.
+    values = [value for value in values if value is not None and type(value) is not int]
+    if types.is_struct(kind):
+        for field in kind:
+            _check_exact((value.get(field.name) for value in values if isinstance(value, dict)), field.type)
+    elif types.is_map(kind):
+        _check_exact((item for value in values for item in dict(value).values()), kind.item_type)
+    elif hasattr(kind, "value_field"):
+        _check_exact(itertools.chain.from_iterable(values), kind.value_type)
+    elif types.is_integer(kind) or types.is_temporal(kind):
+        for value, stored in zip(values, arrow().array(values, kind).to_pylist(), strict=True):
+            if isinstance(value, dt.datetime) and isinstance(stored, dt.datetime):
+                # In the hour that a change of clocks repeats, times of different zones are never equal.
+                is_exact = (value.tzinfo is None) == (stored.tzinfo is None) and not value - stored
+            elif isinstance(value, dt.datetime):
+                is_exact = value.time() == dt.time()
+            else:
+                is_exact = stored is None or value == stored
+            if not is_exact:
+                raise ValueError(f"as {kind}, {value!r} would become {stored!r}")
 
 
 def unified(*parts: Iterable[Any]) -> Any:
@@ -125,5 +168,12 @@ def draft(rows: Iterable[Any], path: str, schema: Any, compression: str | None, 
         arrow().parquet.ParquetWriter(file, schema, compression=compression) as out,
     ):
         for batch in _batches(rows):
-            out.write_table(arrow().Table.from_pylist(batch, schema))
+            columns = []
+            for field in schema:
+                with _naming(field.name):
+                    columns.append(
+                        arrow().array(values := [row.get(field.name) for row in batch], field.type)
+                    )
+                    _check_exact(values, field.type)
+            out.write_table(arrow().Table.from_arrays(columns, schema=schema))
     return name

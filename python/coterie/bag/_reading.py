@@ -102,7 +102,7 @@ def _warn_of_uncut(files: list[File], first_blocks: list[_files.Text], size: int
     for file, block in zip(files, first_blocks, strict=True):
         if block.end is None and (file.size is None or file.size > size):
             warnings.warn(
-                f"{file.name} cannot be cut into blocks, and is one partition: it is compressed, in an encoding such as "
+                f"{file.name} cannot be cut into blocks, and is one partition: it is compressed, in an archive, in an encoding such as "
                 "UTF-16, or on a server that sends it only as a whole",
                 stacklevel=3,
             )

@@ -7,15 +7,17 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import glob
 import os
 import re
 import shutil
 import stat
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
+from urllib.parse import unquote
 
-from coterie.bag._compression import chunks_of, stream_of
+from coterie.bag._compression import chunks_of, decompressed, stream_of, without_ending
 from coterie.exceptions import ConfigError
 
 Paths = str | os.PathLike[str] | Iterable[str | os.PathLike[str]]
@@ -23,6 +25,10 @@ Options = Mapping[str, Any] | None
 
 #: The directory with the drafts of a file, or a draft of release 924b318. One of the groups is the file's name.
 DRAFTS = re.compile(r"\.(.+)\.unfinished|(.+)\.\d+\.unfinished")
+#: A URL of an object store. It needs no directories to be made, and `::` in it is a part of the key.
+OBJECT_STORE = re.compile(r"(s3a?|gcs|gs|abfss?|az)://")
+# The files with which Hadoop and Spark describe a directory.
+_MARKER = re.compile(r"_(SUCCESS|(common_)?metadata|(started|committed)_\d+)")
 
 
 class File(NamedTuple):
@@ -35,7 +41,7 @@ class File(NamedTuple):
     size: int | None
 
 
-class _Disk:
+class Disk:
     """The methods of fsspec's file systems that bags use, for plain paths: fsspec is optional."""
 
     protocol = "file"
@@ -57,7 +63,8 @@ class _Disk:
 
     def find(self, path: str, **_: Any) -> dict[str, Any]:
         # Unlike glob(), this raises an error for a directory that cannot be read.
-        paths = [os.path.join(path, name) for name in os.listdir(path) if not name.startswith((".", "_"))]
+        names = (name for name in os.listdir(path) if not _is_hidden(f"{name}/", (".", "_")))
+        paths = [os.path.join(path, name) for name in names]
         entries = {each: self.info(each) for each in paths}
         for each in filter(os.path.isdir, paths):
             entries |= self.find(each)
@@ -82,25 +89,40 @@ def absolute(path: str) -> str:
         # Not abspath(), which resolves `..` without regard to symbolic links.
         path = os.path.expanduser(path)
         return path if os.path.isabs(path) else os.path.join(os.getcwd(), path)
+    if OBJECT_STORE.match(path):
+        return path
     chain, mark, last = path.rpartition("::")
     if last.startswith(("file://", "local://")):
-        return f"{chain}{mark}file://{absolute(last.partition('://')[2])}"
+        local = absolute(last.partition("://")[2])
+        # Path.as_uri() writes a space as %20, but a name may also have these very characters.
+        quoted = re.match(r".*%[^/]*", local)
+        if quoted and not os.path.exists(quoted[0]) and os.path.exists(unquote(quoted[0])):
+            local = unquote(quoted[0]) + local[quoted.end() :]
+        return f"{chain}{mark}file://{local}"
     return chain + mark + absolute(last) if mark and "://" not in last and "://[" not in chain else path
 
 
 def locate(path: str, options: Options) -> Location:
     """Return the file system of an absolute path, without the listings that it may have cached."""
     if "://" not in path:
-        return Location(_Disk(), path)
+        return Location(Disk(), path)
+    if path.startswith("file://"):
+        return Location(Disk(), path.removeprefix("file://"), "file://")
     try:
         from fsspec.core import url_to_fs  # type: ignore[import-untyped,unused-ignore]  # noqa: PLC0415 - optional
     except ImportError:
         raise ModuleNotFoundError("paths like s3://… need: pip install fsspec", name="fsspec") from None
-    system, inner = url_to_fs(path, **(options or {}))
+    options = dict(options or {})
+    if path.startswith(("http://", "https://")):
+        # Else ranges may be those of the compressed bytes.
+        options["headers"] = {"Accept-Encoding": "identity", **dict(options.get("headers") or {})}
+    first, mark, rest = path.partition("::") if OBJECT_STORE.match(path) else (path, "", "")
+    system, inner = url_to_fs(first + "_" * bool(mark), **options)  # `_` keeps a slash before `::`
+    inner = inner[:-1] + mark + rest if mark else inner
     system.invalidate_cache()
     # The URL may have a host, a cache in front or an archive behind, which the file system's paths lack.
     scheme, _, rest = path.partition("://")
-    own, mark, archive = (rest, "", "") if rest.startswith("[") else rest.partition("::")
+    own, mark, archive = (rest, "", "") if mark or rest.startswith("[") else rest.partition("::")
     url, tail = f"{scheme}://{own}".rstrip("/"), inner.rstrip("/")
     before = url.removesuffix(tail) if tail and url.endswith(tail) else f"{scheme}://"
     return Location(system, inner, before, mark + archive)
@@ -110,9 +132,38 @@ def locate(path: str, options: Options) -> Location:
 def opened(path: str, options: Options, read_ahead: int = 1 << 23) -> Iterator[Any]:
     """Open a file for reading bytes. That of a web server without range requests is not seekable."""
     system, inner, *_ = locate(path, options)
-    is_stream = "http" in system.protocol and not _has_ranges(system, inner)
-    with system.open(inner, "rb", block_size=0 if is_stream else read_ahead) as file:
-        yield stream_of(chunks_of(file.read)) if is_stream else file
+    is_web = "http" in system.protocol
+    if is_web and not _has_ranges(system, inner):
+        with contextlib.closing(_download(system, inner)) as chunks:
+            yield stream_of(chunks)
+        return
+    with system.open(inner, "rb", block_size=read_ahead) as file:
+        if is_web:
+            file.cache.fetcher = functools.partial(_whole_range, file.cache.fetcher, file.size, path)
+        yield file
+
+
+def _download(system: Any, url: str) -> Generator[bytes]:
+    # aiohttp does not notice that a gzip stream is cut off.
+    with system.open(url, "rb", block_size=0, auto_decompress=False) as file:
+        encoding = file.r.headers.get("Content-Encoding", "").lower()
+        if encoding in ("", "identity", "gzip", "zstd"):
+            kind = None if encoding in ("", "identity") else encoding
+            yield from chunks_of(decompressed(stream_of(chunks_of(file.read)), kind, url).read)
+            return
+    with system.open(url, "rb", block_size=0) as file:
+        yield from chunks_of(file.read)
+
+
+def _whole_range(fetch: Callable[[int, int], bytes], size: int, url: str, start: int, end: int) -> bytes:
+    """Ask until a range is complete: a server may send less, which fsspec takes for all."""
+    pieces = []
+    while start < min(end, size):
+        if not (piece := fetch(start, min(end, size))):
+            raise OSError(f"{url} has {size} bytes, but its server sends none from byte {start} on")
+        pieces.append(piece)
+        start += len(piece)
+    return b"".join(pieces)
 
 
 def _has_ranges(system: Any, url: str) -> bool:
@@ -125,7 +176,7 @@ def _has_ranges(system: Any, url: str) -> bool:
         return False
 
 
-def find(paths: Paths, options: Options = None, hidden: tuple[str, ...] = (".",)) -> list[File]:
+def find(paths: Paths, options: Options = None, hidden: tuple[str, ...] = (".", "_temporary/")) -> list[File]:
     """Return the files of paths, directories and patterns; those of each in the order of their names.
 
     A pattern matches names that begin with one of `hidden` only if it spells that out.
@@ -148,19 +199,25 @@ def _files(name: str, options: Options, hidden: tuple[str, ...]) -> Iterator[Fil
     is_pattern = "*" in own.partition("?")[0] if is_web else glob.has_magic(own)
     # A file may be called [1].txt.
     if is_pattern and (is_web or not system.exists(inner)):
-        hidden = tuple(start for start in hidden if f"/{start}" not in f"/{os.path.basename(own)}")
-        matches = system.glob(glob.escape(base) + own, detail=True)
         fixed = base + os.path.dirname(re.split(r"[*?[]", own)[0])
-        matches = _visible(matches, fixed, () if "/." in f"/{own}"[len(fixed) - len(base) :] else hidden)
-        entries = {each: info for each, info in matches.items() if info["type"] != "directory"} or {
-            file: info for each in matches for file, info in _below(system, each).items()
-        }
+        hidden = tuple(start for start in hidden if f"/{start}" not in f"/{own}"[len(fixed) - len(base) :])
+        matches = _visible(system.glob(glob.escape(base) + own, detail=True), fixed, hidden)
+        directories = {each for each, info in matches.items() if _is_directory(system, each, info)}
+        entries = {each: info for each, info in matches.items() if each not in directories}
+        if directories and all(_MARKER.fullmatch(os.path.basename(each)) for each in entries):
+            entries = {file: info for each in directories for file, info in _below(system, each).items()}
     elif not name:
         raise FileNotFoundError(errno.ENOENT, "No such file", name)
     else:
-        info = system.info(inner)
+        try:
+            info = system.info(inner)
+        except FileNotFoundError as error:
+            # fsspec reports each failure of a web server as a missing file.
+            if is_web and error.__cause__ is not None:
+                error.add_note(f"The request failed: {error.__cause__}")
+            raise
         is_index = info.get("mimetype") == "text/html" and info.get("url", inner).endswith("/")
-        if info["type"] != "directory" and not is_index:
+        if not (is_index or _is_directory(system, inner, info)):
             yield File(path, name, info["size"])
             return
         entries = _below(system, inner)
@@ -171,16 +228,48 @@ def _files(name: str, options: Options, hidden: tuple[str, ...]) -> Iterator[Fil
             yield File(url, url.removeprefix(base), info["size"])
 
 
+def _is_directory(system: Any, path: str, info: Mapping[str, Any]) -> bool:
+    # In an object store, an empty object may have the name of a directory.
+    if info["type"] == "file" and info["size"] == 0 and OBJECT_STORE.match(f"{_scheme(system)}://"):
+        return any(each.startswith(f"{path}/") for each in system.find(path))
+    return bool(info["type"] == "directory")
+
+
+def _scheme(system: Any) -> str:
+    return str(system.protocol if isinstance(system.protocol, str) else system.protocol[0])
+
+
 def _below(system: Any, directory: str) -> dict[str, Any]:
     """Return the files in a directory and below, without markers such as Spark's `_SUCCESS`."""
-    return _visible(system.find(directory, detail=True), directory, (".", "_"))
+    entries = _visible(system.find(directory, detail=True), directory, (".", "_"))
+    parents = set(map(os.path.dirname, entries))
+    entries = {path: info for path, info in entries.items() if info["size"] or path not in parents}
+    # A second run with another compression leaves the parts of the first, whose numbers may have another width.
+    copies: dict[tuple[str, str], tuple[str, str]] = {}
+    for path in sorted(entries):
+        parent, name = os.path.split(stem := without_ending(path))
+        ending = path.removeprefix(stem)
+        other, its_ending = copies.setdefault((parent, re.sub(r"(?<!\d)0+(?=\d)", "", name)), (path, ending))
+        if its_ending != ending and entries[other]["type"] == entries[path]["type"]:
+            raise ConfigError(
+                f"{other} and {path} seem to be the same data twice: remove one, or choose the files with a pattern"
+            )
+    return entries
 
 
 def _visible(entries: dict[str, Any], directory: str, hidden: tuple[str, ...]) -> dict[str, Any]:
+    def names(path: str, info: Mapping[str, Any]) -> list[str]:
+        return re.findall(r"[^/]+/?", path[len(directory) :] + "/" * (info["type"] == "directory"))
+
     return {
         path: info
         for path, info in entries.items()
-        if not any(
-            name.startswith(hidden) or DRAFTS.fullmatch(name) for name in path[len(directory) :].split("/")
-        )
+        if not any(_is_hidden(name, hidden) for name in names(path, info))
     }
+
+
+def _is_hidden(name: str, hidden: tuple[str, ...]) -> bool:
+    """Return whether listings leave out a name; that of a directory ends with a slash."""
+    is_column = re.fullmatch(r"_.*=.*/", name)
+    is_internal = name.endswith("_$folder$") or DRAFTS.fullmatch(name.rstrip("/"))
+    return bool(is_internal or (name.startswith(hidden) and not is_column))

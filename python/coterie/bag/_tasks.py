@@ -266,7 +266,7 @@ class Batched:
 
 
 class Whole:
-    """What a function of `map_partitions` has returned, such as an array: the next such function gets it as it is."""
+    """An array or a data frame that a function of `map_partitions` has returned: the next such function gets it as it is."""
 
     __slots__ = ("value",)
 
@@ -274,12 +274,8 @@ class Whole:
         self.value = value
 
     def __iter__(self) -> Iterator[Any]:
-        return iter(self.value if self.is_collection else [self.value])
-
-    @property
-    def is_collection(self) -> bool:
-        """Whether it has elements; any other value is the only element of its partition."""
-        return isinstance(self.value, Iterable) and not isinstance(self.value, (str, bytes))
+        elements: Iterator[Any] = iter(self.value)
+        return elements
 
 
 def unstored(part: Iterable[Any]) -> Iterable[Any]:
@@ -298,7 +294,7 @@ def _stored(stream: Iterable[Any]) -> Iterator[_Extent]:
     if type(stream) is Whole:
         try:
             blob = dump(stream)
-        except Exception:  # noqa: BLE001, S110 - such as the items of a dict; its elements may still be pickled
+        except Exception:  # noqa: BLE001, S110 - such as an array in an open file; its elements may still be pickled
             pass
         else:
             yield from keep(here.path, [blob])

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import contextlib
+import glob
 import io
 import os
 import posixpath
 import re
+import shutil
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
 from typing import Any, Unpack
 
 from coterie.bag._compression import compressing
 from coterie.bag._lazy import Item, compute
 from coterie.bag._running import Settings
-from coterie.bag._storage import DRAFTS, Options, absolute, locate
+from coterie.bag._storage import DRAFTS, OBJECT_STORE, Disk, Options, absolute, locate
 from coterie.bag._tasks import Call
 from coterie.exceptions import ConfigError
 
@@ -37,17 +40,18 @@ class Output:
             self.names = [_writable(each) for each in path]
         else:
             self.names = self._named(_writable(path), count, name_function, ending)
-        self.paths = list(map(absolute, self.names))
+        self.paths = list(map(_target, self.names))
         if len(set(self.paths)) < count:
             raise ConfigError("several partitions would be written to the same file")
         self._directories = defaultdict[str, set[str]](set)
         for directory, name in map(posixpath.split, self.paths):
             self._directories[directory].add(name)
         for directory in self._directories:
-            system, inner, *_ = locate(directory, options)
-            # In an object store this makes only the bucket, which few may do.
-            with contextlib.suppress(*[PermissionError] * ("://" in directory)):
-                system.makedirs(inner, exist_ok=True)
+            # In an object store this would make a bucket, also a mistyped one.
+            if not OBJECT_STORE.match(directory):
+                system, inner, *_ = locate(directory, options)
+                with contextlib.suppress(*[PermissionError] * (type(system) is not Disk)):
+                    system.makedirs(inner, exist_ok=True)
 
     def _named(
         self, pattern: str, count: int, name_function: Callable[[int], str] | None, ending: str
@@ -106,6 +110,19 @@ def _writable(path: Any) -> str:
     return name if "://" in name else os.path.expanduser(name)  # noqa: PTH111 - Path would normalize it
 
 
+def _target(name: str) -> str:
+    """Return the absolute path of the file that is to be replaced: of a link, the one that it points to."""
+    path = absolute(name).removeprefix("file://")
+    if "://" in path:
+        return path
+    if Path(path).exists() and not Path(path).is_file():
+        kind = IsADirectoryError if Path(path).is_dir() else OSError
+        raise kind(
+            f"{name} is a directory or a device, and cannot be replaced by a file: choose another name"
+        )
+    return os.path.realpath(path) if Path(path).is_symlink() else path
+
+
 def _listed(system: Any, directory: str) -> set[str]:
     """Return the names in a directory; none if it is not there, or may only be written to."""
     try:
@@ -117,7 +134,11 @@ def _listed(system: Any, directory: str) -> set[str]:
 def _remove(system: Any, path: str) -> None:
     # An error here must not hide that of the computation. Drafts that stay are never read.
     with contextlib.suppress(OSError):
-        system.rm(path, recursive=True)
+        if type(system) is Disk or not glob.has_magic(path):
+            system.rm(path, recursive=True)
+        else:  # rm() would take it for a pattern
+            for file in system.find(path):
+                system.rm_file(file)
 
 
 def _rename(draft: str, path: str, options: Options) -> None:
@@ -144,6 +165,10 @@ def draft_of(path: str, options: Options) -> Iterator[tuple[Any, str]]:
         system.makedirs(directory, exist_ok=True)
         file = system.open(draft, "wb")
     with file:
+        if type(system) is Disk:
+            # Before anything is written, as the file may be private. Some file systems have no modes.
+            with contextlib.suppress(OSError):
+                shutil.copymode(inner, draft)
         yield file, draft
 
 

@@ -24,7 +24,7 @@ def read(directory: Path, text: str, saved_as: str = "utf-8", **settings: Any) -
     "text",
     [
         *(CLEAN.replace(",", delimiter) for delimiter in ",;\t|"),
-        *(CLEAN.replace("\n", end) for end in ("\r\n", "\r", "\n\n", "\n,\n", "\n \n", ",,\n")),
+        *(CLEAN.replace("\n", end) for end in ("\r\n", "\r", "\n\n", "\n \n", ",,\n")),
         "sep=:\n" + CLEAN.replace(",", ":"),
         "\ufeffSEP=;\r\n" + CLEAN.replace(",", ";"),
         "\n\n" + CLEAN.strip(),
@@ -36,9 +36,13 @@ def test_the_same_rows_are_read(text: str, blocksize: int | None, tmp_path: Path
 
 @pytest.mark.parametrize("delimiter", ",;\t")
 @pytest.mark.parametrize("title", ["Staff\n", "Staff\n\nMay\n", "Staff{}\n{}\n"])
-def test_a_title_is_refused_with_the_lines_to_skip(title: str, delimiter: str, tmp_path: Path) -> None:
+def test_a_title_is_reported_with_the_lines_to_skip(title: str, delimiter: str, tmp_path: Path) -> None:
     text, count = title.replace("{}", delimiter) + CLEAN.replace(",", delimiter), title.count("\n")
-    with pytest.raises(csv.Error, match=f"if it is a title, set skiprows={count};"):
+    # With another delimiter than the comma, it is also a valid file of one column.
+    is_valid = delimiter != "," and "{}" not in title
+    with (pytest.warns if is_valid else pytest.raises)(
+        UserWarning if is_valid else csv.Error, match=f"if it is a title, set skiprows={count};"
+    ):
         read(tmp_path, text)
     assert read(tmp_path, text, skiprows=count) == ROWS
 
@@ -51,7 +55,8 @@ def test_a_title_is_refused_with_the_lines_to_skip(title: str, delimiter: str, t
         ('a,b\n1,"x', "quote that is not closed"),
         ('a,"b\n1,x\n', "quote that is not closed"),
         ("a,b,b\n1,2,3\n", "2 columns named 'b'"),
-        ("name;price, EUR\nink;1,5\n", "separated by ',' or by ';'"),
+        ("a;b|c\n1;2|3\n", "separated by ';' or by "),
+        ("Report\nby me\nfor you\nin EUR\nMay\n\na,b\n1,2\n", "skiprows=6"),
         ("Staff, May\na;b;c\n1;2;3\n", "skiprows=1"),
         ("Staff\na,b\n", "skiprows=1"),
     ],
@@ -68,6 +73,8 @@ def test_what_would_lose_data_is_refused(text: str, cause: str, tmp_path: Path) 
         ('a,b\n1,"' + "x;y;z\n" * 9 + '"\n', {}),
         ("a,b,c\n" + "1,x|y|z|w\n" * 5, {}),
         ("a;b,c\n", {}),
+        ("a|b\nx\ny\n", {}),
+        ('a,b\n1,2\n"",""\n,\n3,4\n', {}),
         ('a\nx;y\n""\nz\nw\n', {}),
         ("a\nx;y\nz;w\n", {"delimiter": ","}),
         (",a\n0,x\n1,y\n", {}),
@@ -86,6 +93,34 @@ def test_other_files_are_read_as_by_the_csv_module(text: str, settings: Any, tmp
     assert read(tmp_path, text, **settings) == list(
         csv.DictReader(text.splitlines(keepends=True), **settings)
     )
+
+
+@pytest.mark.parametrize(
+    ("text", "settings"),
+    [
+        ("browser\nA (X11; Linux)\nB (Win; x64)\n", {}),
+        ("a,b|c\n1,x|y\n", {}),
+        ("a,b\n1,2,x\n3,4,y\n5,6\n", {}),
+        ("a\n1;x\n3;y\n", {"delimiter": ";"}),
+    ],
+)
+def test_a_doubtful_file_is_read_as_by_the_csv_module_with_a_warning(
+    text: str, settings: Any, tmp_path: Path
+) -> None:
+    with pytest.warns(UserWarning, match="set delimiter="):
+        assert read(tmp_path, text, **settings) == list(csv.DictReader(text.splitlines(), **settings))
+
+
+def test_without_a_header_the_delimiter_has_to_fit_most_rows(tmp_path: Path) -> None:
+    assert read(tmp_path, "x;2,5\ny;4\n", fieldnames="ab") == [{"a": "x", "b": "2,5"}, {"a": "y", "b": "4"}]
+
+
+def test_blocks_refuse_a_header_that_has_changed(tmp_path: Path) -> None:
+    (tmp_path / "a.csv").write_text(CLEAN)
+    rows = bag.read_csv(tmp_path / "a.csv", blocksize=12)
+    (tmp_path / "a.csv").write_text(CLEAN.replace("id,name", "name,id"))
+    with pytest.raises(OSError, match="another header"):
+        rows.compute(scheduler="sync")
 
 
 def test_decimal_commas_do_not_hide_semicolons(tmp_path: Path) -> None:

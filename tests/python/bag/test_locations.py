@@ -42,7 +42,7 @@ def test_members_of_an_archive_are_read(kind: str) -> None:
     with zipfile.ZipFile("all.zip", "w", zipfile.ZIP_DEFLATED) as archive:
         for name, content in files(kind).items():
             archive.writestr(f"in/{name}", content)
-    check_reading(kind, lambda name: f"zip://in/{name}::all.zip")
+    check_reading(kind, lambda name: f"zip://in/{name}::all.zip", has_ranges=False)
     assert FORMATS[kind][1]("zip://in/whole*::~/all.zip").count().compute(**SYNC) == 4 * 300
     with pytest.raises(ConfigError, match="cannot write to archives"):
         bag.from_sequence("ab").to_textfiles("zip://*.txt::all.zip")
@@ -95,3 +95,49 @@ def test_what_is_no_text_is_refused_with_the_cause() -> None:
         with pytest.raises(UnicodeError, match=cause):
             bag.read_text(f"a.{name}").compute(**SYNC)
     assert bag.read_text("tar://*::a.tar.gz", encoding="utf-16-le").compute(**SYNC) == ["one\n", "two\n"]
+
+
+def lines(path: str) -> list[str]:
+    return list(bag.read_text(path).compute(**SYNC))
+
+
+def test_markers_and_uncommitted_files_are_no_data() -> None:
+    for name in ("_SUCCESS", "_day=1/a.txt", "_temporary/0/a.txt"):
+        put(f"t/{name}", name.encode())
+    assert lines("t") == lines("t/*") == lines("t/**/*.txt") == ["_day=1/a.txt"]
+    assert lines("t/_temporary/*/*") == lines("*/_temporary/*/*") == ["_temporary/0/a.txt"]
+
+
+def test_a_directory_with_the_same_parts_in_two_compressions_is_refused() -> None:
+    put("out/00.txt")
+    put("out/0.txt.gz", b"")
+    with pytest.raises(ConfigError, match="same data twice"):
+        lines("out")
+    assert lines("out/*.gz") == []
+
+
+def test_a_file_url_may_be_quoted_and_have_links(tmp_path: Path) -> None:
+    put("real/a")
+    Path("a b").mkdir()
+    Path("a b/link").symlink_to("../real")
+    assert lines((tmp_path / "a b").as_uri()) == ["99"]
+
+
+@pytest.mark.parametrize("end", [b"\n", b"\r", b"\r\n"])
+@pytest.mark.parametrize("blocksize", [1, 4, 7])
+def test_blocks_have_all_lines_of_a_file_that_has_grown(end: bytes, blocksize: int) -> None:
+    put("a", (b"1" + end) * 10)
+    numbers = bag.read_json("a", blocksize=blocksize)
+    put("a", (b"22" + end) * 20)
+    assert numbers.compute(**SYNC) == [22] * 20
+    assert numbers.map_partitions(len).max().compute(**SYNC) < 20
+
+
+def test_output_keeps_modes_and_links_and_replaces_no_directory() -> None:
+    put("real")
+    Path("real").chmod(0o600)
+    Path("link").symlink_to("real")
+    bag.from_sequence("a").to_textfiles(["link"], **SYNC)
+    with pytest.raises(IsADirectoryError):
+        bag.from_sequence("bc").to_textfiles(["real", "."], **SYNC)
+    assert (Path("real").read_text(), Path("real").stat().st_mode & 0o777) == ("a", 0o600)

@@ -56,8 +56,6 @@ def test_a_mean_may_be_infinite_huge_or_exact() -> None:
     [
         (np.array, lambda array: array * 2),
         (lambda part: pd.DataFrame({"a": part}), lambda frame: [len(frame)]),
-        (Counter, lambda counts: [counts[1]]),
-        (len, lambda count: [count * 2]),
         (lambda part: Counter(part).items(), sorted),
         (iter, lambda part: [sum(part)]),
     ],
@@ -75,9 +73,19 @@ def test_map_partitions_passes_on_what_the_function_returned(first: Any, second:
     assert bag.compute(made.map_partitions(second), made.count(), **SYNC)[0] == wanted
 
 
+@pytest.mark.parametrize(("first", "wanted"), [(tuple, [1, 2]), (set, [1, 2]), (Counter, [1, 2]), (len, [2])])
+def test_what_is_no_array_is_passed_on_as_a_list(first: Any, wanted: list[int]) -> None:
+    made = bag.from_sequence([1, 2], npartitions=1).map_partitions(first)
+    assert made.map_partitions(lambda part: [part]).compute(**SYNC) == [wanted]
+
+
 def test_arrays_of_reductions_and_delayed_objects_are_passed_on() -> None:
     sums = bag.range(4, npartitions=2).reduction(sum, np.array, out_type=bag.Bag)
-    for arrays in (sums, bag.from_delayed([dask.delayed(np.array)([1, 5])])):
+    for arrays in (
+        sums,
+        bag.from_delayed(sums.to_delayed()),
+        bag.from_delayed([dask.delayed(np.array)([1, 5])]),
+    ):
         assert arrays.map_partitions(lambda array: array * 2).compute(**SYNC) == [2, 10]
 
 

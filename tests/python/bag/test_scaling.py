@@ -105,6 +105,10 @@ def test_take_and_delayed_writes_shuffle_once(tmp_path: Path) -> None:
     assert list(range(40)) == SEEN
     assert bag.read_text(tmp_path / "out").count().compute(**SYNC) == 20
 
+    SEEN.clear()
+    bag.compute(*groups.to_textfiles(tmp_path / "out", compute=False), **SYNC)
+    assert list(range(40)) == SEEN
+
     def noted(number: int) -> int:
         with (tmp_path / "seen").open("a") as file:
             file.write(".")
