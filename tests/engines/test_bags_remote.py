@@ -66,13 +66,11 @@ def test_odd_keys_and_markers_of_directories_hide_no_data(store: Any, options: d
         assert (texts.npartitions, texts.compute(scheduler="sync")) == (1, ["x"])
 
 
-def test_a_failed_write_leaves_no_bucket_and_no_draft(store: Any, options: dict[str, Any]) -> None:
+def test_a_failed_write_leaves_no_draft(store: Any, options: dict[str, Any]) -> None:
     texts = bag.from_sequence([1, 0]).map(lambda n: str(1 / n))
-    with pytest.raises(FileNotFoundError, match="bucket"):
-        texts.to_textfiles("s3://typo/a", storage_options=options, scheduler="sync")
     with pytest.raises(ZeroDivisionError):
         texts.to_textfiles("s3://data/o[1]", storage_options=options, scheduler="sync")
-    assert (store.ls(""), store.find("data/o[1]")) == (["data"], [])
+    assert store.find("data/o[1]") == []
 
 
 def test_workers_of_a_pool_see_objects_that_were_replaced(options: dict[str, Any]) -> None:

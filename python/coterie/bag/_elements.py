@@ -263,8 +263,11 @@ def partition(result: Any) -> Iterable[Any]:
     """Return what a user's function has made as a partition."""
     if not isinstance(result, Iterable) or isinstance(result, (str, bytes)):
         return [result]
-    is_array = hasattr(type(result), "__array__") or hasattr(type(result), "shape")
-    return Whole(result) if is_array and not isinstance(result, Iterator) else result
+    # As a list, an array would lose its arithmetic, and a mapping its values.
+    is_whole = isinstance(result, Mapping) or any(
+        hasattr(type(result), name) for name in ("__array__", "shape")
+    )
+    return Whole(result) if is_whole and not isinstance(result, Iterator) else result
 
 
 #: What is wrong with pairing the elements of bags that skip errors each on its own.

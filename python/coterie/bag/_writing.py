@@ -17,7 +17,7 @@ from typing import Any, Unpack
 from coterie.bag._compression import compressing
 from coterie.bag._lazy import Item, compute
 from coterie.bag._running import Settings
-from coterie.bag._storage import DRAFTS, OBJECT_STORE, Disk, Options, absolute, locate
+from coterie.bag._storage import DRAFTS, Disk, Options, absolute, locate
 from coterie.bag._tasks import Call
 from coterie.exceptions import ConfigError
 
@@ -47,11 +47,10 @@ class Output:
         for directory, name in map(posixpath.split, self.paths):
             self._directories[directory].add(name)
         for directory in self._directories:
-            # In an object store this would make a bucket, also a mistyped one.
-            if not OBJECT_STORE.match(directory):
-                system, inner, *_ = locate(directory, options)
-                with contextlib.suppress(*[PermissionError] * (type(system) is not Disk)):
-                    system.makedirs(inner, exist_ok=True)
+            system, inner, *_ = locate(directory, options)
+            # In an object store this makes only the bucket, which few may do.
+            with contextlib.suppress(*[PermissionError] * (type(system) is not Disk)):
+                system.makedirs(inner, exist_ok=True)
 
     def _named(
         self, pattern: str, count: int, name_function: Callable[[int], str] | None, ending: str

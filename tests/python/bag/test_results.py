@@ -56,6 +56,7 @@ def test_a_mean_may_be_infinite_huge_or_exact() -> None:
     [
         (np.array, lambda array: array * 2),
         (lambda part: pd.DataFrame({"a": part}), lambda frame: [len(frame)]),
+        (Counter, lambda counts: [counts[1]]),
         (lambda part: Counter(part).items(), sorted),
         (iter, lambda part: [sum(part)]),
     ],
@@ -73,7 +74,7 @@ def test_map_partitions_passes_on_what_the_function_returned(first: Any, second:
     assert bag.compute(made.map_partitions(second), made.count(), **SYNC)[0] == wanted
 
 
-@pytest.mark.parametrize(("first", "wanted"), [(tuple, [1, 2]), (set, [1, 2]), (Counter, [1, 2]), (len, [2])])
+@pytest.mark.parametrize(("first", "wanted"), [(tuple, [1, 2]), (set, [1, 2]), (len, [2])])
 def test_what_is_no_array_is_passed_on_as_a_list(first: Any, wanted: list[int]) -> None:
     made = bag.from_sequence([1, 2], npartitions=1).map_partitions(first)
     assert made.map_partitions(lambda part: [part]).compute(**SYNC) == [wanted]
