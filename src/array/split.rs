@@ -56,10 +56,15 @@ pub(super) fn in_blocks(node: &Expression) -> Option<Expression> {
     let cuts = refined(grid(node)?, 16 * BLOCK);
     let function =
         EngineFunction(|_: Vec<usize>, inputs: &[Expression]| Some(Arc::clone(&inputs[0])), "shared steps");
+    Some(on_grid(function, node, cuts))
+}
+
+/// Returns the result of a function that keeps the shape and the type of each block.
+fn on_grid(function: impl BlockFunction + 'static, node: &Expression, cuts: Vec<Vec<usize>>) -> Expression {
     let spans = (0..node.shape.len()).map(AxisSpan::Same).collect();
     let inputs = vec![FunctionInput { expression: Arc::clone(node), spans }];
     let call = Call { function: Arc::new(function), inputs, cuts, is_elastic: false, borrows: true };
-    Some(ExpressionNode::call(call, node.shape.clone(), node.dtype))
+    ExpressionNode::call(call, node.shape.clone(), node.dtype)
 }
 
 /// Computes an expression on the calling thread alone, as a function on blocks has to.
@@ -199,6 +204,10 @@ fn common_divisor(a: usize, b: usize) -> usize {
 fn scan(node: &Expression, fold: Fold, below: &Expression, axis: usize) -> Option<Expression> {
     let sums_of = move |_: Vec<usize>, inputs: &[Expression]| ExpressionNode::scan(fold, &inputs[0], axis);
     // Blocks with whole lines along the axis need nothing of each other.
+    if let Some(cuts) = grid(below).map(|grid| refined(grid, 16 * BLOCK)).filter(|cuts| cuts[axis].len() == 2)
+    {
+        return Some(on_grid(EngineFunction(sums_of, "running sums"), below, cuts));
+    }
     if let Some(other) = (0..axis).find(|other| node.shape[*other] > 1) {
         let cuts = cuts(below, other, BLOCK.div_ceil(node.size() / node.shape[other]), 1);
         let inputs = vec![input(below, other, other, ranges(&cuts))];
@@ -209,6 +218,10 @@ fn scan(node: &Expression, fold: Fold, below: &Expression, axis: usize) -> Optio
     // about one block.
     let cuts = cuts(below, axis, BLOCK.div_ceil(lanes).max(node.shape[axis].isqrt()), 1);
     let blocks = ranges(&cuts);
+    // A function with a single block gets its inputs whole, and so would continue from its own total.
+    if blocks.len() < 2 {
+        return None;
+    }
     let total = move |shape: Vec<usize>, inputs: &[Expression]| {
         let reduced = (0..shape.len()).map(|dim| dim == axis).collect();
         Some(ExpressionNode::reshape(&ExpressionNode::fold(fold, &inputs[0], reduced)?, shape))

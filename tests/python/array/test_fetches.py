@@ -303,3 +303,17 @@ def test_a_pool_merges_deviations_without_nan_and_gets_random_functions():
     with coterie.Pool(2) as pool:
         np.testing.assert_allclose(da.nanstd(values, axis=0).compute(engine=pool), np.nanstd(values, axis=0))
         assert drawn.compute(engine=pool) == pytest.approx(drawn.compute())
+
+
+@pytest.mark.parametrize("chunks", [(12, 100, 100), (12, -1, -1), (4, 100, 100), (5, -1, -1), None])
+def test_running_sums_in_blocks_are_right_however_the_axis_is_divided(chunks):
+    values = np.arange(12 * 300 * 400.0).reshape(12, 300, 400) % 7
+    x = da.from_array(values, chunks, lock=True) if chunks else da.from_array(values)
+    for axis in range(3):
+        np.testing.assert_array_equal(x.cumsum(axis)[-1, 5].compute(), values.cumsum(axis)[-1, 5])
+    small = values[:, :20, :40]
+    assert da.from_array(small).cumsum(0).sum().compute(memory_limit=100_000) == small.cumsum(0).sum()
+
+
+def test_quantiles_without_nan_of_no_integers_are_nan():
+    assert np.isnan(da.nanquantile(np.zeros((0, 2), int), 0.3, axis=0, method="lower").compute()).all()

@@ -46,6 +46,7 @@ def _ranked(
     if a.size == 0:
         if q is not None and not name.startswith("nan") and not reductions._count(a, axes):
             raise ValueError(f"{name} of an array without elements")
+        dtype = np.dtype(float) if dtype.kind in "biu" and not reductions._count(a, axes) else dtype
         with np.errstate(all="ignore"):
             missing = np.array(np.nan).astype(dtype)
         return from_node(ArrayNode.memory(missing).broadcast([sum(one) for one in chunks]), chunks, dtype)
