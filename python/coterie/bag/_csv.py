@@ -142,10 +142,11 @@ def _check_doubts(table: _Table, tables: list[_Table], given: Format, start: int
     is_default = table is tables[0] and start == given.skiprows
     is_regular = table.count(table.width) == len(table.rows)
     for other in tables:
-        if other is not table and other.width > 1 and other.count(other.width) == len(other.rows) > 1:
+        fits_all = other.width > 1 and other.count(other.width) == len(other.rows) > 1
+        if other is not table and (fits_all or other.score() == table.score() > 1):
             both = [each.dialect["delimiter"] for each in (table, other)]
             doubt = f"the cells of {path} may be separated by {both[0]!r} or by {both[1]!r}: set delimiter="
-            makes_sense = is_regular
+            makes_sense = is_regular or not fits_all
         elif given.restkey is None and (line := other.header_behind_title(table)) is not None:
             doubt = (
                 f"the first row of {path} has fewer cells than those from line {start + line + 1} on: if it is a title, set "

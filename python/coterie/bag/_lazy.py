@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import itertools
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Unpack
 
 from coterie.bag import _elements as each
@@ -86,7 +86,7 @@ def compute(*args: Any, **settings: Unpack[Settings]) -> tuple[Any, ...]:
     Parameters
     ----------
     *args : Bag, Item, Delayed or object
-        What to compute.
+        What to compute, also in lists, tuples and dicts.
     processes, num_workers : int, optional
         The number of worker processes; by default one for each core.
     memory_limit : int or str, default "1 GiB"
@@ -106,6 +106,13 @@ def compute(*args: Any, **settings: Unpack[Settings]) -> tuple[Any, ...]:
     >>> bag.compute(numbers, numbers.sum())
     ([0, 1, 2, 3], 6)
     """
+    leaves: list[Any] = []
+    _mapped(leaves.append, [arg for arg in args if not _is_lazy(arg)])
+    if any(map(_is_lazy, leaves)):
+        leaves.clear()
+        _mapped(leaves.append, args)
+        values = iter(compute(*leaves, **settings))
+        return tuple(_mapped(lambda _: next(values), args))
     args = tuple(Item.from_delayed(arg) if hasattr(arg, "__dask_graph__") else arg for arg in args)
     wanted = [
         # Results have to be pickled, and iterators cannot be. A list is data of this process already.
@@ -117,6 +124,21 @@ def compute(*args: Any, **settings: Unpack[Settings]) -> tuple[Any, ...]:
     with running(**settings) as run:
         results = run.results(shared(wanted))
         return tuple(_value(arg, results) for arg in args)
+
+
+def _is_lazy(value: Any) -> bool:
+    return isinstance(value, Lazy) or hasattr(value, "__dask_graph__")
+
+
+def _mapped(function: Callable[[Any], Any], value: Any) -> Any:
+    """Apply a function to everything in nested lists, tuples and dicts."""
+    if type(value) is dict:
+        return {key: _mapped(function, item) for key, item in value.items()}
+    return (
+        type(value)(_mapped(function, item) for item in value)
+        if type(value) in (list, tuple)
+        else function(value)
+    )
 
 
 def _value(arg: Any, results: Iterator[Any]) -> Any:

@@ -6,6 +6,7 @@ import contextlib
 import datetime as dt
 import io
 import itertools
+import math
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
@@ -17,6 +18,7 @@ from coterie.bag._writing import draft_of
 
 # How many rows become a row group.
 _ROWS = 1 << 16
+_FLOAT32_MAX = 3.4028235677973366e38
 
 
 def arrow() -> Any:
@@ -86,7 +88,8 @@ def records(
     """Yield the rows of a file, or of some of its row groups; `constants` are further columns."""
     with opened(path, options, 1 << 16) as file:
         table = _parquet_file(file, path)
-        names = table.schema_arrow.names
+        counted = _range_indices(table.schema_arrow)
+        names = [*table.schema_arrow.names, *counted]
         constants = {name: value for name, value in (constants or {}).items() if name not in names}
         for column in columns or ():
             if (
@@ -95,11 +98,25 @@ def records(
                 raise ValueError(f"{path} has no column {column!r}, only {', '.join([*names, *constants])}")
         if columns is not None:
             constants = {name: value for name, value in constants.items() if name in columns}
-            columns = [name for name in columns if name not in constants]
+            counted = {name: values for name, values in counted.items() if name in columns}
+            columns = [name for name in columns if name not in constants and name not in counted]
         indices = None if groups is None else list(range(table.num_row_groups)[groups])
+        first = sum(table.metadata.row_group(index).num_rows for index in range(indices[0] if indices else 0))
         for batch in table.iter_batches(columns=columns, row_groups=indices):
             rows = batch.to_pylist() if batch.num_columns else [{} for _ in range(batch.num_rows)]
+            for name, values in counted.items():
+                rows = [row | {name: value} for row, value in zip(rows, values[first:], strict=False)]
+            first += len(rows)
             yield from (row | constants for row in rows) if constants else rows
+
+
+def _range_indices(schema: Any) -> dict[str, range]:
+    """Return the named indices that pandas has stored only in the metadata, because their integers are evenly spaced."""
+    indices = (schema.pandas_metadata or {}).get("index_columns", ())
+    named = [
+        index for index in indices if isinstance(index, dict) and index["name"] not in (None, *schema.names)
+    ]
+    return {index["name"]: range(index["start"], index["stop"], index["step"]) for index in named}
 
 
 def _batches(rows: Iterable[Any]) -> Iterator[list[Any]]:
@@ -131,11 +148,24 @@ def _naming(column: str) -> Iterator[None]:
         raise
 
 
+def _check_kinds(values: list[Any], has_integers: bool, kind: Any) -> None:
+    """Refuse values that pyarrow would silently turn into something else."""
+    types = arrow().types
+    if types.is_temporal(kind) and values and has_integers:
+        raise ValueError(f"integers stand among values such as {values[0]!r}, and would become {kind}")
+    if hasattr(kind, "value_field") and any(isinstance(value, (str, bytes)) for value in values):
+        raise ValueError(f"as {kind}, a text would become a list of its characters")
+    if types.is_float32(kind) and any(_FLOAT32_MAX < abs(value) < math.inf for value in values):
+        raise ValueError(f"as {kind}, a number would become infinite")
+
+
 def _check_exact(values: Iterable[Any], kind: Any) -> None:
     """Refuse values of which pyarrow would silently keep a part: 1.7 as an integer, or a time as a date."""
     types = arrow().types
+    given = [value for value in values if value is not None]
     # Plain integers are exact, or refused by pyarrow.
-    values = [value for value in values if value is not None and type(value) is not int]
+    values = [value for value in given if type(value) is not int]
+    _check_kinds(values, len(values) < len(given), kind)
     if types.is_struct(kind):
         for field in kind:
             _check_exact((value.get(field.name) for value in values if isinstance(value, dict)), field.type)

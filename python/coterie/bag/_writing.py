@@ -9,11 +9,13 @@ import os
 import posixpath
 import re
 import shutil
+import warnings
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Unpack
 
+from coterie._base.interrupts import Uninterrupted
 from coterie.bag._compression import compressing
 from coterie.bag._lazy import Item, compute
 from coterie.bag._running import Settings
@@ -23,6 +25,8 @@ from coterie.exceptions import ConfigError
 
 # How many drafts are renamed at a time: an object store takes two requests for each.
 _RENAMES = 16
+# The names that Dask, Spark, pandas or another pattern give to the parts of a table.
+_PARTS_OF_OTHERS = re.compile(r"(?![._])(\d+\..*|part[.-].*|.*\.parquet|.+=.*)")
 
 
 class Output:
@@ -55,7 +59,7 @@ class Output:
     def _named(
         self, pattern: str, count: int, name_function: Callable[[int], str] | None, ending: str
     ) -> list[str]:
-        if "*" not in pattern:
+        if is_directory := "*" not in pattern:
             pattern = posixpath.join(pattern, f"*{ending}")
         if pattern.count("*") > 1:
             raise ConfigError(f"{pattern!r} has more than one *")
@@ -75,6 +79,12 @@ class Output:
                 f"{directory}/{old[0]} and {len(old)} files in all are older, and would be read together with the new "
                 "ones: remove them first"
             )
+        if is_directory and (foreign := sorted(filter(_PARTS_OF_OTHERS.fullmatch, others))):
+            warnings.warn(
+                f"{directory} also has {foreign[0]}, which will be read together with the new files: remove the parts of "
+                "earlier output, or write to another directory",
+                stacklevel=4,
+            )
         return [pattern.replace("*", number) for number in numbers]
 
     def save(self, drafts: Sequence[Call], **settings: Unpack[Settings]) -> list[str]:
@@ -83,7 +93,7 @@ class Output:
 
         try:
             written = compute(*map(Item, drafts), **settings)
-            with ThreadPoolExecutor(_RENAMES if "://" in self.paths[0] else 1) as threads:
+            with Uninterrupted(), ThreadPoolExecutor(_RENAMES if "://" in self.paths[0] else 1) as threads:
                 list(threads.map(_rename, written, self.paths, [self._options] * len(written)))
         finally:
             self._remove_drafts()

@@ -272,11 +272,13 @@ def block_cuts(array: Array, whole_axes: Sequence[int] = ()) -> list[list[int]]:
     """Return the bounds of blocks of about `PIECE` elements, along each axis. They follow the chunks that the array reads."""
     grid = node(array).grid() or [[0, length] for length in array.shape]
     chunks = [tuple(np.diff(cuts).tolist()) for cuts in grid]
+    # A block takes a slice of each chunk along its whole axes. Very thin ones would cost more than the work.
+    size = min(max(math.prod(len(chunks[axis]) for axis in whole_axes) << 13, PIECE), 8 * PIECE)
     for axis in whole_axes:
         chunks[axis] = (array.shape[axis],)
     for axis in sorted(set(range(array.ndim)) - set(whole_axes)):
         row = math.prod(max(parts) for other, parts in enumerate(chunks) if other != axis)
-        length = max(PIECE // max(row, 1), 1)
+        length = max(size // max(row, 1), 1)
         pieces = (chunking.uniform(part, length) if part > 2 * length else (part,) for part in chunks[axis])
         chunks[axis] = tuple(chain.from_iterable(pieces))
     return [chunking.cuts(parts) for parts in chunking.joined(tuple(chunks), PIECE // 4)]

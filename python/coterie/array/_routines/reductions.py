@@ -244,11 +244,11 @@ def _fold(
     chunks = _kept(x, axes, keepdims)
     dtype = np.dtype(dtype)
     is_native = x.dtype.isnative and x.dtype.kind in "biuf"
-    order = list(range(x.ndim))
+    order, turned = list(range(x.ndim)), node(x)
     if x.ndim > 1 and {x.ndim - 1} == set(axes) & set(order[-2:]) and 1 < x.shape[-1] <= 8 < x.shape[-2] // 4:
         # A loop over a few elements would mostly start and stop, so it runs along the axis before them.
         order[-2:] = order[-1], order[-2]
-    turned = node(x).view([x.shape[one] for one in order], [(one, 0, 1) for one in order])
+        turned = turned.view([x.shape[one] for one in order], [(one, 0, 1) for one in order])
     expression = turned.fold(name, [one in axes for one in order]) if is_native else None
     if expression is None:
         # Reducing twice is right for sums, products and extremes. The callers keep other reductions of such

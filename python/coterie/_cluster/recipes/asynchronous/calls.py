@@ -32,13 +32,13 @@ from collections.abc import Callable
 from types import MemberDescriptorType
 from typing import Any, Self
 
+from coterie._base.interrupts import Uninterrupted
 from coterie._cluster.client.arguments import check_not_applying
 from coterie._cluster.client.asynchronous.keyvalue import KeyValue
 from coterie._cluster.client.keys import home_of
 from coterie._cluster.client.tasks import ClientCore, Mutex, Reply, run_beside, run_later
 from coterie._cluster.client.values import Entries, Entry, Event
 from coterie._cluster.recipes.asynchronous.mirrors import Follower, persist
-from coterie._cluster.recipes.interrupts import Uninterrupted
 from coterie._cluster.recipes.methods import class_attribute
 from coterie._cluster.recipes.pickles import IMMUTABLE, copier_of, copy_of
 from coterie._cluster.recipes.records import Snapshot, packed, tag_of

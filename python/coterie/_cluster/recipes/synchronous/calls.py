@@ -32,12 +32,12 @@ from collections.abc import Callable
 from types import MemberDescriptorType
 from typing import Any, Self
 
+from coterie._base.interrupts import Uninterrupted
 from coterie._cluster.client.arguments import check_not_applying
 from coterie._cluster.client.keys import home_of
 from coterie._cluster.client.mapping import KeyValue
 from coterie._cluster.client.threads import ClientCore, Mutex, Reply, run_beside, run_later
 from coterie._cluster.client.values import Entries, Entry, Event
-from coterie._cluster.recipes.interrupts import Uninterrupted
 from coterie._cluster.recipes.methods import class_attribute
 from coterie._cluster.recipes.pickles import IMMUTABLE, copier_of, copy_of
 from coterie._cluster.recipes.records import Snapshot, packed, tag_of

@@ -11,13 +11,13 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NoReturn, Self
 
 from coterie._base.exports import public
+from coterie._base.interrupts import Uninterrupted
 from coterie._cluster.client.arguments import request_timeout, whole_number
 from coterie._cluster.client.holds import shown
 from coterie._cluster.client.mapping import KeyValue
 from coterie._cluster.client.synchronous.watches import Watch
 from coterie._cluster.client.threads import ClientCore, Condition, Reply, run_beside, sleep
 from coterie._cluster.client.values import Entries, Event, Key, events_of
-from coterie._cluster.recipes.interrupts import Uninterrupted
 from coterie.exceptions import (
     CompactedError,
     CoterieError,
