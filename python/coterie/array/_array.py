@@ -235,7 +235,7 @@ class Array(base.BaseArray):
         --------
         >>> print(da.ones((1000, 1000), chunks=100).sum().explain())
         1. reads constants of shape [1000, 1000] in 15 tasks, applies 0 operations, computes the sum
-        memory: at most 8 B, with the results
+        memory: at most 24 B, with the results
         """
         return running.explain(self)
 

@@ -104,11 +104,11 @@ def _slopes(f: Array, step: Any, axis: int, edge_order: Any, dtype: Any) -> Arra
     halo = max(edge_order, 1)
     ranges = [(max(start - halo, 0), min(end + halo, length)) for start, end in pairwise(cuts[axis])]
 
-    @np.errstate(all="ignore")
     def slopes(block: Any, region: Any, blocks: list[Any]) -> Any:
         (first, last), (start, end) = ranges[block[axis]], region[axis]
         spacing = step[first:last] if np.ndim(step) else step
-        result = np.gradient(blocks[0], spacing, axis=axis, edge_order=edge_order)
+        with np.errstate(all="ignore"):  # as a decorator it could not be pickled
+            result = np.gradient(blocks[0], spacing, axis=axis, edge_order=edge_order)
         return result[(*(slice(None),) * axis, slice(start - first, end - first))]
 
     spans = [(axis, ranges) if one == axis else one for one in range(f.ndim)]
