@@ -7,6 +7,7 @@
   for `concurrent.futures`; `coterie.aio`: the same for `await`.
 - `mapreduce`, `coterie.bag`: text, JSON lines and other objects in partitions, on all CPUs.
 - `coterie.array`: chunked arrays with the interface of dask.array, on an engine in Rust.
+- `use_engine`: computes arrays, bags and estimators on a Dask or Ray cluster.
 - `coterie.joblib`: runs scikit-learn, and everything else that uses joblib, on the pool.
 - `Member`, `Cluster`: members of a cluster, with a replicated store.
 - `connect`: a client of a cluster, for keys and values, watches, locks and elections; `coterie.client` has
@@ -96,6 +97,7 @@ if TYPE_CHECKING:
     from coterie._pool.executor import Executor, Future
     from coterie._pool.outcome import Outcome
     from coterie._pool.pool import Pool
+    from coterie._pool.remote.engines import use_engine
     from coterie.bag._mapreduce import mapreduce
     from coterie.exceptions import TaskTimeoutError
     from coterie.ring import ConsistentHash
@@ -141,6 +143,7 @@ __all__ = [
     "three_phase_commit",
     "transaction",
     "two_phase_commit",
+    "use_engine",
 ]
 
 # Names that are imported on first use, and their modules.
@@ -162,6 +165,7 @@ _LAZY_NAMES = {
     "three_phase_commit": "coterie._cluster.recipes.commit",
     "transaction": "coterie._cluster.connect.synchronous",
     "two_phase_commit": "coterie._cluster.recipes.commit",
+    "use_engine": "coterie._pool.remote.engines",
 }
 if sys.platform not in ("linux", "darwin"):
     _LAZY_NAMES |= dict.fromkeys(("Executor", "Future", "Pool"), "coterie._pool.unsupported")

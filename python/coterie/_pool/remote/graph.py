@@ -1,0 +1,170 @@
+"""Graphs of tasks: how arrays, bags and estimators use a cluster.
+
+A `Task` only describes a call. Its arguments may be other tasks, and that makes the graph. `Engine.start` hands a whole
+graph to the cluster, which orders the tasks, moves their results between workers, and repeats what a dead worker held.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+from coterie._pool.functions import Dumper, Main
+from coterie._pool.progress import Watcher
+from coterie._pool.remote.tasks import Parcel, opened, packed
+from coterie.exceptions import ConfigError
+
+
+class Task:
+    """A call that a worker will make. It may be made again after a worker has died.
+
+    A `Task`, `Output`, `Handle` or `Shared` among the arguments, or in a list that is an argument, is replaced by its value,
+    which the function must not change. `name` stands on the cluster's dashboard. With `outputs`, the function returns a
+    list of that length, whose items travel separately: use ``task[index]``, and never the task itself.
+    """
+
+    __slots__ = ("args", "function", "name", "outputs")
+
+    def __init__(
+        self, name: str, function: Callable[..., Any], *args: Any, outputs: int | None = None
+    ) -> None:
+        self.name, self.function, self.args, self.outputs = name, function, args, outputs
+
+    def __getitem__(self, index: int) -> Output:
+        return Output(self, index)
+
+
+class Output(NamedTuple):
+    """One of the several results of a task."""
+
+    task: Task
+    position: int
+
+
+class Handle:
+    """A result that stays on the workers until this object is dropped. It keeps the connection open."""
+
+    __slots__ = ("engine", "reference")
+
+    def __init__(self, engine: Engine, reference: Any) -> None:
+        #: `reference` is a future of Dask's, or an object reference of Ray's.
+        self.engine, self.reference = engine, reference
+
+    def __reduce__(self) -> Any:
+        raise TypeError("data that were persisted on a cluster cannot be pickled; compute them first")
+
+
+class Shared:
+    """An argument of many tasks, such as a user's function. It is pickled and sent once; each task gets its own copy."""
+
+    __slots__ = ("task",)
+
+    def __init__(self, thing: object) -> None:
+        self.task = Task("arguments", _unchanged, packed(Dumper(Main()), thing))
+
+
+def _unchanged(parcel: Parcel) -> Parcel:
+    return parcel
+
+
+#: What stands for a value on a worker.
+Source = Task | Output | Handle
+
+
+class Engine(ABC):
+    """Workers that run graphs of tasks."""
+
+    @property
+    @abstractmethod
+    def size(self) -> int:
+        """The number of tasks that can run at a time now; at least 1."""
+
+    @abstractmethod
+    def start(self, sources: Sequence[Source]) -> list[Handle]:
+        """Start to compute values, without waiting. Values that are only needed on the way are freed after their last use."""
+
+    @abstractmethod
+    def wait(self, handles: Sequence[Handle], progress: bool | Watcher = False) -> None:
+        """Wait until values exist, or raise the exception of a task as it was raised.
+
+        After an exception, Ctrl-C included, the tasks that have not run are cancelled.
+        """
+
+    @abstractmethod
+    def fetch(self, handles: Sequence[Handle]) -> list[Any]:
+        """Bring values to this process. Arrays among them may be read-only."""
+
+    def run(self, sources: Sequence[Source], progress: bool | Watcher = False) -> list[Any]:
+        """Compute values, and return them."""
+        handles = self.start(sources)
+        self.wait(handles, progress)
+        return self.fetch(handles)
+
+    def own(self, handle: Handle) -> Any:
+        """Return the reference of a handle, which must belong to this engine."""
+        if handle.engine is not self:
+            raise ConfigError(
+                "these data were persisted on another cluster; compute there, or leave out engine="
+            )
+        return handle.reference
+
+
+class _Slot(NamedTuple):
+    """Stands for the value of a dependency in the pickled arguments of a task."""
+
+    position: int
+    is_pickled: bool
+
+
+def _dependencies(task: Task) -> Iterator[Source]:
+    for arg in task.args:
+        for one in arg if type(arg) is list else (arg,):
+            if isinstance(one, Shared):
+                yield one.task
+            elif isinstance(one, (Task, Output, Handle)):
+                yield one
+
+
+def calls(sources: Iterable[Source]) -> Iterator[tuple[Task, Parcel, list[Source]]]:
+    """Yield each task of a graph after those that it needs, with the arguments of `call`."""
+    dump = Dumper(Main())
+    seen: set[Task] = set()
+    stack: list[tuple[Task | None, Iterator[Source]]] = [(None, iter(sources))]
+    while stack:  # instead of recursion, as a graph may be thousands of tasks deep
+        task, waiting = stack[-1]
+        for source in waiting:
+            needed = source.task if isinstance(source, Output) else source
+            if isinstance(needed, Task) and needed not in seen:
+                seen.add(needed)
+                stack.append((needed, _dependencies(needed)))
+                break
+        else:
+            stack.pop()
+            if task is not None:
+                yield task, packed(dump, (task.function, _with_slots(task.args))), list(_dependencies(task))
+
+
+def _with_slots(args: tuple[Any, ...]) -> list[Any]:
+    count = 0
+
+    def slot(one: Any) -> Any:
+        nonlocal count
+        if not isinstance(one, (Task, Output, Handle, Shared)):
+            return one
+        count += 1
+        return _Slot(count - 1, isinstance(one, Shared))
+
+    return [list(map(slot, arg)) if type(arg) is list else slot(arg) for arg in args]
+
+
+def call(pickled: Parcel, *values: Any) -> Any:
+    """Run a task on a worker, with the values of its dependencies."""
+    function, args = opened(pickled)
+
+    def value(one: Any) -> Any:
+        if not isinstance(one, _Slot):
+            return one
+        return opened(values[one.position]) if one.is_pickled else values[one.position]
+
+    return function(*(list(map(value, arg)) if type(arg) is list else value(arg) for arg in args))
