@@ -8,7 +8,7 @@ import functools
 import inspect
 import warnings
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 import numpy as np
 from sklearn.base import BaseEstimator  # type: ignore[import-untyped]
@@ -16,11 +16,11 @@ from sklearn.exceptions import DataConversionWarning  # type: ignore[import-unty
 from sklearn.utils import assert_all_finite  # type: ignore[import-untyped]
 from sklearn.utils.validation import _check_sample_weight, check_is_fitted, validate_data  # type: ignore[import-untyped]
 
+from coterie._pool.pool import Pool
 from coterie.array import Array, asarray, broadcast_to
+from coterie.array._core.calls import marked
+from coterie.array._core.homes import Home
 from coterie.ml._rows import Rows, known, stored_order, unlabelled
-
-if TYPE_CHECKING:
-    from coterie._pool.pool import Pool
 
 __all__ = ["OnChunks"]
 
@@ -159,6 +159,9 @@ class OnChunks:
         """Return a copy that does not see the model learn anew, and can be pickled for a worker: a pool cannot be."""
         frozen = copy.copy(self)
         frozen.engine = None
+        # Predictions do not need a lazy attribute, such as the labels of all rows, and pickling would compute it.
+        for name in [name for name, value in vars(frozen).items() if isinstance(value, Array)]:
+            delattr(frozen, name)
         return frozen
 
     def _rows(self, *arrays: Any, keeps: bool = False) -> Rows:
@@ -236,8 +239,10 @@ def _blockwise(method: Callable[..., Any]) -> Callable[..., Any]:
         example = block(np.zeros((1, *X.shape[1:]), X.dtype))
         # The model needs all columns of a row at once.
         whole = X.rechunk({1: -1})
-        if example.ndim == 1:
-            return whole.map_blocks(block, dtype=example.dtype, drop_axis=1)
-        return whole.map_blocks(block, dtype=example.dtype, chunks=(X.chunks[0], (example.shape[1],)))
+        shape: Any = {"drop_axis": 1} if example.ndim == 1 else {"chunks": (X.chunks[0], (example.shape[1],))}
+        result = whole.map_blocks(block, dtype=example.dtype, **shape)
+        # A pool may be closed by the time the result is computed.
+        is_cluster = self.engine is not None and not isinstance(self.engine, Pool)
+        return marked(result, home=Home(self.engine)) if is_cluster and result._node is not None else result
 
     return call

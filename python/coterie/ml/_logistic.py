@@ -152,8 +152,7 @@ class LogisticRegression(
     def _labels(self, y: Any, sample_weight: Any) -> tuple[Any, Any, Any]:
         """Return the classes, the weight of each, and the class of each row: its number, or for chunks the label."""
         if isinstance(y, Array):
-            # On this machine, whatever the engine is: labels are a small part of the data.
-            with Rows(y, sample_weight, memory_limit=self.memory_limit) as rows:
+            with self._rows(y, sample_weight) as rows:
                 classes, counts = rows.total(_counted, merge=_joined)
             check_classification_targets(classes)
             return classes, counts, y

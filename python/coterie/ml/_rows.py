@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 import math
 import os
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from itertools import pairwise
 from pathlib import Path
@@ -15,18 +16,17 @@ from typing import TYPE_CHECKING, Any, Self
 import numpy as np
 
 from coterie._base.sizes import parse_bytes
-from coterie._coterie import array_part, array_steps
+from coterie._coterie import array_steps
 from coterie.array import Array, compute, from_array, persist
 from coterie.array._core import calls, chunking, running
 from coterie.array._core.base import is_same, is_unresolved
 from coterie.array._core.calls import node
-from coterie.array._core.remote import _task, _work
 from coterie.array._core.selection import selection_of
 from coterie.array._routines.products import one_thread
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
-    from coterie._pool.pool import Pool
+    from coterie._pool.remote.graph import Engine
 
 __all__ = ["Rows", "add", "known", "stored_order", "unlabelled"]
 
@@ -102,12 +102,13 @@ class Rows:
     ----------
     *arrays : Array, numpy.ndarray or None
         Functions get None in the place of None.
-    engine : str or Pool, optional
+    engine : str, distributed.Client or Pool, optional
         Where the functions run, as for :func:`coterie.array.compute`.
     memory_limit : int or str, optional
         As for :func:`coterie.array.compute`.
     keeps : bool, default False
-        Whether there may be several passes. Rows from files or functions then stay in memory, if they fit.
+        Whether there may be several passes. Rows from files or functions then stay in memory, if they fit;
+        on a cluster all rows stay on its workers.
 
     Attributes
     ----------
@@ -118,13 +119,17 @@ class Rows:
     def __init__(
         self,
         *arrays: Any,
-        engine: str | Pool | None = None,
+        engine: Any = None,
         memory_limit: float | str | None = None,
         keeps: bool = False,
     ) -> None:
+        engine = running.engine_for(arrays, engine)
         if engine is not None and memory_limit is not None:
             raise ConfigError("memory_limit applies only to this machine; it cannot be combined with engine=")
-        self._engine, self._limit = engine, memory_limit
+        self._engine, self._limit, self._keeps = engine, memory_limit, keeps
+        # On an engine: the tasks or handles of the pieces, and for each its first block and its blocks' bounds.
+        self._pieces: list[Any] | None = None
+        self._cuts: list[tuple[int, list[int]]] = []
         self._is_given = [array is not None for array in arrays]
         self._arrays = [_chunked(array) for array in known(*arrays) if array is not None]
         lengths = [len(array) for array in self._arrays]
@@ -155,20 +160,15 @@ class Rows:
             # The ranges stay, so the sums are joined in the same order as without it.
             self._arrays = list(persist(*self._arrays, memory_limit=memory_limit))
             self._limit = None if memory_limit is None else limit - size
-        self._pool: Pool | None = None
         self._open = ExitStack()
 
     def __enter__(self) -> Self:
-        if self._engine is not None:
-            from coterie._pool.pool import Pool  # noqa: PLC0415 - most compute here
-
-            engine = self._engine
-            self._pool = engine if isinstance(engine, Pool) else self._open.enter_context(Pool(engine=engine))
         # Blocks run on all CPUs, so the products in them need one thread each.
         self._open.enter_context(one_thread)
         return self
 
     def __exit__(self, *error: Any) -> None:  # noqa: PYI036 - they are only passed on
+        self._pieces = None
         self._open.__exit__(*error)
 
     @property
@@ -180,8 +180,8 @@ class Rows:
     def each(self, function: Callable[[Array], Array]) -> Array:
         """Compute a value for each row of the first array now: into a temporary file if they are too many."""
         with running.inside(spills=True):
-            values = function(self.arrays[0]).compute(engine=self._pool, memory_limit=self._limit)
-        return from_array(values) if self.order is None else from_array(values)[np.argsort(self.order)]
+            values = from_array(function(self.arrays[0]).compute(engine=self._engine, memory_limit=self._limit))
+        return values if self.order is None else values[np.argsort(self.order)]
 
     def total(self, function: Callable[..., Any], *state: Any, merge: _Merge = add, least: int = 1) -> Any:
         """Call ``function(*blocks, *state)`` for all blocks, and join the results in the order of the rows.
@@ -200,21 +200,41 @@ class Rows:
         step = max(_IN_CACHE // self._bytes, least, 1)
         call = functools.partial(_in_steps, function, merge, state, self._is_given, step)
         joined = _Joined(merge)
-        if self._pool is not None:
-            for number, one in enumerate(self._pool.imap(functools.partial(_on_worker, call), self._tasks())):
-                joined.add(number, one)
+        if self._engine is not None:
+            joined = self._there(self._engine, getattr(function, "__name__", ""), call, merge)
         elif self._held is not None:
             joined.add(0, call(self._held))
         else:
             self._here(call, joined)
         return joined.total()
 
-    def _tasks(self) -> Iterator[Any]:
-        for part in self._ranges:
-            boxes = [[part, *((0, length) for length in array.shape[1:])] for array in self._arrays]
-            yield _task(
-                [array_part(node(array), box) for array, box in zip(self._arrays, boxes, strict=True)]
-            )
+    def _there(self, engine: Engine, name: str, call: Callable[[list[Any]], Any], merge: _Merge) -> _Joined:
+        """Make a pass on an engine's workers, with one task for each piece of whole blocks."""
+        from coterie._pool.remote.graph import Task  # noqa: PLC0415 - most compute here
+        from coterie.array._core.cluster import plan, running as cluster, steps  # noqa: PLC0415
+
+        if self._pieces is None:
+            size = sum(array.nbytes for array in self._arrays)
+            count = engine.size * math.ceil(size / steps.PIECE / engine.size or 1)
+            firsts = steps.spaced(range(len(self._ranges) + 1), max(count, 2))
+            bounds = [*(start for start, _ in self._ranges), self._ranges[-1][1]]
+            self._cuts = [(first, bounds[first : end + 1]) for first, end in pairwise(firsts)]
+            parts = [
+                ([(range(cuts[0], cuts[-1]), *map(range, array.shape[1:])) for array in self._arrays], None)
+                for _, cuts in self._cuts
+            ]
+            self._pieces = cluster.tasks(list(map(node, self._arrays)), engine, "rows", parts)
+            if self._keeps and not engine.is_local:
+                self._pieces = engine.start(self._pieces)
+        name, dtypes = name.strip("_") or "pass", [array.dtype for array in self._arrays]
+        tasks = [
+            Task(name, _on_worker, call, merge, dtypes, first, [cut - cuts[0] for cut in cuts], piece)
+            for (first, cuts), piece in zip(self._cuts, self._pieces, strict=True)
+        ]
+        while len(tasks) > plan.FAN:
+            starts = range(0, len(tasks), plan.FAN)
+            tasks = [Task(f"merge {name}", _together, tasks[start : start + plan.FAN]) for start in starts]
+        return _together(engine.run(tasks))
 
     def _here(self, call: Callable[[list[Any]], Any], joined: _Joined) -> None:
         def block(index: tuple[int, ...], _region: Any, blocks: list[np.ndarray[Any, Any]]) -> Any:
@@ -278,8 +298,23 @@ def _in_steps(
         return functools.reduce(merge, map(one, range(0, len(blocks[0]), step)))
 
 
-def _on_worker(call: Callable[[list[Any]], Any], task: Any) -> Any:
-    return call(_work(task))
+def _on_worker(
+    call: Callable[[list[Any]], Any], merge: _Merge, dtypes: list[Any], first: int, cuts: list[int], arrays: list[Any]
+) -> _Joined:
+    """Go through the blocks of a piece; the first one has this number."""
+    joined = _Joined(merge)
+    typed = [np.require(array, requirements="A").view(dtype) for array, dtype in zip(arrays, dtypes, strict=True)]
+    with one_thread:
+        for number, (start, end) in enumerate(pairwise(cuts), first):
+            joined.add(number, call([array[start:end] for array in typed]))
+    return joined
+
+
+def _together(parts: list[_Joined]) -> _Joined:
+    joined, *others = copy.deepcopy(parts)  # merging changes them, and a task may run again
+    for other in others:
+        joined.update(other)
+    return joined
 
 
 class _Joined:
@@ -294,9 +329,19 @@ class _Joined:
         self._lock = threading.Lock()
         self._partial: dict[tuple[int, int], Any] = {}  # by level in the tree and number in the level
 
-    def add(self, number: int, value: Any) -> None:
-        """Add the result of a block."""
-        level = 0
+    def __getstate__(self) -> dict[str, Any]:
+        return {"_merge": self._merge, "_partial": self._partial}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, _lock=threading.Lock())
+
+    def update(self, other: _Joined) -> None:
+        """Add the results of other blocks."""
+        for (level, number), value in other._partial.items():
+            self.add(number, value, level)
+
+    def add(self, number: int, value: Any, level: int = 0) -> None:
+        """Add the result of a block, or of a subtree."""
         while True:
             with self._lock:
                 # `number ^ 1` is the sibling. Whichever of the two finishes last merges them.

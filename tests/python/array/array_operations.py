@@ -11,14 +11,18 @@ import functools
 import inspect
 import re
 import tempfile
+import os
 import warnings
 from typing import ClassVar
+from unittest import mock
 
 import numpy as np
 
 import coterie
 import coterie.array as da
-from coterie.array._core import calls, remote
+from coterie._pool.remote.engines import InProcess
+from coterie.array._core import calls
+from coterie.array._core.cluster import plan, running as cluster_running, steps
 from coterie.array._routines import array_api
 
 # Also small arrays are cut into pieces, as large ones are.
@@ -368,8 +372,17 @@ def made_by_blocks(values, chunks):
 @functools.cache
 def pool():
     """Return a pool that computes arrays in pieces, however small they are."""
-    remote._MIN_ELEMENTS = 2
+    cluster()
     return coterie.Pool(2, warnings.simplefilter, ("ignore",))
+
+
+@functools.cache
+def cluster():
+    """Return an engine for which even small arrays have many pieces, and shuffles several stages."""
+    steps.PIECE, steps.LEAST, plan.FAN, plan.SMALL, cluster_running.FEW = 256, 24, 2, 64, 0
+    refuse = mock.patch.object(da.Array, "__reduce__", None)  # a function that holds an array would compute it
+    plan.Plan.finish = refuse(plan.Plan.finish)
+    return os.environ.get("CHAINS_ENGINE") or InProcess()
 
 
 def by_blocks(function, array, chunks, axis=0):
@@ -403,7 +416,7 @@ def stacked(x):
         return da.from_npy_stack(folder).persist()
 
 
-HELPERS = [File, joined_files, made_by_blocks, pool, by_blocks, greatest, stored, stacked]
+HELPERS = [File, joined_files, made_by_blocks, pool, cluster, by_blocks, greatest, stored, stacked]
 # All words that the programs use.
 VOCABULARY = set(
     re.findall(

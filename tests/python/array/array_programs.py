@@ -500,7 +500,9 @@ def describe(actual: _Array, wanted: _Array) -> str:
 # ── Searching ────────────────────────────────────────────────────────────────────────────────────────────────────────
 
 # A pool is slow to start.
-WAYS = [*["", "threads=1", "threads=3", "scheduler='synchronous'"] * 12, "engine=pool()"]
+WAYS = [*["", "threads=1", "threads=3", "scheduler='synchronous'", "engine=cluster()"] * 12, "engine=pool()"]
+if "CHAINS_ENGINE" in os.environ:  # the address of a cluster, or empty for tasks in this process
+    WAYS = ["engine=cluster()"]
 # The processor's seconds and the bytes that a program may take. A process that takes more is ended, or one that
 # waits for ever.
 SECONDS = 20

@@ -75,6 +75,8 @@ Source = Task | Output | Handle
 class Engine(ABC):
     """Workers that run graphs of tasks."""
 
+    is_local = False
+
     @property
     @abstractmethod
     def size(self) -> int:

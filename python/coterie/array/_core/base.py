@@ -75,17 +75,17 @@ def is_same(one: Array, other: Array) -> bool:
     return one._node.is_same(other._node)
 
 
-def map_arrays(change: Callable[[Array], Any], thing: Any) -> Any:
-    """Replace the arrays among arguments by `change(array)`, in nested lists, tuples and dicts, too."""
-    if isinstance(thing, Array):
+def map_arrays(change: Callable[[Any], Any], thing: Any, kind: type | None = None) -> Any:
+    """Replace the arrays, or objects of `kind`, among arguments by `change(array)`, in nested lists, tuples and dicts, too."""
+    if isinstance(thing, kind or Array):
         return change(thing)
     # Subclasses are left alone, since their constructors may take other arguments.
     if type(thing) in (list, tuple):
-        return type(thing)(map_arrays(change, one) for one in thing)
+        return type(thing)(map_arrays(change, one, kind) for one in thing)
     if isinstance(thing, tuple) and hasattr(thing, "_make"):  # a named tuple
-        return thing._make(map_arrays(change, one) for one in thing)
+        return thing._make(map_arrays(change, one, kind) for one in thing)
     if type(thing) is dict:
-        return {name: map_arrays(change, one) for name, one in thing.items()}
+        return {name: map_arrays(change, one, kind) for name, one in thing.items()}
     return thing
 
 

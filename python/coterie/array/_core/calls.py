@@ -6,7 +6,7 @@ import math
 import threading
 from collections.abc import Callable, Sequence
 from itertools import chain, pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -17,6 +17,15 @@ from coterie.array._core.masks import is_masked, refuse_mask
 
 Block = tuple[int, ...]
 Region = tuple[tuple[int, int], ...]
+
+
+class Ranks(NamedTuple):
+    """A statistic that follows from the elements with some ranks. A call that has it as `ranks` can be divided."""
+
+    #: Takes the number of elements that are not nan, and returns the ranks.
+    wanted: Callable[[int], list[int]]
+    #: Takes that number and the elements with those ranks, and returns the statistic.
+    result: Callable[[int, Any], Any]
 
 
 class _Thread(threading.local):
@@ -259,6 +268,12 @@ def in_pieces(
     return on_blocks(apply, name, inputs, cuts, dtype, chunks)
 
 
+def marked(array: Array, **attributes: Any) -> Array:
+    """Give attributes to the function of the call that made an array, for code that reads expressions."""
+    vars(array_steps([node(array)])[0][-1][1][0]).update(attributes)
+    return array
+
+
 def _is_transposed(array: Array) -> bool:
     """Whether a matrix is the transpose of another one, which is then computed along its own rows."""
     if array.ndim != 2:
@@ -321,4 +336,4 @@ def node(array: Array) -> ArrayNode:
     if array.dtype.hasobject:
         raise ValueError("this operation does not support arrays of objects; convert them by astype()")
     # Only the lengths of its inputs are unknown, so it is a computation of its own within this one.
-    return node(whole(array.copy().compute, "compute", [], array.chunks, array.dtype))
+    return node(marked(whole(array.copy().compute, "compute", [], array.chunks, array.dtype), is_nested=True))

@@ -7,8 +7,10 @@ import functools
 import itertools
 import math
 import os
+import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
+from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -17,17 +19,18 @@ from coterie._base.sizes import parse_bytes
 from coterie._coterie import array_compute, array_explain
 from coterie._pool import cpus, progress as bars
 from coterie.array._core import calls
-from coterie.array._core.base import Array, is_unresolved, map_arrays
+from coterie.array._core.base import Array, from_node, is_unresolved, map_arrays
 from coterie.array._core.calls import node
+from coterie.array._core.homes import home_of
 from coterie.array._core.masks import Masked, is_masked
 from coterie.array._core.memory import from_numpy
 from coterie.array._core.resolver import Resolver
 from coterie.array._core.selection import Filtered
-from coterie.array._core.unresolved import Unresolved
+from coterie.array._core.unresolved import Unresolved, promise
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
-    from coterie._pool.pool import Pool
+    from coterie._pool.remote.graph import Engine
 
 __all__ = ["compute", "persist"]
 
@@ -47,6 +50,7 @@ _inside = _Thread()
 _REMOTE_THREADS = 16
 # Dask's schedulers: those that use the calling thread alone, and the others.
 _ALONE = ("sync", "synchronous", "single-threaded")
+_ENGINES = "coterie._pool.remote.engines"  # it loads the pool
 _OTHERS = ("threads", "threading", "processes", "multiprocessing", "distributed")
 
 
@@ -90,7 +94,7 @@ def compute(
     threads: int | None = None,
     memory_limit: float | str | None = None,
     progress: bool | Callable[..., Any] = False,
-    engine: str | Pool | None = None,
+    engine: Any = None,
     traverse: bool = True,
     optimize_graph: bool = True,  # noqa: ARG001 - dask's own
     **dask: Any,
@@ -101,9 +105,9 @@ def compute(
     ----------
     *args : Array or object
         The arrays. They may be in lists, tuples and dicts. Other objects are returned unchanged.
-    scheduler : str, optional
+    scheduler : str or distributed.Client, optional
         As in dask: ``"synchronous"``, ``"sync"`` and ``"single-threaded"`` compute on the calling thread
-        alone. Dask's other schedulers have no effect.
+        alone. A `distributed.Client` is taken as `engine`. Dask's other schedulers have no effect.
     num_workers, threads : int, optional
         The number of threads; by default one for each CPU that this process may use, and 16 for reading from an
         object store.
@@ -113,9 +117,9 @@ def compute(
     progress : bool or callable, default False
         Whether to draw a progress bar (tqdm's, if it is installed), or a function that is called with
         ``(done, total)`` in per cent.
-    engine : str or Pool, optional
-        A pool whose workers compute large reductions and results; it is left open. Or the engine for a new
-        pool, as `coterie.Pool` takes it: ``"dask://host:port"``.
+    engine : str, distributed.Client or Pool, optional
+        The cluster or pool whose workers compute, such as ``"dask://host:port"``. By default that of
+        :func:`coterie.use_engine`, or the one on which an input was persisted.
     traverse : bool, default True
         Whether to compute the arrays in lists, tuples and dicts, too.
     **dask
@@ -158,11 +162,11 @@ def compute(
         )
         # Dask's function of this name also computes its own collections, and objects of xarray.
         return tuple(one.compute() if hasattr(type(one), "__dask_graph__") else one for one in results)
-    if engine is not None:
+    workers = _threads(scheduler, threads, num_workers)
+    if (remote := engine_for(args, engine, scheduler)) is not None:
         if memory_limit is not None:
             raise ConfigError("memory_limit applies only to this machine; it cannot be combined with engine=")
-        return _compute_remotely(args, engine, progress)
-    workers = _threads(scheduler, threads, num_workers)
+        return _compute_remotely(args, remote, progress)
     waiting = 0 if threads or num_workers else _REMOTE_THREADS
     limit = None if memory_limit is None else parse_bytes(memory_limit)
 
@@ -194,7 +198,7 @@ def _results(
     """Replace the arrays among the arguments by their elements; `run` computes arrays in the engine."""
     if any(map(is_masked, args)):
         # Elements and masks go into the same computation, since masks mostly follow from the elements.
-        parts = [[one._unresolved.data, one._unresolved.mask] if is_masked(one) else [one] for one in args]
+        parts = [_elements_and_mask(one) if is_masked(one) else [one] for one in args]
         computed = iter(_results(tuple(itertools.chain(*parts)), run, settings))
         return tuple(
             one._unresolved.joined(next(computed), next(computed)) if is_masked(one) else next(computed)
@@ -218,10 +222,15 @@ def _resolver(settings: dict[str, Any]) -> Resolver:
     """Return a resolver that computes with these settings of `compute`."""
 
     def compute_inputs(*arrays: Array) -> tuple[Any, ...]:
+        _warn_of_pull(arrays, "NumPy needs whole arrays for an operation on objects or on unknown lengths", settings)
         with inside(spills=True):
             return compute(*arrays, **settings)
 
-    return Resolver(compute_inputs, settings.get("memory_limit"))
+    def keep_remotely(array: Array) -> Array | None:
+        engine = engine_for([array], settings.get("engine"), settings.get("scheduler"))
+        return None if engine is None or engine.is_local else _persist_remotely([array], engine, progress=False)[0]
+
+    return Resolver(compute_inputs, settings.get("memory_limit"), keep_remotely)
 
 
 def resolve(unresolved: Unresolved) -> Any:
@@ -229,24 +238,65 @@ def resolve(unresolved: Unresolved) -> Any:
     return _resolver({}).resolve(unresolved)
 
 
-def _compute_remotely(
-    args: tuple[Any, ...], engine: str | Pool, progress: bool | Callable[..., Any]
-) -> tuple[Any, ...]:
-    from coterie._pool.pool import Pool  # noqa: PLC0415 - most compute here
-    from coterie.array._core import remote  # noqa: PLC0415
+def engine_for(arrays: Sequence[Any], engine: Any = None, scheduler: Any = None) -> Engine | None:
+    """Return the engine on which arrays are computed with these settings; None stands for this process."""
+    if scheduler is not None and not isinstance(scheduler, str):
+        if engine is not None:
+            raise ConfigError("scheduler= and engine= both say where to compute; give only one")
+        engine = scheduler if _engines().is_client(scheduler) else None
+    if engine is None and not _inside.deep and scheduler not in _ALONE:
+        # Nothing has set an engine if that module is not loaded.
+        engine = (_ENGINES in sys.modules and _engines().default_engine()) or home_of(arrays)
+    return None if engine is None else _engines().open_engine(engine)
 
-    if not isinstance(engine, Pool):
-        with Pool(engine=engine, progress=progress) as pool:
-            return _compute_remotely(args, pool, progress)
+
+def _engines() -> Any:
+    return import_module(_ENGINES)
+
+
+def _compute_remotely(args: tuple[Any, ...], engine: Engine, progress: bool | Callable[..., Any]) -> tuple[Any, ...]:
+    from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - most compute here
 
     def run(arrays: list[Array]) -> list[Any]:
-        return remote.compute([node(array) for array in arrays], [array.shape for array in arrays], engine)
+        return cluster.compute([node(array) for array in arrays], engine, progress)
 
-    return _results(args, run, {"engine": engine})
+    # What an array needs to compute first goes there, too.
+    with _engines().use_engine(engine):
+        return _results(args, run, {"engine": engine})
+
+
+def _persist_remotely(arrays: list[Array], engine: Engine, progress: bool | Callable[..., Any]) -> list[Array]:
+    from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - most compute here
+
+    with _engines().use_engine(engine):
+        resolver = _resolver({"engine": engine})
+        plain = [part for one in arrays for part in (_elements_and_mask(one) if is_masked(one) else [one])]
+        plain = [
+            one if isinstance(one, Array) else from_numpy(one, -1) for one in resolver.resolve_all(plain)
+        ]
+        known = [one for one in plain if one._unresolved is None]
+        nodes = iter(cluster.persist([node(one) for one in known], engine, progress))
+    kept = iter([from_node(next(nodes), one.chunks, one.dtype) if one._unresolved is None else one for one in plain])
+    return [
+        promise(Masked(data := next(kept), next(kept), one._unresolved.fill_value), data.chunks, one.dtype)
+        if is_masked(one)
+        else _with_chunks(next(kept), one)
+        for one in arrays
+    ]
+
+
+def _with_chunks(kept: Array, array: Array) -> Array:
+    return kept if math.isnan(array.size) or kept._node is None else from_node(kept._node, array.chunks, kept.dtype)
+
+
+def _elements_and_mask(array: Any) -> list[Array]:
+    return [array._unresolved.data, array._unresolved.mask]
 
 
 def persist(*args: Any, **settings: Any) -> tuple[Any, ...]:
     """Compute arrays now and keep them in memory; return them as arrays with the same chunks.
+
+    With an `engine` they stay on its workers, and what is made from them is computed there.
 
     >>> (x,) = da.persist(da.ones(4, chunks=2) + 1)
     >>> x
@@ -254,12 +304,35 @@ def persist(*args: Any, **settings: Any) -> tuple[Any, ...]:
     """
 
     def kept(arrays: list[Array]) -> list[Array]:
-        return [
-            from_numpy(np.asanyarray(elements), -1 if math.isnan(array.size) else array.chunks)
-            for array, elements in zip(arrays, compute(*arrays, **settings), strict=True)
-        ]
+        engine = engine_for(arrays, settings.get("engine"), settings.get("scheduler"))
+        # A pool on this machine has no memory of its own, and may be closed before the arrays are used.
+        if engine is not None and not engine.is_local:
+            compute(**settings | {"engine": engine, "scheduler": None})  # checks the other settings
+            return _persist_remotely(arrays, engine, settings.get("progress", False))
+        return _in_memory(arrays, settings)
 
     return replaced(kept, args)
+
+
+def load(arrays: list[Array], reason: str, **settings: Any) -> list[Array]:
+    """Compute arrays into the memory of this process, or its temporary files; `reason` is for a cluster's warning."""
+    _warn_of_pull(arrays, reason, settings)
+    with inside(spills=True):
+        return _in_memory(arrays, settings)
+
+
+def _in_memory(arrays: list[Array], settings: dict[str, Any]) -> list[Array]:
+    return [
+        from_numpy(np.asanyarray(elements), -1 if math.isnan(array.size) else array.chunks)
+        for array, elements in zip(arrays, compute(*arrays, **settings), strict=True)
+    ]
+
+
+def _warn_of_pull(arrays: Sequence[Array], reason: str, settings: dict[str, Any]) -> None:
+    if (engine := engine_for(arrays, settings.get("engine"), settings.get("scheduler"))) is not None:
+        from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - most compute here
+
+        cluster.warn_of_pull(sum(array.nbytes for array in arrays), reason, engine)
 
 
 def explain(array: Array) -> str:

@@ -35,6 +35,9 @@ class Filtered(Unresolved):
 
     def step(self, resolver: Resolver) -> Array:
         values, mask = resolver.known(self.inputs)
+        is_large = values._unresolved is None and mask._unresolved is None and values.size > calls.PIECE
+        if is_large and (kept := resolver.keep_remotely(mask)) is not None:
+            return _selected_remotely(values, kept, resolver)
         # The mask comes first, so that only the selected elements are computed.
         flags = resolver.compute(mask)
         # A chunk is as long as the number of elements that the mask selects from it.
@@ -51,12 +54,37 @@ def _selected(values: Array, flags: np.ndarray[Any, Any]) -> Array:
     rows = max(calls.PIECE * len(values) // values.size, 1)
     # Pieces from which nothing is selected are never computed.
     pieces = [(a, b) for a, b in itertools.pairwise(node(values).cuts(0, rows)) if flags[a:b].any()]
-    cuts = [chunking.cuts(tuple(int(np.count_nonzero(flags[a:b])) for a, b in pieces))]
-    cuts += [[0, length] for length in values.shape[1:]]
     mask = from_node(ArrayNode.memory(flags), [flags.shape], flags.dtype)
+    return _picked(values, mask, pieces, [int(np.count_nonzero(flags[a:b])) for a, b in pieces])
+
+
+def _selected_remotely(values: Array, mask: Array, resolver: Resolver) -> Array:
+    """Return the rows that a mask selects, of which only the number in each piece comes to this process."""
+    chunk_cuts = chunking.cuts(mask.chunks[0])
+    cuts = sorted({*chunk_cuts, *node(values).cuts(0, max(calls.PIECE * len(values) // values.size, 1))})
+    pieces = list(itertools.pairwise(cuts))
+    counted = calls.on_blocks(
+        lambda _block, _region, flags: np.count_nonzero(flags[0]),
+        "count",
+        [(mask, [(0, pieces)])],
+        [list(range(len(cuts)))],
+        np.int64,
+    )
+    counts = resolver.compute(counted)
+    before = np.concatenate([[0], np.cumsum(counts)])
+    chunks = tuple(np.diff(before[np.searchsorted(cuts, chunk_cuts)]).tolist()), *values.chunks[1:]
+    if not before[-1]:
+        return resolver.keep_result(np.empty((0, *values.shape[1:]), values.dtype), chunks)
+    used = [piece for piece, count in zip(pieces, counts, strict=True) if count]
+    return _picked(values, mask, used, counts[counts > 0].tolist(), chunks)
+
+
+def _picked(values: Array, mask: Array, pieces: list[tuple[int, int]], counts: list[int], chunks: Any = None) -> Array:
+    """Return the rows that a mask selects from some pieces; `counts` says how many from each."""
+    cuts = [chunking.cuts(tuple(counts)), *([0, length] for length in values.shape[1:])]
     inputs = [(array, [(0, pieces), *[None] * (array.ndim - 1)]) for array in (values, mask)]
     return calls.on_blocks(
-        lambda _block, _region, both: both[0][both[1]], "x[mask]", inputs, cuts, values.dtype
+        lambda _block, _region, both: both[0][both[1]], "x[mask]", inputs, cuts, values.dtype, chunks
     )
 
 

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 
 from coterie.array._core import calls
+from coterie.array._core.portable import Portable
 from coterie.array._core.stored import library_lock, lock_of, with_lock
 
 # What stands for a missing element, for each kind of dtype that has something for it.
@@ -93,6 +94,9 @@ class Reader:
         self, source: Any, dtype: np.dtype[Any], lock: Any, getitem: Callable[..., Any] | None, asarray: Any
     ) -> None:
         self.source, self.dtype, self.lock, self.getitem, self.asarray = source, dtype, lock, getitem, asarray
+
+    def __reduce__(self) -> Any:
+        return Reader, (Portable(self.source), self.dtype, Portable(self.lock), self.getitem, self.asarray)
 
     def __call__(self, region: tuple[tuple[int, int], ...]) -> np.ndarray[Any, Any]:
         """Read the part between the two indices along each axis."""

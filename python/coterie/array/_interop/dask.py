@@ -79,10 +79,8 @@ def from_dask(x: Any) -> Array:
         return promise(AwaitsElements(functools.partial(_unmasked, x), (), {}), x.chunks, x.dtype)
     if not x.dtype.hasobject and any(_has_whole_task(layer) for layer in x.dask.layers.values()):
         # Chunk by chunk, that task would run again each time.
-        whole = calls.whole(x.compute, "from_dask", [], x.chunks, x.dtype)
-        # A write looks for this on the engine's function, to learn which files the array reads.
-        array_steps([calls.node(whole)])[0][-1][1][0].dask_array = x
-        return whole
+        # A write looks for `dask_array` to learn which files the array reads.
+        return calls.marked(calls.whole(x.compute, "from_dask", [], x.chunks, x.dtype), dask_array=x)
     return creation.from_array(x, x.chunks, getitem=read)
 
 

@@ -89,7 +89,8 @@ def to_zarr(
     mode : {"a", "w", "w-"}, default "a"
         With "w", an array that exists there is replaced, unless `arr` is read from it; otherwise that is an error.
     **kwargs
-        Other arguments of `zarr.create_array`, such as `dtype`, `chunks`, `shards` and `compressors`.
+        Other arguments of `zarr.create_array`, such as `dtype`, `chunks`, `shards` and `compressors`; and `engine`,
+        `scheduler`, `progress` and `memory_limit`, as for :func:`compute`.
 
     Examples
     --------
@@ -103,6 +104,7 @@ def to_zarr(
 
     arr = creation.asarray(arr)
     shape = arr._known()
+    settings = {name: kwargs.pop(name) for name in ("engine", "scheduler", "progress", "memory_limit") if name in kwargs}
     if isinstance(url, zarr.Array):
         if kwargs or component is not None:
             raise ValueError(f"{min(kwargs, default='component')}= is for a new array, but this one exists")
@@ -128,7 +130,7 @@ def to_zarr(
             **{"dtype": arr.dtype, **given, **kwargs},
         )
     # No lock is needed, as store() gives each stored chunk a single writer.
-    return storing.store(arr, url, lock=False, regions=region, compute=compute, return_stored=return_stored)
+    return storing.store(arr, url, lock=False, regions=region, compute=compute, return_stored=return_stored, **settings)
 
 
 def to_hdf5(filename: Any, *args: Any, chunks: Any = True, **kwargs: Any) -> None:

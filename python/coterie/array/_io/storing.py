@@ -17,6 +17,7 @@ from coterie.array._core import chunking, running
 from coterie.array._core.base import Array
 from coterie.array._core.calls import node
 from coterie.array._core.masks import is_masked, refuse_mask
+from coterie.array._core.portable import Portable, is_shared_store
 from coterie.array._core.sources import holding
 from coterie.array._core.stored import lock_of
 from coterie.array._core.unresolved import AwaitsElements, Part, promise, resolved_inputs
@@ -82,18 +83,22 @@ def store(
     # With compute=False, in_two_steps() runs later, and must not see assignments that were made meanwhile.
     copies = [source.copy() for source in sources]
 
+    # Chunks are written in any order, so one could be read after another one has overwritten it.
+    is_unsafe = _overwrites_input(sources, targets, each_region)
+    # A cluster repeats the tasks of a dead worker, which would then read what they have written.
+    is_in_place = is_unsafe is not None
+
     def writing(arrays: Sequence[Array]) -> tuple[Array, ...]:
         reads = return_stored and not compute
-        return tuple(_written(*one, held, reads) for one in zip(arrays, targets, parts, strict=True))
+        each = zip(arrays, targets, parts, strict=True)
+        return tuple(_written(*one, held, reads, stays_here=is_in_place) for one in each)
 
     def in_two_steps() -> tuple[Any, ...]:
-        with running.inside(spills=True):
-            kept = running.persist(*copies, **settings)
+        kept = running.load(copies, "the array is written over its own source", **settings)
         return running.compute(*writing(kept), **settings)
 
     written = writing(sources)
-    # Chunks are written in any order, so one could be read after another one has overwritten it.
-    if _overwrites_input(sources, targets, each_region):
+    if is_unsafe:
         call = AwaitsElements(in_two_steps, (), {})
         written = tuple(promise(Part(call, at), one.chunks, one.dtype) for at, one in enumerate(written))
     if compute:
@@ -107,8 +112,9 @@ def store(
     return written[0] if len(written) == 1 else written
 
 
-def _overwrites_input(sources: list[Array], targets: list[Any], regions: list[Any]) -> bool:
-    """Whether elements of a target may be read after they were written."""
+def _overwrites_input(sources: list[Array], targets: list[Any], regions: list[Any]) -> bool | None:
+    """Whether elements of a target may be read after they were written; None if no target is read at all."""
+    answer = None
     kinds = {_storage(target) for target in targets}
     for number, source in enumerate(sources):
         for array in resolved_inputs(source):
@@ -117,18 +123,19 @@ def _overwrites_input(sources: list[Array], targets: list[Any], regions: list[An
                 # An expression reads from memory, or from a source that from_array() has noted on its
                 # function.
                 read = np.asarray(parts[0]) if name == "memory" else None
-                read = getattr(parts[0], "source", None) if name == "call" else read
+                read = parts[0].reader.source if name == "call" and hasattr(parts[0], "reader") else read
                 if read is None or _storage(read) not in kinds:
                     continue
                 for at, target in enumerate(targets):
                     # The one safe overlap is an array that replaces its own source, each element in the same
                     # place.
                     is_own = at == number and array is source and regions[at] is None
-                    if _overlaps(read, target) and not (
-                        is_own and _layout(read) == _layout(target) and _stays(steps, slot, source.shape)
-                    ):
+                    if not _overlaps(read, target):
+                        continue
+                    if not (is_own and _layout(read) == _layout(target) and _stays(steps, slot, source.shape)):
                         return True
-    return False
+                    answer = False
+    return answer
 
 
 def _storage(thing: Any) -> Any:
@@ -260,28 +267,41 @@ def _by_stored_chunks(source: Array, target: Any, region: list[Any]) -> Array:
     return source.rechunk(tuple(chunks))
 
 
-def _written(source: Array, target: Any, region: list[Any], lock: Any, reads: bool) -> Array:
+class _Writer:
+    """Writes the chunks of an array to a target. With `reads` it returns what the target has then."""
+
+    def __init__(self, target: Any, lock: Any, region: list[Any], cuts: list[list[int]], dtype: Any, reads: bool) -> None:
+        self._target, self._lock, self._region = target, lock, region
+        self._cuts, self._dtype, self._reads = cuts, dtype, reads
+
+    def __reduce__(self) -> Any:
+        return _Writer, (Portable(self._target), Portable(self._lock), self._region, self._cuts, self._dtype, self._reads)
+
+    def __call__(self, block: tuple[int, ...], blocks: list[Any]) -> Any:
+        target = self._target
+        spans = iter([slice(cut[index], cut[index + 1]) for cut, index in zip(self._cuts, block, strict=True)])
+        part = tuple(one if isinstance(one, int) else _slice(one[next(spans)]) for one in self._region)
+        if blocks[0].dtype != self._dtype:
+            # The target may have been made for a width that was not known yet.
+            _check_fit(blocks[0], getattr(target, "dtype", None))
+        with holding(self._lock), lock_of(target):
+            target[part] = blocks[0]
+            # Unless the elements are read back, the engine gets a dummy element for each chunk.
+            return target[part] if self._reads else np.zeros((1,) * len(block), bool)
+
+
+def _written(source: Array, target: Any, region: list[Any], lock: Any, reads: bool, stays_here: bool) -> Array:
     # Any other target would silently get the elements under the mask.
     if is_masked(source) and not isinstance(target, np.ma.MaskedArray) and not _knows_masks(target):
         raise refuse_mask(store)
     source = _by_stored_chunks(source, target, region)
-    cuts = [chunking.cuts(parts) for parts in source.chunks]
-
-    def write(block: tuple[int, ...], blocks: list[Any]) -> Any:
-        spans = iter([slice(cut[index], cut[index + 1]) for cut, index in zip(cuts, block, strict=True)])
-        part = tuple(one if isinstance(one, int) else _slice(one[next(spans)]) for one in region)
-        if blocks[0].dtype != source.dtype:
-            # The target may have been made for a width that was not known yet.
-            _check_fit(blocks[0], getattr(target, "dtype", None))
-        with holding(lock), lock_of(target):
-            target[part] = blocks[0]
-            # Unless the elements are read back, the engine gets a dummy element for each chunk.
-            return target[part] if reads else np.zeros((1,) * len(block), bool)
-
+    write = _Writer(target, lock, region, [chunking.cuts(parts) for parts in source.chunks], source.dtype, reads)
     letters = tuple(range(source.ndim))
     chunks = source.chunks if reads else [(1,) * len(parts) for parts in source.chunks]
     dtype = getattr(target, "dtype", source.dtype) if reads else np.dtype(bool)
-    return call_blocks(write, "store", [(source, letters)], letters, chunks, dtype)
+    # A worker would write to its own copy of any other target.
+    stays_here = stays_here or not is_shared_store(target)
+    return call_blocks(write, "store", [(source, letters)], letters, chunks, dtype, stays_here=stays_here)
 
 
 def _check_fit(text: Any, dtype: Any) -> None:
@@ -331,7 +351,7 @@ def to_npy_stack(dirname: Any, x: Array, axis: int = 0) -> None:
         return np.zeros((1,) * len(block), bool)
 
     ones = [(1,) * len(parts) for parts in x.chunks]
-    call_blocks(write, "to_npy_stack", [(x, letters)], letters, ones, np.dtype(bool)).compute()
+    call_blocks(write, "to_npy_stack", [(x, letters)], letters, ones, np.dtype(bool), stays_here=True).compute()
 
 
 def from_npy_stack(dirname: Any, mmap_mode: Any = "r") -> Array:

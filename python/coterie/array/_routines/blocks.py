@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 
@@ -223,18 +223,19 @@ def call_blocks(
     as_lists: bool = False,
     kwargs: dict[str, Any] | None = None,
     users: Any = None,
+    **marks: Any,
 ) -> Array:
     """Return an array that a function computes block by block: ``function(block, blocks, **kwargs)``.
 
     An argument without letters is passed unchanged to each call, and so is what `kwargs` has. Arrays in them are
     passed whole, as NumPy arrays. If `function` does no more than call `users`, that is the user's function, which may
-    become a loop of the engine.
+    become a loop of the engine. `marks` that are true become attributes of the engine's function, for a cluster's plan.
     """
     # The engine knows no masks. They travel as arrays of their own on the way in, and as a field of records
     # on the way out, so that the function still runs only once for each block.
     if dtype.names == MASKED or _any_has_mask([arg for arg, letters in pairs if letters is not None]):
         on_parts, parts, record = _without_masks(function, pairs, dtype)
-        result = call_blocks(on_parts, name, parts, out_ind, chunks, record, as_lists, kwargs)
+        result = call_blocks(on_parts, name, parts, out_ind, chunks, record, as_lists, kwargs, **marks)
         return make(result["data"], result["mask"]) if dtype.names == MASKED else result
     if any(letters is not None and is_unresolved(array) for array, letters in pairs):
         # Copies, as assignments to the caller's arrays must not change the result.
@@ -243,7 +244,7 @@ def call_blocks(
         )
         pairs = [(array, letters) for array, (_, letters) in zip(held, pairs, strict=True)]
         compute = functools.partial(
-            _after_inputs, function, name, pairs, out_ind, chunks, dtype, as_lists, settings
+            _after_inputs, function, name, pairs, out_ind, chunks, dtype, as_lists, settings, **marks
         )
         return promise(AwaitsElements(compute, (), {}), chunks, dtype)
     inputs: list[tuple[ArrayNode, list[Any]]] = []
@@ -256,19 +257,25 @@ def call_blocks(
     # Arrays among the other arguments become inputs, too, so that they are computed in the same computation
     # and not again for each block. They follow those with letters, which `call` relies on.
     whole: list[Array] = []
-    plain = [None if letters is not None else arg for arg, letters in pairs]
-    map_arrays(whole.append, [plain, kwargs or {}])
+
+    def position(array: Array) -> _Input:
+        whole.append(array)
+        return _Input(len(inputs) + len(whole) - 1)
+
+    # `call` may be sent to workers, so it must not refer to arrays: pickling would compute them.
+    plain = map_arrays(position, [[None if letters is not None else arg for arg, letters in pairs], kwargs or {}])
+    lists = [
+        None if letters is None else _list_cuts(arg, letters, out_ind) if as_lists else [] for arg, letters in pairs
+    ]
     inputs += [(node(array), [None] * array.ndim) for array in whole]
     dtypes += [array.dtype for array in whole]
 
     def call(block: tuple[int, ...], blocks: list[np.ndarray[Any, Any]]) -> Any:
-        remaining = iter(blocks[: len(blocks) - len(whole)])
-        known = dict(zip(map(id, whole), blocks[len(blocks) - len(whole) :], strict=True))
-        others, named = map_arrays(lambda array: known[id(array)], [plain, kwargs or {}])
-        given = []
-        for (arg, letters), other in zip(pairs, others, strict=True):
-            one: Any = other if letters is None else next(remaining)
-            given.append(_listed(one, arg, letters, out_ind) if as_lists and letters is not None else one)
+        remaining = iter(blocks)
+        others, named = map_arrays(lambda one: blocks[one.position], plain, _Input)
+        given = [
+            other if cuts is None else _listed(next(remaining), cuts) for cuts, other in zip(lists, others, strict=True)
+        ]
         # The other CPUs have blocks of their own, so what the function computes itself gets no threads.
         with running.inside(deep=True):
             return function(block, given, **named)
@@ -276,7 +283,7 @@ def call_blocks(
     # The engine has to know the size of the result in bytes before it calls the function.
     is_unknown = any(math.isnan(length) for parts in chunks for length in parts)
     if is_unknown or dtype.hasobject or calls.is_open(dtype):
-        return _collected(call, name, dtypes, inputs, chunks, dtype)
+        return _collected(call, name, dtypes, inputs, chunks, dtype, bool(marks.get("stays_here")))
 
     def checked(block: tuple[int, ...], region: Any, blocks: list[np.ndarray[Any, Any]]) -> Any:
         shape = tuple(end - start for start, end in region)
@@ -292,6 +299,7 @@ def call_blocks(
     # A user's function may change its blocks, so it must not get the memory of a source. A traced one may
     # borrow it: `Traced` copies the blocks if it has to call the function after all.
     cuts = [chunking.cuts(parts) for parts in chunks]
+    vars(adapted).update({mark: value for mark, value in marks.items() if value})
     expression = ArrayNode.call(
         adapted, name, inputs, [cut[-1] for cut in cuts], dtype.str, cuts, elastic=False, borrows=is_traced
     )
@@ -303,7 +311,7 @@ def _copied(thing: Any) -> Any:
 
 
 def _after_inputs(
-    function: Callable[..., Any], name: str, pairs: Sequence[tuple[Any, Any]], *others: Any
+    function: Callable[..., Any], name: str, pairs: Sequence[tuple[Any, Any]], *others: Any, **marks: Any
 ) -> np.ndarray[Any, Any]:
     """Call a function on blocks of inputs that the engine cannot represent: of unknown length, or of objects."""
     known = list(pairs)
@@ -336,7 +344,7 @@ def _after_inputs(
         return function(block, given, **named)
 
     # All inputs are arrays of the engine by now, so this call takes the ordinary path.
-    return np.asarray(call_blocks(call, name, known, *others))
+    return np.asarray(call_blocks(call, name, known, *others, **marks))
 
 
 def _taken(objects: np.ndarray[Any, Any], indices: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
@@ -381,13 +389,23 @@ def fitting(block: Any, shape: tuple[int, ...], name: str, remedy: str = REMEDY)
     return block.reshape(shape)
 
 
-def _listed(block: np.ndarray[Any, Any], array: Array, letters: Any, out_ind: Any) -> Any:
+@dataclass(frozen=True)
+class _Input:
+    """Stands for an array among the arguments of a function: its position among the engine's inputs."""
+
+    position: int
+
+
+def _list_cuts(array: Array, letters: Any, out_ind: Any) -> list[tuple[int, list[int]]]:
+    """Return the axes that the result lacks, the last one first, each with the bounds between its chunks."""
+    axes = [axis for axis, letter in enumerate(letters) if letter not in out_ind]
+    return [(axis, chunking.cuts(array.chunks[axis])[1:-1]) for axis in reversed(axes)]
+
+
+def _listed(block: np.ndarray[Any, Any], cuts: list[tuple[int, list[int]]]) -> Any:
     """Split a block along the axes that the result lacks: there dask passes nested lists of blocks."""
-    for axis in reversed([axis for axis, letter in enumerate(letters) if letter not in out_ind]):
-        cut = functools.partial(
-            np.split, indices_or_sections=chunking.cuts(array.chunks[axis])[1:-1], axis=axis
-        )
-        block = _deep(cut, block)
+    for axis, bounds in cuts:
+        block = _deep(functools.partial(np.split, indices_or_sections=bounds, axis=axis), block)
     return block
 
 
@@ -402,6 +420,7 @@ def _collected(
     inputs: Any,
     chunks: Sequence[tuple[Any, ...]],
     dtype: np.dtype[Any],
+    stays_here: bool,
 ) -> Array:
     """Return an array whose blocks are joined when all are computed: their shapes or sizes are not known before."""
     blocks = tuple(map(len, chunks))
@@ -417,7 +436,15 @@ def _collected(
         adapted = calls.wrap(keep, name, dtypes, np.dtype(bool))
         cuts = [list(range(count + 1)) for count in blocks]
         made = ArrayNode.call(adapted, name, inputs, list(blocks), "|b1", cuts, elastic=False, borrows=False)
-        from_node(made, [(1,) * count for count in blocks], bool).compute()
+        dummies = from_node(made, [(1,) * count for count in blocks], bool)
+        if stays_here or (engine := running.engine_for([dummies])) is None:
+            vars(adapted)["stays_here"] = True
+            dummies.compute()
+        else:
+            from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - most compute here
+
+            for block, result in cluster.each_block(call, name, inputs, dtypes, blocks, engine):
+                results[block] = result
         joined = cast("np.ndarray[Any, Any]", np.block(results.tolist()))
         # Only text of a promised width is checked, since astype() would cut it without an error.
         if dtype.kind not in "SU" or calls.is_open(dtype):
@@ -474,6 +501,10 @@ def map_blocks(
     """
     settings = {"dtype": dtype, "chunks": chunks, "drop_axis": drop_axis, "new_axis": new_axis, "meta": meta}
     return Plan(func, *args, enforce_ndim=enforce_ndim, **settings, **kwargs).array()
+
+
+class _Chunked(NamedTuple):
+    chunks: chunking.Chunks
 
 
 class Plan:
@@ -537,6 +568,11 @@ class Plan:
         self.chunks = [
             _adjusted(lengths[letter], change) for letter, change in zip(self.letters, given, strict=True)
         ]
+
+    def __getstate__(self) -> dict[str, Any]:
+        # Pickling would compute the arrays, of which `call` needs only the chunks.
+        pairs = [(None if letters is None else _Chunked(arg.chunks), letters) for arg, letters in self.pairs]
+        return vars(self) | {"pairs": pairs, "kwargs": {}}
 
     def _added(self, args: Any, kwargs: dict[str, Any], made: list[int], kept: int) -> dict[int, int]:
         """Return how long the new axes are in a trial."""

@@ -516,7 +516,7 @@ def _reading(read: Reader, shape: Sequence[int], chunks: chunking.Chunks) -> Arr
             return read(region)
 
     call = calls.wrap(part, name := stored.name_of(read.source), [], read.dtype)
-    vars(call)["source"] = read.source  # store() looks for its targets among these
+    vars(call)["reader"] = read  # store() looks for its targets among the sources
     if stored.is_remote(read.source):
         vars(call)["is_remote"] = True
     cuts = stored.read_cuts(read.source, chunks, read.dtype.itemsize)

@@ -69,8 +69,7 @@ def _ranked(
             result = expand_dims(moveaxis(result, one, 0), one + 1)
         return result if keepdims else squeeze(result, tuple(axis + len(ahead) for axis in axes))
     if ranking.is_for(a, axes, weights, method):
-        find = functools.partial(ranking.find, name=name, q=q, method=method, keepdims=keepdims)
-        return calls.whole(find, name, [a], chunks, dtype)
+        return ranking.of_all(a, name, q, method, chunks, dtype)
     given = None if axis is None else axes if np.ndim(axis) else axes[0]
 
     def whole(block: Any, weights: Any = None) -> Any:
@@ -142,7 +141,7 @@ def _quantile(
     def find(block: Any, **settings: Any) -> Any:
         return function(block, method=method, **settings)
 
-    # _ranked() and ranking.find() tell by the name whether nan is skipped, and whether `q` is in per cent.
+    # _ranked() and ranking.of_all() tell by the name whether nan is skipped, and whether `q` is in per cent.
     find.__name__ = function.__name__
     return _ranked(a, axis, keepdims, find, method, q if np.ndim(q) == 0 else np.asarray(q), weights)
 

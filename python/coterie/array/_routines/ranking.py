@@ -17,10 +17,10 @@ import numpy as np
 
 from coterie.array._core import calls
 from coterie.array._core.base import Array, is_unresolved
-from coterie.array._core.calls import node
+from coterie.array._core.calls import Ranks, node
 from coterie.array._core.running import _threads
 
-__all__ = ["TooManyError", "distinct", "find", "first_indices", "is_for", "sort", "sorts"]
+__all__ = ["TooManyError", "distinct", "first_indices", "is_for", "of_all", "sort", "sorts"]
 
 _Elements = np.ndarray[Any, Any]
 # For methods that look at the neighbours of a position in the sorted array, the one that they choose; None stands for both.
@@ -90,41 +90,56 @@ def sorts(dtype: np.dtype[Any]) -> bool:
 
 
 def is_for(array: Array, axes: Sequence[int], weights: Any, method: str) -> bool:
-    """Whether :func:`find` finds such quantiles: of all elements of a large array."""
+    """Whether :func:`of_all` finds such quantiles: of all elements of a large array."""
     is_plain = len(axes) == array.ndim and weights is None and sorts(array.dtype)
     return is_plain and array.size > calls.PIECE and method in (*METHODS, "median")
 
 
-def find(array: _Elements, name: str, q: Any, method: str, keepdims: bool) -> Any:
+def of_all(array: Array, name: str, q: Any, method: str, chunks: Any, dtype: Any) -> Array:
     """Return what the function of NumPy's with this name returns for all elements."""
     q = np.true_divide(q, 100) if name.endswith("percentile") else q
-    values = quantiles(array, q, method, name.startswith("nan"))
-    return np.reshape(values, np.shape(q) + (1,) * array.ndim) if keepdims else values
+    least = 1 if name.startswith("nan") else array.size
+    ranks = Ranks(functools.partial(_wanted, q, method), functools.partial(_statistic, q, method, least))
+
+    def find(elements: _Elements) -> Any:
+        span = _whole(elements)
+        wanted = ranks.wanted(span.size) if span.size >= least else []
+        return ranks.result(span.size, _at(elements, span, wanted))
+
+    return calls.marked(calls.whole(find, name, [array], chunks, dtype), ranks=ranks)
 
 
-def quantiles(array: _Elements, q: Any, method: str, skips_nan: bool) -> Any:
-    """Return what :func:`numpy.quantile` returns for all elements; with the method "median", :func:`numpy.median`."""
-    span = _whole(array)
-    count = span.size
-    # nan is in no span, so a count below the size says that there is one.
-    if not count or (count < array.size and not skips_nan):
-        return np.full(np.shape(q), np.nan)
-    if method == "median":
-        return np.mean(_at(array, span, sorted({(count - 1) // 2, count // 2})))
+def _neighbours(q: Any, method: str, count: int) -> tuple[Any, Any]:
+    """Return the positions of quantiles among sorted elements, and the ranks before and after them."""
     positions = (count - 1) * np.asarray(q, float)
     if method == "midpoint":
         positions = (np.floor(positions) + np.ceil(positions)) / 2
     rounded = METHODS[method]
     before = (rounded or np.floor)(positions).astype(int)
-    after = before if rounded else np.minimum(before + 1, count - 1)
-    ranks, where = np.unique(np.stack([before, after]), return_inverse=True)
-    least, most = _at(array, span, ranks.tolist())[where.reshape(2, *positions.shape)]
-    if rounded:
-        return least
+    return positions, np.stack([before, before if rounded else np.minimum(before + 1, count - 1)])
+
+
+def _wanted(q: Any, method: str, count: int) -> list[int]:
+    """Return the ranks of the elements from which quantiles follow."""
+    if method == "median":
+        return sorted({(count - 1) // 2, count // 2})
+    return np.unique(_neighbours(q, method, count)[1]).tolist()  # type: ignore[no-any-return]
+
+
+def _statistic(q: Any, method: str, least: int, count: int, elements: _Elements) -> Any:
+    """Return quantiles from the wanted elements; nan if fewer than `least` elements are numbers."""
+    if count < least:
+        return np.full(np.shape(q), np.nan)
+    if method == "median":
+        return np.mean(elements)
+    positions, neighbours = _neighbours(q, method, count)
+    low, high = elements[np.searchsorted(np.unique(neighbours), neighbours)]
+    if METHODS[method]:
+        return low
     # As NumPy does, so that both results have the same bits.
-    share = positions - before if np.ndim(q) else float(positions - before)
-    apart = most - least
-    return np.where(np.asarray(share) < 0.5, least + apart * share, most - apart * (1 - share))
+    share = positions - neighbours[0] if np.ndim(q) else float(positions - neighbours[0])
+    apart = high - low
+    return np.where(np.asarray(share) < 0.5, low + apart * share, high - apart * (1 - share))
 
 
 def _whole(array: _Elements) -> _Span:

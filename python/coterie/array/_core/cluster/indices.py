@@ -1,0 +1,129 @@
+"""Parts of an array, given by ascending indices along each axis."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+Elements = np.ndarray[Any, Any]
+#: Distinct indices in ascending order; at least one.
+Indices = range | Elements
+#: The elements at all combinations of these indices.
+Selection = tuple[Indices, ...]
+
+
+def everything(shape: Sequence[int]) -> Selection:
+    """Return the selection of a whole array."""
+    return tuple(map(range, shape))
+
+
+def lengths(selection: Selection) -> list[int]:
+    """Return the shape of a selection."""
+    return list(map(len, selection))
+
+
+def volume(selection: Selection) -> int:
+    """Return the number of elements in a selection."""
+    return math.prod(map(len, selection))
+
+
+def listed(indices: Indices) -> Elements:
+    """Return indices as an array."""
+    return np.arange(indices.start, indices.stop, indices.step) if isinstance(indices, range) else indices
+
+
+def compact(indices: Elements) -> Indices:
+    """Return a range instead of indices that are evenly spaced."""
+    first, last = int(indices[0]), int(indices[-1])
+    step = int(indices[1]) - first if len(indices) > 1 else 1
+    is_even = last - first == step * (len(indices) - 1) and (step == 1 or (np.diff(indices) == step).all())
+    return range(first, last + 1, step) if is_even else indices
+
+
+def moved(indices: Indices, start: int, step: int = 1) -> Indices:
+    """Return ``start + step * indices``, for a positive step."""
+    if isinstance(indices, range):
+        return range(start + step * indices[0], start + step * indices[-1] + 1, step * indices.step)
+    return start + step * indices
+
+
+def between(indices: Indices, start: int, end: int) -> tuple[int, int]:
+    """Return the positions at which the indices from `start` to `end` begin and end."""
+    return bisect_left(indices, start), bisect_left(indices, end)  # type: ignore[arg-type]
+
+
+def union(one: Indices, other: Indices) -> Indices:
+    """Return indices that include both. A range stays a range, and so may have more."""
+    if not isinstance(one, range) and not isinstance(other, range):
+        return one if one is other else compact(np.union1d(one, other))
+    first, last = int(min(one[0], other[0])), int(max(one[-1], other[-1]))
+    if isinstance(one, range) and isinstance(other, range):
+        steps = [each.step for each in (one, other) if len(each) > 1]
+        return range(first, last + 1, math.gcd(*steps, one[0] - other[0]) or 1)
+    return range(first, last + 1)
+
+
+def joined(one: Selection, other: Selection) -> Selection:
+    """Return a selection that includes both."""
+    return tuple(map(union, one, other))
+
+
+def positions(outer: Indices, inner: Indices) -> Indices:
+    """Return where indices are among others, which include them."""
+    if not isinstance(outer, range):
+        return compact(np.searchsorted(outer, listed(inner)))
+    if not isinstance(inner, range):
+        return (inner - outer.start) // outer.step
+    first, last = outer.index(inner[0]), outer.index(inner[-1])
+    return range(first, last + 1, max(inner.step // outer.step, 1))
+
+
+def within(outer: Selection, inner: Selection) -> Selection:
+    """Return a selection as a part of another one, which includes it."""
+    return tuple(map(positions, outer, inner))
+
+
+def blocks(cuts: Sequence[int], indices: Indices) -> Indices:
+    """Return the numbers of the blocks that have these indices; `cuts` are the bounds of all blocks."""
+    if isinstance(indices, range) and indices.step == 1:
+        return range(bisect_right(cuts, indices[0]) - 1, bisect_right(cuts, indices[-1]))
+    bounds = np.asarray(cuts)
+    if isinstance(indices, range):
+        before = np.clip(-((indices.start - bounds) // indices.step), 0, len(indices))
+    else:
+        before = np.searchsorted(indices, bounds)
+    return compact(np.flatnonzero(np.diff(before)))
+
+
+def covering(ranges: Sequence[tuple[int, int]]) -> Indices:
+    """Return the indices of ranges, which may overlap or be empty."""
+    runs: list[list[int]] = []
+    for start, end in sorted(ranges):
+        if runs and start <= runs[-1][1]:
+            runs[-1][1] = max(runs[-1][1], end)
+        elif start < end:
+            runs.append([start, end])
+    if len(runs) < 2:
+        return range(*runs[0]) if runs else range(0)
+    return compact(np.concatenate([np.arange(*run) for run in runs]))
+
+
+def take(array: Elements, selection: Selection) -> Elements:
+    """Return a part of an array: a view, if ranges select it."""
+    ranges = [slice(one.start, one.stop, one.step) if isinstance(one, range) else slice(None) for one in selection]
+    array = array[(*ranges, ...)]
+    for axis, indices in enumerate(selection):
+        if not isinstance(indices, range):
+            array = array.take(indices, axis)
+    return array
+
+
+def as_axis(axis: int, indices: Indices) -> tuple[Any, ...]:
+    """Return indices as an axis of `ArrayNode.view`."""
+    if isinstance(indices, range):
+        return axis, indices.start, indices.step
+    return axis, np.asarray(indices, np.int64)

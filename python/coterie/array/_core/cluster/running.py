@@ -1,0 +1,215 @@
+"""Computing and persisting expressions on an engine."""
+
+from __future__ import annotations
+
+import functools
+import math
+import warnings
+from collections.abc import Callable, Sequence
+from itertools import product
+from typing import Any
+
+import numpy as np
+
+from coterie._coterie import ArrayNode, array_compute, array_steps
+from coterie._pool.progress import Watcher
+from coterie._pool.remote.graph import Engine, Handle, Task
+from coterie.array._core.cluster import indices as ix, programs, steps
+from coterie.array._core.cluster.indices import Elements, Selection
+from coterie.array._core.cluster.plan import Plan, UnsentError
+from coterie.array._core.cluster.steps import Step, Steps
+from coterie.array._core.homes import Home
+from coterie.exceptions import ConfigError
+
+#: An expression whose arrays all have fewer elements is computed in this process, unless it has functions to send.
+FEW = 1 << 18
+#: More bytes than these come to this process only after a warning, unless they are the result.
+PULLED = 1 << 26
+
+
+class Persisted(Home):
+    """The source of an array whose pieces are on a cluster. Called in this process, it fetches them."""
+
+    def __init__(self, engine: Engine, grid: steps.Grid, handles: list[Handle], dtype: str) -> None:
+        super().__init__(engine)
+        self._grid, self._dtype = grid, dtype
+        self.handles = dict(zip(product(*(range(len(cuts) - 1) for cuts in grid)), handles, strict=True))
+
+    def __call__(self, _block: Any, region: Sequence[tuple[int, int]], _inputs: Any) -> Elements:
+        wanted = tuple(range(*ends) for ends in region)
+        result = np.empty(ix.lengths(wanted), self._dtype)
+        for position in product(*map(ix.blocks, self._grid, wanted)):
+            box = tuple(range(cuts[one], cuts[one + 1]) for cuts, one in zip(self._grid, position, strict=True))
+            both = tuple(range(max(a.start, b.start), min(a.stop, b.stop)) for a, b in zip(box, wanted, strict=True))
+            part = Task("split", programs.part, self.handles[position], 0, ix.within(box, both))
+            ix.take(result, ix.within(wanted, both))[...] = self.engine.run([part])[0][0]
+        return result
+
+    def __reduce__(self) -> Any:
+        raise TypeError("an array that was persisted on a cluster cannot be pickled; compute it first")
+
+
+def compute(nodes: Sequence[ArrayNode], engine: Engine, progress: bool | Watcher = False) -> list[Any]:
+    """Compute expressions together, and return their elements."""
+    recorded, results = _recorded(nodes, engine)
+    if any(name == "call" and hasattr(args[0], "stays_here") for name, args in recorded):
+        return _partly_here(recorded, results, engine, progress)
+    expressions = Steps(recorded, results, engine.size)
+    is_small = all(step.size < FEW for step in expressions.all)
+    if is_small and not any(step.function for step in expressions.all):
+        return array_compute(nodes, 0)
+    try:
+        pieces = _start(expressions, engine, progress)
+    except _UnpicklableError:
+        if is_small:
+            return array_compute(nodes, 0)
+        raise
+    return [_fetched(engine, *one) for one in zip(expressions.results, pieces, strict=True)]
+
+
+def persist(nodes: Sequence[ArrayNode], engine: Engine, progress: bool | Watcher = False) -> list[ArrayNode]:
+    """Compute expressions together, and return expressions that read the results on the workers."""
+    recorded, results = _recorded(nodes, engine)
+    if any(name == "call" and hasattr(args[0], "stays_here") for name, args in recorded):
+        return [ArrayNode.memory(np.asarray(one)) for one in _partly_here(recorded, results, engine, progress)]
+    expressions = Steps(recorded, results, engine.size)
+    return [
+        ArrayNode.call(
+            Persisted(engine, step.grid, handles, step.dtype), "persisted", [], step.shape, step.dtype, step.grid, True, True
+        )
+        if step.size
+        else ArrayNode.memory(np.empty(step.shape, step.dtype))
+        for step, handles in zip(expressions.results, _start(expressions, engine, progress), strict=True)
+    ]
+
+
+def tasks(
+    nodes: Sequence[ArrayNode],
+    engine: Engine,
+    name: str,
+    parts: Sequence[tuple[Sequence[Selection], Callable[[list[Elements]], Any] | None]],
+) -> list[Task]:
+    """Return a task for each part: a selection of each expression, and a function for the list of their elements."""
+    expressions = Steps(*_recorded(nodes, engine), engine.size)
+    plan = Plan(expressions)
+    made = [plan.task(name, list(zip(expressions.results, one, strict=True)), finish) for one, finish in parts]
+    _finish(plan)
+    return made
+
+
+def each_block(
+    function: Callable[..., Any],
+    name: str,
+    inputs: Sequence[tuple[ArrayNode, list[Any]]],
+    dtypes: Sequence[np.dtype[Any]],
+    counts: Sequence[int],
+    engine: Engine,
+) -> list[tuple[tuple[int, ...], Any]]:
+    """Call a function for each block on the workers, and return its results, whose sizes nobody knows before."""
+    nodes = [one for one, _ in inputs]
+    shapes = [step.shape for step in Steps(*_recorded(nodes, engine), 1).results]
+    blocks = list(product(*map(range, counts)))
+    parts = [
+        (
+            [
+                tuple(range(*span[1][block[span[0]]]) if span else range(length) for span, length in zip(spans, shape, strict=True))
+                for (_, spans), shape in zip(inputs, shapes, strict=True)
+            ],
+            functools.partial(_on_block, function, block, dtypes),
+        )
+        for block in blocks
+    ]
+    return list(zip(blocks, engine.run(tasks(nodes, engine, name, parts)), strict=True))
+
+
+def _on_block(function: Any, block: tuple[int, ...], dtypes: Sequence[np.dtype[Any]], arrays: list[Elements]) -> Any:
+    return np.asarray(function(block, [array.view(dtype) for array, dtype in zip(arrays, dtypes, strict=True)]))
+
+
+def warn_of_pull(size: float, reason: str, engine: Engine) -> None:
+    """Warn before many bytes come from a cluster to this process."""
+    if size > PULLED and not engine.is_local:
+        message = f"{reason}, so {size / 1e6:,.0f} MB come from the cluster to this process"
+        warnings.warn(message, RuntimeWarning, stacklevel=1)
+
+
+def _recorded(nodes: Sequence[ArrayNode], engine: Engine) -> tuple[list[tuple[str, Any]], list[int]]:
+    """Return the steps of expressions. Computations within them are done now, since workers cannot start any."""
+    recorded, results = array_steps(nodes)
+    for slot, (name, args) in enumerate(recorded):
+        if name == "call" and hasattr(args[0], "is_nested"):
+            shape = args[3]
+            size = math.prod(shape) * np.dtype(args[4]).itemsize
+            warn_of_pull(size, "an array is made from others of unknown length", engine)
+            recorded[slot] = "memory", (args[0]((0,) * len(shape), tuple((0, length) for length in shape), []),)
+    return recorded, results
+
+
+def _finish(plan: Plan) -> None:
+    try:
+        plan.finish()
+    except UnsentError as error:
+        raise _UnpicklableError(
+            f"{error} cannot be sent to the workers, because it cannot be pickled: {error.__cause__}. "
+            "Compute on this machine, or let the function open files and connections itself"
+        ) from error
+
+
+class _UnpicklableError(ConfigError, TypeError):
+    """Also a `TypeError`, as pickle's own error is."""
+
+
+def _start(expressions: Steps, engine: Engine, progress: bool | Watcher) -> list[list[Handle]]:
+    """Compute the pieces of each result, and leave them on the workers."""
+    plan = Plan(expressions)
+    made = [
+        [plan.task(step.name, [(step, box)]) for box in steps.boxes(step.grid)] if step.size else []
+        for step in expressions.results
+    ]
+    _finish(plan)
+    handles = engine.start([task for some in made for task in some])
+    engine.wait(handles, progress)
+    remaining = iter(handles)
+    return [[next(remaining) for _ in some] for some in made]
+
+
+def _fetched(engine: Engine, step: Step, handles: list[Handle]) -> Elements:
+    result = np.empty(step.shape, step.dtype)
+    boxes = list(steps.boxes(step.grid))
+    # A few pieces at a time, so that this process needs little more memory than the result.
+    batch = max(int(len(handles) * steps.PIECE / max(result.nbytes, 1)), 1)
+    while handles:
+        for (piece,) in engine.fetch(handles[:batch]):
+            ix.take(result, boxes.pop(0))[...] = piece
+        del handles[:batch]
+    return result
+
+
+def _partly_here(
+    recorded: Sequence[tuple[str, Any]], results: Sequence[int], engine: Engine, progress: bool | Watcher
+) -> list[Any]:
+    """Compute expressions with functions that only this process can call, such as writes to an open HDF5 file.
+
+    The workers compute all that comes before them, and this process fetches that piece by piece.
+    """
+    parsed, nodes = steps.parsed(recorded)
+    inputs = [[one.number for one in step.inputs] for step in parsed]
+    is_here: list[bool] = []
+    for (name, args), slots in zip(recorded, inputs, strict=True):
+        is_here.append((name == "call" and hasattr(args[0], "stays_here")) or any(is_here[one] for one in slots))
+    needed = {*results, *(one for slots, here in zip(inputs, is_here, strict=True) if here for one in slots)}
+    border = [slot for slot in sorted(needed) if not is_here[slot] and not nodes[slot].is_memory]
+    if engine.is_local and sum(parsed[slot].size * parsed[slot].itemsize for slot in border) > 10 * steps.PIECE:
+        # A pool would keep all of that in this process. Its own threads use the same CPUs, and need little memory.
+        return array_compute([nodes[slot] for slot in results], engine.size)
+    try:
+        kept = persist([nodes[slot] for slot in border], engine, progress)
+    except _UnpicklableError as error:
+        warnings.warn(f"this is computed in the calling process: {error}", RuntimeWarning, stacklevel=1)
+        kept = [nodes[slot] for slot in border]
+    for slot, one in zip(border, kept, strict=True):
+        nodes[slot] = one
+    for slot, (name, args) in enumerate(recorded):
+        if is_here[slot]:
+            nodes[slot] = programs.BUILD[name](nodes, *args)
+    return array_compute([nodes[slot] for slot in results], 0)

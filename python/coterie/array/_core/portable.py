@@ -1,0 +1,130 @@
+"""Sending sources and targets to workers: as how to open them, wherever the worker's working directory is."""
+
+from __future__ import annotations
+
+import io
+import os
+import pickle
+import threading
+from importlib import import_module
+from typing import Any
+
+from coterie.array._core.stored import _is_from, library_lock
+
+_LOCKS = (type(threading.Lock()), type(threading.RLock()))
+# Stands in for a lock of the calling process, which cannot be sent.
+_lock = threading.RLock()
+
+
+class Portable:
+    """Is unpickled as the object that it holds."""
+
+    def __init__(self, thing: object) -> None:
+        self._thing = thing
+
+    def __reduce__(self) -> Any:
+        import cloudpickle  # noqa: PLC0415 - it loads slowly
+
+        class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+            def reducer_override(self, thing: Any) -> Any:
+                return _reduced(thing) or super().reducer_override(thing)
+
+        file = io.BytesIO()
+        Pickler(file).dump(self._thing)
+        return pickle.loads, (file.getvalue(),)
+
+
+def is_shared_store(target: Any) -> bool:
+    """Whether a target is a Zarr array that several processes can write to."""
+    if not _is_from(target, "zarr") or not hasattr(target, "store"):
+        return False
+    store = target.store
+    while hasattr(store, "_store") and _is_from(store, "zarr"):  # a wrapper, such as for logging
+        store = store._store
+    if hasattr(store, "fs"):
+        protocols = getattr(store.fs, "sync_fs", store.fs).protocol
+        return {"memory", "zip"}.isdisjoint([protocols] if isinstance(protocols, str) else protocols)
+    if type(store).__name__ == "ObjectStore":
+        return type(store.store).__name__ != "MemoryStore"
+    return any(kind.__name__ in ("LocalStore", "DirectoryStore") for kind in type(store).__mro__)
+
+
+def _reduced(thing: Any) -> Any:
+    """Return how to open an object elsewhere; None if its own pickle is right."""
+    if isinstance(thing, _LOCKS):
+        return _own_lock, ()
+    if isinstance(thing, type):
+        return None
+    names = {kind.__name__ for kind in type(thing).__mro__}
+    if "LocalStore" in names and _is_from(thing, "zarr"):
+        return _store, (type(thing), vars(thing) | {"root": thing.root.absolute()}, "root")
+    if "DirectoryStore" in names and _is_from(thing, "zarr"):
+        return _store, (type(thing), vars(thing), "path")
+    if "ZipStore" in names and _is_from(thing, "zarr") and hasattr(thing, "read_only"):
+        return _zip_store, (type(thing), os.path.abspath(thing.path))  # noqa: PTH100 - a str
+    if "FsspecStore" in names and _is_from(thing, "zarr") and "file" in getattr(thing.fs, "sync_fs", thing.fs).protocol:
+        return _store, (type(thing), vars(thing), "path")
+    if "Dataset" in names and _is_from(thing, "h5py") and thing.file.driver == "sec2":
+        thing.file.flush()
+        return _hdf5, (_path_of_open_file(thing.file.filename, thing.file.id.get_vfd_handle()), thing.name)
+    if "Variable" in names and _is_from(thing, "netCDF4"):
+        with library_lock:
+            group = thing.group()
+            group.sync()
+            settings = thing.mask, thing.scale, thing.always_mask, thing.chartostring
+            return _netcdf, (_path_of_open_file(group.filepath()), f"{group.path.rstrip('/')}/{thing.name}", settings)
+    return None
+
+
+def _path_of_open_file(name: str, descriptor: int | None = None) -> str:
+    """Return the absolute path of a file, which may have been opened in another working directory."""
+    if "://" in name:
+        return name
+    link = f"/proc/self/fd/{descriptor}"
+    return os.path.realpath(link) if not os.path.isabs(name) and os.path.exists(link) else os.path.abspath(name)  # noqa: PTH100, PTH110, PTH117
+
+
+def _own_lock() -> Any:
+    return _lock
+
+
+def _check(path: Any) -> None:
+    # Zarr would take missing chunks for the fill value, and write to a directory that nobody reads.
+    if not os.path.exists(path):  # noqa: PTH110 - any kind of path
+        raise FileNotFoundError(
+            f"a worker on {os.uname().nodename} cannot find {str(path)!r}. Workers open files themselves: "
+            "use a file system that they share under the same path, or an object store"
+        )
+
+
+def _store(kind: type, state: dict[str, Any], name: str) -> Any:
+    _check(state[name])
+    store: Any = object.__new__(kind)
+    vars(store).update(state)
+    return store
+
+
+def _zip_store(kind: type, path: str) -> Any:
+    _check(path)
+    store = kind(path, mode="r")
+    store._sync_open()
+    return store
+
+
+def _hdf5(path: str, name: str) -> Any:
+    _check(path)
+    h5py = import_module("h5py")
+    try:
+        return h5py.File(path)[name]
+    except BlockingIOError:  # the calling process has it open for writing, and has flushed it
+        return h5py.File(path, locking=False)[name]
+
+
+def _netcdf(path: str, name: str, settings: tuple[bool, ...]) -> Any:
+    if "://" not in path:
+        _check(path)
+    with library_lock:
+        variable = import_module("netCDF4").Dataset(path)[name]
+        for setter, value in zip(("auto_mask", "auto_scale", "always_mask", "auto_chartostring"), settings, strict=True):
+            getattr(variable, f"set_{setter}")(value)
+    return variable
