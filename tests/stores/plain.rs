@@ -266,6 +266,7 @@ impl Plain {
                 self.alarm = false;
                 CommandAnswer::Disarmed
             }
+            StoreCommand::Claim { .. } => unreachable!("the model of claims is in test_claims.py"),
         }))
     }
 

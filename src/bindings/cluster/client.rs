@@ -494,6 +494,19 @@ impl ClientCore {
         self.command(how, &command, convert::transaction)
     }
 
+    /// Take the first free item of a queue of work for a consumer, and return its new entry, or None.
+    fn claim(
+        &self,
+        queue: &Bound<'_, PyAny>,
+        consumer: &Bound<'_, PyAny>,
+        now: u64,
+        tries: u64,
+        how: CallMode<'_>,
+    ) -> PyResult<Py<PyAny>> {
+        let command = StoreCommand::Claim { queue: text(queue)?, consumer: text(consumer)?, now, tries };
+        self.command(how, &command, convert::first)
+    }
+
     /// Return the entry of a lock's holder, or None.
     fn holder(&self, name: &Bound<'_, PyAny>, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
         self.query(how, &StoreQuery::Holder(text(name)?), convert::first)

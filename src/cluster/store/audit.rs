@@ -225,6 +225,7 @@ fn first_key(command: StoreCommand) -> Option<bytes::Bytes> {
         StoreCommand::Put(put) => Some(put.key),
         StoreCommand::Delete { keys, .. } => Some(keys.start().clone()),
         StoreCommand::CompareAndSwap { key, .. }
+        | StoreCommand::Claim { queue: key, .. }
         | StoreCommand::Acquire { name: key, .. }
         | StoreCommand::AcquireFor { name: key, .. } => Some(key),
         StoreCommand::Transaction { success, failure, .. } => {

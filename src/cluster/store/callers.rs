@@ -220,6 +220,7 @@ impl Store {
                 require(user.lock.contain(name), Right::Lock, name)?;
                 self.check_lease(self.served.id, *lease)
             }
+            StoreCommand::Claim { queue, .. } => check_change(user, &KeyRange::prefix(queue.clone()), true),
             StoreCommand::Compact { .. } | StoreCommand::Disarm => require(false, Right::Administer, nothing),
         }
     }

@@ -1,5 +1,6 @@
 //! The store: executes commands and answers queries.
 
+mod claims;
 mod keys;
 mod leases;
 mod locks;
@@ -7,6 +8,7 @@ mod migration;
 mod reads;
 
 use bytes::Bytes;
+use std::collections::BTreeMap;
 
 use super::audit::AuditTrail;
 use super::callers::{CallerHeader, ServedUser};
@@ -17,6 +19,7 @@ use super::order::KeyId;
 use super::places::purpose_of_version_1;
 use super::roles::Roles;
 use super::watches::WaitingWatches;
+use super::work::WorkIndex;
 use super::{
     AuditLines, CALLERS_FROM, CommandAnswer, CommandTicket, Contents, KeyEntry, LOGGED_QUOTA_FROM,
     LeaseChange, LeaseId, LeaseTerms, MaybeAnswer, OperationResult, QueuePurpose, ROLES_KEY, Revision,
@@ -42,6 +45,8 @@ pub struct Store {
     pub(super) audit: AuditTrail,
     pub(super) watches: WaitingWatches,
     pub(super) lease_changes: Vec<LeaseChange>,
+    /// The indexes of the queues of work that have items and were claimed from, by their prefix.
+    work: BTreeMap<Box<[u8]>, WorkIndex>,
     woken: Vec<(CommandTicket, StoreAnswer)>,
     watched: Vec<(WatchToken, StoreAnswer)>,
     /// The keys that the current command has changed.
@@ -75,6 +80,7 @@ impl Store {
             audit: AuditTrail::default(),
             watches: WaitingWatches::default(),
             lease_changes: Vec::new(),
+            work: BTreeMap::new(),
             woken: Vec::new(),
             watched: Vec::new(),
             changed_keys: Vec::new(),
@@ -267,6 +273,7 @@ impl Store {
             }
             StoreCommand::Release { name, lease } => Ok(self.release(&name, lease)),
             StoreCommand::Disarm => self.disarm(),
+            StoreCommand::Claim { queue, consumer, now, tries } => self.claim(&queue, &consumer, now, tries),
         };
         reply.map(Some)
     }

@@ -333,6 +333,21 @@ pub enum StoreCommand {
     /// full. Answered with [`CommandAnswer::Disarmed`].
     #[tag(11)]
     Disarm,
+    /// Takes the first free item of a queue of work, by priority and age: writes the consumer into it, and counts a
+    /// try. Answered with [`OperationResult::Range`] of the item's new entry. It has none if no item is free, if the
+    /// first one has had all its tries, or if the consumer's key is gone. Refused as malformed before
+    /// [`CLAIMS_FROM`](super::CLAIMS_FROM), and while the queue has an item that members cannot read.
+    #[tag(13)]
+    Claim {
+        /// The prefix of the queue's items and consumers.
+        queue: Bytes,
+        /// The id of the consumer, in letters and digits.
+        consumer: Bytes,
+        /// The time by the consumer's clock, in microseconds since 1970. Items that are due later are not free.
+        now: u64,
+        /// How often an item may be taken.
+        tries: u64,
+    },
 }
 
 /// A query, which changes nothing.

@@ -58,11 +58,15 @@ mod roles;
 mod snapshot;
 mod versions;
 mod watches;
+mod work;
 
 /// The version of the encoding of commands, queries and answers. They are kept in logs and pass through
 /// members of other releases, so new tags may be added, but nothing else may change. The frames and snapshots
 /// around them have a version of their own, [`crate::base::wire::VERSION`].
 pub const VERSION: u16 = 1;
+
+/// The first version of the semantics that has [`StoreCommand::Claim`].
+pub const CLAIMS_FROM: u16 = 5;
 
 pub use crate::cluster::state::{
     HistoryExcess, LOGGED_QUOTA_FROM, LeaseChange, LeaseId, LeaseTerms, MaybeAnswer, Revision, SEMANTICS,

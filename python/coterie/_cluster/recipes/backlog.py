@@ -10,6 +10,7 @@ import operator
 import random
 import time
 import zlib
+from collections.abc import Container
 from math import inf
 from typing import NamedTuple
 
@@ -54,7 +55,8 @@ class StoredItem(NamedTuple):
         return _head_of(self.priority, self.due, self.tries, self.consumer) + self.value
 
 
-# Consumers of earlier releases accept exactly these fields. Most items agree in all of them, hence the caches.
+# Consumers of earlier releases accept exactly these fields, and members only this spelling (`store/work.rs`). Most items
+# agree in all of them, hence the caches.
 _FIELDS = ("priority", "due", "tries", "consumer")
 
 
@@ -135,6 +137,10 @@ class Backlog:
         """Keep an item from the other tasks of this consumer, until `release` or its deletion."""
         self._unindex(key)
         self._reserved.add(key)
+
+    def forget_reservations(self, keep: Container[bytes]) -> None:
+        """End the reservations of items that were taken and finished without ever being in this copy."""
+        self._reserved = {key for key in self._reserved if key in self.items or key in keep}
 
     def release(self, item: StoredItem, *, is_outdated: bool = False) -> None:
         """End a reservation. An item that is outdated stays out of use until its new state is known."""

@@ -246,6 +246,9 @@ impl Store {
         }
         let revision = self.revision() + 1;
         self.history.commit(revision, &mut self.changed_keys);
+        if !self.work.is_empty() {
+            self.index_changed_items();
+        }
         let slots = self.changed_keys.iter().map(|key_id| self.history.slot(*key_id));
         if self.audit.is_recording {
             self.audit.note_changes(&slots);

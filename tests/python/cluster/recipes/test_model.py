@@ -23,6 +23,7 @@ import pytest
 import coterie
 import coterie.aio
 from coterie._cluster.recipes import replicas
+from coterie._cluster.recipes.asynchronous import queues
 from coterie._cluster.recipes.asynchronous.queues import WorkQueue
 
 FIRST = int(os.environ.get("COTERIE_MODEL_SEED") or 0)
@@ -331,11 +332,15 @@ class Run:
             self.failures += [job.value] * (error is not None)
 
 
+@pytest.mark.parametrize("members_choose", [False, True])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_the_recipes_do_what_the_model_does(
-    seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    seed: int, members_choose: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(replicas, "COMMANDS_MIN", 8)
+    if members_choose:  # as with a backlog, which these runs never have
+        monkeypatch.setattr(queues, "_BACKLOG_MIN", -inf)
+        monkeypatch.setattr(queues, "_FOLLOWING", -inf)
     asyncio.run(Run(seed, tmp_path).run())
 
 

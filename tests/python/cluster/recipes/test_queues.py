@@ -20,7 +20,7 @@ import pytest
 import coterie
 import coterie.aio
 from coterie._cluster.recipes.backlog import Backlog, StoredItem
-from coterie._cluster.recipes.synchronous import mirrors
+from coterie._cluster.recipes.synchronous import mirrors, queues
 from coterie.client import Client
 
 Connect = Callable[[], Client]
@@ -208,10 +208,10 @@ def test_an_orderly_shutdown_is_no_try(connect: Connect) -> None:
 
 
 def test_items_with_the_same_key_wait_only_once(connect: Connect) -> None:
-    queues = [connect().queue("jobs") for _ in range(8)]
+    rivals = [connect().queue("jobs") for _ in range(8)]
     with ThreadPoolExecutor(8) as threads:
-        list(threads.map(lambda jobs: jobs.put("index", key="page/1"), queues))
-    jobs = queues[0]
+        list(threads.map(lambda jobs: jobs.put("index", key="page/1"), rivals))
+    jobs = rivals[0]
     jobs.put("other", key="page/10")
     assert jobs.qsize() == 2
     with jobs.get(timeout=0):
@@ -283,6 +283,7 @@ def test_items_that_rivals_finish_are_dropped_without_decoding_their_events(
 ) -> None:
     client, rival = connect(), connect().queue("jobs")
     jobs, is_paused, may_go_on = client.queue("jobs"), threading.Event(), threading.Event()
+    monkeypatch.setattr(queues, "_BACKLOG_MIN", 1000)
     for number in range(60):
         rival.put(str(number))
 

@@ -7,8 +7,9 @@ consumer is gone; all consumers see both in one watch, in the order of the chang
 A full store accepts only deletions, so nobody can announce itself or write its name into an item. For that case each
 item has a second key, its ticket: the consumer that deletes the ticket works on the item.
 
-With a backlog, hearing of each change at once would cost every consumer more than its own items do. So it fetches the
-changes in batches, and its copy is a little behind. Rivals then divide the first items among them by a hash of the key.
+With a backlog, hearing of each change would cost every consumer more than its own items do. So it stops following, and
+asks the members for the first free item, until they have none. Where they cannot choose (etcd, earlier releases, a full
+store), it fetches the changes in batches. Rivals then divide the first items among them by a hash of the key.
 """
 
 from __future__ import annotations
@@ -65,6 +66,10 @@ _SHARING = 0.5
 _PAUSE, _PAUSE_MAX = 0.01, 0.1
 # A batch with this many bytes of values may have been cut short, so the next one follows at once.
 _BATCH_BYTES = 500_000
+# From this many free items on, beyond those that the consumers are about to take, the members choose the items.
+_BACKLOG_MIN = 16
+# Seconds for which a consumer chooses its items itself after a claim that was refused or got no answer.
+_FOLLOWING = 60.0
 # Seconds between two attempts to take an item in an outage.
 _RETRY_INTERVAL = 0.1
 # The longest wait before the clock is read again, because it may be adjusted; in seconds.
@@ -253,9 +258,15 @@ class WorkQueue(Follower):
         self._has_leases = not url.startswith(("redis", "zookeeper"))
         self._backlog, self._tickets = Backlog(), f"{self._home}ticket/".encode()
         self._joining, self._consumer, self._is_consumer = Mutex(), "", False
-        # The items that tasks work on, and those whose claim was sent but not answered.
-        self._taken: set[bytes] = set()
+        # The items that tasks work on, with their revisions, and those whose claim was sent but not answered.
+        self._taken: dict[bytes, int] = {}
         self._claimed: set[bytes] = set()
+        # While the members choose, the copy is stale. It stays so until `_catch_up` has read the queue again.
+        self._members_choose = self._is_stale = self._has_new_watch = False
+        self._follows_until = inf if url.startswith(("etcd", "file", "shm")) else 0.0
+        # The claims of any item that are on their way, and whether one has ended without telling what it took.
+        self._open_claims, self._has_lost_claim = 0, False
+        self._choosing_tasks = 0
         # Items whose `done` or `give_back` has failed, with the caller and the item to put back. Its next `get` retries.
         self._unfinished: weakref.WeakKeyDictionary[WorkItem, tuple[object, StoredItem | None]]
         self._unfinished = weakref.WeakKeyDictionary()
@@ -329,9 +340,10 @@ class WorkQueue(Follower):
                 item._end_beside(self._unfinished.pop(item)[1])
         await self._join()
         try:
-            while (chosen := await self._choose(end)) is not None:
+            while True:
+                chosen = None if self._is_stale else await self._choose(end, wait)
                 try:
-                    taken = await self._take(*chosen)
+                    taken = await (self._take_first() if chosen is None else self._take(*chosen))
                 except (OverloadedError, UnavailableError, UnknownOutcomeError):
                     # An item that becomes due in an outage must not end a wait that would have outlasted it.
                     if time.monotonic() >= end:
@@ -342,7 +354,6 @@ class WorkQueue(Follower):
                     return WorkItem(self, taken)
         finally:
             self._keep()
-        raise queue.Empty(f"there was no item in {self._name!r} for {wait:g} seconds")
 
     async def failures(self) -> list[bytes]:
         """Return the values of the items that were tried too often, oldest first."""
@@ -437,34 +448,44 @@ class WorkQueue(Follower):
     async def _leave(self) -> None:
         """Give back what this consumer still has, without counting a try, and delete its key."""
         async with self._joining:
-            for key in self._taken | self._claimed:
-                entry = await self._kv.entry(key)
-                if entry is not None and self._consumer == (item := StoredItem.of(entry)).consumer != "":
-                    with contextlib.suppress(QuotaError):
-                        await self._kv.compare_and_swap(key, entry, _untried(item).record())
+            # In this order, because a claim that is answered meanwhile ends up among the taken items.
+            may_hold_others = self._lease is not None and (self._open_claims or self._has_lost_claim)
+            for key in {*self._taken, *self._claimed}:
+                await self._give_back_untried(await self._kv.entry(key))
+            for entry in await self._kv.range(self._prefix + b"item/") if may_hold_others else ():
+                await self._give_back_untried(entry)
             if self._lease is not None:
                 lease, self._lease = self._lease, None
                 await lease.release()
 
+    async def _give_back_untried(self, entry: Entry | None) -> None:
+        if entry is not None and self._consumer == (item := StoredItem.of(entry)).consumer != "":
+            with contextlib.suppress(QuotaError):
+                await self._kv.compare_and_swap(item.key, entry, _untried(item).record())
+
     def _is_dirty(self) -> bool:
-        return self._lease is not None and bool(self._taken or self._claimed)
+        may_hold = self._taken or self._claimed or self._open_claims or self._has_lost_claim
+        return self._lease is not None and bool(may_hold)
 
     async def _flush(self) -> None:
         self._fail(StoppedError("the client is closed"))
         await self._leave()
 
-    async def _choose(self, end: float) -> tuple[StoredItem, float] | None:
-        """Reserve a free item, and return it with the time to wait before taking it; None at the instant `end`."""
+    async def _choose(self, end: float, wait: float | None) -> tuple[StoredItem, float] | None:
+        """Reserve a free item, and return it with the time to wait before taking it; None if the copy is stale."""
         backlog = self._backlog
         with self._changed:
+            self._choosing_tasks += 1
             try:
                 while True:
                     self._check()
+                    if self._is_stale:
+                        return None
                     due = backlog.next_due()
                     if backlog.free:
                         break
                     if (left := end - time.monotonic()) <= 0:
-                        return None
+                        raise queue.Empty(f"there was no item in {self._name!r} for {wait:g} seconds")
                     await self._sleep(left, due)
                 item = backlog.choose(self._consumer if time.monotonic() < self._shares_until else "")
                 rivals = backlog.contenders()
@@ -472,6 +493,7 @@ class WorkQueue(Follower):
                 backlog.reserve(item.key)
                 return item, pause
             finally:
+                self._choosing_tasks -= 1
                 # Each task wakes the next one if there is more to do, also if it leaves with an exception.
                 self._notify()
 
@@ -489,6 +511,92 @@ class WorkQueue(Follower):
         if self._backlog.next_due() < self._alarm or self._backlog.free:
             self._changed.notify()
 
+    async def _take_first(self) -> StoredItem | None:
+        """Take the item that the members choose. If there is none, bring the copy up to date, and return None."""
+        consumer, taken = await self._join(), None
+        with self._changed:
+            may_claim = self._members_choose and consumer != ""
+            self._open_claims += may_claim
+        if may_claim:
+            try:
+                now = int(time.time() * 1e6)
+                entry = await self._core.claim(self._prefix, consumer, now, self._tries, self._timeout)
+                self._check()
+                taken = entry and StoredItem.of(Entry._make(entry))
+            except OverloadedError:
+                raise
+            except BaseException as error:
+                is_refused = isinstance(error, RequestError) and self._failure is None
+                self._has_lost_claim = self._has_lost_claim or not is_refused
+                self._keep_following()
+                if not is_refused:
+                    raise
+            finally:
+                self._end_claim(taken)
+        if taken is None:
+            await self._catch_up()
+        return taken
+
+    def _end_claim(self, taken: StoredItem | None) -> None:
+        with self._changed:
+            self._open_claims -= 1
+            if taken is not None:
+                self._taken[taken.key] = taken.revision
+                if not self._members_choose:
+                    self._backlog.reserve(taken.key)
+            self._return_unwanted()
+
+    def _let_members_choose(self) -> None:
+        """Stop following the queue if it has a backlog. Only the reader of the events may call this."""
+        backlog = self._backlog
+        with self._changed:
+            spare = len(backlog.free) - 2 * len(backlog.consumers) - self._choosing_tasks
+            # Delayed items must be read again when the backlog is gone, which has to be worth it.
+            is_worthwhile = spare >= _BACKLOG_MIN and 2 * len(backlog.free) > len(backlog.items)
+            is_settled = self._consumer and not self._open_claims and time.monotonic() >= self._follows_until
+            if is_worthwhile and is_settled and not self._is_stale:
+                # A key that never changes. The reader stays, because it keeps this object alive after its last use.
+                self._replace_watch(is_prefix=False)
+                backlog.forget_reservations(keep=self._taken)
+                self._members_choose, self._is_stale, self._has_lost_claim = True, True, False
+                self._changed.notify_all()
+
+    def _keep_following(self) -> None:
+        """Choose from the copy for a while. Only the copy shows what a claim without an answer has taken."""
+        with self._changed:
+            self._follows_until = max(self._follows_until, time.monotonic() + self._timeout + _FOLLOWING)
+            self._stop_claiming_first()
+            if self._is_stale and self._failure is None:
+                with contextlib.suppress(RuntimeError):  # the program or its event loop ends
+                    run_beside(persist, self._catch_up)
+
+    def _stop_claiming_first(self) -> None:
+        """Let the members choose no more, and reserve in the copy what they have chosen."""
+        if self._members_choose:
+            self._members_choose = False
+            for key in [*self._taken]:
+                self._backlog.reserve(key)
+
+    async def _catch_up(self) -> None:
+        """Read the queue and follow it again, if the copy is stale."""
+        async with self._joining:
+            self._check()
+            with self._changed:
+                if not self._is_stale:
+                    return
+                self._stop_claiming_first()
+            await self._read()
+            with self._changed:
+                self._is_stale, self._has_new_watch = False, True
+                self._replace_watch(is_prefix=True)
+                self._return_unwanted()
+
+    def _replace_watch(self, *, is_prefix: bool) -> None:
+        if self._watch is not None:
+            previous = self._watch._core
+            self._watch._resume(self._core.watch(self._prefix, is_prefix, self._revision + 1, False))
+            previous.close()
+
     async def _take(self, item: StoredItem, pause: float) -> StoredItem | None:
         """Do what `_claim` does, after a pause. After an exception the item is free again."""
         try:
@@ -498,10 +606,12 @@ class WorkQueue(Follower):
             taken = await self._claim(item, await self._join())
             self._check()
         except BaseException:
+            if item.key in self._claimed:
+                self._keep_following()
             self._release(item)
             raise
         if taken is not None:
-            self._taken.add(item.key)
+            self._taken[item.key] = taken.revision
             self._claimed.discard(item.key)
         return taken
 
@@ -531,6 +641,7 @@ class WorkQueue(Follower):
 
     async def _claim_ticket(self, item: StoredItem) -> StoredItem | None:
         """Take a reserved item without writing anything."""
+        self._keep_following()
         succeeded, results, _ = await self._change(item, [("delete", self._ticket(item.key), False)])
         if not succeeded:
             self._release(item, is_outdated=True)
@@ -572,10 +683,13 @@ class WorkQueue(Follower):
             if returned is None or not _is_unwritable(item, error):
                 raise
             # Only this consumer knows of the try.
-            self._taken.discard(item.key)
+            self._keep_following()
+            with self._changed:
+                self._backlog.store(item)
+            self._forget(item)
             self._release(returned)
             return
-        self._taken.discard(item.key)
+        self._forget(item)
         if not succeeded:
             self._release(item, is_outdated=True)
         elif returned is not None and returned.tries < self._tries:
@@ -590,6 +704,12 @@ class WorkQueue(Follower):
                 f"the item went to another consumer of {self._name!r}, because this one was cut off for too long",
                 token=item.revision,
             )
+
+    def _forget(self, item: StoredItem) -> None:
+        """Note that a try has ended. The members may have given the item to another task already."""
+        with self._changed:
+            if self._taken.get(item.key) == item.revision:
+                del self._taken[item.key]
 
     def _finish_beside(self, item: StoredItem, returned: StoredItem | None) -> bool:
         """End an item in the background, as soon as the cluster answers; return False if the client is closed."""
@@ -609,8 +729,10 @@ class WorkQueue(Follower):
         return [*self._removing(item), ("put", key, item._replace(consumer="").record())]
 
     def _release(self, item: StoredItem, *, is_outdated: bool = False) -> None:
-        """End the reservation of an item."""
+        """End the reservation of an item, unless another task has taken it since."""
         with self._changed:
+            if self._taken.get(item.key, 0) > item.revision:
+                return
             self._backlog.release(item, is_outdated=is_outdated)
             self._return_unwanted()
             self._notify()
@@ -618,12 +740,15 @@ class WorkQueue(Follower):
     def _note(self, item: StoredItem) -> None:
         """Take note of an item that this client has added."""
         with self._changed:
-            if item.revision > self._revision and self._is_consumer and self._failure is None:
+            is_following = self._is_consumer and not self._members_choose and self._failure is None
+            if is_following and item.revision > self._revision:
                 self._backlog.store(item)
                 self._notify()
 
     def _return_unwanted(self) -> None:
         """Give back what this consumer holds but has not reserved: the `get` was cancelled, or got no answer."""
+        if self._is_stale or self._open_claims:
+            return
         for key in [*self._backlog.consumers.get(self._consumer, ())]:
             self._backlog.reserve(key)
             self._finish_beside(item := self._backlog.items[key], _untried(item))
@@ -639,9 +764,14 @@ class WorkQueue(Follower):
             super()._take_batch([event for event in batch[:-1] if event[1][0] not in finished] + batch[-1:])
 
     async def _goes_on(self, batch: list[Any] | None, failure: CoterieError | None) -> bool:
+        if batch is None and failure is None and self._has_new_watch:
+            self._has_new_watch = False
+            return True
         goes_on, consumers = await super()._goes_on(batch, failure), len(self._backlog.consumers)
+        if goes_on and batch:
+            self._let_members_choose()
         is_whole = batch and sum([len(entry[1]) for _, entry, _ in batch]) < _BATCH_BYTES
-        if goes_on and is_whole and len(self._backlog.free) > 2 * consumers:
+        if goes_on and is_whole and not self._is_stale and len(self._backlog.free) > 2 * consumers:
             await self._pause(min(_PAUSE * (consumers + 3), _PAUSE_MAX))
         return goes_on
 
