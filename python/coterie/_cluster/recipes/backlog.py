@@ -37,12 +37,11 @@ class StoredItem(NamedTuple):
 
     @classmethod
     def of(cls, entry: Entry) -> StoredItem:
-        """Return the item that a key holds."""
-        head, _, value = entry.value.partition(b"\n")
+        """Return the item that a key holds. The entry may be the plain tuple of a client's core."""
+        key, record, created, revision, _, _ = entry
+        head, _, value = record.partition(b"\n")
         priority, due, tries, consumer = _fields_of(head)
-        return cls(
-            priority, entry.create_revision, entry.key, entry.mod_revision, due, tries, consumer, value
-        )
+        return tuple.__new__(cls, (priority, created, key, revision, due, tries, consumer, value, True))
 
     def taken_by(self, consumer: str, revision: int) -> StoredItem:
         """Return the item as it is during its next try."""

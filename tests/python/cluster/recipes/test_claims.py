@@ -21,7 +21,6 @@ from waiting import eventually
 import coterie
 import coterie.aio
 from coterie import _coterie
-from coterie._cluster.client.values import Entry
 from coterie._cluster.recipes.backlog import StoredItem
 from coterie._cluster.recipes.synchronous import mirrors, queues
 from coterie.client import Client
@@ -64,7 +63,7 @@ def numbers(start: int = 0) -> list[bytes]:
 
 def claim(client: Any, consumer: str, now: int = 0, tries: int = 3) -> StoredItem | None:
     entry = client._core.claim(LIVE, consumer, now * 10**6, tries, 30.0)
-    return entry and StoredItem.of(Entry._make(entry))
+    return entry and StoredItem.of(entry)
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -258,8 +258,10 @@ class WorkQueue(Follower):
         # While the members choose, the copy is stale. It stays so until `_catch_up` has read the queue again.
         self._members_choose = self._is_stale = self._has_new_watch = False
         self._follows_until = inf if url.startswith(("etcd", "file", "shm")) else 0.0
-        # The claims of any item that are on their way, and whether one has ended without telling what it took.
-        self._open_claims, self._has_lost_claim = 0, False
+        # An element for each claim of the first item that is on its way: unlike `+=`, `append` is atomic.
+        self._open_claims: list[None] = []
+        # Whether such a claim has ended without telling what it took.
+        self._has_lost_claim = False
         self._choosing_tasks = 0
         # Items whose `done` or `give_back` has failed, with the caller and the item to put back. Its next `get` retries.
         self._unfinished: weakref.WeakKeyDictionary[WorkItem, tuple[object, StoredItem | None]]
@@ -330,7 +332,8 @@ class WorkQueue(Follower):
         for reference in self._unfinished.keyrefs() if self._unfinished else ():
             if (item := reference()) is not None and self._unfinished[item][0] == owner():
                 item._end_beside(self._unfinished.pop(item)[1])
-        self._join()
+        if not self._is_stale:
+            self._join()
         try:
             while True:
                 chosen = None if self._is_stale else self._choose(end, wait)
@@ -503,38 +506,44 @@ class WorkQueue(Follower):
 
     def _take_first(self) -> StoredItem | None:
         """Take the item that the members choose. If there is none, bring the copy up to date, and return None."""
-        consumer, taken = self._join(), None
-        with self._changed:
-            may_claim = self._members_choose and consumer != ""
-            self._open_claims += may_claim
-        if may_claim:
-            try:
-                now = int(time.time() * 1e6)
-                entry = self._core.claim(self._prefix, consumer, now, self._tries, self._timeout)
-                self._check()
-                taken = entry and StoredItem.of(Entry._make(entry))
-            except OverloadedError:
-                raise
-            except BaseException as error:
-                is_refused = isinstance(error, RequestError) and self._failure is None
-                self._has_lost_claim = self._has_lost_claim or not is_refused
-                self._keep_following()
-                if not is_refused:
-                    raise
-            finally:
-                self._end_claim(taken)
+        # Without the lock, whose cost shows here. So each step comes before the check of the flag that it races with.
+        self._open_claims.append(None)
+        try:
+            consumer = self._join()
+            taken = self._claim_first(consumer) if consumer and self._members_choose else None
+        finally:
+            self._open_claims.pop()
+            if not self._is_stale:
+                with self._changed:
+                    self._return_unwanted()
         if taken is None:
             self._catch_up()
         return taken
 
-    def _end_claim(self, taken: StoredItem | None) -> None:
-        with self._changed:
-            self._open_claims -= 1
-            if taken is not None:
-                self._taken[taken.key] = taken.revision
-                if not self._members_choose:
-                    self._backlog.reserve(taken.key)
-            self._return_unwanted()
+    def _claim_first(self, consumer: str) -> StoredItem | None:
+        try:
+            now = int(time.time() * 1e6)
+            entry = self._core.claim(self._prefix, consumer, now, self._tries, self._timeout)
+            self._check()
+            if entry is None:
+                return None
+            item = StoredItem.of(entry)
+            if self._taken.setdefault(item.key, item.revision) != item.revision:
+                with self._changed:  # the thread that has given it back is about to forget it
+                    self._taken[item.key] = item.revision
+        except OverloadedError:
+            raise
+        except BaseException as error:
+            is_refused = isinstance(error, RequestError) and self._failure is None
+            self._has_lost_claim = self._has_lost_claim or not is_refused
+            self._keep_following()
+            if is_refused:
+                return None
+            raise
+        if not self._members_choose:
+            with self._changed:
+                self._backlog.reserve(item.key)
+        return item
 
     def _let_members_choose(self) -> None:
         """Stop following the queue if it has a backlog. Only the reader of the events may call this."""
@@ -543,7 +552,7 @@ class WorkQueue(Follower):
             spare = len(backlog.free) - 2 * len(backlog.consumers) - self._choosing_tasks
             # Delayed items must be read again when the backlog is gone, which has to be worth it.
             is_worthwhile = spare >= _BACKLOG_MIN and 2 * len(backlog.free) > len(backlog.items)
-            is_settled = self._consumer and not self._open_claims and time.monotonic() >= self._follows_until
+            is_settled = not self._open_claims and time.monotonic() >= self._follows_until
             if is_worthwhile and is_settled and not self._is_stale:
                 # A key that never changes. The reader stays, because it keeps this object alive after its last use.
                 self._replace_watch(is_prefix=False)
@@ -679,7 +688,10 @@ class WorkQueue(Follower):
             self._forget(item)
             self._release(returned)
             return
-        self._forget(item)
+        if succeeded and returned is None:
+            self._taken.pop(item.key, None)
+        else:
+            self._forget(item)
         if not succeeded:
             self._release(item, is_outdated=True)
         elif returned is not None and returned.tries < self._tries:
