@@ -10,6 +10,7 @@ import operator
 import random
 import time
 import zlib
+from collections.abc import Container
 from math import inf
 from typing import NamedTuple
 
@@ -36,12 +37,11 @@ class StoredItem(NamedTuple):
 
     @classmethod
     def of(cls, entry: Entry) -> StoredItem:
-        """Return the item that a key holds."""
-        head, _, value = entry.value.partition(b"\n")
+        """Return the item that a key holds. The entry may be the plain tuple of a client's core."""
+        key, record, created, revision, _, _ = entry
+        head, _, value = record.partition(b"\n")
         priority, due, tries, consumer = _fields_of(head)
-        return cls(
-            priority, entry.create_revision, entry.key, entry.mod_revision, due, tries, consumer, value
-        )
+        return tuple.__new__(cls, (priority, created, key, revision, due, tries, consumer, value, True))
 
     def taken_by(self, consumer: str, revision: int) -> StoredItem:
         """Return the item as it is during its next try."""
@@ -54,7 +54,8 @@ class StoredItem(NamedTuple):
         return _head_of(self.priority, self.due, self.tries, self.consumer) + self.value
 
 
-# Consumers of earlier releases accept exactly these fields. Most items agree in all of them, hence the caches.
+# Consumers of earlier releases accept exactly these fields, and members only this spelling (`store/work.rs`). Most items
+# agree in all of them, hence the caches.
 _FIELDS = ("priority", "due", "tries", "consumer")
 
 
@@ -135,6 +136,10 @@ class Backlog:
         """Keep an item from the other tasks of this consumer, until `release` or its deletion."""
         self._unindex(key)
         self._reserved.add(key)
+
+    def forget_reservations(self, keep: Container[bytes]) -> None:
+        """End the reservations of items that were taken and finished without ever being in this copy."""
+        self._reserved = {key for key in self._reserved if key in self.items or key in keep}
 
     def release(self, item: StoredItem, *, is_outdated: bool = False) -> None:
         """End a reservation. An item that is outdated stays out of use until its new state is known."""
